@@ -24,13 +24,11 @@ from fedsim.store.schema import StoreError
 
 def rounds_of(run: str, path: Path) -> list[RoundDone]:
     """Return the rounds in a rounds.csv as events."""
+    rows = read_rows(path)
+    names = [name for name in (rows[0] if rows else ()) if name != "round" and metric_of(name)]
     return [
-        RoundDone(
-            run=run,
-            round=int(row["round"]),
-            values={name: float(cell) for name, cell in row.items() if metric_of(name) and name != "round" and cell},
-        )
-        for row in read_rows(path)
+        RoundDone(run=run, round=int(row["round"]), values={name: float(row[name]) for name in names if row[name]})
+        for row in rows
     ]
 
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
+from itertools import chain
 from typing import Any
 
 from sqlalchemy import Connection, Table, bindparam, case, delete, update
@@ -14,7 +15,10 @@ from fedsim.metrics.event_json import array_bytes, plain
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.store import schema
 
-Row = dict[str, Any]
+Row = tuple[Any, ...]
+"""Cells in the order of a table's columns."""
+MOST_CELLS = 999
+"""What one statement may hold in any SQLite."""
 
 
 @dataclass
@@ -32,9 +36,8 @@ class _Batch:
             (schema.blobs, self.blobs),
             (schema.notices, self.notices),
         ):
-            if rows:
-                connection.execute(upsert(connection, table), list(rows.values()))
-                rows.clear()
+            _upsert_all(connection, table, list(rows.values()))
+            rows.clear()
         if self.progress:
             connection.execute(
                 _progressing(),
@@ -52,7 +55,7 @@ def apply(connection: Connection, events: Iterable[Event]) -> None:
                 _measure(batch, event)
             case Notice():
                 row = _notice(event)
-                batch.notices[tuple(row.values())[:6]] = row  # its key: all but text and time
+                batch.notices[row[:6]] = row  # its key: all but text and time
             case RunStarted():
                 batch.write(connection)  # what waits was told before this, and order counts
                 _start(connection, event)
@@ -78,6 +81,25 @@ def _upsert(dialect: str, table: Table, keep: tuple[str, ...]) -> Any:
     return statement.on_conflict_do_update(index_elements=list(table.primary_key.columns), set_=changed)
 
 
+def _upsert_all(connection: Connection, table: Table, rows: Sequence[Row]) -> None:
+    """Write rows of different keys, many in each statement.
+
+    For `executemany` sqlite3 gives Python's lock away at every row, and waits to get it back from the thread that
+    trains, with the store locked all the while. SQLAlchemy would compile a statement of many rows anew each time.
+    """
+    names, key = table.columns.keys(), table.primary_key.columns.keys()
+    marks = ", ".join(["?" if connection.dialect.paramstyle == "qmark" else "%s"] * len(names))
+    changed = ", ".join(f"{name} = excluded.{name}" for name in names if name not in key)
+    most = MOST_CELLS // len(names)
+    for first in range(0, len(rows), most):
+        some = rows[first : first + most]
+        connection.exec_driver_sql(
+            f"INSERT INTO {table.name} ({', '.join(names)}) VALUES {', '.join([f'({marks})'] * len(some))} "
+            f"ON CONFLICT ({', '.join(key)}) DO UPDATE SET {changed}",
+            tuple(chain.from_iterable(some)),
+        )
+
+
 @cache
 def _progressing() -> Any:
     done = schema.runs.c.round
@@ -100,38 +122,18 @@ def _measure(batch: _Batch, event: RoundDone | Evaluated) -> None:
     run, round = event.run, event.round
     for name, value in event.values.items():
         number = float(value)
-        batch.metrics[run, name, round] = {
-            "run": run,
-            "metric": name,
-            "round": round,
-            "value": None if number != number else number,
-        }
+        batch.metrics[run, name, round] = run, name, round, None if number != number else number
     for name, vector in event.vectors.items():
         dtype, shape, data = array_bytes(vector)
-        batch.blobs[run, name, round] = {
-            "run": run,
-            "name": name,
-            "round": round,
-            "dtype": dtype,
-            "shape": json.dumps(shape),
-            "data": data,
-        }
+        batch.blobs[run, name, round] = run, name, round, dtype, json.dumps(shape), data
     reached, time = batch.progress.get(run, (0, 0.0))
     done = round if isinstance(event, RoundDone) else 0
     batch.progress[run] = (max(reached, done), max(time, event.wall_time))
 
 
 def _notice(event: Notice) -> Row:
-    return {
-        "run": event.run,
-        "round": event.round,
-        "kind": text(event.kind, 64),
-        "client": -1 if event.client is None else event.client,
-        "host": text(event.host or "", 200),
-        "attempt": event.attempt,
-        "text": text(event.text),
-        "wall_time": event.wall_time,
-    }
+    kind, client, host = text(event.kind, 64), -1 if event.client is None else event.client, text(event.host or "", 200)
+    return event.run, event.round, kind, client, host, event.attempt, text(event.text), event.wall_time
 
 
 def _start(connection: Connection, event: RunStarted) -> None:

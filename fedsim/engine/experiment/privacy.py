@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 
 from fedsim.core import Cohort, Population
-from fedsim.engine.experiment.accountant import epsilon
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.scenario import Scenario
 from fedsim.strategies.fedavg import FedAvg
@@ -29,6 +28,8 @@ def spent(scenario: Scenario, population: Population, rounds: int) -> dict[str, 
     rule = scenario.strategy
     if not isinstance(rule, FedAvg) or rule.dp_delta is None:
         return {}
+    from fedsim.engine.experiment.accountant import epsilon  # loads scipy, which no other run waits for
+
     assert population.probabilities is not None, "validation admits processes that know them"
     share, sigma = float(population.probabilities[0]), rule.server_noise  # all have the same, or are refused
     if isinstance(scenario.participation, Bernoulli):
