@@ -17,52 +17,15 @@ from fedsim.clients.formats import Format, Ids, MemoryType, Rows
 
 BLOCK_BYTES, BLOCK_ROWS = 16 * 2**20, 4096
 """Memories grow by blocks of this size, or of this many rows where rows are small."""
-Slots = npt.NDArray[np.int64]
+Slots = list[int]
+Places = dict[int, int]
+"""Which slot holds the row of which client."""
 
 
-class Places:
-    """Which slot holds the row of which client; space for those who have one only.
-
-    >>> places = Places()
-    >>> places.put(np.array([2, 7]), np.array([0, 1])).tolist()
-    []
-    >>> places.put(np.array([5, 7]), np.array([2, 3])).tolist(), places.find(np.array([1, 5, 7, 9])).tolist()
-    ([1], [-1, 2, 3, -1])
-    """
-
-    def __init__(self) -> None:
-        self.clients: Ids = np.zeros(0, np.int64)
-        self.slots: Slots = np.zeros(0, np.int64)
-
-    def find(self, clients: Ids) -> Slots:
-        """Return the slot of each client, -1 for one without."""
-        at, known = self._look(clients)
-        found = np.full(len(clients), -1, np.int64)
-        found[known] = self.slots[at[known]]
-        return found
-
-    def put(self, clients: Ids, slots: Slots) -> Slots:
-        """Note the slots of clients, each once; return those that these had before."""
-        if (clients[1:] < clients[:-1]).any():
-            order = np.argsort(clients)
-            clients, slots = clients[order], slots[order]
-        if not len(self.clients):
-            self.clients, self.slots = clients.copy(), slots.copy()
-            return np.zeros(0, np.int64)
-        at, known = self._look(clients)
-        before = self.slots[at[known]]
-        self.slots[at[known]] = slots[known]
-        if len(before) < len(clients):
-            new = ~known
-            self.slots = np.insert(self.slots, at[new], slots[new])
-            self.clients = np.insert(self.clients, at[new], clients[new])
-        return before
-
-    def _look(self, clients: Ids) -> tuple[Slots, npt.NDArray[np.bool_]]:
-        at = np.searchsorted(self.clients, clients)
-        if not len(self.clients):
-            return at, np.zeros(len(clients), bool)
-        return at, self.clients[np.minimum(at, len(self.clients) - 1)] == clients  # beyond the last id `at` is no place
+def _ascending(places: Places) -> tuple[Ids, Slots]:
+    """Return the clients that have a row, ascending, and their slots."""
+    clients = sorted(places)
+    return np.array(clients, np.int64), [places[client] for client in clients]
 
 
 class Memory:
@@ -92,13 +55,13 @@ class Memory:
         self._rows_per_block = min(BLOCK_ROWS, max(1, BLOCK_BYTES // max(1, self._format.row_bytes)))
         self._blocks: list[npt.NDArray[Any]] = []
         self._free: list[int] = []
-        self._known, self._pending = Places(), Places()
+        self._known, self._pending = {}, Places()
         self._round = 0
 
     @property
     def num_clients(self) -> int:
         """Clients seen in committed rounds."""
-        return len(self._known.clients)
+        return len(self._known)
 
     @property
     def nbytes(self) -> int:
@@ -108,17 +71,17 @@ class Memory:
     def open(self, round: int) -> None:
         """Start writing `round`: commit what an earlier round left, discard what this round left before."""
         if round == self._round:
-            self._free += self._pending.slots.tolist()
-            self._pending = Places()
+            self._free += self._pending.values()
+            self._pending = {}
         else:
             self.commit()
             self._round = round
 
     def commit(self) -> None:
         """Make the pending writes the memories."""
-        if len(self._pending.clients):
-            self._free += self._known.put(self._pending.clients, self._pending.slots).tolist()
-            self._pending = Places()
+        self._free += [self._known[client] for client in self._pending if client in self._known]
+        self._known |= self._pending
+        self._pending = {}
 
     def stored(self, clients: Ids, deltas: Rows) -> Rows:
         """Return the clients' deltas as the memory will hold them."""
@@ -126,29 +89,29 @@ class Memory:
 
     def read(self, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
         """Return the places (into `clients`) of those with a memory, and their rows (k, d), as committed."""
-        slots = self._known.find(clients)
-        places = np.flatnonzero(slots >= 0)
-        rows = self._rows(slots[places])
-        return places, rows if self._exact else self._format.decode(rows)
+        slots = {place: self._known[client] for place, client in enumerate(clients.tolist()) if client in self._known}
+        rows = self._rows([*slots.values()])
+        return np.array([*slots], np.int64), rows if self._exact else self._format.decode(rows)
 
     def write(self, clients: Ids, deltas: Rows) -> None:
         """Note the clients' deltas (k, d) as pending for the open round."""
-        slots = self._keep(deltas if self._exact else self._format.encode(deltas, clients, self._round))
-        self._free += self._pending.put(clients, slots).tolist()
+        places = self._keep(clients, deltas if self._exact else self._format.encode(deltas, clients, self._round))
+        self._free += [self._pending[client] for client in places if client in self._pending]
+        self._pending |= places
 
-    def _keep(self, stored: npt.NDArray[Any]) -> Slots:
-        """Put rows into free slots, and return these."""
+    def _keep(self, clients: Ids, stored: npt.NDArray[Any]) -> Places:
+        """Put clients' rows into free slots, and return where they are."""
         while len(self._free) < len(stored):
             self._grow()
         first = len(self._free) - len(stored)
-        slots = np.array(self._free[first:][::-1], np.int64)
+        slots = self._free[first:][::-1]
         del self._free[first:]
         if len(self._blocks) == 1:  # one call moves them all
             self._blocks[0][slots] = stored
         else:
-            for slot, row in zip(slots.tolist(), stored, strict=True):
+            for slot, row in zip(slots, stored, strict=True):
                 self._row(slot)[:] = row
-        return slots
+        return dict(zip(clients.tolist(), slots, strict=True))
 
     def _rows(self, slots: Slots) -> npt.NDArray[Any]:
         """Return a copy of the rows in some slots."""
@@ -156,7 +119,7 @@ class Memory:
             short: npt.NDArray[Any] = self._blocks[0][slots]
             return short
         rows = np.empty((len(slots), self._format.width), self._format.kind)
-        for place, slot in enumerate(slots.tolist()):
+        for place, slot in enumerate(slots):
             rows[place] = self._row(slot)
         return rows
 
@@ -172,13 +135,13 @@ class Memory:
     def items(self) -> Iterator[tuple[int, npt.NDArray[Any]]]:
         """Yield (client, stored row) in ascending order of clients; pending writes are committed first."""
         self.commit()
-        for client, slot in zip(self._known.clients.tolist(), self._known.slots.tolist(), strict=True):
+        for client, slot in sorted(self._known.items()):
             yield client, self._row(slot)
 
     def save(self, folder: Path, stem: str) -> None:
         """Write the memories as two .npy files, STEM.ids.npy and STEM.rows.npy, row by row."""
         self.commit()
-        np.save(folder / f"{stem}.ids.npy", self._known.clients)
+        np.save(folder / f"{stem}.ids.npy", _ascending(self._known)[0])
         with (folder / f"{stem}.rows.npy").open("wb") as file:
             shape = (self.num_clients, self._format.width)
             header = {"descr": self._format.kind.str, "fortran_order": False, "shape": shape}
@@ -191,29 +154,30 @@ class Memory:
         self.clear()
         self._round = round
         rows = np.load(folder / f"{stem}.rows.npy", mmap_mode="r", allow_pickle=False)
-        self._known.put(np.load(folder / f"{stem}.ids.npy", allow_pickle=False), self._keep(rows))
+        self._known = self._keep(np.load(folder / f"{stem}.ids.npy", allow_pickle=False), rows)
 
     def clear(self) -> None:
         """Forget everybody."""
-        self._free += [*self._known.slots.tolist(), *self._pending.slots.tolist()]
+        self._free += [*self._known.values(), *self._pending.values()]
         self._known, self._pending, self._round = Places(), Places(), 0
 
     def snapshot(self) -> dict[str, npt.NDArray[Any]]:
         """Return all that is remembered as arrays, pending writes apart: what `take` understands."""
+        (ids, slots), (pending_ids, pending_slots) = _ascending(self._known), _ascending(self._pending)
         return {
             "round": np.array([self._round], np.int64),
-            "ids": self._known.clients,
-            "rows": self._rows(self._known.slots),
-            "pending_ids": self._pending.clients,
-            "pending_rows": self._rows(self._pending.slots),
+            "ids": ids,
+            "rows": self._rows(slots),
+            "pending_ids": pending_ids,
+            "pending_rows": self._rows(pending_slots),
         }
 
     def take(self, snapshot: Mapping[str, npt.NDArray[Any]]) -> None:
         """Take the memories from a `snapshot`; those held before are forgotten."""
         self.clear()
         self._round = int(snapshot["round"][0])
-        self._known.put(snapshot["ids"], self._keep(snapshot["rows"]))
-        self._pending.put(snapshot["pending_ids"], self._keep(snapshot["pending_rows"]))
+        self._known = self._keep(snapshot["ids"], snapshot["rows"])
+        self._pending = self._keep(snapshot["pending_ids"], snapshot["pending_rows"])
 
     def weighted_sum(self, weights: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
         """Return sum_i weights_i h_i (d,) afresh, clients ascending: the audit of a running mean."""
