@@ -16,8 +16,11 @@ def main() -> int:
         return 2
     try:
         from fedsim.cli import main as command_line
+        from fedsim.core.system import garbage
 
+        garbage.collect_seldom()
         code = command_line()
+        garbage.leave_to_the_system()
     except KeyboardInterrupt:
         sys.stderr.write("interrupted\n")
         code = 130

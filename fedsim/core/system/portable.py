@@ -12,7 +12,9 @@ import ctypes
 import os
 import platform
 import shutil
+import stat
 import sys
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -43,6 +45,20 @@ def most_files(usual: int) -> int:
         return usual
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return usual if soft == resource.RLIM_INFINITY else soft
+
+
+def writes_files() -> bool:
+    """Return whether this process has a file open for writing besides its standard streams, or cannot tell."""
+    try:
+        numbers = {int(name) for name in os.listdir("/dev/fd")} - {0, 1, 2}
+    except OSError:
+        return True
+    for number in numbers:
+        with suppress(OSError):  # the listing's own, closed by now
+            writable = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR)
+            if writable and stat.S_ISREG(os.fstat(number).st_mode):
+                return True
+    return False
 
 
 def own_peak() -> int:
@@ -124,8 +140,8 @@ def parents() -> dict[int, int]:
 def _parent(process: str) -> int:
     try:
         # pid (name) state ppid ...: the name may hold anything, also brackets
-        with open(f"{PROC}/{process}/stat", "rb") as stat:
-            return int(stat.read().rpartition(b")")[2].split()[1])
+        with open(f"{PROC}/{process}/stat", "rb") as file:
+            return int(file.read().rpartition(b")")[2].split()[1])
     except (OSError, IndexError, ValueError):
         return 0  # it ended while we looked
 

@@ -22,6 +22,7 @@ from types import TracebackType
 from typing import Self
 
 from fedsim.core import ClusterLostError
+from fedsim.core.system.garbage import collect_seldom
 from fedsim.variables import ONE_THREAD
 
 REQUEST = struct.Struct("=8sq")
@@ -152,6 +153,7 @@ def _ended(process: int) -> int:
 
 def _main() -> None:
     control = socket.socket(fileno=int(sys.argv[1]))
+    collect_seldom()
     for name in (LOADED, *sys.argv[2:]):
         import_module(name)
     gc.freeze()  # so that a collection in a host touches, and so copies, none of it

@@ -1,0 +1,28 @@
+"""Python's collector in processes that are ours alone; a program that imports fedsim keeps its own settings.
+
+torch and the other libraries are some 400,000 objects that live as long as the process. To search them for cycles
+again and again takes a quarter of a start, and to take them apart at the end as long once more.
+"""
+
+from __future__ import annotations
+
+import gc
+
+from fedsim.core.system.portable import writes_files
+
+YOUNG = 10_000
+"""New objects between two collections; Python's own number is 700, and 2,000 from 3.13 on."""
+
+
+def collect_seldom() -> None:
+    """Have cycles looked for less often; what is in none is freed at once, as ever."""
+    gc.set_threshold(YOUNG)
+
+
+def leave_to_the_system() -> None:
+    """Spare a process that is about to end its last collections.
+
+    Not where a file is still open for writing: a user's code may count on these to flush it.
+    """
+    if not writes_files():
+        gc.freeze()
