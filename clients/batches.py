@@ -57,6 +57,10 @@ class Cuts:
         # a size of 0 has no example inside
         return np.divide(inside, np.maximum(self.sizes, 1)[:, :, None], dtype=np.float32)
 
+    def at(self, places: Integers) -> Integers:
+        """Return the sizes of the batches of some clients, (len(places), K)."""
+        return self.sizes.repeat(len(places), axis=0) if self.alike else self.sizes[places]
+
     def of(self, place: int) -> list[int]:
         """Return the sizes of the batches that one client has."""
         return [int(size) for size in self.sizes[0 if self.alike else place] if size]

@@ -183,14 +183,16 @@ class Delivery:
             deltas[np.isin(lane.clients, poisoned)] = np.nan
         # float64 holds the square of any float32, so that a sum is finite exactly where its delta is
         squares = np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64)
-        if lane.buffers is not None or not isfinite(squares.sum()):
+        square = float(squares.sum())
+        if lane.buffers is not None or not isfinite(square):
             lane, squares = self._finite(lane, squares)
+            square = float(squares.sum())
         statistics = self._statistics
         statistics["clients"] += len(lane.clients)
-        statistics["examples"] += float(lane.examples.sum())
-        statistics["steps"] += float(lane.steps.sum())
+        statistics["examples"] += sum(lane.examples.tolist())
+        statistics["steps"] += sum(lane.steps.tolist())
         statistics["loss"] += float(lane.losses.sum())
-        statistics["delta_square"] += float(squares.sum())
+        statistics["delta_square"] += square
         for told in lane.metrics or ():
             for name, value in told.items():
                 statistics[f"{TOLD}{name}"] += value

@@ -254,7 +254,7 @@ class Node:
     def _add(self, task: Task, totals: dict[str, Vector], delivered: list[Ids], lane: LaneResult) -> None:
         """Add a lane to every sum, clients ascending, in float64; then note the deltas as memories."""
         delivered.append(lane.clients)
-        places, computed = np.searchsorted(task.clients, lane.clients), lane.deltas
+        places, computed = task.clients.searchsorted(lane.clients), lane.deltas
         if self._sending is not None:
             lane = self._sent(self._sending, task, lane)
         made = {DELTA: lane.deltas} | ({} if lane.buffers is None else {BUFFERS: lane.buffers})
@@ -264,7 +264,7 @@ class Node:
         for lost in {one.of for one in _linear(task) if one.of.startswith(LOST)}:
             rows = made[lost.removeprefix(LOST)]
             made[lost] = self.memories[lost.removeprefix(LOST)].stored(lane.clients, rows) - rows
-        old = self._old(task, lane.clients)
+        old = self._old(task, lane.clients) if self.memories else {}
         for name, asked in task.sums.items():
             if isinstance(asked, Dot):
                 self._multiply(totals[name], asked, places, lane.deltas, old.get(DELTA))

@@ -84,8 +84,12 @@ class LaneKernel:
         kept: npt.NDArray[np.float32] | None = None,
         given: Given = PLAIN,
         stepper: Stepper | None = None,
+        into: npt.NDArray[np.float32] | None = None,
     ) -> LaneResult:
-        """Train on batches that have been drawn, of examples that any source gives; `clients` are what it knows."""
+        """Train on batches that have been drawn, of examples that any source gives; `clients` are what it knows.
+
+        Deltas are formed `into` rows (C, d) on the host where these are given, which may be those of `params`.
+        """
         steps, order = batches.steps, batches.order
         update = self.update.begun(round, given)
         with torch.inference_mode():
@@ -98,7 +102,8 @@ class LaneKernel:
                 count = len(batch.x)
                 here = stacked if count == len(clients) else stacked.first(count)  # who has finished lies behind
                 losses[:count].add_((stepper or self.stepper).step(here, batch, update.at(number)))
-            deltas, slots = self._take(stacked)  # (C, d), (C, slots * d), most steps first
+            rows = self._deltas.rows(len(clients)) if into is None else torch.from_numpy(into)
+            deltas, slots = self._take(stacked, rows)  # (C, d), (C, slots * d), most steps first
         back = slice(None) if order is None else np.argsort(order)  # the inverse of a permutation
         return LaneResult(
             clients=clients,
@@ -160,9 +165,8 @@ class LaneKernel:
         """Return rows that no product reads, so that they may lie where they are."""
         return shared(rows if order is None else rows[order], self.device)
 
-    def _take(self, stacked: Stacked) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32] | None]:
+    def _take(self, stacked: Stacked, deltas: Tensor) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32] | None]:
         """Return deltas (C, d) and the optimiser's slots (C, slots * d) or None, in the lane's order, on the host."""
-        deltas = self._deltas.rows(len(stacked.weights[0]))
         parts = torch.split(deltas, list(self.layout.sizes), dim=1)
         for part, weight, start in zip(parts, stacked.weights, stacked.starts, strict=True):
             # a parameter may have no axis; start is (1, ...) where all began at one place

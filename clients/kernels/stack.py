@@ -117,10 +117,13 @@ def log_softmax(front: Tensor, left_over: Tensor, vector: int) -> Tensor:
     """
     classes, clients, broad = front.shape
     count = clients * broad
-    whole = front.new_zeros((classes, count + -count % vector))
-    whole[:, :count].view(classes, clients, broad).copy_(front)
+    if not count % vector and not left_over.numel():
+        return torch.log_softmax(front, dim=0)
+    whole = front.reshape(classes, count)
+    if count % vector:
+        whole = torch.constant_pad_nd(whole, (0, -count % vector))
     logs = torch.log_softmax(whole, dim=0)
-    if len(left_over):
+    if left_over.numel():
         # (T, classes, 1): with 1 behind the classes no vector is full, and torch takes the other exponential
         single = whole.index_select(1, left_over).t().contiguous().unsqueeze(2)
         logs.index_copy_(1, left_over, torch.log_softmax(single, dim=1).squeeze(2).t())
@@ -135,17 +138,12 @@ def left_over(lanes: Integers, broad: int, vector: int) -> Integers:
     >>> left_over(np.array([0, 0, 1]), 3, 4).tolist()
     [4, 5, 6, 7, 8]
     """
-    order = np.argsort(lanes, kind="stable")
-    counts = np.bincount(lanes)
-    ends = np.cumsum(counts)[lanes[order]]
-    behind = np.empty(len(lanes), np.int64)  # rows of the same lane that come after each row
-    behind[order] = ends - 1 - np.arange(len(lanes))
-    # how many at the end of a row are left over
-    cells = np.clip((counts * broad % vector)[lanes] - behind * broad, 0, broad)
-    rows = np.repeat(np.arange(len(lanes)), cells)
-    from_end = np.arange(len(rows)) - np.repeat(np.cumsum(cells) - cells, cells)
-    places: Integers = (rows + 1) * broad - np.repeat(cells, cells) + from_end
-    return places
+    # a few lanes of a few examples each: plain Python is quicker than a dozen calls of numpy
+    rows, places, end = lanes.argsort(kind="stable").tolist(), [], 0
+    for count in np.bincount(lanes).tolist():
+        end += count * broad
+        places += [rows[cell // broad] * broad + cell % broad for cell in range(end - count * broad % vector, end)]
+    return np.array(places, np.int64)
 
 
 @cache

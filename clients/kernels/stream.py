@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate, groupby, pairwise
 from time import perf_counter
-from typing import cast
+from typing import NamedTuple, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -20,7 +21,7 @@ from torch import Tensor
 from fedsim.clients.batches import Batches, Cuts, draw
 from fedsim.clients.clipping import shorten
 from fedsim.clients.kernels.base import Kernel, LaneResult
-from fedsim.clients.kernels.feed import Source, Step
+from fedsim.clients.kernels.feed import Step
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.stack import CrossEntropyOfLanes, StackStepper, left_over, vector
 from fedsim.clients.kernels.stacked import Stacked
@@ -173,32 +174,16 @@ def spans(kernel: Kernel) -> bool:
     )
 
 
-@dataclass(frozen=True, eq=False)
-class _Drawn:
-    """A lane with its batches: its rows in those of a draw, and what it must have in common with its company."""
+class _Drawn(NamedTuple):
+    """A lane with its batches: its rows in those of a draw, and how wide each of its steps is when it is alone."""
 
     number: int
     lane: Lane
     kernel: LaneKernel
     batches: Batches
     rows: Integers
-    widths: Integers
+    widths: tuple[int, ...]
     given: Given
-
-    @property
-    def key(self) -> Hashable:
-        """What lanes of one stream have in common."""
-        step = self.kernel.update.begun(self.lane.round, self.given)
-        return self.kernel.layout, self.lane.room, step, self.given.shift is None, self.widths.tobytes()
-
-    @property
-    def sizes(self) -> Integers:
-        """The sizes of the lane's batches, (C, K)."""
-        whole = self.batches.cuts.sizes
-        steps = len(self.widths)
-        return (
-            np.broadcast_to(whole[:, :steps], (len(self.rows), steps)) if len(whole) == 1 else whole[self.rows, :steps]
-        )
 
 
 def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Exception]:
@@ -219,10 +204,7 @@ def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Excep
         rows, pool = pool[: len(lane.clients)], pool[len(lane.clients) :]
         np.copyto(rows, result.deltas)
         found[number] = replace(result, deltas=rows)
-    companies: dict[Hashable, list[_Drawn]] = {}
-    for drawn in _drawn(lanes, given):
-        companies.setdefault(drawn.key, []).append(drawn)
-    for company in companies.values():
+    for company in _companies(_drawn(lanes, given)):
         for part in _parts(company):
             count = sum(len(one.rows) for one in part)
             try:
@@ -231,6 +213,17 @@ def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Excep
                 found |= {one.number: error for one in part}
             pool = pool[count:]
     return [found[number] for number in range(len(lanes))]
+
+
+def _companies(drawn: Sequence[_Drawn]) -> list[list[_Drawn]]:
+    """Put lanes together that have the same shapes and take the same steps."""
+    kinds: dict[Hashable, dict[Hashable, list[_Drawn]]] = {}
+    # the lanes of a run follow each other, and their kind takes long to hash
+    for (kernel, round, _), (first, *others) in groupby(drawn, lambda one: (one.kernel, one.lane.round, id(one.given))):
+        kind = kinds.setdefault((kernel.layout, kernel.update.begun(round, first.given), first.given.shift is None), {})
+        for one in (first, *others):
+            kind.setdefault((one.lane.room, one.widths), []).append(one)
+    return [company for kind in kinds.values() for company in kind.values()]
 
 
 def _parts(company: Sequence[_Drawn]) -> list[list[_Drawn]]:
@@ -250,20 +243,20 @@ def _drawn(lanes: Sequence[Lane], given: Mapping[int, Given]) -> list[_Drawn]:
     """Draw the batches of the lanes in `given`; clients that several have of the same data, seed and round, once."""
     groups: dict[Hashable, list[int]] = {}
     kernels = {number: cast("LaneKernel", lanes[number].kernel) for number in given}  # no other kernel `spans` lanes
-    for number, kernel in kernels.items():
-        groups.setdefault((kernel.source.key, kernel.draws, kernel.seed, lanes[number].round), []).append(number)
+    for (kernel, round), numbers in groupby(given, lambda number: (kernels[number], lanes[number].round)):
+        groups.setdefault((kernel.source.key, kernel.draws, kernel.seed, round), []).extend(numbers)
     found = []
     for group in groups.values():
-        kernel, counts = kernels[group[0]], np.array([len(lanes[number].clients) for number in group])
-        ids, rows = np.unique(np.concatenate([lanes[number].clients for number in group]), return_inverse=True)
+        kernel, clients = kernels[group[0]], [lanes[number].clients for number in group]
+        ids, ends = np.concatenate(clients), [0, *accumulate(map(len, clients))]
+        rows = np.arange(len(ids))
+        if kernels[group[-1]] is not kernel:  # of several runs
+            ids, rows = np.unique(ids, return_inverse=True)
         batches = draw(kernel.work, kernel.seed, lanes[group[0]].round, ids, kernel.source.counts[ids])
-        sizes, ends = batches.cuts.sizes, np.cumsum(counts)
-        starts = ends - counts
-        alike = len(sizes) == 1
-        # (lanes, K): how wide each lane fills its batches up when it is alone
-        widths = np.repeat(sizes, len(group), axis=0) if alike else np.maximum.reduceat(sizes[rows], starts, axis=0)
-        for number, first, last, width in zip(group, starts.tolist(), ends.tolist(), widths, strict=True):
-            here = batches, rows[first:last], width[width > 0]
+        cuts = batches.cuts
+        widths = [cuts.widths] * len(group) if cuts.alike else np.maximum.reduceat(cuts.sizes[rows], ends[:-1]).tolist()
+        for number, (first, last), width in zip(group, pairwise(ends), widths, strict=True):
+            here = batches, rows[first:last], tuple(filter(None, width))
             found.append(_Drawn(number, lanes[number], kernels[number], *here, given[number]))
     return found
 
@@ -272,27 +265,27 @@ def _stream(part: Sequence[_Drawn], pool: npt.NDArray[np.float32]) -> dict[int, 
     """Train the lanes of a part in one stream; their deltas are left in `pool`."""
     lead = part[0].kernel
     joined = _Joined(part)
-    starts: dict[int, tuple[int, Parameters]] = {}
-    # lanes of one run hold the same array, not an equal one, so that nothing has to be compared
-    which = [starts.setdefault(id(one.lane.params), (len(starts), one.lane.params))[0] for one in part]
     params: Parameters | Tensor = part[0].lane.params
-    counts = np.array([len(one.rows) for one in part])
-    lanes = np.repeat(np.arange(len(part)), counts)
-    if len(starts) > 1:
-        table = torch.from_numpy(np.stack([given for _, given in starts.values()]))
-        params = table.index_select(0, torch.from_numpy(np.repeat(which, counts)))
+    counts = [len(one.rows) for one in part]
+    lanes = np.arange(len(part)).repeat(counts)
+    ends = [*pairwise((0, *accumulate(counts)))]
+    # lanes of one run hold the same array, not an equal one, so that nothing has to be compared
+    if any(one.lane.params is not params for one in part):
+        for one, (first, last) in zip(part, ends, strict=True):
+            pool[first:last] = one.lane.params  # each row holds its start until its delta takes the place
+        params = torch.from_numpy(pool)
     order = joined.batches.order
     stepper = _Stepper(lead.layout, lanes if order is None else lanes[order])
     given = part[0].given
     if given.shift is not None:
         given = replace(given, shift=np.concatenate([one.given.shift for one in part if one.given.shift is not None]))
     who, round = np.arange(len(lanes)), part[0].lane.round
-    done = lead.go(joined, joined.batches, params, who, round, given=given, stepper=stepper)
-    np.copyto(pool, done.deltas)
-    done = replace(done, deltas=pool)
+    done = lead.go(joined, joined.batches, params, who, round, given=given, stepper=stepper, into=pool)
+    if order is not None:  # they were written with the most steps first
+        np.copyto(pool, done.deltas)
     found: dict[int, LaneResult | Exception] = {}
-    for one, last in zip(part, np.cumsum(counts).tolist(), strict=True):
-        here = slice(last - len(one.rows), last)
+    for one, (first, last) in zip(part, ends, strict=True):
+        here = slice(first, last)
         found[one.number] = LaneResult(
             one.lane.clients, pool[here], done.losses[here], done.steps[here], done.examples[here]
         )
@@ -303,36 +296,32 @@ class _Joined:
     """The examples of several lanes as one source; its clients are the rows of the stream."""
 
     def __init__(self, part: Sequence[_Drawn]) -> None:
-        steps = len(part[0].widths)
+        steps, broad = len(part[0].widths), max(part[0].widths, default=0)
+        draws = [[*some] for _, some in groupby(part, lambda one: id(one.batches))]
+        drawn = [(some[0].batches, np.concatenate([one.rows for one in some])) for some in draws]
         self.key, self.black = None, None
         self.example_bytes = part[0].kernel.source.example_bytes
-        self.counts = np.concatenate([one.kernel.source.counts[one.lane.clients] for one in part])
         self._clients = np.concatenate([one.lane.clients for one in part])
-        self._sources = {one.kernel.source.key: one.kernel.source for one in part}
-        self._of = np.repeat([one.kernel.source.key for one in part], [len(one.rows) for one in part])
-        broad = max(one.batches.positions.shape[2] for one in part)
-        positions = [_wide(one.batches.positions[one.rows, :steps], broad) for one in part]
-        alike = all(one.batches.cuts.alike for one in part)  # and as wide as each other, so of the same sizes
-        sizes = part[0].batches.cuts.sizes[:, :steps] if alike else np.concatenate([one.sizes for one in part])
-        self.batches = Batches(np.concatenate(positions), Cuts.made(sizes))
+        self._sources = [some[0].kernel.source for some in draws]
+        self._of = np.arange(len(draws)).repeat([len(rows) for _, rows in drawn])
+        cuts = part[0].batches.cuts  # where all are alike: as wide as each other, so of the same sizes
+        if not all(batches.cuts.alike for batches, _ in drawn):
+            cuts = Cuts.made(np.concatenate([batches.cuts.at(rows)[:, :steps] for batches, rows in drawn]))
+        self.batches = Batches(np.concatenate([one.positions[rows, :steps, :broad] for one, rows in drawn]), cuts)
+
+    @property
+    def counts(self) -> Integers:
+        """Examples of each row's client."""
+        return np.concatenate([one.counts[self._clients[self._of == k]] for k, one in enumerate(self._sources)])
 
     def rows(self, clients: Ids, positions: Integers) -> tuple[Tensor, Tensor]:
         """Return the examples; see `Source.rows`."""
+        of, ids = self._of[clients], self._clients[clients]
         if len(self._sources) == 1:
-            return next(iter(self._sources.values())).rows(self._clients[clients], positions)
-        of = self._of[clients]
-        changes = np.flatnonzero(np.diff(of)) + 1
-        parts = []
-        for here in np.split(np.arange(len(clients)), changes):
-            source: Source = self._sources[int(of[here[0]])]
-            parts.append(source.rows(self._clients[clients[here]], positions[here]))
+            return self._sources[0].rows(ids, positions)
+        ends = pairwise((0, *(np.flatnonzero(of[1:] != of[:-1]) + 1).tolist(), len(of)))
+        parts = [self._sources[of[first]].rows(ids[first:last], positions[first:last]) for first, last in ends]
         return torch.cat([x for x, _ in parts]), torch.cat([y for _, y in parts])
-
-
-def _wide(positions: Integers, broad: int) -> Integers:
-    """Repeat the last place of each batch until it is `broad` wide."""
-    lacking = broad - positions.shape[2]
-    return positions if lacking == 0 else np.pad(positions, ((0, 0), (0, 0), (0, lacking)), mode="edge")
 
 
 class _Stepper:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from math import fsum
 from typing import Any, Literal
 
@@ -124,9 +124,9 @@ Asked = LinearSum | Dot
 def _in_numbers(asked: Asked) -> Asked:
     """Return a sum with its coefficients as messages hold them, also where whole numbers or a list were given."""
     if isinstance(asked, Dot):
-        return replace(asked, weights=np.asarray(asked.weights, np.float64))
+        return Dot(np.asarray(asked.weights, np.float64), asked.one, asked.other)
     stale = None if asked.stale is None else np.asarray(asked.stale, np.float64)
-    return replace(asked, fresh=np.asarray(asked.fresh, np.float64), stale=stale)
+    return LinearSum(np.asarray(asked.fresh, np.float64), stale, asked.stored, asked.of, asked.over)
 
 
 def zeros(asked: Mapping[str, Asked], size: int, buffers: int = 0) -> dict[str, Vector]:
@@ -212,8 +212,8 @@ def by_node(
 ) -> list[tuple[int, npt.NDArray[np.int64]]]:
     """Return (node, places of its clients) for the nodes that have any, or all nodes; nodes and places ascending."""
     home = clients % num_nodes
-    order = np.argsort(home, kind="stable")  # stable: on each node ids stay ascending
-    ends = [0, *np.cumsum(np.bincount(home, minlength=num_nodes)).tolist()]
+    order = home.argsort(kind="stable")  # stable: on each node ids stay ascending
+    ends = [0, *accumulate(np.bincount(home, minlength=num_nodes).tolist())]
     return [(node, order[first:end]) for node, (first, end) in enumerate(pairwise(ends)) if everywhere or end > first]
 
 
