@@ -22,7 +22,7 @@ from benchmarks.workloads import Workload
 def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[list[float], int]:
     """Run fedsim; a round ends when its event is emitted, so that everything between rounds counts."""
     from fedsim.api import read
-    from fedsim.engine.run.run import execute
+    from fedsim.engine.processes.early import started_ahead
     from fedsim.metrics.events import Event, RoundDone
     from fedsim.metrics.sinks.base import Sink
 
@@ -32,9 +32,11 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
         def write(self, events: Sequence[Event]) -> None:
             ends.extend(event.wall_time for event in events if isinstance(event, RoundDone))
 
-    with tempfile.TemporaryDirectory() as folder:
-        scenario = read(workload.scenario(data, rounds, engine), {})
-        run = execute(scenario, out=Path(folder) / "run", sinks=[Clock()])
+    scenario = read(workload.scenario(data, rounds, engine), {})
+    with tempfile.TemporaryDirectory() as folder, started_ahead(scenario) as zygote:  # as `fedsim.run` does it
+        from fedsim.engine.run.run import execute
+
+        run = execute(scenario, out=Path(folder) / "run", sinks=[Clock()], zygote=zygote)
         return ends, run.summary["peak_rss_bytes"]
 
 

@@ -46,9 +46,11 @@ def first_round(engine: str, began: float) -> None:
     """Run the quickstart's first round here; print the seconds from `began` until it starts, and Ray's own of them."""
     from contextlib import nullcontext
 
-    from fedsim.engine.run.run import execute
+    from fedsim.core.system.garbage import collect_seldom
+    from fedsim.engine.processes.early import started_ahead
     from fedsim.scenario import load
 
+    collect_seldom()
     reached: list[float] = []
 
     def at(phase: str, round: int) -> None:
@@ -56,8 +58,10 @@ def first_round(engine: str, began: float) -> None:
 
     kind: dict[str, object] = {"kind": engine, "nodes": 4} | ({} if engine == "serial" else {"hosts": 2})
     scenario = load(QUICKSTART, [("engine", kind), ("rounds", 1)])
-    asked = time.time()
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, started_ahead(scenario) as zygote:  # as `fedsim run` does it
+        from fedsim.engine.run.run import execute
+
+        asked = time.time()
         if engine == "ray":
             from fedsim.engine.ray.session import session
 
@@ -66,7 +70,7 @@ def first_round(engine: str, began: float) -> None:
             opening = nullcontext()
         with opening as opened:
             alone = time.time() - asked
-            execute(scenario, out=Path(folder) / "run", at=at, ray=opened)
+            execute(scenario, out=Path(folder) / "run", at=at, ray=opened, zygote=zygote)
     print("reached", reached[0] - began, alone)
 
 

@@ -107,14 +107,18 @@ def run(
         run.rounds.query("metric == 'test_accuracy'").plot(x="round", y="value")
     """
     _refuse_being_imported()
+    from fedsim.engine.processes.early import started_ahead
     from fedsim.engine.round.callbacks import Callbacks
-    from fedsim.engine.run.run import execute
 
     scenario, heard = read(source, overrides), Callbacks.of(callbacks)
     for warning in warnings(scenario, alone=True):
         log.warning("%s", warning)
     place = None if out is None else os.fspath(out)
-    return execute(scenario, out=place, overwrite=overwrite, sinks=[_progress()] if verbose else (), heard=heard)
+    with started_ahead(scenario) as zygote:
+        from fedsim.engine.run.run import execute
+
+        sinks = [_progress()] if verbose else ()
+        return execute(scenario, out=place, overwrite=overwrite, sinks=sinks, heard=heard, zygote=zygote)
 
 
 def _console() -> Console:

@@ -22,18 +22,21 @@ def run(
     fedsim run mine.yaml --set rounds=20 --out runs/short
     """
     from fedsim.core import NonFiniteError
+    from fedsim.engine.processes.early import started_ahead
     from fedsim.scenario import load, warnings
 
     loaded = load(scenario, set_ or [])
     for warning in () if quiet else warnings(loaded, alone=True):
         typer.echo(str(warning), err=True)
 
-    from rich.console import Console
+    with started_ahead(loaded) as zygote:
+        from rich.console import Console
 
-    # loaded only now: what is wrong with a scenario is told at once
-    from fedsim.engine.run.run import execute
-    from fedsim.metrics.sinks.console import ConsoleSink
+        # loaded only now: what is wrong with a scenario is told at once
+        from fedsim.engine.run.run import execute
+        from fedsim.metrics.sinks.console import ConsoleSink
 
-    done = execute(loaded, out=out, overwrite=overwrite, sinks=[] if quiet else [ConsoleSink(Console())])
+        sinks = [] if quiet else [ConsoleSink(Console())]
+        done = execute(loaded, out=out, overwrite=overwrite, sinks=sinks, zygote=zygote)
     if done.status == "diverged":
         raise NonFiniteError(done.summary["reason"])

@@ -1,7 +1,7 @@
 """A clean parent for host processes: it has loaded what hosts need, holds no thread, and forks one whenever asked.
 
 To fork the driver itself would be quicker still, and wrong: it has threads by then, whose locks nobody would release in
-the copy. The parent starts while the driver reads its data, so that on two cores it costs hardly a moment; each host
+the copy. The parent starts while the driver itself loads, so that on two cores it costs hardly a moment; each host
 after that, also one in the place of another, is there within milliseconds. Needs fork: Linux and macOS.
 """
 

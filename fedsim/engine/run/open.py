@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +18,7 @@ from fedsim.engine.round.rounds import Rounds
 from fedsim.engine.run.capacity import check_memory
 from fedsim.engine.run.choosing import choose
 from fedsim.participation.environment import Environment
-from fedsim.scenario import Auto, Flower, Processes, Ray, Scenario, Serial
+from fedsim.scenario import Auto, Flower, Processes, Ray, Serial
 from fedsim.scenario.sections import DEFAULT_HOSTS
 from fedsim.strategies.flower.adapter import RuleStrategy
 from fedsim.strategies.flower.coordinator import Coordinator
@@ -30,15 +30,6 @@ if TYPE_CHECKING:
     from fedsim.engine.ray.session import RaySession
 
 log = logging.getLogger(__name__)
-
-
-def started_ahead(scenario: Scenario) -> AbstractContextManager[Zygote | None]:
-    """Start the parent of a run's host processes, where it will have some, while the driver reads its data."""
-    if not isinstance(scenario.engine, Processes):  # `auto` chooses later, when the data are known
-        return nullcontext()
-    from fedsim.engine.processes.zygote import GOSSIP, Zygote
-
-    return Zygote(GOSSIP) if isinstance(scenario.strategy, PeerRule) else Zygote()
 
 
 @contextmanager

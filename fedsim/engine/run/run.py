@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -18,12 +18,12 @@ from fedsim.core.system.signals import Signals, listener
 from fedsim.core.system.versions import versions
 from fedsim.engine.checkpoint.local import found_in, newest
 from fedsim.engine.experiment import build
+from fedsim.engine.processes.early import started_ahead
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.rounds import nowhere
 from fedsim.engine.run.earlier import FINISHED, let_go, tell_again
 from fedsim.engine.run.folder import LOCK, ROUNDS, PreviousRun, create, read_past, refuse_others, reopen
 from fedsim.engine.run.foreign import keep_traceback
-from fedsim.engine.run.open import started_ahead
 from fedsim.engine.run.seals import rows_altered
 from fedsim.engine.run.session import Session, checkpoints_of
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from fedsim.core import ClientData
+    from fedsim.engine.processes.zygote import Zygote
     from fedsim.engine.ray.session import RaySession
 
 
@@ -113,6 +114,7 @@ def execute(
     inputs: Sequence[Input] | None = None,
     ray: RaySession | None = None,
     flower: Grid | None = None,
+    zygote: Zygote | None = None,
     at: Callable[[str, int], None] = nowhere,
     heard: Callbacks | None = None,
 ) -> Run:
@@ -120,7 +122,7 @@ def execute(
 
     `data`, `inputs` and `ray` are for many runs in a row: what the scenario's data section gives, what its files held
     when the runs were planned, and an open Ray session.
-    `flower` is the grid of a Flower app that this run is part of.
+    `flower` is the grid of a Flower app that this run is part of, `zygote` what the caller has `started_ahead`.
     `at` is told of every phase of every round before it begins, `heard` of every evaluation.
 
     Raises
@@ -129,7 +131,7 @@ def execute(
     Stopped : after a signal, likewise.
     """
     with (
-        started_ahead(scenario) as zygote,
+        started_ahead(scenario) if zygote is None else nullcontext(zygote) as parent,
         begun(
             scenario,
             out=out,
@@ -141,7 +143,7 @@ def execute(
             ray=ray,
             flower=flower,
             at=at,
-            zygote=zygote,
+            zygote=parent,
             heard=heard,
         ) as session,
     ):
