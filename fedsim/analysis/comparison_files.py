@@ -17,6 +17,8 @@ from fedsim.metrics.event_json import plain
 
 TABLE, RESULT, PICTURE, PAGE = "comparison.csv", "comparison.json", "comparison.png", "comparison.html"
 FIGURE = "comparison.pdf"
+LIBRARIES = ("pandas", "scipy.stats", "matplotlib.backends.backend_pdf")
+"""What `write` loads, which takes as long as its work."""
 
 
 def write(found: Comparison) -> None:

@@ -10,7 +10,7 @@ from typing import Any, SupportsIndex
 
 from fedsim.analysis.attendance import others_came
 from fedsim.analysis.comparison import ComparedRun, Comparison, Target
-from fedsim.analysis.comparison_files import write
+from fedsim.analysis.comparison_files import LIBRARIES, write
 from fedsim.analysis.curves.drawn import leave
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
@@ -129,7 +129,7 @@ def compare(
 
         left = [place for place, before in enumerate(known) if before is None]
         jobs = {place: RunJob.of(runs[place], folders[place], anew=overwrite) for place in left}
-        run_all(jobs, parallel, lanes=lanes, signals=signals, done=newly, here=True, say=say)
+        run_all(jobs, parallel, lanes=lanes, signals=signals, done=newly, here=True, load=LIBRARIES, say=say)
         entries = [ended[place] for place in range(len(plan))]
         plain = [label for label, one in lines.items() if not isinstance(one, Variant)]
         _assert_same_schedules([entry for entry in entries if entry.label in plain])

@@ -7,18 +7,21 @@ under way is then saved as after any interrupt. A worker whose parent is gone en
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from importlib import import_module
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from types import ModuleType
 from typing import Any
 
 from fedsim.analysis.outcome import RunResult
+from fedsim.core.system.garbage import collect_seldom
 from fedsim.core.system.signals import Signals, Stopped, listener
 from fedsim.scenario import from_dict, to_mapping
 from fedsim.scenario.foreign import objects
@@ -32,11 +35,11 @@ GRACE_S = 30.0
 """How long a worker may take to save its run after SIGTERM, before it is killed."""
 
 
-def run_jobs(groups: Sequence[Numbered], parallel: int, signals: Signals, done: Done) -> None:
+def run_jobs(groups: Sequence[Numbered], parallel: int, signals: Signals, done: Done, load: Sequence[str] = ()) -> None:
     """Run groups of jobs, `parallel` at a time, in order; call `done` with place and outcome of each job as it ends.
 
     The jobs of a group advance together in one process. When that dies, what it had not finished is run again, each
-    job by itself, so that only the one that is to blame fails.
+    job by itself, so that only the one that is to blame fails. Meanwhile this one has time to `load` modules.
 
     Raises Stopped after a signal, when all workers have ended.
     """
@@ -47,6 +50,9 @@ def run_jobs(groups: Sequence[Numbered], parallel: int, signals: Signals, done: 
         with signals.caught():
             for worker in workers:
                 worker.take(waiting.popleft())
+            for name in load:
+                with signals.shielded():  # half a library would stay in a notebook
+                    import_module(name)
             while any(worker.busy for worker in workers):
                 for worker in _ready(workers):
                     with signals.shielded():  # what has ended is told
@@ -73,12 +79,13 @@ def run_all(
     signals: Signals,
     done: Done,
     here: bool = False,
+    load: Sequence[str] = (),
     say: Callable[[str], None] | None = None,
 ) -> None:
     """Run jobs in streams on some processes, None: as many as there are cores; see `lanes.grouping`.
 
     Those that belong on a cluster are dealt to its machines. `here` says that a single process may be this one; runs
-    that hold objects without a source can be in no other.
+    that hold objects without a source can be in no other. While others work, this one will `load` modules for later.
     """
     for address in dict.fromkeys(job.cluster for job in jobs.values() if job.cluster is not None):
         there = {place: job for place, job in jobs.items() if job.cluster == address}
@@ -94,7 +101,7 @@ def run_all(
     if say is not None and len(jobs) > 1:
         say(str(found))
     if not bound and not (here and found.parallel == 1):
-        run_jobs(groups, found.parallel, signals, done)
+        run_jobs(groups, found.parallel, signals, done, load)
         return
     hosts = max_hosts([job.scenario for job in jobs.values()])
     with signals.caught(), Batch(signals, hosts) as batch:
@@ -208,6 +215,8 @@ def _without_script() -> Iterator[None]:
 
 def _work(connection: Connection, hosts: int, environment: Mapping[str, str]) -> None:
     """Run what comes through the connection until its other end is closed; `environment` is the study's."""
+    gc.freeze()  # so that a collection touches, and so copies, nothing of the parent's
+    collect_seldom()
     os.environ.clear()
     os.environ.update(environment)
     signals = listener()  # the one that a Ray session hands signals back to
