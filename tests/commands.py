@@ -6,6 +6,7 @@ What a command does while it starts (signals, encodings, other folders on the pa
 from __future__ import annotations
 
 import atexit
+import gc
 import json
 import os
 import subprocess
@@ -71,8 +72,10 @@ def _become(job: Mapping[str, Any]) -> None:
 
 
 def _serve() -> None:
+    import_module("fedsim.core.system.garbage").collect_seldom()
     for name in LOADED:
         import_module(name)
+    gc.freeze()  # or a collection in a child would copy all pages
     for line in sys.stdin:
         child = os.fork()
         if child == 0:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import subprocess
@@ -16,11 +17,13 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+from fedsim.core.system.garbage import collect_seldom
 from tests.costs import Costs
 
 # Whoever collects compiles the whole project. That is kept, also where an environment says that nothing should be:
 # hundreds of processes would each compile it again.
 sys.dont_write_bytecode = False
+collect_seldom()
 
 # A busy machine draws slowly, and that is no fault of a test.
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -67,6 +70,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 def pytest_collection_finish() -> None:
     """What tests import is compiled as the environment says: they write a module, and another in its place."""
     sys.dont_write_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
+    gc.freeze()  # libraries and tests stay to the end: no collection needs to go through them
 
 
 @pytest.hookimpl(trylast=True)
@@ -85,6 +89,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 (worth for mark, worth in LENGTHS.items() if item.get_closest_marker(mark)), default=1
             )
         items.sort(key=lambda item: -length[item.path])
+
+
+@pytest.fixture(scope="session", autouse=True)
+def nothing_fetched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """No test sees the data sets that somebody has fetched on this machine."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("FEDSIM_DATA", str(tmp_path_factory.mktemp("fetched")))
+        yield
 
 
 @pytest.fixture(scope="session")
