@@ -5,7 +5,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Any
+
+from pydantic import TypeAdapter
 
 from fedsim.core.config.plain import plain_value
 from fedsim.core.foreign.door import Door, Foreign
@@ -134,9 +137,15 @@ def _place(allowed: Shape, definitions: dict[str, Schema], things: Things = ()) 
         shortest = max((mark.min_length for mark in allowed.marks if hasattr(mark, "min_length")), default=0)
         choices.append({**items, "minItems": shortest} if shortest else items)
     if allowed.leaf is not None:
-        leaf = adapter(allowed.leaf).json_schema()
+        leaf = json.loads(_leaf(adapter(allowed.leaf)))
         choices.extend(leaf["anyOf"] if set(leaf) == {"anyOf"} else [leaf])
     return choices[0] if len(choices) == 1 else {"anyOf": choices}
+
+
+@lru_cache(maxsize=1024)
+def _leaf(validator: TypeAdapter[Any]) -> str:
+    """Return the schema of a leaf type, of which few stand in many places; as text, so that each gets its own."""
+    return json.dumps(validator.json_schema())
 
 
 def _of_default(allowed: Shape, definitions: dict[str, Schema], things: Things) -> Schema:

@@ -242,6 +242,7 @@ def field_texts(cls: type) -> dict[str, str]:
     return texts
 
 
+@of_class
 def _texts(cls: type) -> dict[str, str]:
     try:
         tree = ast.parse(dedent(inspect.getsource(cls)))

@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from fedsim.core import ScenarioError
-from fedsim.core.foreign.reference import entry_points
+from fedsim.core.foreign.registered import entry_points
 
 
 def _catalogues() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:

@@ -27,7 +27,8 @@ from weakref import WeakValueDictionary
 from fedsim.core.config.inputs import InputPath, Reads, placed
 from fedsim.core.config.of_class import forget
 from fedsim.core.foreign.failures import RefusedError, guarded, told
-from fedsim.core.foreign.reference import Object, Thing, entry_points, find, is_reference, of_object
+from fedsim.core.foreign.reference import Object, Thing, find, is_reference, of_object
+from fedsim.core.foreign.registered import entry_points
 
 T = TypeVar("T")
 UNREADABLE = (NameError, AttributeError, SyntaxError)

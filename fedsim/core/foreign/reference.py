@@ -25,6 +25,7 @@ from fedsim.core.foreign.content import digest_of
 from fedsim.core.foreign.edited import edited
 from fedsim.core.foreign.failures import ForeignError, RefusedError, told
 from fedsim.core.foreign.files import is_installed
+from fedsim.core.foreign.registered import entry_points
 from fedsim.core.foreign.words import did_you_mean
 
 OBJECT = "object"
@@ -198,11 +199,6 @@ def is_reference(word: str) -> bool:
 
 def _is_file(path: str) -> bool:
     return path.endswith(".py") or path.startswith(("./", "../", "/", "~"))
-
-
-def entry_points(group: str) -> dict[str, metadata.EntryPoint]:
-    """Return what installed packages have registered, by its word."""
-    return {point.name: point for point in sorted(metadata.entry_points(group=group), key=lambda point: point.name)}
 
 
 def find(word: str, folder: str, group: str) -> Thing:

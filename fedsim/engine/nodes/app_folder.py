@@ -122,7 +122,8 @@ def _loaded(folder: Path) -> dict[str, str]:
     return {
         name: file
         for name, file in files.items()
-        if name != "__main__" and file and Path(file).is_relative_to(folder) and not is_library(file)
+        if name != "__main__" and file and folder.name in file  # quick, for thousands of modules
+        if Path(file).is_relative_to(folder) and not is_library(file)
     }
 
 
