@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar
+from typing import Any, ClassVar, SupportsIndex
 
 import numpy as np
 import numpy.typing as npt
@@ -41,6 +41,10 @@ class Order:
     def __post_init__(self) -> None:
         numbers = {name: np.asarray(each, np.float64) for name, each in self.numbers.items()}
         object.__setattr__(self, "numbers", numbers)  # as messages hold them
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        # by its name, so that hosts know it too, and take the short way
+        return "NOTHING" if self is NOTHING else super().__reduce_ex__(protocol)
 
     def beside(self, other: Order) -> Order:
         """Return both orders as one; their names differ."""
