@@ -1,7 +1,9 @@
 """Lanes on a GPU: lane 1 against auto for W1 to W3 and ResNet-18. Run: python -m benchmarks.gpu [--save].
 
 Examples a second, the device memory that a round takes, and whether one and two hosts that share the GPU end with the
-same bits. Without CUDA nothing is measured. `--device cpu` goes through the same code, to try the script itself.
+same bits. Then study lanes: the cohorts of 100 runs in one lane against one run after the other, and whether each keeps
+its bits; studies join runs on a CPU alone until that has been seen on GPUs.
+Without CUDA nothing is measured. `--device cpu` goes through the same code, to try the script itself.
 """
 
 from __future__ import annotations
@@ -61,10 +63,36 @@ def same_bits(workload: Workload, device: str) -> bool:
     return len(found) == 1
 
 
+def study_lanes(device: str, runs: int, turns: int = 3) -> str:
+    """Return a table of a round's training in many runs as large as the quickstart, each from parameters of its own."""
+    one = WORKLOADS["Q"]
+    workload = replace(one, clients=runs * one.cohort)
+    trainer = Trainer(workload.model, replace(workload.work, lane=workload.clients), workload.data(), 1, device)
+    starts = np.stack([trainer.initial(run) for run in range(runs)])
+    cohorts = np.arange(workload.clients).reshape(runs, one.cohort)
+
+    def deltas(params: np.ndarray, clients: np.ndarray, round: int) -> np.ndarray:
+        return np.concatenate([lane.deltas for lane in trainer.lanes(params, clients, round)])
+
+    figures, same = [], True
+    for round in range(1, turns + 2):
+        began = perf_counter()
+        alone = [deltas(start, cohort, round) for start, cohort in zip(starts, cohorts, strict=True)]
+        between = perf_counter()
+        together = deltas(starts.repeat(one.cohort, axis=0), cohorts.reshape(-1), round)
+        apart_s, joined_s = between - began, perf_counter() - between
+        figures.append((runs / apart_s, runs / joined_s, apart_s / joined_s))
+        same &= np.array_equal(np.concatenate(alone), together)
+    medians = [f"{median(column):,.1f}" for column in zip(*figures[1:], strict=True)]  # the first turn warms up
+    header = ["study lanes", "run-rounds/s, one by one", "in one lane", "times", "same bits"]
+    return table(header, [[f"{runs} runs", *medians, "yes" if same else "NO"]])
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("cases", nargs="*", metavar="CASE", help=", ".join(CASES))
     parser.add_argument("--seconds", type=float, default=5.0, help="per case and lane")
+    parser.add_argument("--runs", type=int, default=100, help="of a study, in one lane")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     given = parser.parse_args(arguments)
@@ -88,7 +116,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "same bits, 1 and 2 hosts",
     ]
     device = torch.cuda.get_device_name() if given.device == "cuda" else "cpu"
-    text = f"{table(header, rows)}\n\nOn {device}. {circumstances()}."
+    text = f"{table(header, rows)}\n\n{study_lanes(given.device, given.runs)}\n\nOn {device}. {circumstances()}."
     print(text)
     if given.save:
         save("GPU", text)

@@ -1,0 +1,70 @@
+"""What all processes of a run of W1 hold together, on two host processes and on two Ray hosts. Linux only.
+
+    python -m benchmarks.memory [--turns 3] [--save]
+
+Two sums: of each process's peak resident size, as summary.json has it, in which a page counts once for everybody who
+shares it; and of proportional sizes (PSS) after the last round, in which it counts once.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import tempfile
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+from pathlib import Path
+from statistics import median
+
+import fedsim
+from benchmarks.report import circumstances, save, table
+from benchmarks.workloads import WORKLOADS
+from fedsim.metrics.peak_rss import family
+
+ROUNDS = 20
+
+
+def proportional(process: int) -> int:
+    """Return a process's own bytes and its share of those that it shares; 0 for one that has ended."""
+    try:
+        lines = Path(f"/proc/{process}/smaps_rollup").read_text().splitlines()
+    except OSError:
+        return 0
+    return sum(int(line.split()[1]) * 1024 for line in lines if line.startswith("Pss:"))
+
+
+def held(kind: str) -> tuple[int, int]:
+    """Run W1 on an engine; return both sums in bytes."""
+    workload, found = WORKLOADS["W1"], []
+
+    def look(round: int, _: object) -> None:
+        if round == ROUNDS:
+            found.append(sum(map(proportional, family(os.getpid()))))
+
+    with tempfile.TemporaryDirectory() as folder:
+        data = workload.write(Path(folder) / "data.npz")
+        scenario = workload.scenario(data, ROUNDS, {"kind": kind, "nodes": 2, "hosts": 2})
+        run = fedsim.run(scenario, out=Path(folder) / "run", callbacks=[look])
+    return run.summary["peak_rss_bytes"], found[0]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--turns", type=int, default=3)
+    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
+    given = parser.parse_args()
+    with ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as fresh:
+        turns = [[*fresh.map(held, ("processes", "ray"))] for _ in range(given.turns)]
+    rows = []
+    for k, name in enumerate(("peak resident sizes, shared pages in each", "proportional sizes, shared pages once")):
+        figures = [(ours[k] / 1e9, rays[k] / 1e9, ours[k] / rays[k]) for ours, rays in turns]
+        rows.append([name, *(f"{median(column):.2f}" for column in zip(*figures, strict=True))])
+    text = table(["sum of", "processes x 2, GB", "ray x 2, GB", "ratio"], rows)
+    text += f"\n\nW1, {ROUNDS} rounds, medians of {given.turns} turns. {circumstances()}."
+    print(text)
+    if given.save:
+        save("Memory", text)
+
+
+if __name__ == "__main__":
+    main()
