@@ -9,6 +9,8 @@ from fedsim.cli import main
 from fedsim.metrics import Evaluated, RunStarted
 from fedsim.store.database import Store
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:

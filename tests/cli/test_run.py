@@ -137,6 +137,7 @@ def test_missing_data_files_name_what_is_expected_where(
     assert not Path("runs").exists()
 
 
+@pytest.mark.slow
 def test_a_wrong_scenario_starts_no_ray(scenario: Scenario) -> None:
     path = scenario(TOY + "engine: {kind: ray, hots: 2}\n")
     script = "import sys; from fedsim.cli import main; print(main(sys.argv[1:]), 'ray' in sys.modules)"

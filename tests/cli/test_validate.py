@@ -71,6 +71,7 @@ def loaded_modules(*arguments: str) -> tuple[list[str], str]:
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["list"], ["schema"], ["validate"]])
+@pytest.mark.slow
 def test_light_commands_load_no_heavy_package(arguments: list[str], tmp_path: Path) -> None:
     given = [*arguments, write(tmp_path, "s.yaml", GOOD)] if arguments == ["validate"] else arguments
     modules, out = loaded_modules(*given)

@@ -16,6 +16,8 @@ from fedsim.engine.run.run import Run, resume
 from fedsim.scenario import from_dict, load, scenario_hash
 from tests.engine.apps import ours, results, write
 
+pytestmark = pytest.mark.slow
+
 EXAMPLE = Path(__file__).parents[2] / "examples" / "flower_client"
 
 
@@ -35,7 +37,6 @@ def seen(done: Run) -> tuple[str, list[float]]:
     return done.summary["params_sha256"], rounds[rounds["metric"] == "probe_variance.this"]["value"].tolist()
 
 
-@pytest.mark.slow
 def test_it_trains_under_fedstale_and_markov_and_a_resumed_run_has_the_same_bits(folder: Path) -> None:
     whole = run(folder, folder / "whole")
     assert whole.final["test_accuracy"] > 0.6
@@ -47,7 +48,6 @@ def test_it_trains_under_fedstale_and_markov_and_a_resumed_run_has_the_same_bits
     assert without_probe.summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-@pytest.mark.slow
 def test_on_two_hosts_it_has_the_bits_of_one_process(folder: Path, two_hosts: dict[str, Any]) -> None:
     here = run(folder, folder / "here")
     assert seen(run(folder, folder / "hosts", engine=two_hosts)) == seen(here)

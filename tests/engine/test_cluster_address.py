@@ -101,6 +101,7 @@ def test_a_cluster_without_what_a_host_needs_is_refused(monkeypatch: pytest.Monk
         ray_cluster.count_hosts("auto", 4, 1.0, {}, capacity_s=0.0, notice=pytest.fail)
 
 
+@pytest.mark.slow
 def test_automatic_hosts_wait_for_the_first_machine_that_has_room(monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[str] = []
     growing = iter([{}, {"CPU": 0.0}, {"CPU": 2.0}])

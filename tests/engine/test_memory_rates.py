@@ -87,6 +87,7 @@ def test_fedstale_keeps_what_was_sent_unless_told_otherwise(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("strategy", [{"name": "mifa"}, {"name": "fedvarp"}, IP, {"name": "fedstale"}], ids=str)
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.slow
 def test_the_running_mean_does_not_drift_while_the_rate_falls(
     strategy: dict[str, Any], dtype: str, tmp_path: Path
 ) -> None:

@@ -41,6 +41,7 @@ def test_a_stock_strategy_gives_the_same_bits_on_ray(strategy: Any, cluster: str
 
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("strategy", [ADAM, {"name": "stock", "flower": "FedProx", "options": {"proximal_mu": 0.1}}])
+@pytest.mark.slow
 def test_its_messages_reach_host_processes_as_messages(strategy: Any, tmp_path: Path) -> None:
     scenario = WORLD | {"strategy": strategy}
     serial = fedsim.run(scenario, out=tmp_path / "serial")

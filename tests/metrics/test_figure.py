@@ -14,6 +14,8 @@ from fedsim.scenario import from_dict, scenario_hash
 from fedsim.store.database import Store
 from tests.metrics.conftest import started
 
+pytestmark = pytest.mark.slow
+
 SCENARIO = """\
 name: toy
 rounds: 2

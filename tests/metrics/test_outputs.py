@@ -15,6 +15,8 @@ import fedsim
 from fedsim.cli import main
 from fedsim.store.database import Store
 
+pytestmark = pytest.mark.slow
+
 SCENARIO: dict[str, Any] = {
     "name": "toy",
     "rounds": 4,

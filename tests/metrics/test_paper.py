@@ -25,6 +25,8 @@ from fedsim.metrics import Evaluated, RunEnded
 from fedsim.store.database import Store
 from tests.metrics.conftest import started
 
+pytestmark = pytest.mark.slow
+
 Levels = Mapping[str, Sequence[float]]
 
 
@@ -144,7 +146,6 @@ def panels(count: int = 1) -> list[Panel | Forest]:
     return [Panel("test accuracy", {"fedavg": band(series).within(0, 1)}, "test_accuracy") for _ in range(count)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("count", "width"), [(1, COLUMN), (3, COLUMN), (4, TEXT)])
 def test_a_figure_is_as_wide_as_a_column_or_as_the_text(count: int, width: float) -> None:
     box = re.search(rb"/MediaBox \[ 0 0 ([0-9.]+) ", figure("x", panels(count), "pdf"))

@@ -17,6 +17,8 @@ from fedsim.metrics import Evaluated, Event, RoundDone, RunEnded
 from fedsim.store.database import Store
 from tests.metrics.conftest import started
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = "<script>alert(1)</script>"
 TEXT = "name: {name}\nseed: {seed}\nclient: {{lr: 0.1}}\nstrategy: {{name: {strategy}, beta: {beta}}}\n"
 
@@ -128,7 +130,6 @@ def test_what_runs_are_called_is_escaped(tmp_path: Path) -> None:
     assert "&lt;script&gt;alert(1)&lt;/script&gt; again" in page
 
 
-@pytest.mark.slow
 def test_the_picture_is_a_png_of_everything(made: Report) -> None:
     picture = made.png()
     assert picture.startswith(b"\x89PNG")

@@ -83,6 +83,7 @@ def test_a_crashed_client_is_no_reply_among_the_first(tmp_path: Path) -> None:
     assert any(crashed for _, crashed, _ in found)
 
 
+@pytest.mark.slow
 def test_the_known_probability_is_that_of_a_reply(tmp_path: Path) -> None:
     strategy = {"name": "fedavg", "normalise": "inverse_probability", "server_lr": 0.0}
     run = fedsim.run(

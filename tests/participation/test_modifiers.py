@@ -112,6 +112,7 @@ HALVES = Groups(groups=(Group(share=0.5, process=DAYS), Group(process=Bernoulli(
     ],
     ids=lambda config: config.kind,
 )
+@pytest.mark.slow
 def test_parts_that_follow_the_same_rounds_meet_as_often_as_is_known(config: Participation) -> None:
     process, rounds = config.process(World(5, 12)), 3000
     known = process.probabilities

@@ -87,6 +87,26 @@ def locked(store: Store) -> Client:
     return Client(create_app(store, Access(token=TOKEN, hosts=())), "lab:8080")
 
 
+@pytest.fixture(scope="session")
+def empty_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    """One store for all tests that write nothing: to make a service takes longer than most of them."""
+    with Store(tmp_path_factory.mktemp("empty") / "fedsim.db") as opened:
+        yield opened
+        assert opened.runs() == []
+
+
+@pytest.fixture(scope="session")
+def visitor(empty_store: Store) -> Client:
+    """A client of a service without runs, and it brings none."""
+    return Client(create_app(empty_store), "localhost")
+
+
+@pytest.fixture(scope="session")
+def stranger(empty_store: Store) -> Client:
+    """The same of a service that has a token."""
+    return Client(create_app(empty_store, Access(token=TOKEN, hosts=())), "lab:8080")
+
+
 def free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))

@@ -158,8 +158,8 @@ def test_clients_tell_how_often_and_when_last(client: Client, store: Store) -> N
 
 
 @pytest.mark.parametrize("run", UNKNOWN)
-def test_an_unknown_or_malformed_run_is_404(client: Client, run: str) -> None:
-    found = {part: client.get(f"/api/runs/{run}{part}").status_code for part in PARTS}
+def test_an_unknown_or_malformed_run_is_404(visitor: Client, run: str) -> None:
+    found = {part: visitor.get(f"/api/runs/{run}{part}").status_code for part in PARTS}
     assert found == dict.fromkeys(PARTS, 404)
 
 
@@ -172,8 +172,8 @@ def test_an_unknown_or_malformed_run_is_404(client: Client, run: str) -> None:
         "/static//etc/passwd", "/static/%2fetc%2fpasswd", "/api/..%2f..%2fetc%2fpasswd", "/%2e%2e/%2e%2e/etc/passwd",
     ],
 )  # fmt: skip
-def test_any_other_path_is_404(client: Client, path: str) -> None:
-    assert client.get(path).status_code == 404
+def test_any_other_path_is_404(visitor: Client, path: str) -> None:
+    assert visitor.get(path).status_code == 404
 
 
 @pytest.mark.parametrize(
@@ -258,14 +258,14 @@ def test_an_event_that_is_none_is_refused_and_nothing_is_kept(
 
 
 @pytest.mark.parametrize("body", ["", "{", "[{]", "\xff", "nul", "[1e999", DEEP[:1799]])
-def test_malformed_json_is_400(client: Client, body: str) -> None:
-    answer = client.post("/api/events", content=body.encode("latin-1"), headers=JSON)
+def test_malformed_json_is_400(visitor: Client, body: str) -> None:
+    answer = visitor.post("/api/events", content=body.encode("latin-1"), headers=JSON)
     assert answer.status_code in ((400, 422) if body == "" else (400,))
 
 
 @pytest.mark.parametrize("body", ["{}", "1", "null", DEEP, '[{"event": "RoundDone"}]', "[" + "9" * 5000 + "]"])
-def test_json_that_is_no_list_of_events_is_4xx(client: Client, body: str) -> None:
-    assert 400 <= client.post("/api/events", content=body, headers=JSON).status_code < 500
+def test_json_that_is_no_list_of_events_is_4xx(visitor: Client, body: str) -> None:
+    assert 400 <= visitor.post("/api/events", content=body, headers=JSON).status_code < 500
 
 
 def test_a_deep_summary_is_refused(client: Client) -> None:

@@ -39,8 +39,8 @@ def raw(address: str, path: str, **headers: str) -> int:
         {"cookie": "fedsim_session=; ;;=\x7f"},
     ],
 )
-def test_without_the_token_nothing_is_told(locked: Client, path: str, headers: dict[str, str]) -> None:
-    answer = locked.get(path, headers=headers)
+def test_without_the_token_nothing_is_told(stranger: Client, path: str, headers: dict[str, str]) -> None:
+    answer = stranger.get(path, headers=headers)
     assert answer.status_code == 401
     assert answer.headers["www-authenticate"] == "Bearer"
 
@@ -85,14 +85,14 @@ def test_tokens_are_compared_whole() -> None:
 
 
 @pytest.mark.parametrize("host", ["evil.example", "127.0.0.1.evil.example", "", "10.0.0.1:8080"])
-def test_without_a_token_only_names_of_this_machine_are_answered(client: Client, host: str) -> None:
+def test_without_a_token_only_names_of_this_machine_are_answered(visitor: Client, host: str) -> None:
     """A page elsewhere that points its own name at 127.0.0.1 (DNS rebinding) learns nothing."""
-    assert client.get("/api/runs", headers={"host": host}).status_code == 400
+    assert visitor.get("/api/runs", headers={"host": host}).status_code == 400
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1:8080", "[::1]:8080", "LOCALHOST:1"])
-def test_names_of_this_machine_are_answered(client: Client, host: str) -> None:
-    assert client.get("/api/runs", headers={"host": host}).status_code == 200
+def test_names_of_this_machine_are_answered(visitor: Client, host: str) -> None:
+    assert visitor.get("/api/runs", headers={"host": host}).status_code == 200
 
 
 def test_a_body_beyond_the_limit_is_413_whether_announced_or_not(store: Store) -> None:
@@ -108,9 +108,9 @@ def test_a_body_beyond_the_limit_is_413_whether_announced_or_not(store: Store) -
 
 
 @pytest.mark.parametrize("length", ["-1", "1e9", "x", "²"])
-def test_a_length_that_is_none_is_400(client: Client, length: str) -> None:
+def test_a_length_that_is_none_is_400(visitor: Client, length: str) -> None:
     headers = {**JSON, "content-length": length.encode("latin-1")}
-    assert client.request("POST", "/api/events", headers=headers).status_code == 400  # type: ignore[arg-type]
+    assert visitor.request("POST", "/api/events", headers=headers).status_code == 400  # type: ignore[arg-type]
 
 
 def test_a_long_query_is_414(client: Client) -> None:

@@ -70,6 +70,7 @@ INJECTED = (
 
 
 @pytest.mark.parametrize("text", INJECTED)
+@pytest.mark.slow
 def test_no_name_adds_a_line_a_label_or_a_sample(client: Client, store: Store, text: str) -> None:
     store.write([begun("a", name=text, strategy=text), judged("a", 0, 0.1), round_done("a", 1)])
     found = samples(client)

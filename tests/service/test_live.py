@@ -14,6 +14,8 @@ from fedsim.service import live
 from fedsim.store.database import Store
 from tests.service.conftest import begun, judged, round_done, whole
 
+pytestmark = pytest.mark.slow
+
 
 def told(lines: Iterator[str]) -> Iterator[tuple[str, Any]]:
     """Read events from the lines of a stream."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from pathlib import Path
 from typing import Any
 
@@ -77,6 +78,7 @@ def test_the_table_names_every_strategy_that_ships_with_flower() -> None:
 
 @pytest.fixture(scope="module")
 def fedavg(tmp_path_factory: pytest.TempPathFactory) -> np.ndarray[Any, Any]:
+    gc.freeze()  # Flower collects garbage at every array, and would go through all that earlier tests have loaded
     return params(tmp_path_factory.mktemp("fedavg") / "run", stock("FedAvg"))
 
 

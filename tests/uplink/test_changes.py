@@ -25,6 +25,7 @@ CORRECTIONS = {"scaffold": {}, "amplified_scaffold": {"period": 2}, "fedadmm": {
 
 @pytest.mark.parametrize("codec", [{"codec": "topk", "k": 1}, {"codec": "randk", "k": 1, "feedback": "ef14"}])
 @pytest.mark.parametrize("correction", CORRECTIONS)
+@pytest.mark.slow
 def test_a_codec_leaves_a_correction_its_optimum(correction: str, codec: dict[str, Any], tmp_path: Path) -> None:
     strategy = {"name": "fedavg", "correction": {"name": correction, **CORRECTIONS[correction]}}
     run = fedsim.run({**WORLD, "strategy": strategy, "uplink": codec}, out=tmp_path / "run")
