@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -59,3 +61,19 @@ def test_host_actors_load_nothing_that_only_the_driver_needs(cluster: str, tmp_p
     found = _loaded(tmp_path, {"kind": "ray", "address": cluster})
     assert len(found) == 2
     assert all("torch" in one and not one & DRIVERS for one in found)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["fedsim.run(FILE, engine__kind='processes')", "main(['run', FILE, '--set', KIND])"])
+def test_the_parent_of_hosts_starts_before_the_driver_loads_torch(call: str, tmp_path: Path) -> None:
+    script = f"""
+import sys, fedsim
+from fedsim.cli import main
+from fedsim.engine.processes import zygote
+FILE, KIND = sys.argv[1], "engine.kind=processes"
+zygote.Zygote = lambda: sys.exit("late" if "torch" in sys.modules else "early")
+{call}
+"""
+    file = Path(__file__).parents[2] / "scenarios" / "quickstart.yaml"
+    done = subprocess.run([sys.executable, "-c", script, file], cwd=tmp_path, capture_output=True, text=True)
+    assert done.stderr == "early\n"

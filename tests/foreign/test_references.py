@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import os
 import pickle
 import subprocess
 import sys
@@ -16,6 +17,7 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.core.foreign.reference import find
+from fedsim.core.foreign.registered import entry_points
 from fedsim.engine.experiment import build
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import dump, from_dict, json_schema, load, scenario_hash, to_mapping
@@ -265,3 +267,12 @@ def test_what_takes_any_key_gets_those_that_the_section_has_not(tmp_path: Path) 
     }
     assert "test_right" in fedsim.run(scenario, out=tmp_path / "run").final
     assert not verify(tmp_path / "run").differences
+
+
+def test_a_package_that_is_installed_meanwhile_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    os.utime(tmp_path, (0, 0))  # whatever the clock's grain, the folder changes later
+    monkeypatch.syspath_prepend(tmp_path)
+    assert "late" not in entry_points("fedsim.strategies")
+    (tmp_path / "late-1.0.dist-info").mkdir()
+    (tmp_path / "late-1.0.dist-info" / "entry_points.txt").write_text("[fedsim.strategies]\nlate = late:Rule\n")
+    assert "late" in entry_points("fedsim.strategies")

@@ -236,3 +236,10 @@ def test_a_server_that_dropped_its_connections_is_reached_again(postgres: str, a
                 connection.exec_driver_sql(f"{everybody} AND backend_type = 'client backend'")
         store.write([done(2)])
         assert len(store.values()) == 2
+
+
+def test_more_rows_than_one_statement_holds_are_all_written_and_overwritten(store: Store) -> None:
+    rounds = range(1, 601)
+    for offset in (0.0, 0.5):
+        store.write([started(), *(RoundDone(run="a", round=r, values={"train_loss": r + offset}) for r in rounds)])
+        assert store.values() == [("a", r, "train_loss", r + offset) for r in rounds]
