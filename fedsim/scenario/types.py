@@ -17,6 +17,7 @@ from operator import or_
 from textwrap import dedent
 from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
+from weakref import WeakKeyDictionary
 
 from fedsim.core.config.of_class import of_class
 from fedsim.core.config.tagged import OneOf, Tagged
@@ -227,7 +228,10 @@ def first_line(cls: type) -> str:
     return (inspect.getdoc(cls) or "").split("\n", 1)[0]
 
 
-@of_class
+_TEXTS = WeakKeyDictionary[type, dict[str, str]]()
+"""What was read from the source of each class, as long as that lives."""
+
+
 def field_texts(cls: type) -> dict[str, str]:
     """Return the docstring under each field of a config class, inherited ones included.
 
@@ -238,11 +242,12 @@ def field_texts(cls: type) -> dict[str, str]:
     texts: dict[str, str] = {}
     for base in reversed(cls.__mro__):
         if is_dataclass(base):
-            texts |= _texts(base)
+            if base not in _TEXTS:
+                _TEXTS[base] = _texts(base)
+            texts |= _TEXTS[base]
     return texts
 
 
-@of_class
 def _texts(cls: type) -> dict[str, str]:
     try:
         tree = ast.parse(dedent(inspect.getsource(cls)))
