@@ -55,7 +55,8 @@ class Memory:
         self._rows_per_block = min(BLOCK_ROWS, max(1, BLOCK_BYTES // max(1, self._format.row_bytes)))
         self._blocks: list[npt.NDArray[Any]] = []
         self._free: list[int] = []
-        self._known, self._pending = {}, Places()
+        self._known: Places = {}
+        self._pending: Places = {}
         self._round = 0
 
     @property
@@ -159,7 +160,7 @@ class Memory:
     def clear(self) -> None:
         """Forget everybody."""
         self._free += [*self._known.values(), *self._pending.values()]
-        self._known, self._pending, self._round = Places(), Places(), 0
+        self._known, self._pending, self._round = {}, {}, 0
 
     def snapshot(self) -> dict[str, npt.NDArray[Any]]:
         """Return all that is remembered as arrays, pending writes apart: what `take` understands."""
