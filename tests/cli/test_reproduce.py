@@ -200,7 +200,8 @@ def _roles(folder: Path) -> None:
         "rodio2024-mnist",
         *(
             pytest.param(name, marks=pytest.mark.full)
-            for name in ("crawshaw2024-fig2", "jhunjhunwala2022-cifar10", "jhunjhunwala2022-shakespeare")
+            for name in shelf()
+            if name != "rodio2024-mnist" and not {"digits", "synthetic"} & {*name.split("-")}
         ),
     ],
 )

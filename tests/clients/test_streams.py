@@ -82,6 +82,15 @@ def test_lanes_of_several_runs_in_one_stream_equal_each_alone(
     assert_as_alone(lanes)
 
 
+def test_lanes_of_clients_without_examples_join_those_of_other_runs() -> None:
+    data, lanes = ragged((6,), np.array([0, 9, 0, 5])), []
+    for seed, cohorts in ((1, [[0]]), (2, [[2], [1, 3]])):
+        trainer = Trainer(Linear(), LocalWork(local_steps=2), data, seed)
+        assert trainer.cutter is not None
+        lanes += [lane for ids in cohorts for lane in trainer.cutter.cut(trainer.initial(), np.array(ids), 1)]
+    assert_as_alone(lanes)
+
+
 def test_runs_of_other_rates_share_no_step() -> None:
     draw = np.random.default_rng(5)
     data = ragged((6,), np.full(CLIENTS, 20))

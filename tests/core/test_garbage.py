@@ -1,4 +1,4 @@
-"""A process that ends without its last collections loses nothing by it."""
+"""A process that ends without its last collections leaves no open file unwritten."""
 
 import subprocess
 import sys

@@ -261,11 +261,13 @@ def test_no_other_command_opens_a_connection(tmp_path: Path) -> None:
         ["data", "list"],
         ["participation", str(scenario), "--rounds", "5"],
         ["plan", str(scenario)],
-        ["compare", str(scenario), *quick, "--strategies", "fedavg,mifa", "--seeds", "2", "--out", "c", "-q"],
+        ["compare", str(scenario), *quick, "--strategies", "fedavg,mifa", "--seeds", "2", "--out", "c", *alone],
         ["runs", "--store", "fedsim.db"],
         ["report", "a", "--out", "r.html"],
         ["export", "a", "--out", "e.csv"],
         ["list"],
+        ["demo"],
+        ["profile", str(scenario), *quick],
         ["reproduce", "--list"],
         ["reproduce", "fedvarp-digits", "--quick", "--set", "rounds=2", "--seeds", "2", *alone, "--out", "p"],
         ["sweep", str(scenario), *quick, "--set", "sweep={seed: [1, 2]}", *alone, "--out", "s"],
@@ -278,8 +280,8 @@ def test_no_other_command_opens_a_connection(tmp_path: Path) -> None:
         ["tag", "a", "best"],
         ["delete", "a", "--yes"],
     ]
-    assert {words[0] for words in commands} >= COMMANDS.keys() - {"serve", "profile", "flower-app", "demo"}
-    code = f"{GUARD}\nfor words in {commands!r}:\n    assert main(words) == 0, words\nmain(['data', 'get', 'mnist'])"
+    assert {words[0] for words in commands} >= COMMANDS.keys() - {"serve", "flower-app"}
+    code = f"{GUARD}\nfor words in {commands!r}:\n    assert main(words) == 0, words"
     ran = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, env={**os.environ})
     assert not ran.returncode, ran.stdout[-500:] + ran.stderr
 

@@ -194,3 +194,15 @@ def test_a_session_is_waited_for_no_longer_than_it_can_start_and_is_wanted(
     monkeypatch.setattr(services, "ConsolePopen", lambda **_: Mock(poll=lambda: ended))
     with pytest.raises(error), listener().caught(), listener().shielded():
         start(tmp_path / "session", init)
+
+
+@pytest.mark.parametrize(("ends", "sessions"), [([None, None], 1), ([None, 1], 2)], ids=["slow", "lost once"])
+def test_a_session_starts_after_all(
+    ends: list[int | None], sessions: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = Mock(side_effect=[RuntimeError("no node yet"), RuntimeError("no node yet"), "there"])
+    popen = Mock(return_value=Mock(poll=Mock(side_effect=ends)))
+    monkeypatch.setattr(services, "get_node", node)
+    monkeypatch.setattr(services, "ConsolePopen", popen)
+    start(tmp_path / "session", lambda: (services.ConsolePopen(), services.get_node()))
+    assert (node.call_count, popen.call_count) == (3, sessions)

@@ -22,7 +22,8 @@ def collect_seldom() -> None:
 def leave_to_the_system() -> None:
     """Spare a process that is about to end its last collections.
 
-    Not where a file is still open for writing: a user's code may count on these to flush it.
+    Not where a file is still open for writing: a user's code may count on these to flush it. Otherwise what is
+    still in a cycle gets no `__del__`, which Python does not promise either; `atexit` and `weakref.finalize` run.
     """
     if not writes_files():
         gc.freeze()
