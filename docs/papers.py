@@ -44,6 +44,12 @@ are neither true nor false one is decided by chance.
 A card of your own is a scenario with a section `card:` ([its keys](scenario/card.md)), and is run by its path. Each
 card says what differs from the paper. What a paper prints stands beside what was found only where it was read: so far
 for none of these cards, whose papers' tables were not at hand.
+
+`--set` and `--seeds` give larger settings, and the hours grow with rounds and seeds. FedStale's authors train for 4,000
+rounds, with labels exchanged at a share h = 0, 0.2, ..., 1 of the clients. One h takes ten times the 2.6 hours of the
+record below on two cores, all six some 160 hours; the same command goes on after a stop:
+
+    fedsim reproduce rodio2024-mnist --set data.partition.of.share=0.2 --set rounds=4000 --out runs/rodio-0.2
 """
 
 
@@ -141,7 +147,7 @@ def _not_run(names: Sequence[str]) -> str:
         cells = (f"`fedsim reproduce {name}`", markdown(card.title), f"{dataset}{bring}")
         rows.append((*cells, f"{card.hours.full:g}", f"{60 * card.hours.quick:.2g}"))
     header = ("command", "", "data", "hours", "quick, minutes")
-    return "## Not run yet\n\nHours of machine are expected ones, on two cores.\n\n" + _table(header, rows)
+    return "## Not run in full yet\n\nHours of machine are expected ones, on two cores.\n\n" + _table(header, rows)
 
 
 if __name__ == "__main__":

@@ -30,8 +30,10 @@ card:
     paper: >-
       Tian, Al-Ars, Kitsak, Hofstee, "Vanishing Variance Problem in Fully Decentralized Neural-Network Systems",
       arXiv 2404.04616 (abstract; its figures were not read)
-    code: github.com/twoentartian/DFL_torch (the rule and the local training)
+    code: github.com/twoentartian/DFL_torch (model_average.py, model_variance_correct.py, the optimiser)
+    commit: 9ded1adfd8ec09611e8a50bba2dca6d4d038e1b7
   ours:
+    - the ratio of variances has no epsilon; the authors' code adds 1e-4 above and below
     - topology, number of nodes, images dealt at random, rounds, and the level to which rounds are counted
     - what today's gossip can say, which is the plateau and what the correction does about it on one graph
   seeds: 3
