@@ -32,7 +32,7 @@ class Augment:
 
     Parameters
     ----------
-    names : crop and flip.
+    names : of `AUGMENTATIONS`.
     """
 
     names: tuple[str, ...]
@@ -71,13 +71,22 @@ def crop(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
     return wide[image[:, None, None, None], channel[None, :, None, None], rows, columns]  # four indices that broadcast
 
 
+def crop_mean(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
+    """Return images as `crop` does, but padded with 0, the mean colour: RandomCrop after standardisation."""
+    return crop(x, draws, None)
+
+
 def flip(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
     """Return images (n, c, h, w), each mirrored left to right with probability 1/2."""
     mirrored = torch.from_numpy(draws[0] < 0.5).to(x.device)
     return torch.where(mirrored[:, None, None, None], x.flip(3), x)
 
 
-AUGMENTATIONS: dict[str, Callable[[Tensor, Sequence[Draws], Tensor | None], Tensor]] = {"crop": crop, "flip": flip}
+AUGMENTATIONS: dict[str, Callable[[Tensor, Sequence[Draws], Tensor | None], Tensor]] = {
+    "crop": crop,
+    "crop_mean": crop_mean,
+    "flip": flip,
+}
 
 
 def refuse_what_is_no_image(names: Sequence[str], input_shape: tuple[int, ...]) -> None:

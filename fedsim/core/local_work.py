@@ -99,9 +99,10 @@ class LocalWork:
     carry_batches: bool = field(default=False, metadata=LATER)
     """Carry one shuffled pass over from round to round: a client goes on where it was after the last round in which it
     delivered, and its examples are shuffled anew when all were used. Otherwise each round begins a pass of its own."""
-    augment: tuple[Literal["crop", "flip"], ...] = field(default=(), metadata=LATER)
+    augment: tuple[Literal["crop", "crop_mean", "flip"], ...] = field(default=(), metadata=LATER)
     """What happens to images in training, in this order, anew in each step: crop pads by 4 black pixels and crops to
-    the old size anywhere, flip mirrors left to right with probability 1/2."""
+    the old size anywhere, crop_mean pads with the mean colour of `data.normalise` instead, flip mirrors left to right
+    with probability 1/2."""
 
     def __post_init__(self) -> None:
         """Take as many steps as the work has where nobody counts any."""

@@ -89,8 +89,8 @@ class Network(Model):
 
     init: Init | Weights = "glorot"
     """Starting weights: glorot (or xavier, the same), kaiming or caffe_xavier with zero biases, torch (PyTorch's
-    defaults for linear and convolution layers, taken for all), module (the module's own, keyed by the seed), or
-    `{file: w.safetensors}`."""
+    defaults for linear and convolution layers, taken for all), kaiming_hidden (kaiming, and torch for the last layer),
+    module (the module's own, keyed by the seed), or `{file: w.safetensors}`."""
 
     @property
     def keeps_values(self) -> bool:
@@ -119,7 +119,7 @@ class OwnModule(Network):
 
     init: Init | Weights = "module"
     """Starting weights: module (its own, keyed by the seed), a law for all that trains (glorot, xavier, torch,
-    kaiming, caffe_xavier), or `{file: w.safetensors}`."""
+    kaiming, kaiming_hidden, caffe_xavier), or `{file: w.safetensors}`."""
     buffers: BufferMode = "average"
     """Running statistics and other buffers: average (over who came, by the objective weights), local (each client keeps
     its own, as FedBN: Li et al. 2021), frozen (they stay as they started)."""

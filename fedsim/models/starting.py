@@ -16,7 +16,7 @@ from fedsim.core import Layout, ScenarioError, rng
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.contracts import Parameters
 
-Init = Literal["glorot", "xavier", "torch", "module", "kaiming", "caffe_xavier"]
+Init = Literal["glorot", "xavier", "torch", "module", "kaiming", "kaiming_hidden", "caffe_xavier"]
 """The law of the starting weights, by fans; or `module`, what the module itself draws, under a generator keyed by the
 seed."""
 
@@ -45,6 +45,8 @@ def drawn(law: Init, layout: Layout, seed: int, *numbers: int, own: Parameters |
     - `torch`, PyTorch's default for linear and convolution layers: weights and biases U(-b, b) with
       b = 1 / sqrt(fan_in).
     - `kaiming` (He et al., ICCV 2015, eq. 10, for ReLU): weights N(0, 2 / fan_in), biases 0.
+    - `kaiming_hidden`: `kaiming`, but `torch` for the last layer, which no ReLU follows. First logits have a sixth of
+      the variance, and larger steps are stable.
     - `caffe_xavier`, the filler `xavier` of Caffe (caffe/filler.hpp, its default variance_norm FAN_IN): weights
       U(-b, b) with b = sqrt(3 / fan_in), of variance 1 / fan_in, biases 0.
 
@@ -54,19 +56,22 @@ def drawn(law: Init, layout: Layout, seed: int, *numbers: int, own: Parameters |
     stream = rng.stream(seed, "model", *numbers)
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
     flat = np.ones(layout.size, np.float32) if own is None else own.copy()
+    layers = [name.rpartition(".")[0] for name, shape in shapes.items() if len(shape) > 1]
+    hidden, last = ("kaiming", "torch") if law == "kaiming_hidden" else (law, law)
     for name, view in layout.views(flat).items():
         layer, dot, role = name.rpartition(".")
+        here = last if layer in layers[-1:] else hidden
         # a bias has the fans of its weight
         weight = shapes.get(f"{layer}{dot}{role.replace('bias', 'weight')}", view.shape)
-        if "bias" in role and (law != "torch" or len(weight) < 2):
+        if "bias" in role and (here != "torch" or len(weight) < 2):
             view[...] = 0.0
         elif len(weight) < 2:
             continue
-        elif law == "kaiming":
+        elif here == "kaiming":
             deviation = np.float32(sqrt(2 / _fans(weight)[0]))
             view[...] = stream.standard_normal(view.shape, dtype=np.float32) * deviation
         else:
-            view[...] = _uniform(stream, _bound(weight, law), view.shape)
+            view[...] = _uniform(stream, _bound(weight, here), view.shape)
     return flat
 
 

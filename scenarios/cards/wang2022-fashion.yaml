@@ -15,7 +15,7 @@ data:
   partition: {kind: similarity, share: 0.05}
   normalise: {mean: [0.1307], std: [0.3081]}
 
-model: {name: cnn, channels: [32, 32], kernel: 5, dense: [128], init: kaiming}
+model: {name: cnn, channels: [32, 32], kernel: 5, dense: [128], init: kaiming_hidden}
 
 client: {local_steps: 5, batch_size: 16, lr: 0.001, drop_last: true, carry_batches: true}
 

@@ -3,8 +3,8 @@
 #
 #   fedsim reproduce wang2024-cifar10
 #
-# Steps of each method are the authors' (README.md of their code). The paper's other processes, with the same
-# probabilities:
+# Steps of each method are the authors' (README.md of their code), and at the edge of what is stable: with
+# `init: kaiming` and black borders they diverge at once. The paper's other processes, with the same probabilities:
 #
 #   --set "participation={kind: markov, probabilities: {law: label_dirichlet, alpha: 0.1, mean: 0.1, min: 0.02}}"
 #   --set "participation={kind: cyclic, phase: inactive,
@@ -21,9 +21,9 @@ data:
   partition: {kind: label_shares, alpha: 0.1}
   normalise: {mean: [0.4914, 0.4822, 0.4465], std: [0.2023, 0.1994, 0.2010]}
 
-model: {name: cnn, channels: [32, 32], kernel: 3, dense: [256, 64], init: kaiming}
+model: {name: cnn, channels: [32, 32], kernel: 3, dense: [256, 64], init: kaiming_hidden}
 
-client: {local_steps: 5, batch_size: 16, lr: 0.0562, augment: [crop, flip], drop_last: true, carry_batches: true}
+client: {local_steps: 5, batch_size: 16, lr: 0.0562, augment: [crop_mean, flip], drop_last: true, carry_batches: true}
 
 participation:
   kind: bernoulli
@@ -51,7 +51,7 @@ card:
     code: github.com/IBM/fedau (config.py, README.md, dataset and model)
     commit: 6e9cce9b2e568666b5c3e0fab8f092a539884d7b
   ours:
-    - the last layer starts by Kaiming's law, as the others; in the authors' code by PyTorch's default
+    - each image is cropped and flipped by a draw of its own; in the authors' code all of a batch by one
     - final values are means of the last ten evaluations
     - FedVARP's and MIFA's forms are those of their papers
   files: >-

@@ -67,6 +67,13 @@ def test_another_round_step_client_or_position_is_another_draw() -> None:
     assert all(sum(a == b for a, b in zip(middles(), other, strict=True)) < 10 for other in others)
 
 
+@pytest.mark.parametrize(("name", "border"), [("crop", -2.0), ("crop_mean", 0.0)])
+def test_a_border_is_black_or_of_the_mean_colour(name: str, border: float) -> None:
+    black = torch.full((1, 1, 1), -2.0)
+    found = Augment((name,), 7, 1).apply(numbered(20), np.array([3]), 0, np.arange(20)[None, None], black)
+    assert found[found < 1].unique().tolist() == [border]
+
+
 def test_what_is_black_follows_the_standardisation() -> None:
     x = np.zeros((6, 2, 5, 5), np.uint8)
     data = replace(ragged((2, 5, 5), np.array([6])), x=x)

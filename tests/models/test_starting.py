@@ -72,6 +72,13 @@ def test_laws_by_the_fan_in_have_their_variance_and_biases_zero(law: Any, varian
     assert not dense["layers.0.bias"].any()
 
 
+def test_kaiming_hidden_leaves_the_last_layer_to_pytorchs_law() -> None:
+    found, kaiming = (tensors(Mlp(hidden=(300, 100), init=law)) for law in ("kaiming_hidden", "kaiming"))
+    assert [name for name in found if (found[name] != kaiming[name]).any()] == ["layers.2.weight", "layers.2.bias"]
+    assert 0.09 < abs(found["layers.2.weight"]).max() <= 0.1
+    assert abs(found["layers.2.bias"]).max() <= 0.1
+
+
 def test_a_law_draws_all_matrices_and_leaves_scales_as_they_are() -> None:
     made = Layout(("w1", "scale", "rnn.weight_hh_l0", "rnn.bias_hh_l0"), ((30, 20), (3,), (60, 20), (60,)))
     own = np.full(made.size, 0.25, np.float32)
