@@ -7,6 +7,7 @@ for the same round discards them and reads the old memories. So a repeated call 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from mmap import MAP_PRIVATE, mmap
 from pathlib import Path
 from typing import Any
 
@@ -196,10 +197,14 @@ class Memory:
     def _grow(self) -> None:
         """Add a block of free slots."""
         shape = (self._rows_per_block, self._format.width)
-        if self.path is None:
-            block: npt.NDArray[Any] = np.empty(shape, self._format.kind)
+        length = self._rows_per_block * self._format.row_bytes
+        block: npt.NDArray[Any]
+        if self.path is None and not self._blocks:
+            # numpy would ask for huge pages: 2 MB for the first row, on each node of each run of a study
+            block = np.ndarray(shape, self._format.kind, mmap(-1, max(1, length), MAP_PRIVATE))
+        elif self.path is None:
+            block = np.empty(shape, self._format.kind)
         else:
-            length = self._rows_per_block * self._format.row_bytes
             offset = len(self._blocks) * length
             with self.path.open("ab") as file:
                 file.truncate(offset + length)  # a hole: the disk fills up as rows are written

@@ -90,14 +90,19 @@ class Cutter:
 
 
 class Streams:
-    """Trains lanes together; what it keeps between rounds is one block of deltas."""
+    """Trains lanes together; what it keeps between rounds is one block of deltas, and who leads."""
 
     def __init__(self) -> None:
         self._pool = np.empty((0, 0), np.float32)
+        self._leads: dict[tuple[Layout, Update], LaneKernel] = {}
 
     def train(self, lanes: Sequence[Lane]) -> Results:
         """Return the results of lanes, which are trained as they are asked for."""
         return Results(self, lanes)
+
+    def lead(self, kernel: LaneKernel) -> LaneKernel:
+        """Return always the same of all kernels that take this one's steps: only its buffers grow to a stream's."""
+        return self._leads.setdefault((kernel.layout, kernel.update), kernel)
 
     def pool(self, rows: int, size: int) -> npt.NDArray[np.float32]:
         """Return rows of d numbers to write into; what they held before is void."""
@@ -208,7 +213,7 @@ def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Excep
         for part in _parts(company):
             count = sum(len(one.rows) for one in part)
             try:
-                found |= _stream(part, pool[:count])
+                found |= _stream(streams.lead(part[0].kernel), part, pool[:count])
             except Exception as error:
                 found |= {one.number: error for one in part}
             pool = pool[count:]
@@ -261,9 +266,10 @@ def _drawn(lanes: Sequence[Lane], given: Mapping[int, Given]) -> list[_Drawn]:
     return found
 
 
-def _stream(part: Sequence[_Drawn], pool: npt.NDArray[np.float32]) -> dict[int, LaneResult | Exception]:
+def _stream(
+    lead: LaneKernel, part: Sequence[_Drawn], pool: npt.NDArray[np.float32]
+) -> dict[int, LaneResult | Exception]:
     """Train the lanes of a part in one stream; their deltas are left in `pool`."""
-    lead = part[0].kernel
     joined = _Joined(part)
     params: Parameters | Tensor = part[0].lane.params
     counts = [len(one.rows) for one in part]
