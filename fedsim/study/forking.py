@@ -17,7 +17,9 @@ from fedsim.core.system.portable import cores_here
 from fedsim.variables import ONE_THREAD
 
 WORTH = 1000
-"""Rounds of all runs together below which the start of more processes would take longer than they save."""
+"""Rounds of all runs together from which more processes save more than their start takes, however light each is."""
+WORTH_S = 10.0
+"""The same of fewer rounds, in seconds of training."""
 LOADED = ["fedsim.study.workers", "fedsim.engine.run.run"]
 """What workers need."""
 LEFT_TO_PARENT = (signal.SIGINT, signal.SIGHUP)

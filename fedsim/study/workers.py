@@ -22,13 +22,14 @@ from typing import Any
 
 from fedsim.analysis.outcome import RunResult
 from fedsim.core.system.garbage import collect_seldom
+from fedsim.core.system.portable import cores_here
 from fedsim.core.system.signals import Signals, Stopped, listener
 from fedsim.scenario import from_dict, to_mapping
 from fedsim.scenario.foreign import objects
 from fedsim.study.batch import CRASHED, Batch, Done, Numbered, RunJob, max_hosts, summary_in
 from fedsim.study.cluster.connection import disconnect
 from fedsim.study.cluster.dealing import run_there
-from fedsim.study.forking import LEFT_TO_PARENT, blocked, context
+from fedsim.study.forking import LEFT_TO_PARENT, WORTH, WORTH_S, blocked, context
 from fedsim.study.lanes import grouping, run_together
 
 GRACE_S = 30.0
@@ -96,6 +97,8 @@ def run_all(
     disconnect()
     places = list(jobs)
     bound = any(objects(job.scenario) for job in jobs.values())
+    if parallel is None and not bound and _few_but_heavy([*jobs.values()], here=here):
+        parallel = cores_here()
     found = grouping([job.scenario for job in jobs.values()], 1 if bound else parallel, lanes=lanes)
     groups = [{places[number]: jobs[places[number]] for number in group} for group in found.groups]
     if say is not None and len(jobs) > 1:
@@ -107,6 +110,22 @@ def run_all(
     with signals.caught(), Batch(signals, hosts) as batch:
         for group in groups:
             run_together({place: batch.job(job) for place, job in group.items()}, done)
+
+
+def _few_but_heavy(jobs: Sequence[RunJob], *, here: bool) -> bool:
+    """Return whether runs are worth all cores though their rounds are few, judged by the first one and the last."""
+    from fedsim.engine.experiment import build
+    from fedsim.engine.run.choosing import training_s
+
+    own = all(job.scenario.engine.kind == "serial" for job in jobs)
+    if not own or len(jobs) == 1 or sum(job.scenario.rounds for job in jobs) >= WORTH:
+        return False
+    if not here and any(job.inputs for job in jobs):
+        return True  # a user's files could bring this process down, and a second worker costs little beside the first
+    try:
+        return any(len(jobs) * training_s(build(job.scenario)) > WORTH_S for job in (jobs[0], jobs[-1]))
+    except Exception:  # the run will meet it again, and tell it as its own
+        return False
 
 
 def _ready(workers: Sequence[_Worker]) -> list[_Worker]:

@@ -156,6 +156,19 @@ def test_runs_are_put_together_by_what_they_share() -> None:
     assert lane_key(from_dict(WORLD | {"client": {"lane": 1}})) is None
 
 
+@pytest.mark.parametrize(("steps", "words"), [(2, "4 runs in one stream"), (20_000, "on 2 processes")])
+def test_few_rounds_take_all_cores_where_they_are_heavy(
+    steps: int, words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def enough(said: str) -> None:
+        raise LookupError(said)
+
+    monkeypatch.setattr("fedsim.study.workers.cores_here", lambda: 2)
+    scenario = from_dict(WORLD | {"compare": RULES[:2], "client": {"local_steps": steps}})
+    with pytest.raises(LookupError, match=words):
+        compare(scenario, seeds=2, out=tmp_path / "study", say=enough)
+
+
 @pytest.mark.full
 def test_a_process_that_dies_takes_no_other_run_of_its_stream_with_it(tmp_path: Path) -> None:
     killed = False
