@@ -66,6 +66,7 @@ def test_runs_that_never_got_there_are_judged_by_the_log_rank_test() -> None:
     fast, never = [Reached(50)] * 4, [Reached(100, censored=True)] * 4
     holds = judge_rounds(claim(metric=ROUNDS, below="b"), fast, never)
     assert (holds.verdict, holds.note) == ("holds", "4 runs never reached the target; log-rank test, p = 0.0082")
+    assert holds.as_json()["seeds"] == 4
     assert judge_rounds(claim(metric=ROUNDS, above="b"), fast, never).verdict == "fails"
     assert judge_rounds(claim(metric=ROUNDS, above="b"), never, fast).verdict == "holds"
     assert judge_rounds(claim(metric=ROUNDS, below="b"), never, never).verdict == "undecided"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Annotated, Any, Literal
 
@@ -156,7 +156,7 @@ def judge_rounds(claim: Claim, ours: Sequence[Reached], theirs: Sequence[Reached
     """
     if not any(one.censored for one in (*ours, *theirs)):
         return _judged(claim, rounds_difference(ours, theirs, claim.times), len(ours))
-    none = paired_difference([], [])
+    none = replace(paired_difference([], []), count=len(ours))  # no difference, but a verdict rests on all seeds
     missed = sum(one.censored for one in (*ours, *theirs))
     never = f"{missed} run{'s' * (missed > 1)} never reached the target"
     if claim.by or claim.times != 1 or claim.side == "within":
