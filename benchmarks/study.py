@@ -76,6 +76,21 @@ def study(first: Path, seeds: int, rounds: int, turns: int) -> str:
     return f"{text}\n\n5 strategies, {seeds} seeds, {rounds} rounds; medians of {turns} turns. {before} (before)."
 
 
+def quickstart(first: Path, turns: int) -> str:
+    """Measure the README's first run against version one's, each as it comes."""
+
+    def seconds(python: Path, root: Path) -> float:
+        with tempfile.TemporaryDirectory() as folder:
+            command = [str(python), "-m", "fedsim", "run", "scenarios/quickstart.yaml", "--out", f"{folder}/run"]
+            began = time.perf_counter()
+            subprocess.run(command, check=True, cwd=root, stdout=subprocess.DEVNULL)
+            return time.perf_counter() - began
+
+    pairs = [(seconds(Path(sys.executable), HERE), seconds(first / ".venv/bin/python", first)) for _ in range(turns)]
+    took, share = median(now for now, _ in pairs), median(now / then for now, then in pairs)
+    return f"The quickstart alone: {took:.1f} s, {share:.2f} of version one's (medians of {turns})."
+
+
 def nodes(turns: int) -> str:
     """Measure W1 in one process with four nodes against one: rounds per second of processor time."""
     workload, ratios = WORKLOADS["W1"], []
@@ -109,6 +124,7 @@ def main() -> None:
     parser.add_argument("--save", action="store_true", help="put what was measured into benchmarks/results.md")
     asked = parser.parse_args()
     found = [study(asked.first.resolve(), asked.seeds, asked.rounds, asked.turns)] if asked.first is not None else []
+    found += [quickstart(asked.first.resolve(), asked.turns)] if asked.first is not None else []
     found += [nodes(asked.turns)] if asked.nodes else []
     text = "\n\n".join(found)
     print(text)
