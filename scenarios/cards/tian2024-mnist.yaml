@@ -34,6 +34,9 @@ card:
     commit: 9ded1adfd8ec09611e8a50bba2dca6d4d038e1b7
   ours:
     - the ratio of variances has no epsilon; the authors' code adds 1e-4 above and below
+    - all nodes step at once, without weight decay, and plain ones count themselves as one neighbour; in the defaults of
+      the authors' code (commit 023fa40) each steps every 8 to 12 ticks, decays by 1e-4, and keeps half of itself
+    - the law of the starting weights, and pixels in [0, 1]
     - topology, number of nodes, images dealt at random, rounds, and the level to which rounds are counted
     - what today's gossip can say, which is the plateau and what the correction does about it on one graph
   seeds: 3
@@ -43,5 +46,12 @@ card:
     - {says: corrected nodes end more accurate than plain ones, metric: node_accuracy_mean, of: corrected, above: plain}
     - {says: a common start has no plateau, metric: rounds_to_target, of: common start, below: plain}
     - {says: the correction does within two points as well as a common start, metric: node_accuracy_mean, of: corrected, within: common start, by: 0.02}
-  hours: {full: 2, quick: 0.1}
-  quick: {rounds: 60, evaluate.every: 10, card.target.value: 0.5}
+  hours: {full: 1.6, quick: 0.1}
+  quick:
+    rounds: 60
+    evaluate.every: 10
+    card.target.value: 0.5
+    # to judge all fifty nodes takes four times as long as to train them
+    compare.0.strategy.evaluate_nodes: 5
+    compare.1.strategy.evaluate_nodes: 5
+    compare.2.strategy.evaluate_nodes: 5

@@ -34,7 +34,7 @@ participation:
 strategy: {name: fedavg}
 
 compare:
-  - {name: waiting, strategy: {name: fedavg}, rounds: 10, client: {lr: 0.01}, participation: {kind: full}}
+  - {name: waiting, strategy: {name: fedavg}, rounds: 10, client: {lr: 0.1}, participation: {kind: full}}
   - {name: not amplified, strategy: {name: fedavg}}
   - {name: amplified, strategy: {name: fedavg, server_optimizer: {kind: amplify, period: 500, factor: 10.0}}}
 
@@ -51,8 +51,7 @@ card:
   ours:
     - 5,000 rounds from the start at a step of 0.001; the authors warm up for 2,000 rounds at 0.1 and go on for 298,000 at
       0.00001, amplified by 10
-    - waiting is a line with a round for each period, in which all 250 clients come; its step is 0.01, the authors' is 0.1,
-      which diverges here from the start without their warm-up
+    - waiting is a line with a round for each period, in which all 250 clients come, at the authors' step of 0.1
     - which 10 of a group's 50 come is drawn anew in every round; the authors walk through permutations of all clients
     - final values are means of the last three evaluations
   seeds: 5
