@@ -45,8 +45,8 @@ def drawn(law: Init, layout: Layout, seed: int, *numbers: int, own: Parameters |
     - `torch`, PyTorch's default for linear and convolution layers: weights and biases U(-b, b) with
       b = 1 / sqrt(fan_in).
     - `kaiming` (He et al., ICCV 2015, eq. 10, for ReLU): weights N(0, 2 / fan_in), biases 0.
-    - `kaiming_hidden`: `kaiming`, but `torch` for the last layer, which no ReLU follows. First logits have a sixth of
-      the variance, and larger steps are stable.
+    - `kaiming_hidden`: `kaiming`, but `torch` for the matrix that is declared last and its bias, which no ReLU
+      follows. First logits have a sixth of the variance, and larger steps are stable.
     - `caffe_xavier`, the filler `xavier` of Caffe (caffe/filler.hpp, its default variance_norm FAN_IN): weights
       U(-b, b) with b = sqrt(3 / fan_in), of variance 1 / fan_in, biases 0.
 
@@ -56,13 +56,12 @@ def drawn(law: Init, layout: Layout, seed: int, *numbers: int, own: Parameters |
     stream = rng.stream(seed, "model", *numbers)
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
     flat = np.ones(layout.size, np.float32) if own is None else own.copy()
-    layers = [name.rpartition(".")[0] for name, shape in shapes.items() if len(shape) > 1]
+    matrices = [name for name, shape in shapes.items() if len(shape) > 1]
     hidden, last = ("kaiming", "torch") if law == "kaiming_hidden" else (law, law)
     for name, view in layout.views(flat).items():
         layer, dot, role = name.rpartition(".")
-        here = last if layer in layers[-1:] else hidden
-        # a bias has the fans of its weight
-        weight = shapes.get(f"{layer}{dot}{role.replace('bias', 'weight')}", view.shape)
+        matrix = f"{layer}{dot}{role.replace('bias', 'weight')}"  # a bias has the law and the fans of its weight
+        here, weight = last if matrix in matrices[-1:] else hidden, shapes.get(matrix, view.shape)
         if "bias" in role and (here != "torch" or len(weight) < 2):
             view[...] = 0.0
         elif len(weight) < 2:

@@ -79,6 +79,12 @@ def test_kaiming_hidden_leaves_the_last_layer_to_pytorchs_law() -> None:
     assert abs(found["layers.2.bias"]).max() <= 0.1
 
 
+def test_of_matrices_in_one_module_only_the_last_is_the_last_layer() -> None:
+    made = Layout(("w1", "w2"), ((30, 20), (5, 30)))
+    found, kaiming = (made.views(Linear(init=law).start(made, 1)) for law in ("kaiming_hidden", "kaiming"))
+    assert [name for name in found if (found[name] != kaiming[name]).any()] == ["w2"]
+
+
 def test_a_law_draws_all_matrices_and_leaves_scales_as_they_are() -> None:
     made = Layout(("w1", "scale", "rnn.weight_hh_l0", "rnn.bias_hh_l0"), ((30, 20), (3,), (60, 20), (60,)))
     own = np.full(made.size, 0.25, np.float32)
