@@ -155,6 +155,7 @@ class ServerSide(RuleStrategy):
             names = (DELTA,) if self.remember else ()
             size = self.layout.size
             # a node asks no more of its trainer than `_Arrived` has, as nothing is trained here
+            # `_Arrived` is no Trainer, but has all that a node asks of one
             self._node = Node(0, _Arrived(self.layout), {name: Memory(size, name=name) for name in names})  # type: ignore[arg-type]
         assert self.state is not None, "begun above"
         self._task = self.tasks(server_round).get(0)
