@@ -16,7 +16,7 @@ import numpy as np
 
 from fedsim.analysis.bands import Band
 from fedsim.analysis.paired import Difference
-from fedsim.core.system.pictures import SOFT, STYLE
+from fedsim.core.system.pictures import SOFT, STYLE, plain_ticks
 from fedsim.metrics.registry import called, reported, unit_words
 
 if TYPE_CHECKING:
@@ -161,6 +161,7 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
         axes.xaxis.set_major_formatter(EngFormatter("B", sep=" "))
     if _wide(panel):
         axes.set_xscale("log")
+        plain_ticks(axes.xaxis)
     axes.margins(x=0.01)
     axes.grid(axis="y", color=GRID, lw=0.8)
     axes.set_axisbelow(True)
@@ -173,15 +174,15 @@ def _wide(panel: Panel) -> bool:
 
 
 def _log_scale(axes: Axes, panel: Panel) -> None:
-    """Make the y axis logarithmic from a little below the lowest mean, with plain numbers where they fit."""
+    """Make the y axis logarithmic from a little below the lowest mean, with plain numbers."""
     from matplotlib.ticker import LogLocator, NullFormatter
 
     low, high = panel.range
     axes.set_yscale("log")
+    plain_ticks(axes.yaxis)
     axes.set_ylim(bottom=low / 1.35)
     if high / low < 100:
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-        axes.yaxis.set_major_formatter(lambda value, _: f"{value:g}")
         axes.yaxis.set_minor_formatter(NullFormatter())
 
 

@@ -8,11 +8,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+from matplotlib.figure import Figure
 
 import fedsim
 from fedsim.analysis.bands import band
 from fedsim.analysis.curves.over import over_bytes
-from fedsim.analysis.figures import Panel, draw
+from fedsim.analysis.figures import Panel, compose, draw
 from fedsim.analysis.page.page import page
 
 ROUNDS = np.array([1, 2, 3, 4])
@@ -59,3 +60,15 @@ def test_a_comparison_of_codecs_draws_them_over_bytes_by_itself(tmp_path: Path) 
     assert found.panels[-1].title == "test accuracy over bytes"
     told = (tmp_path / "all" / "comparison.html").read_text()
     assert re.search("test accuracy over bytes", told)
+
+
+def test_logarithmic_axes_show_numbers_and_no_tex() -> None:
+    ends = {"short": 10, "long": 10_000}
+    curves = {label: band([(np.array([1, end]), np.array([1e2, 1e-5]))] * 2) for label, end in ends.items()}
+    figure = Figure()
+    compose(figure, "s", [Panel("loss", curves, "test_loss", over="bytes_up")])
+    axes = figure.axes[0]
+    shown = [one.get_text() for axis in (axes.xaxis, axes.yaxis) for one in axis.get_ticklabels(which="both")]
+    assert axes.get_xscale() == axes.get_yscale() == "log"
+    assert "100" in shown
+    assert "$" not in "".join(shown)

@@ -21,3 +21,11 @@ STYLE: dict[Any, Any] = {
     "ytick.color": INK,
     "legend.frameon": False,
 }
+
+
+def plain_ticks(axis: Any) -> None:
+    """Label a logarithmic axis with plain numbers: its own labels are TeX, which `STYLE` leaves as it is written."""
+    from matplotlib.ticker import LogFormatter
+
+    axis.set_major_formatter(lambda value, _: f"{value:g}")
+    axis.set_minor_formatter(LogFormatter())

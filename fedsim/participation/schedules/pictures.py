@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core.contracts import Vector
-from fedsim.core.system.pictures import INK, SOFT, STYLE
+from fedsim.core.system.pictures import INK, SOFT, STYLE, plain_ticks
 from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, correlations, label_shares
 
 if TYPE_CHECKING:
@@ -175,6 +175,7 @@ def draw_gaps(axes: Axes, found: ScheduleSummary) -> None:
     )
     if longest > 12 and bars.max() > 30 * max(float(np.median(bars[bars > 0])), 1e-12):
         axes.set_yscale("log")
+        plain_ticks(axes.yaxis)
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.grid(axis="y", color="#E8E8E8", lw=0.8)
     axes.set_axisbelow(True)
