@@ -165,7 +165,7 @@ class Comparison:
     @cached_property
     def _series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
         """(metric, label) -> seed -> (rounds, values), for the metrics of the measures."""
-        wanted = {SENT, *(measure.metric for measure in self._known)} | ({self.asked.metric} if self.asked else set())
+        wanted = {*SENT, *(one.metric for one in self._known)} | ({self.asked.metric} if self.asked else set())
         found: dict[tuple[str, str], dict[int, tuple[Any, Any]]] = {}
         frame = self._frame(sorted(wanted))
         for key, rows in frame.sort_values("round").groupby(["metric", "label", "seed"], sort=False):
@@ -338,7 +338,7 @@ class Comparison:
             rows = {label: s.difference for label, s in self.summaries[name].items() if s.difference is not None}
             if any(found.count for found in rows.values()):
                 panels.insert(2, Forest(f"{titles[name].title}: paired difference to {self.baseline}", rows))
-            sent = {label: self.series(SENT, label) for label in self.labels}
+            sent = {label: next(filter(None, (self.series(m, label) for m in SENT)), []) for label in self.labels}
             bytes_too = over_bytes(panels[0], sent) if isinstance(panels[0], Panel) else None
             panels += [] if bytes_too is None else [bytes_too]
         return panels

@@ -72,3 +72,14 @@ def test_logarithmic_axes_show_numbers_and_no_tex() -> None:
     assert axes.get_xscale() == axes.get_yscale() == "log"
     assert "100" in shown
     assert "$" not in "".join(shown)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
+def test_gossip_is_drawn_over_what_its_nodes_send_each_other(tmp_path: Path) -> None:
+    lines = [{"name": k, "strategy": {"name": "gossip", "topology": {"kind": k}}} for k in ("ring", "complete")]
+    world = {"name": "g", "rounds": 2, "data": {"dataset": "digits", "clients": 4}, "model": {"name": "linear"}}
+    last = fedsim.compare(world | {"compare": lines}, seeds=[1], out=tmp_path / "all").panels[-1]
+    assert isinstance(last, Panel)
+    message = 650 * 4 + 2 * 8  # the model, and two moments in float64
+    assert [curve.rounds[-1] for curve in last.curves.values()] == [2 * edges * message for edges in (8, 12)]

@@ -12,7 +12,9 @@ from fedsim.analysis.figures import Panel
 from fedsim.metrics.registry import reported
 
 Measured = tuple[Rounds, Vector]
-SENT = "bytes_up"
+UP = "bytes_up"
+SENT = ("bytes_exchanged", UP)
+"""What clients send is the first of these that a line has: in gossip only reports go up, and models to neighbours."""
 ALIKE = 1.01
 """Lines whose bytes differ by no more than this factor say nothing over bytes that they do not say over rounds."""
 
@@ -41,8 +43,8 @@ def over_bytes(panel: Panel, sent: Mapping[str, Sequence[Measured]]) -> Panel | 
 
     `sent` are the bytes of each round, for each seed of a line.
     """
-    curves = {label: over(curve, SENT, sent[label]) for label, curve in panel.curves.items()}
+    curves = {label: over(curve, UP, sent[label]) for label, curve in panel.curves.items()}
     last = [float(curve.rounds[-1]) if len(curve.rounds) else 0.0 for curve in curves.values()]
     if len(last) < 2 or min(last) <= 0 or max(last) <= ALIKE * min(last):
         return None
-    return replace(panel, title=f"{panel.title} over bytes", curves=curves, over=SENT)
+    return replace(panel, title=f"{panel.title} over bytes", curves=curves, over=UP)
