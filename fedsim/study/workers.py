@@ -97,23 +97,27 @@ def run_all(
     disconnect()
     places = list(jobs)
     bound = any(objects(job.scenario) for job in jobs.values())
-    if parallel is None and not bound and _few_but_heavy([*jobs.values()], here=here):
+    batch = Batch(signals, max_hosts([job.scenario for job in jobs.values()]))
+    if parallel is None and not bound and _few_but_heavy([*jobs.values()], batch, here=here):
         parallel = cores_here()
     found = grouping([job.scenario for job in jobs.values()], 1 if bound else parallel, lanes=lanes)
     groups = [{places[number]: jobs[places[number]] for number in group} for group in found.groups]
     if say is not None and len(jobs) > 1:
         say(str(found))
     if not bound and not (here and found.parallel == 1):
+        del batch  # and its data: workers load their own
         run_jobs(groups, found.parallel, signals, done, load)
         return
-    hosts = max_hosts([job.scenario for job in jobs.values()])
-    with signals.caught(), Batch(signals, hosts) as batch:
+    with signals.caught(), batch:
         for group in groups:
             run_together({place: batch.job(job) for place, job in group.items()}, done)
 
 
-def _few_but_heavy(jobs: Sequence[RunJob], *, here: bool) -> bool:
-    """Return whether runs are worth all cores though their rounds are few, judged by the first one and the last."""
+def _few_but_heavy(jobs: Sequence[RunJob], batch: Batch, *, here: bool) -> bool:
+    """Return whether runs are worth all cores though their rounds are few.
+
+    The first run of the lowest seed and its last are judged: the `batch` keeps their data, with which it will begin.
+    """
     from fedsim.engine.experiment import build
     from fedsim.engine.run.choosing import training_s
 
@@ -122,8 +126,11 @@ def _few_but_heavy(jobs: Sequence[RunJob], *, here: bool) -> bool:
         return False
     if not here and any(job.inputs for job in jobs):
         return True  # a user's files could bring this process down, and a second worker costs little beside the first
+    seed = min(job.scenario.seed for job in jobs)
+    first, *others = (job for job in jobs if job.scenario.seed == seed)
+    built = (build(job.scenario, batch.data(job.scenario, job.inputs), job.inputs) for job in (*others[-1:], first))
     try:
-        return any(len(jobs) * training_s(build(job.scenario)) > WORTH_S for job in (jobs[0], jobs[-1]))
+        return any(len(jobs) * training_s(one) > WORTH_S for one in built)
     except Exception:  # the run will meet it again, and tell it as its own
         return False
 
