@@ -25,7 +25,10 @@ STYLE: dict[Any, Any] = {
 
 def plain_ticks(axis: Any) -> None:
     """Label a logarithmic axis with plain numbers: its own labels are TeX, which `STYLE` leaves as it is written."""
-    from matplotlib.ticker import LogFormatter
+
+    def between(value: float, _: int) -> str:
+        low, high = axis.get_view_interval()
+        return f"{value:g}" if high < 10 * low and f"{value:e}"[0] in "25" else ""  # where no power of ten may be seen
 
     axis.set_major_formatter(lambda value, _: f"{value:g}")
-    axis.set_minor_formatter(LogFormatter())
+    axis.set_minor_formatter(between)
