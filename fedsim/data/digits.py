@@ -5,11 +5,13 @@ from __future__ import annotations
 import gzip
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
 
 import numpy as np
+import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
@@ -56,14 +58,20 @@ class Digits:
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the images out of the installed scikit-learn, without importing it (that takes seconds)."""
-        with gzip.open(_bundled_file(), "rt") as lines:
-            table = np.loadtxt(lines, delimiter=",", dtype=np.int64)
+        table = _table(_bundled_file())
         x = table[:, :64].astype(np.uint8).reshape(-1, 1, 8, 8)
-        y = np.ascontiguousarray(table[:, 64])
+        y = table[:, 64].copy()
         train = hold_out(y, self.test_fraction, seed)
         # ink is counted up to 16
         dealt = deal_out(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)
         return normalised(apart(dealt, self.test_per_client, seed), self.normalise)
+
+
+@cache
+def _table(file: Path) -> npt.NDArray[np.int64]:
+    """Return the pixels and the label of every image, (1797, 65); read once for all seeds of a study."""
+    with gzip.open(file, "rt") as lines:
+        return np.loadtxt(lines, delimiter=",", dtype=np.int64)
 
 
 def _bundled_file() -> Path:
