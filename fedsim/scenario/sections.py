@@ -149,7 +149,7 @@ class Auto:
     """Whatever is quickest: one process where little is to be done, else processes on this machine's cores.
 
     It decides when the run starts, by cores and predicted work, and says what it took; no choice changes a bit. With an
-    `address` it is Ray, there. `processes` and `serial` say which; GPUs want `ray`.
+    `address` or `gpus_per_host` it is Ray. A GPU has other bits, and so is never taken unasked.
     """
 
     kind: Literal["auto"] = "auto"
@@ -159,10 +159,20 @@ class Auto:
     """Processes that run the nodes, where there are several: 1 to nodes; the default, and auto, is one per core."""
     address: str | None = None
     """A Ray cluster to run on: auto (that of this machine), or host:port; null: this machine, without Ray."""
+    gpus_per_host: Annotated[float, Ge(0)] = field(default=0.0, metadata=LATER)
+    """GPUs for each host; fractions share one."""
+
+    @property
+    def on_ray(self) -> Ray | None:
+        """The engine that it stands for where it asks for what only Ray has: a cluster, or GPUs."""
+        if self.address is None and not self.gpus_per_host:
+            return None
+        address = self.address or "local"
+        return Ray(nodes=self.nodes, hosts=self.hosts, address=address, gpus_per_host=self.gpus_per_host)
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that exclude each other."""
-        yield from Ray(nodes=self.nodes, hosts=self.hosts, address=self.address or "local").problems()
+        yield from (self.on_ray or Processes(nodes=self.nodes, hosts=self.hosts)).problems()
 
 
 @dataclass(frozen=True, kw_only=True)

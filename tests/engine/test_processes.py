@@ -15,6 +15,8 @@ from fedsim.engine.experiment import build
 from fedsim.engine.run import choosing
 from fedsim.engine.run.choosing import choose, training_s
 from fedsim.engine.run.run import resume
+from fedsim.scenario import Auto, Ray
+from fedsim.study.batch import Planned
 
 WORLD: dict[str, Any] = {
     "name": "processes",
@@ -69,6 +71,14 @@ def test_an_address_is_ray_there_and_hosts_are_a_bound() -> None:
     assert choice(engine={"kind": "auto", "hosts": 1})[1].startswith("serial: there is one host")
     with pytest.raises(ScenarioError, match=r"engine\.address: must be local, auto or host:port, got 'nowhere'"):
         read(WORLD | {"engine": {"kind": "auto", "address": "nowhere"}}, {})
+
+
+@pytest.mark.parametrize("address", [None, "head:6379"])
+def test_gpus_are_ray_for_a_run_and_for_those_of_a_study(address: str | None) -> None:
+    scenario = read(WORLD | {"engine": {"kind": "auto", "nodes": 2, "gpus_per_host": 0.5, "address": address}}, {})
+    assert isinstance(scenario.engine, Auto)
+    wanted = Ray(nodes=2, gpus_per_host=0.5, address=address or "local")
+    assert choose(build(scenario), scenario.engine)[0] == Planned.of("one", scenario).scenario.engine == wanted
 
 
 def test_what_was_taken_is_in_the_summary(tmp_path: Path) -> None:

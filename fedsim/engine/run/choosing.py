@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from dataclasses import replace
 
 import numpy as np
 
@@ -27,8 +28,10 @@ FLOPS = 5e9
 def choose(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ray, str]:
     """Return the engine of a run that leaves it open, and why, in words with what it would be otherwise."""
     nodes, cores = experiment.num_nodes, cores_here()
-    if asked.address is not None:
-        there = Ray(nodes=nodes, hosts=asked.hosts, address=asked.address)
+    if asked.on_ray is not None:
+        there = replace(asked.on_ray, nodes=nodes)
+        if asked.address is None:
+            return there, "ray on this machine, as GPUs are asked for; without them it is serial or processes"
         return there, f"ray at {asked.address}, as there is an address; without one it is this machine"
     hosts = min(nodes, asked.hosts if isinstance(asked.hosts, int) else cores)
     serial, several = Serial(nodes=nodes), Processes(nodes=nodes, hosts=hosts)
