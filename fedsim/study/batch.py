@@ -16,7 +16,7 @@ from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFin
 from fedsim.core.config.inputs import Input, changes, hold, place_of
 from fedsim.core.system.files import possible, remove_temporaries, told_plainly
 from fedsim.engine.round.waiting import Play, alone
-from fedsim.engine.run.folder import LOCK, NOTE, SCENARIO, Note, RunFolder
+from fedsim.engine.run.folder import LOCK, NOTE, SCENARIO, Note, RunFolder, wait_for_writers
 from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import (
@@ -46,6 +46,8 @@ RESULTS = ("comparison.json", "sweep.csv", "phase.csv", STORE, "tuning")
 """What a folder of many runs holds beside their own folders."""
 CRASHED = 1
 """Exit code of a run whose process died, or met a mistake of ours."""
+GRACE_S = 30.0
+"""How long a worker may take to save its runs after SIGTERM, before it is killed."""
 
 
 @dataclass(frozen=True)
@@ -64,10 +66,7 @@ class Planned:
     def __post_init__(self) -> None:
         engine = self.scenario.engine
         if isinstance(engine, Auto):
-            there: Serial | Ray = Serial(nodes=engine.nodes)
-            if engine.address is not None:
-                there = Ray(nodes=engine.nodes, hosts=engine.hosts, address=engine.address)
-            engine = there
+            engine = engine.on_ray or Serial(nodes=engine.nodes)
         if isinstance(engine, Ray) and engine.address != "local" and not engine.placed:
             object.__setattr__(self, "cluster", engine.address)
             engine = Serial(nodes=engine.nodes)
@@ -209,6 +208,7 @@ def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
         path.mkdir(parents=True, exist_ok=True)
     held = RunFolder(path)
     try:
+        wait_for_writers(path.glob(f"*/{LOCK}"), GRACE_S)  # workers of a study that was just killed may still save
         tidy(path)
         with kept_open():
             yield path

@@ -2,7 +2,7 @@
 
 Workers are children of a clean process, never of this one, so that each has its own Ray session and no thread missing.
 Ctrl-C in a terminal reaches every process there; workers leave it to their parent, which ends them by SIGTERM: a run
-under way is then saved as after any interrupt. A worker whose parent is gone ends after its run.
+under way is then saved as after any interrupt. A worker whose parent is killed does the same by itself.
 """
 
 from __future__ import annotations
@@ -11,10 +11,13 @@ import gc
 import os
 import signal
 import sys
+import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
+from multiprocessing import parent_process
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from types import ModuleType
@@ -26,14 +29,11 @@ from fedsim.core.system.portable import cores_here
 from fedsim.core.system.signals import Signals, Stopped, listener
 from fedsim.scenario import from_dict, to_mapping
 from fedsim.scenario.foreign import objects
-from fedsim.study.batch import CRASHED, Batch, Done, Numbered, RunJob, max_hosts, summary_in
+from fedsim.study.batch import CRASHED, GRACE_S, Batch, Done, Numbered, RunJob, max_hosts, summary_in
 from fedsim.study.cluster.connection import disconnect
 from fedsim.study.cluster.dealing import run_there
 from fedsim.study.forking import LEFT_TO_PARENT, WORTH, WORTH_S, blocked, context
 from fedsim.study.lanes import grouping, run_together
-
-GRACE_S = 30.0
-"""How long a worker may take to save its run after SIGTERM, before it is killed."""
 
 
 def run_jobs(groups: Sequence[Numbered], parallel: int, signals: Signals, done: Done, load: Sequence[str] = ()) -> None:
@@ -239,6 +239,16 @@ def _without_script() -> Iterator[None]:
         sys.modules["__main__"] = main
 
 
+def _end_with_study() -> None:
+    """Wait until the study's own process is gone; then do what it would have done: ask this one to end, and kill it."""
+    study = parent_process()
+    assert study is not None, "a worker was started by somebody"
+    study.join()
+    os.kill(os.getpid(), signal.SIGTERM)
+    time.sleep(GRACE_S)
+    os._exit(CRASHED)
+
+
 def _work(connection: Connection, hosts: int, environment: Mapping[str, str]) -> None:
     """Run what comes through the connection until its other end is closed; `environment` is the study's."""
     gc.freeze()  # so that a collection touches, and so copies, nothing of the parent's
@@ -247,6 +257,7 @@ def _work(connection: Connection, hosts: int, environment: Mapping[str, str]) ->
     os.environ.update(environment)
     signals = listener()  # the one that a Ray session hands signals back to
     signals.led = True
+    threading.Thread(target=_end_with_study, daemon=True).start()
 
     def done(place: int, found: RunResult) -> None:
         connection.send((place, found.status, found.exit_code, found.error))

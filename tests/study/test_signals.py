@@ -7,11 +7,13 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from benchmarks.victims import until
+from fedsim.study.batch import batch_folder
 
 ENDLESS = """\
 name: endless
@@ -35,4 +37,21 @@ def test_all_runs_under_way_are_saved(signum: signal.Signals, code: int, tmp_pat
         _, errors = study.communicate()
     assert (study.returncode, "say the same again to go on" in errors) == (code, True)
     ends = [json.loads(path.read_text()) for path in tmp_path.glob("all/*/summary.json")]
+    assert [(end["status"], end["rounds"] >= 3) for end in ends] == [("interrupted", True)] * 2
+
+
+@pytest.mark.slow
+def test_workers_of_a_killed_study_save_their_runs_and_the_next_study_waits_for_that(tmp_path: Path) -> None:
+    (tmp_path / "s.yaml").write_text(ENDLESS)
+    command = [sys.executable, "-m", "fedsim", "compare", "s.yaml", "--seeds", "1", "--parallel", "2", "--out", "all"]
+    with subprocess.Popen(command, cwd=tmp_path, start_new_session=True) as study:
+        try:
+            assert until(lambda: sum(path.read_text().count("\n") > 3 for path in tmp_path.glob("all/*/*.csv")) == 2)
+            study.kill()  # this process alone
+            study.wait()
+            with batch_folder(tmp_path / "all", "unused"):
+                ends = [json.loads(path.read_text()) for path in tmp_path.glob("all/*/summary.json")]
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(study.pid, signal.SIGKILL)
     assert [(end["status"], end["rounds"] >= 3) for end in ends] == [("interrupted", True)] * 2

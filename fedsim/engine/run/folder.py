@@ -7,7 +7,8 @@ import io
 import json
 import os
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -129,6 +130,23 @@ def _locked(path: Path) -> int:
         os.close(file)
         raise LockedError(f"{path}: locked by process {holder}, which is writing a run there") from None
     return file
+
+
+def wait_for_writers(locks: Iterable[Path], patience_s: float) -> None:
+    """Wait until nobody holds these lock files, or for so long in all."""
+    until = time.monotonic() + patience_s
+    for path in locks:
+        while _taken(path) and time.monotonic() < until:
+            time.sleep(0.05)
+
+
+def _taken(path: Path) -> bool:
+    try:
+        with path.open("r+b") as file:
+            lock(file.fileno())
+    except OSError as error:  # any other: the file went with its holder, or the run will tell what is wrong with it
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 def params_sha256(params: Parameters) -> str:
