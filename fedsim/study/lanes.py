@@ -7,10 +7,11 @@ error, a divergence, an early end, is its own: the others go on without it.
 from __future__ import annotations
 
 import traceback
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from math import ceil
 from signal import SIGINT, SIGTERM
 from time import perf_counter
 
@@ -18,6 +19,7 @@ from fedsim.analysis.outcome import RunResult
 from fedsim.clients.kernels.stream import Lane, Streams
 from fedsim.clients.kernels.update import Update
 from fedsim.clients.node import Turn, finished, lanes
+from fedsim.core.system.garbage import Litter
 from fedsim.core.system.signals import Stopped
 from fedsim.engine.nodes.grid import Collected
 from fedsim.engine.nodes.serial import SerialGrid
@@ -28,6 +30,12 @@ from fedsim.study.forking import processes
 
 MOST = 64
 """Runs in one stream at most: with so many no client waits for company."""
+ROOM_BYTES = 512 << 20
+"""Where the runs under way in a process are predicted to hold so much, the rest of their stream waits for their end."""
+PIECES = 3
+"""Streams for each process, about, where runs are of several kinds: nobody knows which kind takes longest."""
+_ENDED = Litter()
+"""What runs that have ended in this process may still hold."""
 Done = Callable[[int, RunResult], None]
 Step = Callable[[], Wanted]
 
@@ -95,8 +103,8 @@ def grouping(scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool
     for places in kin.values():
         # runs of one seed follow each other: its data are loaded once
         places.sort(key=lambda place: (scenarios[place].seed, place))
-        # a single kind of run is cut for all processes; of several kinds, each is work for one
-        parts = min(len(places), max(count if len(kin) == 1 else 1, -(-len(places) // most)))
+        among = min(count, ceil(PIECES * count * len(places) / len(scenarios)))  # processes that share this kind
+        parts = min(len(places), among * ceil(len(places) / (most * among)))
         cuts = [round(part * len(places) / parts) for part in range(parts + 1)]
         groups += [tuple(places[first:last]) for first, last in pairwise(cuts)]
     groups.sort(key=lambda group: group[0])
@@ -106,25 +114,35 @@ def grouping(scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool
 def run_together(plays: Mapping[int, Play[RunResult]], done: Done) -> None:
     """Drive runs to their ends, in step; call `done` with the number and the result of each as it ends.
 
-    Raises Stopped after a signal, when all of them have been saved.
+    They begin in their order, as many at a time as there is room for, and one at least.
+
+    Raises Stopped after a signal, when all that have begun have been saved.
     """
-    _Company(plays, done).drive()
+    queue = deque(plays.items())
+    while queue:
+        _ENDED.clear_above(ROOM_BYTES // 4)
+        _ENDED.nbytes += _Company(done).drive(queue)
 
 
 class _Company:
     """Runs that are driven together, and what each waits for."""
 
-    def __init__(self, plays: Mapping[int, Play[RunResult]], done: Done) -> None:
-        self._plays = dict(plays)
+    def __init__(self, done: Done) -> None:
+        self._plays: dict[int, Play[RunResult]] = {}
         self._done = done
         self._waiting: dict[int, Wanted] = {}
         self._streams = Streams()
 
-    def drive(self) -> None:
-        """Advance all runs round by round until the last one has ended."""
+    def drive(self, queue: deque[tuple[int, Play[RunResult]]]) -> int:
+        """Take the first runs out of a queue and advance them until the last one has ended; return the bytes held."""
+        held: dict[int, int] = {}
         try:
-            for number, play in self._plays.items():
+            while queue and sum(held.values()) < ROOM_BYTES:
+                number, play = queue.popleft()
+                self._plays[number] = play
                 self._go_on(number, play.__next__)
+                if number in self._waiting:
+                    held |= self._waiting[number].grid.footprint
             while self._waiting:
                 self._advance()
         except KeyboardInterrupt as stop:
@@ -133,6 +151,7 @@ class _Company:
         except BrokenPipeError:  # nobody hears of results any more
             self._end(Stopped(SIGTERM))
             raise
+        return sum(held.values())
 
     def _go_on(self, number: int, step: Step) -> None:
         """Let one run go on until it waits again or ends."""

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from collections.abc import Iterator
 from multiprocessing import active_children
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 import pytest
 
 import fedsim
 from fedsim.clients.kernels.stream import Results
+from fedsim.clients.node import Node
 from fedsim.clients.training import Trainer
 from fedsim.core.system.signals import Stopped, listener
 from fedsim.metrics.summary import read_summary
@@ -154,6 +157,42 @@ def test_runs_are_put_together_by_what_they_share() -> None:
     assert max(len(group) for group in grouping(scenarios, 1, most=3).groups) == 3
     assert grouping(scenarios, 1, lanes=False) == Grouping(tuple((place,) for place in range(8)), 1)
     assert lane_key(from_dict(WORLD | {"client": {"lane": 1}})) is None
+
+
+@pytest.mark.parametrize(
+    ("kinds", "parallel", "sizes"),
+    [
+        ((12, 3), 2, [6, 6, 2, 1]),
+        ((16, 1), 8, [2] * 8 + [1]),
+        ((4,) * 6, 2, [4] * 6),
+        ((132,), 2, [33] * 4),
+    ],
+)
+def test_every_process_has_its_part_of_the_work(kinds: tuple[int, ...], parallel: int, sizes: list[int]) -> None:
+    scenarios = [from_dict(WORLD | {"client": {"local_steps": steps + 1}}) for steps in range(len(kinds))]
+    found = grouping([one for one, count in zip(scenarios, kinds, strict=True) for _ in range(count)], parallel)
+    assert (found.parallel, [len(group) for group in found.groups]) == (parallel, sizes)
+
+
+def test_runs_without_room_wait_until_those_before_are_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    living, counts, begin = WeakSet[Trainer](), list[int](), Node.begin
+
+    def counted(node: Node, task: Any) -> Any:
+        living.add(node.trainer)
+        counts.append(len(living))
+        return begin(node, task)
+
+    scenario = from_dict(WORLD | {"compare": [{"name": "mifa"}], "model": {"name": "mlp", "hidden": [300]}})
+    compare(scenario, seeds=5, out=tmp_path / "at once", parallel=1)
+    monkeypatch.setattr(Node, "begin", counted)
+    monkeypatch.setattr("fedsim.study.lanes.ROOM_BYTES", 12 << 20)  # a run holds some 8 MB
+    gc.disable()
+    try:
+        compare(scenario, seeds=5, out=tmp_path / "in turn", parallel=1)
+    finally:
+        gc.enable()
+    assert max(counts) == 2
+    assert hashes(tmp_path / "in turn") == hashes(tmp_path / "at once")
 
 
 @pytest.mark.parametrize(("steps", "words"), [(2, "4 runs in one stream"), (20_000, "on 2 processes")])

@@ -19,6 +19,19 @@ def collect_seldom() -> None:
     gc.set_threshold(YOUNG)
 
 
+class Litter:
+    """Bytes that were let go of in cycles. The collector counts objects, and leaves a few large arrays for long."""
+
+    def __init__(self) -> None:
+        self.nbytes = 0
+
+    def clear_above(self, most: int) -> None:
+        """Collect, where there is more than `most`; that takes a tenth of a second."""
+        if self.nbytes > most:
+            gc.collect()
+            self.nbytes = 0
+
+
 def leave_to_the_system() -> None:
     """Spare a process that is about to end its last collections.
 

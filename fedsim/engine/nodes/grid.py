@@ -95,6 +95,8 @@ class NodeGrid(FixedGrid):
         super().__init__(num_nodes)
         self.notice: Notice = notice or unheard
         self.chosen = ""
+        self.footprint: Mapping[int, int] = {}
+        """The bytes that the run is predicted to hold, by the id of their owner."""
         self.host_seconds: dict[str, float] = {}
         self.served: dict[str, list[int]] = {}
         self._sent: dict[str, Message] = {}

@@ -68,6 +68,17 @@ def memory_need(experiment: Experiment, folder: Path) -> MemoryNeed | None:
     return MemoryNeed(min(count, seen), each, scenario.memory.tier, free)
 
 
+def footprint(experiment: Experiment, need: MemoryNeed | None) -> dict[int, int]:
+    """Predict the bytes that a run in one process holds, roughly, by the id of their owner: runs may share data."""
+    trainer, data, nodes = experiment.trainer, experiment.data, experiment.num_nodes
+    # a memory is written beside the one that it replaces
+    memories = 2 * need.total if need is not None and need.tier == "ram" else 0
+    # in float64: three sums a node, the server's own, and weights and delta (float32 both) of each client in a lane
+    vectors = 3 * nodes + 8 + min(trainer.group, -(-data.num_clients // nodes))
+    own = memories + 8 * trainer.layout.total * vectors
+    return {id(experiment): own, id(data): getattr(data, "nbytes", 0)}  # data of somebody's own need not tell
+
+
 def check_memory(experiment: Experiment, folder: Path) -> MemoryNeed | None:
     """Refuse a run whose memories cannot fit.
 

@@ -15,7 +15,7 @@ from fedsim.core.system.portable import cores_here
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.nodes.grid import NodeGrid
 from fedsim.engine.round.rounds import Rounds
-from fedsim.engine.run.capacity import check_memory
+from fedsim.engine.run.capacity import check_memory, footprint
 from fedsim.engine.run.choosing import choose
 from fedsim.participation.environment import Environment
 from fedsim.scenario import Auto, Flower, Processes, Ray, Serial
@@ -47,13 +47,13 @@ def open_grid(
     `flower` is the grid of a Flower app that this run is part of, `zygote` the parent of host processes, started ahead.
     `notice` is told what is being waited for, and of hosts that are lost.
     """
-    check_memory(experiment, folder)
+    need = check_memory(experiment, folder)
     engine, why = experiment.scenario.engine, ""
     if isinstance(engine, Auto):
         engine, why = choose(experiment, engine)
         log.info("engine: %s", why)
     with _open(experiment, engine, folder, ray, notice, flower, zygote) as grid:
-        grid.chosen = why
+        grid.chosen, grid.footprint = why, footprint(experiment, need)
         yield grid
 
 
