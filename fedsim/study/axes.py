@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from math import isfinite
 from typing import Any
 
@@ -11,7 +12,7 @@ import numpy as np
 
 from fedsim.analysis.phase.cells import Axis
 from fedsim.core import ScenarioError
-from fedsim.scenario import as_plain, plain_text
+from fedsim.scenario import Scenario, as_plain, override, plain_text
 from fedsim.scenario.messages import did_you_mean, show
 
 WORLD = (
@@ -53,7 +54,7 @@ def parse_axis(option: str, text: str, count: int) -> Axis:
     if not equals or not key or not given:
         raise ScenarioError(f"{option}: write KEY=a..b or KEY=a,b,c, for instance {EXAMPLE}; got {show(text)}")
     if ".." in given:
-        return _axis(option, key, *_ranged(option, key, given, count))
+        return _ranged(option, key, given, count)
     read = plain_text(f"[{given}]")
     if not isinstance(read, list):
         raise ScenarioError(f"{option} {text}: the values cannot be read; write them as in a scenario")
@@ -74,8 +75,8 @@ def axis(option: str, given: str | Mapping[str, Any], count: int) -> Axis:
     return _axis(option, key, [as_plain(value, key) for value in values])
 
 
-def _ranged(option: str, key: str, text: str, count: int) -> tuple[list[Any], bool]:
-    """Return the values of a range, to three digits, and whether they go by ratio."""
+def _ranged(option: str, key: str, text: str, count: int) -> Axis:
+    """Return the axis of a range, its values to three digits."""
     found = re.fullmatch(r"(.+?)\.\.(.+?)(?::(log|linear))?", text)
     ends = [plain_text(part) for part in found.groups()[:2]] if found else []
     numbers = [end for end in ends if isinstance(end, int | float) and not isinstance(end, bool) and isfinite(end)]
@@ -89,11 +90,24 @@ def _ranged(option: str, key: str, text: str, count: int) -> tuple[list[Any], bo
         raise ScenarioError(f"{option} {key}: steps by ratio are for numbers above 0, got {text}")
     ratio = found[3] == "log" or (found[3] is None and positive and max(first, last) >= SPAN * min(first, last))
     values = (np.geomspace if ratio else np.linspace)(first, last, count).tolist()
+    fine = [float(f"{value:.3g}") for value in values[:-1]] + [float(last)]  # the last one as it was written
     if isinstance(first, int) and isinstance(last, int):
-        # whole numbers that lie close together round to the same
-        return list(dict.fromkeys(round(value) for value in values)), ratio
-    # the last one as it was written, not to three digits
-    return [float(f"{value:.3g}") for value in values[:-1]] + [float(last)], ratio
+        # numbers that lie close together round to the same
+        whole = _axis(option, key, list(dict.fromkeys(round(value) for value in values)), ratio)
+        return replace(whole, finer=tuple(dict.fromkeys(fine)))
+    return _axis(option, key, fine, ratio)
+
+
+def fitted(axis: Axis, scenario: Scenario) -> Axis:
+    """Return an axis that has whole numbers only where its key takes no others, however its ends were written."""
+    between = next((value for value in axis.finer if not value.is_integer()), None)
+    if between is None:
+        return axis
+    try:
+        override(scenario, [(axis.key, between)])
+    except ScenarioError:
+        return axis
+    return Axis(axis.key, axis.finer, axis.ratio)
 
 
 def _axis(option: str, key: str, values: list[Any], ratio: bool = False) -> Axis:

@@ -35,6 +35,7 @@ from fedsim.scenario import OF_A_STUDY, Scenario, override, slug, to_mapping
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import deliver
 from fedsim.strategies.fedavg import FedAvg
+from fedsim.study.axes import fitted
 from fedsim.study.batch import Planned, RunJob, batch_folder, mapping_key, plan_key, recognised, run_folders
 from fedsim.study.strategies import Blocks, lineup, read_with_strategies, with_strategy
 from fedsim.study.workers import run_all
@@ -135,6 +136,7 @@ def phase(
         raise ScenarioError("--seeds: a map needs at least 2, or nothing in it is certain")
     if x.key == y.key:
         raise ScenarioError(f"--y: {x.key} is the key of --x already")
+    x, y = fitted(x, scenario), fitted(y, scenario)
     rules = _named(lineup(scenario))
     places = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
     worlds = _worlds(scenario, x, y, places, tuple(rules.values()), probes)

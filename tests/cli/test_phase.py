@@ -132,3 +132,10 @@ def test_a_wrong_option_is_one_line_that_names_it(
     said = capsys.readouterr().err.strip().splitlines()
     assert len(said) == 1
     assert said[0].startswith(line)
+
+
+@pytest.mark.slow
+def test_the_key_and_not_the_ends_of_a_range_say_whether_its_values_are_whole(tmp_path: Path) -> None:
+    axes = "client.local_steps=1..2", "data.noise=0..1"
+    found = fedsim.phase(WORLD | {"rounds": 2}, *axes, FAMILY, grid="3x3", seeds=2, trials=0, out=tmp_path / "map")
+    assert {(cell.x, cell.y) for cell in found.cells} == {(x, y) for x in (1, 2) for y in (0.0, 0.5, 1.0)}

@@ -12,7 +12,7 @@ of which K = 1 is a single update. It is told as a share of ||g||^2: 1 is the er
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import pairwise
 from typing import Any
@@ -34,6 +34,8 @@ class Axis:
     values: tuple[Any, ...]
     ratio: bool = False
     """Whether steps are by ratio, and not by difference."""
+    finer: tuple[float, ...] = field(default=(), repr=False)
+    """The values of a range between two whole numbers, should its key take others too."""
 
 
 @dataclass(frozen=True)
