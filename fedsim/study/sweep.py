@@ -159,8 +159,11 @@ def sweep(
         batches: Trials = _at_once(_grid(whole, source, overrides))
     else:
         batches = trials(whole, search, judge)
-    batch = next(batches)  # before there is a folder, which is named by it
-    key = plan_key([Planned.of(_words(values), one) for values, one in batch])
+    naming = batch = next(batches)  # before there is a folder, which is named by it
+    if search is not None and search.how.trials < search.how.batch:  # by a whole batch, so that more trials find it
+        filled = replace(search, how=replace(search.how, trials=search.how.batch))
+        naming = next(trials(whole, filled, Judge(search.how.metric)))
+    key = plan_key([Planned.of(_words(values), one) for values, one in naming])
     points: list[GridPoint] = []
     with batch_folder(out, f"sweep-{slug(whole.name)}-{key}") as folder:
         how = _How(folder, parallel, lanes, overwrite, signals or listener(), tell, say)

@@ -189,3 +189,14 @@ def test_without_optuna_one_line_says_how_to_get_it(tmp_path: Path, monkeypatch:
     with pytest.raises(ScenarioError, match="needs the package optuna: pip install optuna"):
         fedsim.sweep(TOY, out=tmp_path / "all")
     assert not (tmp_path / "all").exists()
+
+
+@pytest.mark.slow
+def test_more_trials_find_those_of_less_than_a_batch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    data, model = {"dataset": "quadratic", "centers": [[0.0], [2.0]]}, {"name": "point", "init": [4.0]}
+    world = {"name": "few", "rounds": 2, "data": data, "model": model}
+    search = {"search": "tpe", "batch": 4, "client.lr": {"low": 0.01, "high": 0.5}}
+    few, more = (fedsim.sweep(world | {"sweep": search | {"trials": count}}, parallel=1) for count in (2, 4))
+    assert few.folder == more.folder
+    assert [point.outcome.recognised for point in more.points if point.outcome] == [True, True, False, False]
