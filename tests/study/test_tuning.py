@@ -160,3 +160,11 @@ def test_what_cannot_be_tuned_is_refused_with_the_option(tune: dict[str, Any], m
         fedsim.compare(TOY, ["fedavg"], tune=tune, out=tmp_path / "all")
     assert str(error.value).startswith(message)
     assert not (tmp_path / "all").exists()
+
+
+def test_what_tuning_would_pass_over_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ScenarioError, match="--tune-metric: judges the values of --tune"):
+        Asked.of(None, metric="test_loss")
+    lines = ["fedavg", {"name": "half", "validation": 0.5}]
+    with pytest.raises(ScenarioError, match="say `validation` once"):
+        fedsim.compare(DIGITS, lines, seeds=1, tune={"client.lr": [0.1, 0.2]}, out=tmp_path / "all")

@@ -68,6 +68,8 @@ class Asked:
         ScenarioError : no values, values that are there twice, no seeds, or a metric that there is not.
         """
         if not tune:
+            if metric is not None:
+                raise ScenarioError("--tune-metric: judges the values of --tune, and there are none")
             return None
         axes = {key: _values(key, given) for key, given in tune.items()} if isinstance(tune, Mapping) else _read(tune)
         count = index(seeds)
@@ -161,6 +163,8 @@ def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequenc
     if count > MAX_RUNS:
         raise ScenarioError(f"--tune: makes {count:,} runs; at most {MAX_RUNS:,} are allowed")
     first = next(iter(ready.values()))
+    if any(one.validation != first.validation for one in ready.values()):
+        raise ScenarioError("--tune: all lines are tuned on the same examples; say `validation` once, in the scenario")
     exact = first.data.dataset == "quadratic"  # a quadratic has no examples to hold out
     share = None if exact else first.validation or SHARE
     cells: list[Cell] = []
