@@ -182,7 +182,13 @@ def _baseline(asked: str | None, rules: Mapping[str, Any]) -> str:
     return named[0]
 
 
-SHARED = {"data": "other data", "validation": "other data", "model": "other first parameters", "task": "another loss"}
+SHARED = {
+    "data": "other data",
+    "validation": "other data",
+    "model": "other first parameters",
+    "task": "another loss",
+    "rounds": "other rounds",
+}
 """Sections that say what lines of a comparison share, and what one is marked with that does not."""
 
 

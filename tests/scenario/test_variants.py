@@ -155,6 +155,7 @@ def test_a_comparison_runs_variants_and_marks_what_they_do_not_share(tmp_path: P
     ("world", "line", "mark"),
     [
         ({}, {"task": {"loss": "bce"}}, "another loss"),
+        ({}, {"rounds": 5}, "other rounds"),
         (
             {"participation": {"kind": "bernoulli", "probabilities": {"law": "label_dirichlet"}}},
             {"validation": 0.5, "model": {"name": "mlp"}},
