@@ -171,7 +171,8 @@ def _images(folder: Path) -> None:
     for stem, count in (("train", 1500), ("t10k", 60)):
         for part, shape in (("images-idx3", (count, 28, 28)), ("labels-idx1", (count,))):
             sizes = np.array([0x800 | len(shape), *shape], dtype=">u4").tobytes()
-            values = draw.integers(0, 256 if len(shape) > 1 else 10, shape, np.uint8).tobytes()
+            # as dark as MNIST on average: on bright noise, six images a client, a step of 0.1 diverges
+            values = draw.integers(0, 67 if len(shape) > 1 else 10, shape, np.uint8).tobytes()
             (folder / f"{stem}-{part}-ubyte").write_bytes(sizes + values)
 
 
