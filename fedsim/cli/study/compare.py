@@ -57,7 +57,7 @@ def compare(
         int | None, typer.Option(min=1, metavar="K", help="On how many processes; default all cores.")
     ] = None,
     lanes: Annotated[
-        bool, typer.Option(" /--no-lanes", help="One run at a time in each process, not many in one stream.")
+        bool, typer.Option("--lanes/--no-lanes", help="Many runs in one stream, or one at a time in each process.")
     ] = True,
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat runs that are finished in --out.")] = False,
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,

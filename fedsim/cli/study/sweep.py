@@ -22,7 +22,7 @@ def sweep(
         int | None, typer.Option(min=1, metavar="K", help="On how many processes; default all cores.")
     ] = None,
     lanes: Annotated[
-        bool, typer.Option(" /--no-lanes", help="One run at a time in each process, not many in one stream.")
+        bool, typer.Option("--lanes/--no-lanes", help="Many runs in one stream, or one at a time in each process.")
     ] = True,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/sweep-NAME-HASH.")] = None,
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat runs that are finished in --out.")] = False,
