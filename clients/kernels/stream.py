@@ -345,6 +345,7 @@ class _Stepper:
         if (rows, broad) not in self._steppers:
             width = vector()
             assert width is not None, "lanes are not joined where they cannot be"
-            loss = CrossEntropyOfLanes(left_over=left_over(self._lanes[:rows], broad, width), vector=width)
+            places = torch.from_numpy(left_over(self._lanes[:rows], broad, width))
+            loss = CrossEntropyOfLanes(left_over=places, vector=width)
             self._steppers[rows, broad] = StackStepper(self._layout, loss)
         return self._steppers[rows, broad].step(stacked, batch, update)

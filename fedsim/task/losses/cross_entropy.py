@@ -77,8 +77,7 @@ class CrossEntropy(Loss):
         """
         import torch
 
-        turned = logits.permute(2, 0, 1)  # (C, A, B); a sum of its own would lie as the logits do, and be copied
-        front = torch.add(turned, bias.t().unsqueeze(2), out=turned.new_empty(turned.shape))
+        front = torch.add(logits.permute(2, 0, 1), bias.t().unsqueeze(2))  # (C, A, B)
         logs, labels = self.log_softmax(front), y.unsqueeze(0)
         losses = logs.gather(0, labels).squeeze(0).mul_(scale).sum(1).neg_()
         softmax = logs.exp_()  # in place: the losses are read off by now
