@@ -101,13 +101,18 @@ def _ranged(option: str, key: str, text: str, count: int) -> Axis:
 def fitted(axis: Axis, scenario: Scenario) -> Axis:
     """Return an axis that has whole numbers only where its key takes no others, however its ends were written."""
     between = next((value for value in axis.finer if not value.is_integer()), None)
-    if between is None:
-        return axis
-    try:
-        override(scenario, [(axis.key, between)])
-    except ScenarioError:
+    if between is None or not takes(scenario, axis.key, between):
         return axis
     return Axis(axis.key, axis.finer, axis.ratio)
+
+
+def takes(scenario: Scenario, key: str, value: float) -> bool:
+    """Return whether a key of a scenario may have a value."""
+    try:
+        override(scenario, [(key, value)])
+    except ScenarioError:
+        return False
+    return True
 
 
 def _axis(option: str, key: str, values: list[Any], ratio: bool = False) -> Axis:

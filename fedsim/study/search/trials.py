@@ -20,6 +20,7 @@ from fedsim.core.rng import digest
 from fedsim.metrics.registry import HEADLINES, higher_is_better
 from fedsim.scenario import Scenario, Stop, override
 from fedsim.scenario.checks.searches import Range, Searched
+from fedsim.study.axes import takes
 from fedsim.study.search.goals import beyond_target, refuse_unmeasured
 
 if TYPE_CHECKING:
@@ -190,13 +191,7 @@ def _distributions(bare: Scenario, search: Searched) -> dict[str, BaseDistributi
 
 def _takes_whole_numbers(bare: Scenario, key: str, axis: Range) -> bool:
     """Return whether a key whose ends fit refuses a number between two whole ones."""
-    if not (axis.low.is_integer() and axis.high.is_integer()):
-        return False
-    try:
-        override(bare, [(key, axis.low + 0.5)])
-    except ScenarioError:
-        return True
-    return False
+    return axis.low.is_integer() and axis.high.is_integer() and not takes(bare, key, axis.low + 0.5)
 
 
 def _values(trial: optuna.Trial, search: Searched) -> dict[str, Any]:
