@@ -23,7 +23,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 from itertools import pairwise
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -102,7 +101,7 @@ WIDTHS = (16, 8, 4)
 class CrossEntropyOfLanes(CrossEntropy):
     """Cross-entropy over A clients of several lanes; `left_over` (T,) are the examples at the lanes' ends."""
 
-    left_over: Any
+    left_over: Integers
     vector: int
 
     def log_softmax(self, front: Tensor) -> Tensor:
@@ -110,24 +109,23 @@ class CrossEntropyOfLanes(CrossEntropy):
         return log_softmax(front, self.left_over, self.vector)
 
 
-def log_softmax(front: Tensor, left_over: Tensor, vector: int) -> Tensor:
+def log_softmax(front: Tensor, left_over: Integers, vector: int) -> Tensor:
     """Return the log-softmax of logits (C, A, B) over their first axis.
 
     The examples `left_over`, places in A * B, are computed as what is left over, all others in whole vectors.
     """
     classes, clients, broad = front.shape
     count = clients * broad
-    if not count % vector and not left_over.numel():
+    if not count % vector and not len(left_over):
         return torch.log_softmax(front, dim=0)
-    whole = front.reshape(classes, count)
-    if count % vector:
-        whole = torch.constant_pad_nd(whole, (0, -count % vector))
-    logs = torch.log_softmax(whole, dim=0)
-    if left_over.numel():
-        # (T, classes, 1): with 1 behind the classes no vector is full, and torch takes the other exponential
-        single = whole.index_select(1, left_over).t().contiguous().unsqueeze(2)
-        logs.index_copy_(1, left_over, torch.log_softmax(single, dim=1).squeeze(2).t())
-    return logs[:, :count].view(classes, clients, broad)
+    # numpy moves the numbers about: a call of it takes a third of one of torch, and there is little to move
+    whole = np.zeros((classes, count + -count % vector), np.float32)
+    whole[:, :count] = front.numpy().reshape(classes, count)
+    logs = torch.log_softmax(torch.from_numpy(whole), dim=0).numpy()
+    # (T, classes, 1): with 1 behind the classes no vector is full, and torch takes the other exponential
+    single = torch.from_numpy(whole.T[left_over, :, None])
+    logs.T[left_over, :, None] = torch.log_softmax(single, dim=1).numpy()
+    return torch.from_numpy(logs[:, :count].reshape(classes, clients, broad))
 
 
 def left_over(lanes: Integers, broad: int, vector: int) -> Integers:
@@ -163,6 +161,6 @@ def _equal(width: int) -> bool:
 
 def _same(front: Tensor, sizes: Sequence[int], width: int) -> bool:
     lanes = np.repeat(np.arange(len(sizes)), sizes)
-    together = log_softmax(front, torch.from_numpy(left_over(lanes, 1, width)), width)
+    together = log_softmax(front, left_over(lanes, 1, width), width)
     parts = torch.split(front, list(sizes), dim=1)
     return torch.equal(together, torch.cat([torch.log_softmax(part.contiguous(), dim=0) for part in parts], dim=1))

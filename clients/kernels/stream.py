@@ -310,6 +310,7 @@ class _Joined:
         self._clients = np.concatenate([one.lane.clients for one in part])
         self._sources = [some[0].kernel.source for some in draws]
         self._of = np.arange(len(draws)).repeat([len(rows) for _, rows in drawn])
+        self._several = any(one.kernel is not part[0].kernel for one in part)
         cuts = part[0].batches.cuts  # where all are alike: as wide as each other, so of the same sizes
         if not all(batches.cuts.alike for batches, _ in drawn):
             cuts = Cuts.made(np.concatenate([batches.cuts.at(rows)[:, :steps] for batches, rows in drawn]))
@@ -321,13 +322,17 @@ class _Joined:
         return np.concatenate([one.counts[self._clients[self._of == k]] for k, one in enumerate(self._sources)])
 
     def rows(self, clients: Ids, positions: Integers) -> tuple[Tensor, Tensor]:
-        """Return the examples; see `Source.rows`."""
+        """Return the examples, see `Source.rows`; those that several runs have drawn alike are gathered once."""
         of, ids = self._of[clients], self._clients[clients]
-        if len(self._sources) == 1:
+        if len(self._sources) == 1 and not self._several:
             return self._sources[0].rows(ids, positions)
+        _, once, again = np.unique(of * (ids.max() + 1) + ids, return_index=True, return_inverse=True)
+        of, ids, positions = of[once], ids[once], positions[once]
         ends = pairwise((0, *(np.flatnonzero(of[1:] != of[:-1]) + 1).tolist(), len(of)))
         parts = [self._sources[of[first]].rows(ids[first:last], positions[first:last]) for first, last in ends]
-        return torch.cat([x for x, _ in parts]), torch.cat([y for _, y in parts])
+        x, y = parts[0] if len(parts) == 1 else map(torch.cat, zip(*parts, strict=True))
+        index = torch.from_numpy(again)
+        return x.index_select(0, index), y.index_select(0, index)
 
 
 class _Stepper:
@@ -345,7 +350,6 @@ class _Stepper:
         if (rows, broad) not in self._steppers:
             width = vector()
             assert width is not None, "lanes are not joined where they cannot be"
-            places = torch.from_numpy(left_over(self._lanes[:rows], broad, width))
-            loss = CrossEntropyOfLanes(left_over=places, vector=width)
+            loss = CrossEntropyOfLanes(left_over=left_over(self._lanes[:rows], broad, width), vector=width)
             self._steppers[rows, broad] = StackStepper(self._layout, loss)
         return self._steppers[rows, broad].step(stacked, batch, update)

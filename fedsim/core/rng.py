@@ -17,6 +17,7 @@ Philox: Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011. S
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Any
 
@@ -145,6 +146,7 @@ class Toss:
         return heads
 
 
+@lru_cache(maxsize=1)  # the runs of a study that have one seed ask one after the other
 def toss(seed: int, purpose: str, round: int, size: int) -> Toss:
     """Return the numbers of a round for `size` clients; more clients change nobody's number."""
     raw = stream(seed, purpose, round).bit_generator.random_raw((size + 1) // 2)

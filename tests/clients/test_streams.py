@@ -160,8 +160,7 @@ def test_what_a_lane_has_left_over_is_known(broad: int, sizes: tuple[int, ...]) 
     assert vector is not None, "this processor's softmax is known"
     lanes = np.repeat(np.arange(len(sizes)), sizes)
     front = torch.randn((10, len(lanes), broad), generator=torch.Generator().manual_seed(3)).mul_(4)
-    places = torch.from_numpy(softmaxes.left_over(lanes, broad, vector))
-    together = softmaxes.log_softmax(front, places, vector)
+    together = softmaxes.log_softmax(front, softmaxes.left_over(lanes, broad, vector), vector)
     alone = [torch.log_softmax(part.contiguous(), dim=0) for part in torch.split(front, list(sizes), dim=1)]
     assert torch.equal(together, torch.cat(alone, dim=1))
 
