@@ -21,13 +21,14 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.stream import Lane, Results
 from fedsim.clients.memory import Memory
 from fedsim.clients.sketch import Sketch
+from fedsim.clients.totals import Totals
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
 from fedsim.core import ClientHalf, Reply, Task
 from fedsim.core.client_half import NOTHING, PLAIN, Given, Order
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import PAYLOAD
-from fedsim.core.sums import BUFFERS, DELTA, LOST, Dot, LinearSum, Vector, zeros
+from fedsim.core.sums import BUFFERS, DELTA, LOST, Dot, LinearSum, Vector
 
 TAKEN = "taken"
 """The memory of how many rounds a client delivered in, where batches are carried over rounds."""
@@ -105,7 +106,7 @@ class Node:
     def finish(self, turn: Turn, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Add up what a task's lanes bring, clients ascending, and return the reply; without `lanes` they train now."""
         began, task = perf_counter(), turn.task
-        totals = zeros(task.sums, self.trainer.layout.size, self.trainer.layout.buffers.size)
+        totals = Totals(task.sums, self.trainer.layout)
         delivered: list[Ids] = []
         self._scalars = []
         way = None if task.order.silent else self._uplink
@@ -122,7 +123,7 @@ class Node:
             node=self.index,
             round=task.round,
             clients=clients,
-            sums=totals,
+            sums=totals.sums(),
             statistics=statistics,
             failures=done.failures,
             seconds={"train": done.train_s, "node": perf_counter() - began + turn.seconds},
@@ -251,7 +252,7 @@ class Node:
         taken[places] = rows[:, 0]
         return taken
 
-    def _add(self, task: Task, totals: dict[str, Vector], delivered: list[Ids], lane: LaneResult) -> None:
+    def _add(self, task: Task, totals: Totals, delivered: list[Ids], lane: LaneResult) -> None:
         """Add a lane to every sum, clients ascending, in float64; then note the deltas as memories."""
         delivered.append(lane.clients)
         places, computed = task.clients.searchsorted(lane.clients), lane.deltas
@@ -261,13 +262,13 @@ class Node:
         if self.halves.there:
             # coded first: memories hold what the server has read, not what was computed
             made |= self._vectors_sent(task, lane.clients, self.halves.made(task, lane, computed))
-        for lost in {one.of for one in _linear(task) if one.of.startswith(LOST)}:
+        for lost in {one.of for one in _linear(task) if one.of.startswith(LOST)} if self.memories else ():
             rows = made[lost.removeprefix(LOST)]
             made[lost] = self.memories[lost.removeprefix(LOST)].stored(lane.clients, rows) - rows
         old = self._old(task, lane.clients) if self.memories else {}
         for name, asked in task.sums.items():
             if isinstance(asked, Dot):
-                self._multiply(totals[name], asked, places, lane.deltas, old.get(DELTA))
+                totals.add_products(name, *_factors(asked, places, lane.deltas, old.get(DELTA)))
                 continue
             here = places
             if asked.over == "all memories":
@@ -277,12 +278,11 @@ class Node:
             if asked.stored and memory is not None:
                 # as it will be read again, so that running means do not drift
                 fresh = memory.stored(lane.clients, fresh)
-            # not @, whose bits depend on the number of threads
-            totals[name] += np.einsum("i,ij->j", asked.fresh[here], fresh)
+            totals.add(name, asked.fresh[here], fresh)
             if asked.over == "cohort" and asked.stale is not None and asked.of in old:
                 seen, rows = old[asked.of]
                 if len(seen):
-                    totals[name] += np.einsum("i,ij->j", asked.stale[here[seen]], rows)
+                    totals.add(name, asked.stale[here[seen]], rows)
         if self.states is not None and lane.states is not None:
             self.states.write(lane.clients, lane.states)
         if task.remember and DELTA in self.memories and not task.order.silent:  # they hold what the server has read
@@ -333,17 +333,7 @@ class Node:
             if name in self.memories
         }
 
-    def _multiply(self, total: Vector, asked: Dot, places: Ids, deltas: Rows, old: tuple[Ids, Rows] | None) -> None:
-        """Add weights_i <one_i, other_i> client by client, so that lanes do not matter."""
-        seen, rows = np.arange(len(places)), deltas
-        if asked.reads:  # who was never seen, or is not remembered, counts as 0
-            seen, rows = old if old is not None else (seen[:0], deltas[:0])
-        one, other = (rows if word == "h" else deltas[seen] for word in (asked.one, asked.other))
-        products = np.einsum("ij,ij->i", one, other, dtype=np.float64)
-        for weight, product in zip(asked.weights[places[seen]].tolist(), products.tolist(), strict=True):
-            total[0] += weight * product
-
-    def _add_absent(self, task: Task, totals: dict[str, Vector], absent: Ids) -> None:
+    def _add_absent(self, task: Task, totals: Totals, absent: Ids) -> None:
         """Add the memories of those who did not deliver to the sums over all memories, clients ascending."""
         assert task.everyone is not None, "a sum over all memories comes with all clients"
         for name, asked in task.sums.items():
@@ -353,7 +343,16 @@ class Node:
             for first in range(0, len(absent), PROBE_ROWS):
                 seen, rows = self.memories[asked.of].read(absent[first : first + PROBE_ROWS])
                 if len(seen):
-                    totals[name] += np.einsum("i,ij->j", stale[first + seen], rows)
+                    totals.add(name, stale[first + seen], rows)
+
+
+def _factors(asked: Dot, places: Ids, deltas: Rows, old: tuple[Ids, Rows] | None) -> tuple[Vector, Rows, Rows]:
+    """Return the weights of a lane's clients in a sum of products, and the two rows that each of them multiplies."""
+    seen, rows = np.arange(len(places)), deltas
+    if asked.reads:  # who was never seen, or is not remembered, counts as 0
+        seen, rows = old if old is not None else (seen[:0], deltas[:0])
+    one, other = (rows if word == "h" else deltas[seen] for word in (asked.one, asked.other))
+    return asked.weights[places[seen]], one, other
 
 
 def _linear(task: Task) -> list[LinearSum]:

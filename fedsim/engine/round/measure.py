@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import isnan, sqrt
+from sys import float_info
 from typing import Any
 
 import numpy as np
@@ -226,5 +227,5 @@ def update_variance(count: float, square_norms: float, mean: npt.NDArray[np.floa
         return 0.0
     mean_square = square_norms / count
     variance = mean_square - square_norm(mean)
-    noise = (8 + count + len(mean) ** 0.5) * np.finfo(np.float64).eps * mean_square
+    noise = (8 + count + len(mean) ** 0.5) * float_info.epsilon * mean_square
     return float(variance) if not variance <= noise else 0.0  # `not <=` is no `>`: what is not a number stays so
