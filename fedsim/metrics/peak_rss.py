@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from fedsim.core.system.portable import parents, peak_of
+from fedsim.core.system.portable import has_children, parents, peak_of
 
 
 def peak_rss_bytes(pid: int | None = None) -> int:
@@ -18,8 +18,10 @@ def peak_rss_bytes(pid: int | None = None) -> int:
 
 def family(root: int) -> set[int]:
     """Return the ids of a process and of its living descendants."""
-    known = parents()
     found = {root}
+    if root == os.getpid() and not has_children():  # to look at every process takes longer than many a short run
+        return found
+    known = parents()
     while more := {child for child, parent in known.items() if parent in found} - found:
         found |= more
     return found

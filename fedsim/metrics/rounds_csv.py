@@ -10,7 +10,7 @@ import csv
 import io
 import math
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -179,17 +179,17 @@ def read_rows(path: Path) -> list[dict[str, str]]:
         # without a last line that was not finished
         for row in csv.DictReader(io.StringIO(text[: text.rfind("\n") + 1])):
             # a row with more cells than the header has the key None, one with fewer the value None
-            if None not in row and None not in row.values() and all(map(_is_number, row.values())):
+            if None not in row and None not in row.values() and _are_numbers(row.values()):
                 rows.append(row)
     except csv.Error:  # a cell without an end: nothing after it is a row
         pass
     return rows
 
 
-def _is_number(cell: str) -> bool:
-    """Whether a cell is empty or a number."""
+def _are_numbers(cells: Iterable[str]) -> bool:
+    """Whether all cells are empty or numbers."""
     try:
-        float(cell or 0)
+        list(map(float, filter(None, cells)))
     except ValueError:
         return False
     return True

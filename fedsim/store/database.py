@@ -68,17 +68,21 @@ class Store:
         sqlalchemy.exc.DBAPIError : the database cannot be reached, is locked, or is no database.
         """
         self.url = address if isinstance(address, URL) else parse(address)
-        file = file_of(self.url)
-        if file is not None:
-            if create:
-                file.parent.mkdir(parents=True, exist_ok=True)
-            elif not file.is_file():
+        self._create, self._file = create, file_of(self.url)
+        self._engine = _sqlite(self.url, busy_s, create) if self._file is not None else _postgres(self.url)
+        self.open()
+
+    def open(self) -> Store:
+        """Open it, also again after `close`: what is at the address now, without compiling any statement anew."""
+        if self._file is not None:
+            if self._create:
+                self._file.parent.mkdir(parents=True, exist_ok=True)
+            elif not self._file.is_file():
                 raise ScenarioError(
-                    f"{file}: there is no store here; a run makes one, and `fedsim new` a scenario to run"
+                    f"{self._file}: there is no store here; a run makes one, and `fedsim new` a scenario to run"
                 )
-        self._engine = _sqlite(self.url, busy_s, create) if file is not None else _postgres(self.url)
         try:
-            if create:
+            if self._create:
                 with self.writing() as connection:
                     schema.prepare(connection)
             else:
@@ -86,6 +90,7 @@ class Store:
         except BaseException:
             self.close()
             raise
+        return self
 
     def __enter__(self) -> Store:
         return self

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from functools import lru_cache
 from pathlib import Path
+from threading import get_ident
 
 from sqlalchemy import URL
 from sqlalchemy.exc import DBAPIError, OperationalError
@@ -38,7 +40,7 @@ def lacking(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) ->
     A file that is gone, or no store of fedsim's any more, lacks all of them.
     """
     try:
-        with Store(address, create=False) as store:
+        with _reader(address, get_ident()).open() as store:
             known = bool(store.runs([run]))
             wanted = Counter(name for event in rounds for name in event.values)
             # a store holds nothing that was not told, so that as many are the same
@@ -50,3 +52,10 @@ def lacking(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) ->
     except (DBAPIError, StoreError, ScenarioError, ValueError):
         return list(rounds)
     return [event for event in rounds if not known or any((name, event.round) not in told for name in event.values)]
+
+
+@lru_cache(maxsize=1)
+def _reader(address: str | Path | URL, thread: int) -> Store:
+    """Return the store that a thread asked last, closed: the runs of a study ask the same one after the other."""
+    with Store(address, create=False) as store:
+        return store

@@ -129,6 +129,17 @@ def kills_for_memory() -> int:
     return count
 
 
+def has_children() -> bool:
+    """Return whether this process has started one that is still there, or cannot tell."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # looks, and leaves who has ended to its owner
+    except ChildProcessError:
+        return False
+    except AttributeError:  # macOS before Python 3.13
+        pass
+    return True
+
+
 def parents() -> dict[int, int]:
     """Return the parent of every living process that can be seen."""
     if _has_proc():
