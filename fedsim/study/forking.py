@@ -20,7 +20,7 @@ WORTH = 1000
 """Rounds of all runs together from which more processes save more than their start takes, however light each is."""
 WORTH_S = 10.0
 """The same of fewer rounds, in seconds of training."""
-LOADED = ["fedsim.study.workers", "fedsim.engine.run.run"]
+LOADED = ["fedsim.study.parent"]
 """What workers need."""
 LEFT_TO_PARENT = (signal.SIGINT, signal.SIGHUP)
 """What reaches all processes of a terminal; workers leave it to who drives them."""

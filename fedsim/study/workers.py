@@ -7,7 +7,6 @@ under way is then saved as after any interrupt. A worker whose parent is killed 
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 import sys
@@ -251,7 +250,6 @@ def _end_with_study() -> None:
 
 def _work(connection: Connection, hosts: int, environment: Mapping[str, str]) -> None:
     """Run what comes through the connection until its other end is closed; `environment` is the study's."""
-    gc.freeze()  # so that a collection touches, and so copies, nothing of the parent's
     collect_seldom()
     os.environ.clear()
     os.environ.update(environment)

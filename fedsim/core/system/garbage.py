@@ -7,6 +7,8 @@ again and again takes a quarter of a start, and to take them apart at the end as
 from __future__ import annotations
 
 import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from fedsim.core.system.portable import writes_files
 
@@ -17,6 +19,22 @@ YOUNG = 10_000
 def collect_seldom() -> None:
     """Have cycles looked for less often; what is in none is freed at once, as ever."""
     gc.set_threshold(YOUNG)
+
+
+@contextmanager
+def lasting() -> Iterator[None]:
+    """Load what lives as long as the process: it is searched for cycles neither meanwhile nor later.
+
+    A forked child then does not touch, and so copy, its pages either.
+    """
+    collecting = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        if collecting:
+            gc.enable()
 
 
 class Litter:

@@ -7,7 +7,6 @@ after that, also one in the place of another, is there within milliseconds. Need
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 import socket
@@ -22,7 +21,7 @@ from types import TracebackType
 from typing import Self
 
 from fedsim.core import ClusterLostError
-from fedsim.core.system.garbage import collect_seldom
+from fedsim.core.system.garbage import collect_seldom, lasting
 from fedsim.variables import ONE_THREAD
 
 REQUEST = struct.Struct("=8sq")
@@ -154,9 +153,9 @@ def _ended(process: int) -> int:
 def _main() -> None:
     control = socket.socket(fileno=int(sys.argv[1]))
     collect_seldom()
-    for name in (LOADED, *sys.argv[2:]):
-        import_module(name)
-    gc.freeze()  # so that a collection in a host touches, and so copies, none of it
+    with lasting():
+        for name in (LOADED, *sys.argv[2:]):
+            import_module(name)
     _serve(control)
     os._exit(0)
 
