@@ -16,7 +16,6 @@ from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import Input
 from fedsim.core.system.signals import Signals, listener
-from fedsim.engine.experiment import build
 from fedsim.metrics.registry import no_goal, out_of_reach
 from fedsim.scenario import Scenario, Variant, read_inputs, slug, to_mapping
 from fedsim.scenario.messages import did_you_mean
@@ -36,7 +35,7 @@ from fedsim.study.search.goals import refuse_unmeasured
 from fedsim.study.search.tuning import Asked, grid, tuned
 from fedsim.study.seeds import seed_numbers
 from fedsim.study.strategies import all_problems, lineup, said, with_strategy
-from fedsim.study.workers import run_all
+from fedsim.study.workers import fit_there, run_all
 
 Tell = Callable[[ComparedRun], None]
 
@@ -104,7 +103,9 @@ def compare(
         runs = [one for _, one in plan]
         folders = run_folders(folder, runs)
         known = [None if overwrite else recognised(path, one) for path, one in zip(folders, runs, strict=True)]
-        if not all(known):
+        left = [place for place, before in enumerate(known) if before is None]
+        jobs = {place: RunJob.of(runs[place], folders[place], anew=overwrite) for place in left}
+        if jobs and not fit_there(runs[: len(ready)], jobs, parallel, signals, LIBRARIES):
             _build_all(batch, numbers[0], ready, held)
         why = reasons(folder, runs)
         ended: dict[int, ComparedRun] = {}
@@ -127,8 +128,6 @@ def compare(
         def newly(place: int, outcome: RunResult) -> None:
             done(place, replace(outcome, anew=why[place]))
 
-        left = [place for place, before in enumerate(known) if before is None]
-        jobs = {place: RunJob.of(runs[place], folders[place], anew=overwrite) for place in left}
         run_all(jobs, parallel, lanes=lanes, signals=signals, done=newly, here=True, load=LIBRARIES, say=say)
         entries = [ended[place] for place in range(len(plan))]
         plain = [label for label, one in lines.items() if not isinstance(one, Variant)]
@@ -242,6 +241,8 @@ def _checked(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, Scenario
 
 def _build_all(batch: Batch, seed: int, ready: Mapping[str, Scenario], held: Mapping[str, Sequence[Input]]) -> None:
     """Put every strategy's run together once, so that what only the data can tell is known before anything runs."""
+    from fedsim.engine.experiment import build
+
     errors = []
     first = [(label, replace(one, seed=seed)) for label, one in ready.items()]
     batch.data(first[0][1], held[first[0][0]])  # what ails the data of all lines is told once

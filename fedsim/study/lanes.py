@@ -6,24 +6,16 @@ error, a divergence, an early end, is its own: the others go on without it.
 
 from __future__ import annotations
 
-import traceback
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from math import ceil
-from signal import SIGINT, SIGTERM
-from time import perf_counter
 
 from fedsim.analysis.outcome import RunResult
-from fedsim.clients.kernels.stream import Lane, Streams
 from fedsim.clients.kernels.update import Update
-from fedsim.clients.node import Turn, finished, lanes
 from fedsim.core.system.garbage import Litter
-from fedsim.core.system.signals import Stopped
-from fedsim.engine.nodes.grid import Collected
-from fedsim.engine.nodes.serial import SerialGrid
-from fedsim.engine.round.waiting import Play, Wanted
+from fedsim.engine.round.waiting import Play
 from fedsim.scenario import Scenario, to_mapping
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.forking import processes
@@ -37,7 +29,6 @@ PIECES = 3
 _ENDED = Litter()
 """What runs that have ended in this process may still hold."""
 Done = Callable[[int, RunResult], None]
-Step = Callable[[], Wanted]
 
 
 def lane_key(scenario: Scenario) -> Hashable:
@@ -118,95 +109,9 @@ def run_together(plays: Mapping[int, Play[RunResult]], done: Done) -> None:
 
     Raises Stopped after a signal, when all that have begun have been saved.
     """
+    from fedsim.study.company import Company  # loads torch, which a process that only deals out runs does without
+
     queue = deque(plays.items())
     while queue:
         _ENDED.clear_above(ROOM_BYTES // 4)
-        _ENDED.nbytes += _Company(done).drive(queue)
-
-
-class _Company:
-    """Runs that are driven together, and what each waits for."""
-
-    def __init__(self, done: Done) -> None:
-        self._plays: dict[int, Play[RunResult]] = {}
-        self._done = done
-        self._waiting: dict[int, Wanted] = {}
-        self._streams = Streams()
-
-    def drive(self, queue: deque[tuple[int, Play[RunResult]]]) -> int:
-        """Take the first runs out of a queue and advance them until the last one has ended; return the bytes held."""
-        held: dict[int, int] = {}
-        try:
-            while queue and sum(held.values()) < ROOM_BYTES:
-                number, play = queue.popleft()
-                self._plays[number] = play
-                self._go_on(number, play.__next__)
-                if number in self._waiting:
-                    held |= self._waiting[number].grid.footprint
-            while self._waiting:
-                self._advance()
-        except KeyboardInterrupt as stop:
-            self._end(stop)
-            raise
-        except BrokenPipeError:  # nobody hears of results any more
-            self._end(Stopped(SIGTERM))
-            raise
-        return sum(held.values())
-
-    def _go_on(self, number: int, step: Step) -> None:
-        """Let one run go on until it waits again or ends."""
-        self._waiting.pop(number, None)
-        try:
-            self._waiting[number] = step()
-        except StopIteration as end:
-            self._done(number, end.value)
-
-    def _advance(self) -> None:
-        """Train what all runs wait for in one stream, and let each go on with its own."""
-        turns: dict[int, list[Turn]] = {}
-        together: list[Lane] = []
-        first: dict[int, int] = {}
-        for number, wanted in list(self._waiting.items()):  # a copy, as a run that fails is taken out
-            try:
-                # runs with hosts of their own are collected below
-                turns[number] = wanted.grid.begin(wanted.sent) if isinstance(wanted.grid, SerialGrid) else []
-            except Exception as error:
-                self._fail(number, error)
-                continue
-            first[number] = len(together)
-            together += lanes(turns[number])
-        results = self._streams.train(together)
-        for number, place in first.items():
-            wanted, began, waited = self._waiting[number], perf_counter(), results.seconds
-            try:
-                replies = list(finished(turns[number], results, place))
-                if replies:
-                    # lanes train while replies are finished: that time is everybody's, and shared out below
-                    own = perf_counter() - began - (results.seconds - waited)
-                    seconds = own + results.share(range(place, place + len(lanes(turns[number]))))
-                    collected = Collected(replies, {"serial": seconds}, seconds)
-                else:
-                    collected = wanted.grid.collect(wanted.sent)
-            except Exception as error:
-                self._fail(number, error)
-                continue
-            self._go_on(number, _sending(self._plays[number], collected))
-
-    def _fail(self, number: int, error: Exception) -> None:
-        play = self._plays[number]
-        self._go_on(number, lambda: play.throw(error))
-
-    def _end(self, stop: KeyboardInterrupt) -> None:
-        """Have every run that has not ended save itself and end."""
-        for number in list(self._waiting):
-            del self._waiting[number]
-            try:
-                self._plays[number].throw(Stopped(stop.signum if isinstance(stop, Stopped) else SIGINT))
-            except (KeyboardInterrupt, StopIteration):
-                pass
-            except Exception:
-                traceback.print_exc()
-
-
-def _sending(play: Play[RunResult], collected: Collected) -> Step:
-    return lambda: play.send(collected)
+        _ENDED.nbytes += Company(done).drive(queue, ROOM_BYTES)

@@ -4,4 +4,9 @@ from fedsim.core.system.garbage import lasting
 
 with lasting():
     import fedsim.engine.run.run
+    import fedsim.study.company
     import fedsim.study.workers  # noqa: F401
+    from fedsim.scenario import Scenario
+    from fedsim.scenario.types import homes
+
+    homes(Scenario)  # finds every catalogue, which the first scenario of each worker would

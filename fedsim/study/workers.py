@@ -23,15 +23,15 @@ from types import ModuleType
 from typing import Any
 
 from fedsim.analysis.outcome import RunResult
+from fedsim.core.config.inputs import Input
 from fedsim.core.system.garbage import collect_seldom
 from fedsim.core.system.portable import cores_here
 from fedsim.core.system.signals import Signals, Stopped, listener
 from fedsim.scenario import from_dict, to_mapping
 from fedsim.scenario.foreign import objects
-from fedsim.study.batch import CRASHED, GRACE_S, Batch, Done, Numbered, RunJob, max_hosts, summary_in
+from fedsim.study.batch import CRASHED, GRACE_S, Batch, Done, Numbered, Planned, RunJob, max_hosts, summary_in
 from fedsim.study.cluster.connection import disconnect
-from fedsim.study.cluster.dealing import run_there
-from fedsim.study.forking import LEFT_TO_PARENT, WORTH, WORTH_S, blocked, context
+from fedsim.study.forking import LEFT_TO_PARENT, WORTH, WORTH_S, blocked, context, processes
 from fedsim.study.lanes import grouping, run_together
 
 
@@ -50,9 +50,7 @@ def run_jobs(groups: Sequence[Numbered], parallel: int, signals: Signals, done: 
         with signals.caught():
             for worker in workers:
                 worker.take(waiting.popleft())
-            for name in load:
-                with signals.shielded():  # half a library would stay in a notebook
-                    import_module(name)
+            _load(load, signals)
             while any(worker.busy for worker in workers):
                 for worker in _ready(workers):
                     with signals.shielded():  # what has ended is told
@@ -88,6 +86,8 @@ def run_all(
     that hold objects without a source can be in no other. While others work, this one will `load` modules for later.
     """
     for address in dict.fromkeys(job.cluster for job in jobs.values() if job.cluster is not None):
+        from fedsim.study.cluster.dealing import run_there  # loads torch, as what a machine does with its share does
+
         there = {place: job for place, job in jobs.items() if job.cluster == address}
         run_there(address, there, parallel, lanes=lanes, signals=signals, done=done, say=say)
         jobs = {place: job for place, job in jobs.items() if place not in there}
@@ -112,19 +112,67 @@ def run_all(
             run_together({place: batch.job(job) for place, job in group.items()}, done)
 
 
+def fit_there(
+    tried: Sequence[Planned], jobs: Numbered, parallel: int | None, signals: Signals, load: Sequence[str] = ()
+) -> bool:
+    """Return whether jobs go to workers, and one of these has put together the runs to be `tried`.
+
+    This process then needs neither torch nor the data, and has time to `load` other modules. What is wrong with a run
+    is not told: the caller, who knows the lines of the scenario's file, finds it out again.
+    """
+    scenarios = [job.scenario for job in jobs.values()]
+    own = all(job.cluster is None and job.scenario.engine.kind == "serial" for job in jobs.values())
+    count = min(len(jobs), processes(parallel, sum(one.rounds for one in scenarios), own=own))
+    if not own or count == 1 or any(objects(one.scenario) for one in tried):
+        return False
+    sent = [(to_mapping(one.scenario), one.scenario.folder, one.inputs) for one in tried]
+    process = context().Process(target=_try, args=(sent, dict(os.environ)), name="fedsim-trial", daemon=True)
+    try:
+        with signals.caught():
+            _load(load, signals)  # while the workers' parent loads
+            with signals.shielded(), blocked(*LEFT_TO_PARENT), _without_script():
+                process.start()
+            process.join()
+    finally:
+        if process.is_alive():
+            process.kill()
+            process.join()
+    return process.exitcode == 0
+
+
+def _try(sent: Sequence[tuple[Any, str, Sequence[Input]]], environment: Mapping[str, str]) -> None:
+    """Put runs together, for nothing; end with 0 when all could be."""
+    from fedsim.engine.experiment import build
+
+    _settle(environment)
+    batch = Batch(listener())
+    try:
+        for mapping, origin, inputs in sent:
+            scenario = from_dict(mapping, folder=origin)
+            build(scenario, batch.data(scenario, inputs), inputs)
+    except Exception:
+        sys.exit(CRASHED)
+
+
+def _load(modules: Sequence[str], signals: Signals) -> None:
+    for name in modules:
+        with signals.shielded():  # half a library would stay in a notebook
+            import_module(name)
+
+
 def _few_but_heavy(jobs: Sequence[RunJob], batch: Batch, *, here: bool) -> bool:
     """Return whether runs are worth all cores though their rounds are few.
 
     The first run of the lowest seed and its last are judged: the `batch` keeps their data, with which it will begin.
     """
-    from fedsim.engine.experiment import build
-    from fedsim.engine.run.choosing import training_s
-
     own = all(job.scenario.engine.kind == "serial" for job in jobs)
     if not own or len(jobs) == 1 or sum(job.scenario.rounds for job in jobs) >= WORTH:
         return False
     if not here and any(job.inputs for job in jobs):
         return True  # a user's files could bring this process down, and a second worker costs little beside the first
+    from fedsim.engine.experiment import build
+    from fedsim.engine.run.choosing import training_s
+
     seed = min(job.scenario.seed for job in jobs)
     first, *others = (job for job in jobs if job.scenario.seed == seed)
     built = (build(job.scenario, batch.data(job.scenario, job.inputs), job.inputs) for job in (*others[-1:], first))
@@ -248,14 +296,19 @@ def _end_with_study() -> None:
     os._exit(CRASHED)
 
 
-def _work(connection: Connection, hosts: int, environment: Mapping[str, str]) -> None:
-    """Run what comes through the connection until its other end is closed; `environment` is the study's."""
+def _settle(environment: Mapping[str, str]) -> None:
+    """Make a new process one of the study's: it has its `environment`, and ends with it."""
     collect_seldom()
     os.environ.clear()
     os.environ.update(environment)
+    threading.Thread(target=_end_with_study, daemon=True).start()
+
+
+def _work(connection: Connection, hosts: int, environment: Mapping[str, str]) -> None:
+    """Run what comes through the connection until its other end is closed; `environment` is the study's."""
+    _settle(environment)
     signals = listener()  # the one that a Ray session hands signals back to
     signals.led = True
-    threading.Thread(target=_end_with_study, daemon=True).start()
 
     def done(place: int, found: RunResult) -> None:
         connection.send((place, found.status, found.exit_code, found.error))

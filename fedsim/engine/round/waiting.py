@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from fedsim.engine.nodes.grid import Collected, NodeGrid
+if TYPE_CHECKING:  # who only deals out runs need not load Flower
+    from fedsim.engine.nodes.grid import Collected, NodeGrid
 
 T = TypeVar("T")
 
@@ -23,7 +24,7 @@ class Wanted:
     sent: Any
 
 
-Play = Generator[Wanted, Collected, T]
+Play = Generator[Wanted, "Collected", T]
 """A run, or a part of one: it yields what it waits for, is sent what came, and returns what it comes to."""
 
 

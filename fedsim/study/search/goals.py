@@ -6,8 +6,6 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from fedsim.core import ScenarioError
-from fedsim.engine.experiment import build
-from fedsim.engine.experiment.measuring import unmeasured
 from fedsim.scenario import Scenario, Stop
 
 
@@ -29,6 +27,9 @@ def refuse_unmeasured(option: str, metric: str, scenarios: Iterable[Scenario]) -
 
     What else is wrong with them is not told here: they are all put together, or run, later.
     """
+    from fedsim.engine.experiment import build
+    from fedsim.engine.experiment.measuring import unmeasured
+
     why = None
     for one in scenarios:
         try:
