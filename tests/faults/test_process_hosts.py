@@ -17,6 +17,7 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.core import CapacityError, ClientError
+from fedsim.core.system.portable import command_of
 from fedsim.engine.nodes import hosted
 from fedsim.engine.processes import hosts as process_hosts
 from fedsim.engine.processes.grid import ProcessGrid
@@ -94,6 +95,25 @@ def test_dead_and_frozen_hosts_are_replaced_and_change_no_bit(
     assert "hung" in kinds
     assert ("rollback" in kinds) == (strategy != "fedavg")
     assert all(notice["host"] for notice in notices(run) if notice["kind"] in ("host-lost", "hung", "retry"))
+    assert all(gone(process) for process in killer.places.values())
+
+
+def test_where_python_cannot_fork_hosts_are_fresh_processes_and_are_replaced_alike(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import os\ndel os.fork\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    killer, commands = Killer(monkeypatch, {("collect", 5): ([1], signal.SIGKILL)}), []
+
+    def at(point: str, round: int) -> None:
+        if (point, round) == ("choose", 1):
+            commands.extend(command_of(killer.places[host]) for host in (0, 1))
+        killer.at(point, round)
+
+    run = execute(read(scene("fedstale", engine=TWO), {}), out=tmp_path / "a" / "run", at=at)
+    assert ["zygote host" in command for command in commands] == [True, True]
+    assert_as_undisturbed(run, undisturbed("fedstale"))
+    assert "host-lost" in [notice["kind"] for notice in notices(run)]
     assert all(gone(process) for process in killer.places.values())
 
 

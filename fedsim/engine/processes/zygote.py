@@ -2,7 +2,8 @@
 
 To fork the driver itself would be quicker still, and wrong: it has threads by then, whose locks nobody would release in
 the copy. The parent starts while the driver itself loads, so that on two cores it costs hardly a moment; each host
-after that, also one in the place of another, is there within milliseconds. Needs fork: Linux and macOS.
+after that, also one in the place of another, is there within milliseconds. Where Python cannot fork, the parent
+loads nothing, and each host is a fresh process that loads what it needs.
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from importlib import import_module
 from multiprocessing.connection import Connection
 from types import TracebackType
-from typing import Self
+from typing import NoReturn, Self
 
 from fedsim.core import ClusterLostError
 from fedsim.core.system.garbage import collect_seldom, lasting
@@ -33,6 +35,8 @@ LOADED = "fedsim.engine.processes.worker"
 """What hosts need, loaded once for all of them."""
 GOSSIP = "fedsim.engine.gossip.peers"
 """What hosts of gossip need besides."""
+COMMAND, HOST = (sys.executable, "-m", "fedsim.engine.processes.zygote"), "host"
+"""What starts the parent, and the word after it that starts a host instead."""
 
 
 class Zygote:
@@ -43,7 +47,7 @@ class Zygote:
 
     def __init__(self, *also: str) -> None:
         here, there = socket.socketpair()
-        command = [sys.executable, "-m", "fedsim.engine.processes.zygote", str(there.fileno()), *also]
+        command = [*COMMAND, str(there.fileno()), *also]
         # a session of its own, so that Ctrl-C in a terminal does not reach it
         self._process = subprocess.Popen(
             command,
@@ -119,19 +123,35 @@ def _serve(control: socket.socket) -> None:
             return
         word, number = REQUEST.unpack(request)
         if word.rstrip(b"\0") == FORK:
-            number = os.fork()
-            if number == 0:
-                control.close()  # held open here, it would hide the parent's end from the driver
-                from fedsim.engine.processes.worker import serve
-
-                serve(Connection(files[0]), files[1])
-                # not sys.exit: what the parent would tidy up at its end is not the host's
-                os._exit(0)
+            number = _forked(control, files) if hasattr(os, "fork") else _spawned(files)
             for file in files:
                 os.close(file)  # or the driver would not see the host's end
         else:
             number = _ended(number)
         control.sendall(REQUEST.pack(word, number))
+
+
+def _forked(control: socket.socket, files: Sequence[int]) -> int:
+    """Return the number of a new host, a copy of this process; `files` are its connection and its pulse."""
+    number = os.fork()
+    if number == 0:
+        control.close()  # held open here, it would hide the parent's end from the driver
+        _host(files)
+    return number
+
+
+def _spawned(files: Sequence[int]) -> int:
+    """Return the number of a new host, a fresh process."""
+    for file in files:
+        os.set_inheritable(file, True)
+    return os.posix_spawn(sys.executable, [*COMMAND, HOST, *map(str, files)], os.environ)
+
+
+def _host(files: Sequence[int]) -> NoReturn:
+    from fedsim.engine.processes.worker import serve
+
+    serve(Connection(files[0]), files[1])
+    os._exit(0)  # not sys.exit: what the parent would tidy up at its end is not the host's
 
 
 def _ended(process: int) -> int:
@@ -151,10 +171,13 @@ def _ended(process: int) -> int:
 
 
 def _main() -> None:
-    control = socket.socket(fileno=int(sys.argv[1]))
     collect_seldom()
+    if sys.argv[1] == HOST:
+        _host([int(file) for file in sys.argv[2:]])
+    control = socket.socket(fileno=int(sys.argv[1]))
+    control.set_inheritable(False)
     with lasting():
-        for name in (LOADED, *sys.argv[2:]):
+        for name in (LOADED, *sys.argv[2:]) if hasattr(os, "fork") else ():
             import_module(name)
     _serve(control)
     os._exit(0)
