@@ -146,6 +146,11 @@ class Experiment:
         return bool(kept) or (held.local and held.size > 0)
 
     @property
+    def separable(self) -> bool:
+        """Whether each client adds a term of its own to its node's sums, which any host could work out."""
+        return self.trainer.group == 1 and not self.keeps and self.uplink is None
+
+    @property
     def rescales(self) -> bool:
         """Whether memories are used at another learning rate than they were made with."""
         return self.remembers and self.scenario.rescales

@@ -208,18 +208,23 @@ class HostedGrid(NodeGrid):
 
     def hand_out(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
         """Send each host its share of a round's work, which is a node and what it is asked by key."""
-        host_of = self.host_of if self.predict is None else self._dealt(work.values())
+        host_of = self.dealt(work.values())
+        self.hand_to(round, {key: (host_of[node], node, asked) for key, (node, asked) in work.items()})
+
+    def hand_to(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
+        """Send off a round's work, which is a host, a node and what it is asked by key."""
         shares: dict[int, dict[str, tuple[int, Task | RecordDict]]] = {}
-        for key, (node, asked) in work.items():
-            shares.setdefault(host_of[node], {})[key] = (node, asked)
+        for key, (host, node, asked) in work.items():
+            shares.setdefault(host, {})[key] = (node, asked)
         self._jobs.update({job.host: job for job in self.pack({h: (round, shares[h]) for h in sorted(shares)})})
         for job in self._jobs.values():
             self._mark(job)
         self.send_all([*self._jobs.values()])
 
-    def _dealt(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
-        """Deal a round's nodes to the hosts by the work that they are asked for."""
-        assert self.predict is not None
+    def dealt(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
+        """Return the hosts of a round's nodes: where they stay, or dealt by the work that they are asked for."""
+        if self.predict is None:
+            return self.host_of
         costs = {node: self.predict(node, asked) for node, asked in work}
         host_of: dict[int, int] = {}
         first = 0

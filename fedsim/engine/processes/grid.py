@@ -11,6 +11,7 @@ from fedsim.engine.nodes.grid import Collected
 from fedsim.engine.nodes.host import HostPlan
 from fedsim.engine.nodes.hosted import HostedGrid, NodeJob
 from fedsim.engine.processes.hosts import Hosts
+from fedsim.engine.processes.sharing import Cost, evened, rejoined
 from fedsim.engine.processes.worker import Worker
 from fedsim.engine.processes.zygote import Zygote
 from fedsim.strategies.flower import codec
@@ -20,7 +21,7 @@ class ProcessGrid(HostedGrid):
     """Nodes in processes of this machine; see `HostedGrid`.
 
     Tasks and replies go to and fro as they are, so that hosts need not load Flower; only its own strategies' messages
-    are messages there too.
+    are messages there too. With a `cost`, hosts may take over single clients of each other's nodes; see `sharing`.
     """
 
     kind = "processes"
@@ -29,24 +30,39 @@ class ProcessGrid(HostedGrid):
     hosts: Hosts
 
     def __init__(
-        self, plan: HostPlan, data: Any, costs: Mapping[int, float], hosts: int, zygote: Zygote, **options: Any
+        self,
+        plan: HostPlan,
+        data: Any,
+        costs: Mapping[int, float],
+        hosts: int,
+        zygote: Zygote,
+        *,
+        cost: Cost | None = None,
+        **options: Any,
     ) -> None:
         super().__init__(plan.work.timeout_s, costs, hosts, **options)
+        self._cost = cost
         self.hosts = Hosts(self.worker_type, plan, data, self.held_by, zygote, self.notice)
 
     def deliver(self, work: Any) -> Any:
         """Hand out tasks as they are, and what speaks in messages as messages."""
         if not isinstance(work, Mapping):
             return super().deliver(work)
-        self.hand_out(next((task.round for task in work.values()), 0), {str(n): (n, task) for n, task in work.items()})
-        return work
+        host_of = self.dealt(work.items())
+        if self._cost is None:
+            pieces = [(host_of[node], node, task) for node, task in work.items()]
+        else:
+            pieces = evened(work, host_of, len(self.nodes_of), self._cost)
+        sent = {str(number): piece for number, piece in enumerate(pieces)}
+        self.hand_to(next((task.round for task in work.values()), 0), sent)
+        return sent
 
     def collect(self, sent: Any) -> Collected:
         """Wait for the replies to what was delivered, and say what they took."""
         if not isinstance(sent, Mapping):
             return super().collect(sent)
-        replies = [*self.gather([str(node) for node in sent]).values()]
-        return Collected(replies, self.host_seconds)
+        replies: Any = self.gather([*sent]).values()  # to tasks, and so no messages
+        return Collected(rejoined(replies), self.host_seconds)
 
     def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[NodeJob]:
         """Order each host's calls by their nodes."""

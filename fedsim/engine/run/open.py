@@ -147,6 +147,7 @@ def _open_processes(
             experiment.node_costs(),
             min(experiment.num_nodes, cores_here() if asked == "auto" else asked),
             parent,
+            cost=experiment.trainer.cost if experiment.separable else None,
             notice=notice,
             stateful=experiment.keeps or plan.peers is not None,
             predict=experiment.cost,

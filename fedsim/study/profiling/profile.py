@@ -100,7 +100,8 @@ class Profiler(Sink):
             replies = played.outcome.replies if isinstance(loop, Loop) else ()
             nodes = {reply.node: reply.seconds["train"] for reply in replies}
             for host, served in loop.grid.served.items():
-                marks.trained[host] = sum(nodes.get(node, 0.0) for node in served) or marks.hosts.get(host, 0.0)
+                whole = marks.hosts.get(host, 0.0)  # less than its nodes took, where another host had a part of them
+                marks.trained[host] = min(whole, sum(nodes.get(node, 0.0) for node in set(served)) or whole)
 
     def write(self, events: Sequence[Event]) -> None:
         """Note how long evaluations took."""

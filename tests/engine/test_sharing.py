@@ -1,0 +1,105 @@
+"""Hosts that take over clients of each other's nodes end sooner, with the bits and rows of one process."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import fedsim
+from fedsim.api import read
+from fedsim.core import LinearSum, Task
+from fedsim.engine.experiment import build
+from fedsim.engine.nodes.hosted import NodeJob
+from fedsim.engine.processes.grid import ProcessGrid
+from fedsim.engine.processes.sharing import MOST, evened
+from tests.faults.scenes import assert_as_undisturbed, notices
+
+WORLD: dict[str, Any] = {
+    "name": "sharing",
+    "seed": 2,
+    "rounds": 3,
+    "data": {"dataset": "digits", "clients": 14, "partition": {"kind": "dirichlet", "alpha": 0.5}},
+    "model": {"name": "mlp", "hidden": [8192]},  # so large that clients train one by one
+    "client": {"local_steps": 3, "batch_size": 16, "lr": 0.02},
+    "participation": {"kind": "schedule", "cohorts": [[0, 2, 4, 6, 8, 10, 11], [1, 3, 5, 7], [], [0, 1]]},
+    "strategy": {"name": "fedavg", "weights": "examples"},
+}
+CASES: dict[str, dict[str, Any]] = {
+    "weighted": {},
+    "products": {"strategy": {"name": "fedexp"}},
+    "another vector": {"strategy": {"name": "fisher"}, "client": {"local_steps": 3, "batch_size": 16}},
+    "faults": {"faults": {"crash": 0.25, "nan": 0.25}, "on_client_error": "drop"},
+}
+
+
+@given(st.lists(st.integers(0, 300), min_size=1, max_size=40), st.integers(1, 5), st.integers(1, 5))
+def test_every_client_keeps_its_place_and_its_weight_and_no_round_gets_longer(
+    examples: list[int], nodes: int, hosts: int
+) -> None:
+    costs, ids = np.array(examples), np.arange(len(examples))
+    own = {node: ids[node::nodes] for node in range(min(nodes, len(ids)))}
+    tasks = {node: Task(1, np.zeros(1), some, {"sum": LinearSum(some + 0.5)}) for node, some in own.items()}
+    pieces = evened(tasks, {node: node % hosts for node in tasks}, hosts, costs.__getitem__)
+    assert [(node, c) for _, node, task in pieces for c in task.clients] == [(n, c) for n in own for c in own[n]]
+    assert all((task.sums["sum"].fresh == task.clients + 0.5).all() for *_, task in pieces)
+    taken = [(host, task) for host, node, task in pieces if task.clients[0] != node]
+    assert all(len(task.clients) == 1 for _, task in taken)
+    assert max(np.bincount([host for host, _ in taken], minlength=1)) <= MOST
+    before = np.bincount(ids % nodes % hosts, costs)
+    after = np.bincount([host for host, *_ in pieces], [costs[task.clients].sum() for *_, task in pieces])
+    assert after.max() <= before.max()
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"model": {"name": "mlp", "hidden": [64]}}, {"strategy": {"name": "mifa"}}, {"uplink": {"codec": "sign"}}],
+    ids=["lanes", "memories", "codec"],
+)
+def test_clients_stay_with_their_nodes_where_a_term_is_not_theirs_alone(changes: dict[str, Any]) -> None:
+    assert build(read(WORLD, {})).separable
+    assert not build(read(WORLD | changes, {})).separable
+
+
+def shared(folder: Path, world: dict[str, Any], monkeypatch: pytest.MonkeyPatch, *, kill: bool) -> tuple[Any, Any]:
+    """Run on two hosts; return the run, and the clients of each host in each round."""
+    dealt, send_all = [], ProcessGrid.send_all
+
+    def noted(grid: ProcessGrid, jobs: list[NodeJob]) -> None:
+        dealt.append([sorted(c for _, clients in job.clients() for c in clients.tolist()) for job in jobs])
+        if kill and len(dealt) == 1:
+            os.kill(grid.hosts.places[1].process, signal.SIGKILL)
+        send_all(grid, jobs)
+
+    monkeypatch.setattr(ProcessGrid, "send_all", noted)
+    return fedsim.run(world, out=folder / "run", engine={"kind": "processes", "nodes": 2, "hosts": 2}), dealt
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_hosts")
+@pytest.mark.parametrize("case", CASES)
+def test_a_shared_node_has_the_bits_and_rows_of_one_process(
+    case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alone = fedsim.run(WORLD | CASES[case], out=tmp_path / "alone", engine={"kind": "serial", "nodes": 2})
+    run, dealt = shared(tmp_path, WORLD | CASES[case], monkeypatch, kill=False)
+    assert dealt == [[[0, 2, 4, 6], [8, 10, 11]], [[1, 3], [5, 7]], []]
+    assert_as_undisturbed(run, alone)
+    failed = [[(one["round"], one["client"], one["kind"]) for one in notices(each)] for each in (run, alone)]
+    assert sorted(failed[0]) == sorted(failed[1])
+    assert bool(failed[0]) == (case == "faults")
+
+
+@pytest.mark.faults
+@pytest.mark.usefixtures("quick_hosts")
+def test_a_host_that_dies_with_clients_of_another_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    alone = fedsim.run(WORLD, out=tmp_path / "alone", engine={"kind": "serial", "nodes": 2})
+    run, _ = shared(tmp_path, WORLD, monkeypatch, kill=True)
+    assert "host-lost" in [one["kind"] for one in notices(run)]
+    assert_as_undisturbed(run, alone)
