@@ -14,7 +14,7 @@ from fedsim.clients.augment import Augment
 from fedsim.clients.batches import Batches, draw
 from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.base import AT_ONCE, LaneResult
-from fedsim.clients.kernels.feed import Buffer, fresh, source
+from fedsim.clients.kernels.feed import Buffer, fresh, shared, source
 from fedsim.clients.kernels.stacked import Stacked, completed, parted
 from fedsim.clients.kernels.update import Update
 from fedsim.core import ClientData, Layout, LocalWork, rng
@@ -76,7 +76,8 @@ class SequentialKernel:
         deltas, slots = self._deltas.rows(len(clients)), self._slots.rows(len(clients))
         done = self._fill(slots, kept)
         losses = torch.zeros(len(clients), dtype=torch.float64, device=self._device)
-        starts = [] if params.ndim > 1 else self._cut(fresh(params[:size], self._device))
+        # no product reads the start, so that it may lie where it is
+        starts = [] if params.ndim > 1 else self._cut(shared(params[:size], self._device))
         buffers = None if self._held is None else torch.empty((len(clients), self._held.size), device=self._device)
         with draws.kept(self._device) if self._own else nullcontext():
             for place in range(len(clients)):
