@@ -1,9 +1,11 @@
 """Measure starts: of commands that train nothing (the promise is 1.5 seconds), and of runs until their first round.
 
-    python -m benchmarks.startup [--repeat 7] [--turns 3]
+    python -m benchmarks.startup [--repeat 7] [--turns 3] [--save]
 
 Runs are the quickstart on two hosts, each engine in a process of its own, in alternating turns. What Ray itself takes
-stands apart: its session is opened before the run. On a busy machine only the ratios inside a turn mean anything.
+stands apart: its session is opened before the run. So does what the engine takes once the libraries are loaded, and a
+process that loads what a host needs and does nothing: no engine can start sooner. On a busy machine only the ratios
+inside a turn mean anything.
 """
 
 from __future__ import annotations
@@ -71,28 +73,52 @@ def first_round(engine: str, began: float) -> None:
         with opening as opened:
             alone = time.time() - asked
             execute(scenario, out=Path(folder) / "run", at=at, ray=opened, zygote=zygote)
-    print("reached", reached[0] - began, alone)
+    print("reached", reached[0] - began, alone, reached[0] - asked)
 
 
-def runs(turns: int) -> None:
-    """Print for each engine the seconds until its first round, and of Ray's those that are its own."""
+def runs(turns: int) -> str:
+    """Return a table of the seconds until each engine's first round, and of Ray's those that are its own."""
+    from benchmarks.report import circumstances, table
+
     taken: dict[str, list[float]] = {engine: [] for engine in ENGINES}
+    after: dict[str, list[float]] = {engine: [] for engine in ENGINES}
     own: list[float] = []
+    least: list[float] = []
     for turn in range(1, turns + 1):
         for engine in ENGINES:
             command = [sys.executable, "-m", "benchmarks.startup", "--first-round", engine, str(time.time())]
             told = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-            whole, alone = next(line.split()[1:] for line in told.splitlines() if line.startswith("reached"))
+            whole, alone, rest = next(line.split()[1:] for line in told.splitlines() if line.startswith("reached"))
             taken[engine].append(float(whole))
+            after[engine].append(float(rest))
             if engine == "ray":
                 own.append(float(alone))
+        least.append(loading())
         shown = ", ".join(f"{engine} {found[-1]:.1f} s" for engine, found in taken.items())
         print(f"turn {turn}, load {os.getloadavg()[0]:.1f}: {shown} (Ray itself {own[-1]:.1f} s)", flush=True)
-    shares = [one / other for one, other in zip(taken["processes"], taken["ray"], strict=True)]
-    print(f"until round 1, processes against Ray: {statistics.median(shares):.2f}")
-    rest = [one - other for one, other in zip(taken["ray"], own, strict=True)]
-    print(f"Ray itself: {statistics.median(own):.1f} s of {statistics.median(taken['ray']):.1f} s", end="")
-    print(f"; its hosts and all else: {statistics.median(rest):.1f} s")
+    rows = [
+        ["processes, from the start of Python", *_beside(taken["processes"], taken["ray"])],
+        ["serial, from the start of Python", *_beside(taken["serial"], taken["ray"])],
+        ["a process that only loads what a host needs", *_beside(least, taken["ray"])],
+        ["processes, once the driver has loaded its libraries", *_beside(after["processes"], after["ray"])],
+    ]
+    text = table(["until round 1", "s", "Ray, s", "ratio"], rows)
+    return f"{text}\n\nRay itself takes {statistics.median(own):.1f} s. Medians of {turns} turns. {circumstances()}."
+
+
+def loading() -> float:
+    """Return the seconds until a fresh process has loaded what a host needs, torch above all."""
+    from fedsim.engine.processes.zygote import LOADED
+
+    script = f"import gc, os; gc.disable(); import {LOADED}; os._exit(0)"
+    began = time.perf_counter()
+    subprocess.run([sys.executable, "-c", script], check=True)
+    return time.perf_counter() - began
+
+
+def _beside(ours: list[float], rays: list[float]) -> list[str]:
+    ratios = [one / other for one, other in zip(ours, rays, strict=True)]
+    return [f"{statistics.median(column):.2f}" for column in (ours, rays, ratios)]
 
 
 def main() -> int:
@@ -100,13 +126,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--repeat", type=int, default=7, help="how often each command is run")
     parser.add_argument("--turns", type=int, default=3, help="how often each engine is started")
+    parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     parser.add_argument("--first-round", nargs=2, metavar=("ENGINE", "BEGAN"), help=argparse.SUPPRESS)
     asked = parser.parse_args()
     if asked.first_round:
         first_round(asked.first_round[0], float(asked.first_round[1]))
         return 0
     kept = commands(asked.repeat)
-    runs(asked.turns)
+    text = runs(asked.turns)
+    print(text)
+    if asked.save:
+        from benchmarks.report import save
+
+        save("Start", text)
     return int(not kept)
 
 

@@ -20,6 +20,8 @@ WORTH = 1000
 """Rounds of all runs together from which more processes save more than their start takes, however light each is."""
 WORTH_S = 10.0
 """The same of fewer rounds, in seconds of training."""
+MANY_SEEDS = 10
+"""Two lines of fifty rounds come to `WORTH` with so many."""
 LOADED = ["fedsim.study.parent"]
 """What workers need."""
 LEFT_TO_PARENT = (signal.SIGINT, signal.SIGHUP)
@@ -58,6 +60,12 @@ def start() -> None:
     finally:
         os.environ.clear()
         os.environ.update(before)
+
+
+def start_for(seeds: str, asked: int | None) -> None:
+    """Start the parent before the scenario is read, where so many `seeds` are worth workers with next to any."""
+    if seeds.isdecimal() and int(seeds) >= MANY_SEEDS and processes(asked, WORTH, own=True) > 1:
+        start()
 
 
 @contextmanager

@@ -71,6 +71,10 @@ def compare(
     --------
     fedsim compare mine.yaml --strategies fedavg,fedstale:beta=0.5 --seeds 3 --set rounds=20
     """
+    from fedsim.study import forking
+
+    forking.start_for(seeds, parallel)
+
     from fedsim.study.strategies import read_with_strategies, with_variants
 
     lines = with_variants(scenario, strategies, variant or [], set_ or [])
@@ -79,7 +83,6 @@ def compare(
         variants = loaded.origin.variants if loaded.origin is not None else ()
         warn(loaded, ["strategy", *(key for one in variants for key in one.says)] if variants or loaded.compare else ())
 
-    from fedsim.study import forking
     from fedsim.study.seeds import parse_seeds, seed_numbers
 
     numbers = seed_numbers(parse_seeds(seeds), loaded.seed)
