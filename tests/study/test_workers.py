@@ -1,0 +1,65 @@
+"""A comparison on workers leaves torch to them, and still tells what is wrong before anything runs."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from fedsim.cli import main
+from fedsim.study import forking
+
+WORLD = """\
+name: dealt
+rounds: 2
+data: {dataset: digits, clients: 4}
+model: {name: linear}
+client: {local_steps: 1}
+compare:
+  - {name: fedavg}
+"""
+
+
+@pytest.mark.slow
+def test_the_process_that_deals_out_runs_loads_neither_torch_nor_flower(tmp_path: Path) -> None:
+    (tmp_path / "s.yaml").write_text(WORLD)
+    script = """
+import sys
+from fedsim.cli import main
+code = main(["compare", "s.yaml", "--seeds", "2", "--parallel", "2", "--out", "all", "--quiet"])
+sys.stderr.write(f"{code} {sorted({'torch', 'flwr'} & sys.modules.keys())}")
+"""
+    done = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True)
+    assert done.stderr == "0 []"
+    assert len([*tmp_path.glob("all/*/params.npz")]) == 2
+
+
+@pytest.mark.slow
+def test_what_only_the_data_can_tell_is_told_as_without_workers(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "s.yaml").write_text(WORLD + "  - {name: deep, model: {name: cnn, channels: [2, 2, 2, 2]}}\n")
+    told = []
+    for parallel in "12":
+        out = tmp_path / parallel
+        assert main(["compare", str(tmp_path / "s.yaml"), "--parallel", parallel, "--out", str(out)]) == 2
+        assert not [*out.glob("*/scenario.yaml")]
+        told.append(capfd.readouterr().err)
+    assert "s.yaml:8:" in told[0]
+    assert told[0] == told[1]
+
+
+@pytest.mark.parametrize(
+    ("seeds", "parallel", "cores", "early"),
+    [("20", None, 2, True), ("20", 1, 2, False), ("20", None, 1, False), ("3", None, 2, False), ("x", 2, 2, False)],
+)
+def test_the_parent_starts_before_the_scenario_is_read_for_many_seeds_alone(
+    seeds: str, parallel: int | None, cores: int, early: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started: list[bool] = []
+    monkeypatch.setattr(forking, "start", lambda: started.append(True))
+    monkeypatch.setattr(forking, "cores_here", lambda: cores)
+    forking.start_for(seeds, parallel)
+    assert bool(started) == early
