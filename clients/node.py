@@ -21,14 +21,13 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.stream import Lane, Results
 from fedsim.clients.memory import Memory
 from fedsim.clients.sketch import Sketch
-from fedsim.clients.totals import Totals
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
 from fedsim.core import ClientHalf, Reply, Task
 from fedsim.core.client_half import NOTHING, PLAIN, Given, Order
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import PAYLOAD
-from fedsim.core.sums import BUFFERS, DELTA, LOST, Dot, LinearSum, Vector
+from fedsim.core.sums import BUFFERS, DELTA, LOST, Dot, LinearSum, Totals, Vector
 
 TAKEN = "taken"
 """The memory of how many rounds a client delivered in, where batches are carried over rounds."""
@@ -106,7 +105,7 @@ class Node:
     def finish(self, turn: Turn, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Add up what a task's lanes bring, clients ascending, and return the reply; without `lanes` they train now."""
         began, task = perf_counter(), turn.task
-        totals = Totals(task.sums, self.trainer.layout)
+        totals = Totals(task.sums, self.trainer.layout.size, self.trainer.layout.buffers.size)
         delivered: list[Ids] = []
         self._scalars = []
         way = None if task.order.silent else self._uplink

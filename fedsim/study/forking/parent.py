@@ -4,7 +4,7 @@ from fedsim.core.system.garbage import lasting
 
 with lasting():
     import fedsim.engine.run.run
-    import fedsim.study.company
+    import fedsim.study.lanes.company
     import fedsim.study.workers  # noqa: F401
     from fedsim.scenario import Scenario
     from fedsim.scenario.types import homes

@@ -22,7 +22,7 @@ WORTH_S = 10.0
 """The same of fewer rounds, in seconds of training."""
 MANY_SEEDS = 10
 """Two lines of fifty rounds come to `WORTH` with so many."""
-LOADED = ["fedsim.study.parent"]
+LOADED = ["fedsim.study.forking.parent"]
 """What workers need."""
 LEFT_TO_PARENT = (signal.SIGINT, signal.SIGHUP)
 """What reaches all processes of a terminal; workers leave it to who drives them."""

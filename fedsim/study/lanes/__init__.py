@@ -109,7 +109,7 @@ def run_together(plays: Mapping[int, Play[RunResult]], done: Done) -> None:
 
     Raises Stopped after a signal, when all that have begun have been saved.
     """
-    from fedsim.study.company import Company  # loads torch, which a process that only deals out runs does without
+    from fedsim.study.lanes.company import Company  # loads torch, which a process that only deals out runs does without
 
     queue = deque(plays.items())
     while queue:
