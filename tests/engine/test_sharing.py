@@ -57,6 +57,13 @@ def test_every_client_keeps_its_place_and_its_weight_and_no_round_gets_longer(
     assert after.max() <= before.max()
 
 
+def test_a_sum_over_all_memories_stays_with_its_node() -> None:
+    ids = np.arange(6)
+    task = Task(1, np.zeros(1), ids, {"sum": LinearSum(np.ones(6), over="all memories")}, everyone=ids)
+    ((host, _, whole),) = evened({0: task}, {0: 0}, 2, lambda clients: np.full(len(clients), 100))
+    assert (host, whole is task) == (0, True)
+
+
 @pytest.mark.parametrize(
     "changes",
     [{"model": {"name": "mlp", "hidden": [64]}}, {"strategy": {"name": "mifa"}}, {"uplink": {"codec": "sign"}}],

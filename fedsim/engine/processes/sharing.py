@@ -42,11 +42,12 @@ def evened(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, co
     kept = {node: cost(task.clients).tolist() for node, task in tasks.items()}
     given: dict[int, list[int]] = {node: [] for node in tasks}
     load = [sum(sum(kept[node]) for node in tasks if host_of[node] == host) for host in range(hosts)]
+    loose = [node for node, task in tasks.items() if task.everyone is None]  # a sum over all memories stays whole
     room = [MOST] * hosts
     while any(room):
         busy = max(range(hosts), key=load.__getitem__)
         idle = min((host for host in range(hosts) if room[host]), key=load.__getitem__)
-        last = {node: kept[node][-1] for node in tasks if host_of[node] == busy and len(kept[node]) > 1}
+        last = {node: kept[node][-1] for node in loose if host_of[node] == busy and len(kept[node]) > 1}
         worth = [node for node, examples in last.items() if SHIPPING < examples < load[busy] - load[idle] - SHIPPING]
         if not worth:
             break
@@ -65,7 +66,6 @@ def evened(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, co
 
 def _part(task: Task, places: Ids) -> Task:
     """Return a task for some of its clients."""
-    assert task.everyone is None, "who keeps nothing has no sum over all memories"
     sums = {name: one.at(places) for name, one in task.sums.items()}
     return replace(task, clients=task.clients[places], sums=sums, order=task.order.at(places))
 
