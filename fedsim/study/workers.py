@@ -145,6 +145,7 @@ def _try(sent: Sequence[tuple[Any, str, Sequence[Input]]], environment: Mapping[
     from fedsim.engine.experiment import build
 
     _settle(environment)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # there is nothing to save
     batch = Batch(listener())
     try:
         for mapping, origin, inputs in sent:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -61,5 +62,22 @@ def test_the_parent_starts_before_the_scenario_is_read_for_many_seeds_alone(
     started: list[bool] = []
     monkeypatch.setattr(forking, "start", lambda: started.append(True))
     monkeypatch.setattr(forking, "cores_here", lambda: cores)
-    forking.start_for(seeds, parallel)
-    assert bool(started) == early
+    with forking.ahead(seeds, parallel):
+        assert bool(started) == early
+
+
+@pytest.mark.slow
+def test_the_parent_hears_no_signal_of_the_terminal_and_ends_with_a_scenario_that_is_refused(tmp_path: Path) -> None:
+    script = """
+import os
+from contextlib import suppress
+from fedsim.study import forking
+with suppress(ValueError), forking.ahead("20", 2):
+    print(*(line.split()[1] for line in open(f"/proc/{forking._parent()}/status") if line.startswith("SigBlk")))
+    raise ValueError
+print(os.waitstatus_to_exitcode(os.waitpid(forking._parent(), 0)[1]))
+"""
+    done = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True, check=True)
+    mask, code = done.stdout.split()
+    assert all(int(mask, 16) >> (number - 1) & 1 for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM))
+    assert int(code) == -signal.SIGKILL

@@ -73,12 +73,11 @@ def compare(
     """
     from fedsim.study import forking
 
-    forking.start_for(seeds, parallel)
+    with forking.ahead(seeds, parallel):
+        from fedsim.study.strategies import read_with_strategies, with_variants
 
-    from fedsim.study.strategies import read_with_strategies, with_variants
-
-    lines = with_variants(scenario, strategies, variant or [], set_ or [])
-    loaded = read_with_strategies(scenario, lines, set_ or [])
+        lines = with_variants(scenario, strategies, variant or [], set_ or [])
+        loaded = read_with_strategies(scenario, lines, set_ or [])
     if not quiet:
         variants = loaded.origin.variants if loaded.origin is not None else ()
         warn(loaded, ["strategy", *(key for one in variants for key in one.says)] if variants or loaded.compare else ())

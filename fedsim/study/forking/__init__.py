@@ -10,7 +10,7 @@ import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
-from multiprocessing import forkserver, get_all_start_methods, get_context
+from multiprocessing import forkserver, get_all_start_methods, get_context, resource_tracker
 from multiprocessing.context import ForkServerContext, SpawnContext
 
 from fedsim.core.system.portable import cores_here
@@ -54,6 +54,7 @@ def start() -> None:
     before = dict(os.environ)
     os.environ.update(ONE_THREAD)  # a thread in the parent would be missing in its children
     try:
+        resource_tracker.ensure_running()  # first: its start lets signals through again
         # it and its children inherit the mask; who ends it loses the workers, so that nothing but our own end does
         with blocked(*LEFT_TO_PARENT, signal.SIGTERM):
             forkserver.ensure_running()
@@ -62,10 +63,27 @@ def start() -> None:
         os.environ.update(before)
 
 
-def start_for(seeds: str, asked: int | None) -> None:
-    """Start the parent before the scenario is read, where so many `seeds` are worth workers with next to any."""
+@contextmanager
+def ahead(seeds: str, asked: int | None) -> Iterator[None]:
+    """Have the parent load while a scenario is read, where so many `seeds` are worth workers with next to any.
+
+    When the scenario is refused the parent is ended: it would load on, and keep the command's pipes open meanwhile.
+    """
+    before = _parent()
     if seeds.isdecimal() and int(seeds) >= MANY_SEEDS and processes(asked, WORTH, own=True) > 1:
         start()
+    try:
+        yield
+    except BaseException:
+        begun = _parent()
+        if begun is not None and begun != before:
+            os.kill(begun, signal.SIGKILL)
+        raise
+
+
+def _parent() -> int | None:
+    """Return the number of the parent, where one was started; multiprocessing has no public word for it."""
+    return getattr(getattr(forkserver, "_forkserver", None), "_forkserver_pid", None)
 
 
 @contextmanager
