@@ -70,6 +70,7 @@ class Store:
         self.url = address if isinstance(address, URL) else parse(address)
         self._create, self._file = create, file_of(self.url)
         self._engine = _sqlite(self.url, busy_s, create) if self._file is not None else _postgres(self.url)
+        self._writer = self._engine.execution_options(fedsim_writes=True)
         self.open()
 
     def open(self) -> Store:
@@ -188,7 +189,7 @@ class Store:
     @contextmanager
     def writing(self) -> Iterator[Connection]:
         """Yield a connection in one transaction, which holds from its beginning the lock that a writer needs."""
-        with self._engine.execution_options(fedsim_writes=True).begin() as connection:
+        with self._writer.begin() as connection:
             yield connection
 
     def _check(self) -> None:
