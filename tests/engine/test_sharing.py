@@ -19,6 +19,7 @@ from fedsim.engine.experiment import build
 from fedsim.engine.nodes.hosted import NodeJob
 from fedsim.engine.processes.grid import ProcessGrid
 from fedsim.engine.processes.sharing import MOST, evened
+from fedsim.engine.run.run import Run
 from tests.faults.scenes import assert_as_undisturbed, notices
 
 WORLD: dict[str, Any] = {
@@ -34,7 +35,7 @@ WORLD: dict[str, Any] = {
 CASES: dict[str, dict[str, Any]] = {
     "weighted": {},
     "products": {"strategy": {"name": "fedexp"}},
-    "another vector": {"strategy": {"name": "fisher"}, "client": {"local_steps": 3, "batch_size": 16}},
+    "another vector": {"strategy": {"name": "fedavg", "correction": {"name": "mime_lite"}}},
     "faults": {"faults": {"crash": 0.25, "nan": 0.25}, "on_client_error": "drop"},
 }
 
@@ -74,7 +75,12 @@ def test_clients_stay_with_their_nodes_where_a_term_is_not_theirs_alone(changes:
     assert not build(read(WORLD | changes, {})).separable
 
 
-def shared(folder: Path, world: dict[str, Any], monkeypatch: pytest.MonkeyPatch, *, kill: bool) -> tuple[Any, Any]:
+def failures(run: Run) -> list[tuple[int, int, str]]:
+    """Return who did not deliver, when and why; on a busy machine there are notices of waiting, too."""
+    return sorted((one["round"], one["client"], one["kind"]) for one in notices(run) if one["client"] is not None)
+
+
+def shared(folder: Path, world: dict[str, Any], monkeypatch: pytest.MonkeyPatch, *, kill: bool) -> tuple[Run, Any]:
     """Run on two hosts; return the run, and the clients of each host in each round."""
     dealt, send_all = [], ProcessGrid.send_all
 
@@ -98,9 +104,8 @@ def test_a_shared_node_has_the_bits_and_rows_of_one_process(
     run, dealt = shared(tmp_path, WORLD | CASES[case], monkeypatch, kill=False)
     assert dealt == [[[0, 2, 4, 6], [8, 10, 11]], [[1, 3], [5, 7]], []]
     assert_as_undisturbed(run, alone)
-    failed = [[(one["round"], one["client"], one["kind"]) for one in notices(each)] for each in (run, alone)]
-    assert sorted(failed[0]) == sorted(failed[1])
-    assert bool(failed[0]) == (case == "faults")
+    assert failures(run) == failures(alone)
+    assert bool(failures(run)) == (case == "faults")
 
 
 @pytest.mark.faults
