@@ -35,7 +35,7 @@ WORLD: dict[str, Any] = {
 CASES: dict[str, dict[str, Any]] = {
     "weighted": {},
     "products": {"strategy": {"name": "fedexp"}},
-    "another vector": {"strategy": {"name": "fedavg", "correction": {"name": "mime_lite"}}},
+    "another vector": {"strategy": {"name": "fedavg", "correction": {"name": "mime-lite"}}},
     "faults": {"faults": {"crash": 0.25, "nan": 0.25}, "on_client_error": "drop"},
 }
 
