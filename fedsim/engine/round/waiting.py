@@ -35,10 +35,14 @@ def alone(play: Play[T]) -> T:
         while True:
             try:
                 collected = wanted.grid.collect(wanted.sent)
-            except BaseException as error:  # Ctrl-C too: the run itself saves and closes
+            except BaseException as error:  # the run itself saves and closes
                 wanted = play.throw(error)
             else:
                 wanted = play.send(collected)
     except StopIteration as end:
         found: T = end.value
         return found
+    except KeyboardInterrupt as stop:
+        # it may have come between two steps, where the run has not heard of it; one that has ended raises it as it is
+        play.throw(stop)
+        raise

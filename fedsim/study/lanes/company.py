@@ -95,10 +95,10 @@ class Company:
 
     def _end(self, stop: KeyboardInterrupt) -> None:
         """Have every run that has not ended save itself and end."""
-        for number in list(self._waiting):
-            del self._waiting[number]
+        # all of them, not those that wait: a signal may come while one is handed its replies; who has ended ignores it
+        for play in self._plays.values():
             try:
-                self._plays[number].throw(Stopped(stop.signum if isinstance(stop, Stopped) else SIGINT))
+                play.throw(Stopped(stop.signum if isinstance(stop, Stopped) else SIGINT))
             except (KeyboardInterrupt, StopIteration):
                 pass
             except Exception:

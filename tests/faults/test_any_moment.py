@@ -1,0 +1,87 @@
+"""Whenever a signal comes, and whoever drives them, runs under way are saved."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from collections.abc import Callable, Mapping
+from itertools import count
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+
+from fedsim.analysis.outcome import RunResult
+from fedsim.core.system.signals import Stopped, listener
+from fedsim.engine.checkpoint.local import FOLDER, found_in
+from fedsim.engine.round import waiting
+from fedsim.engine.round.waiting import Play
+from fedsim.engine.run.session import Session
+from fedsim.metrics.summary import read_summary
+from fedsim.scenario import from_dict
+from fedsim.study.batch import Batch
+from fedsim.study.lanes import company, run_together
+
+pytestmark = pytest.mark.faults
+
+SCENARIO: dict[str, Any] = {
+    "name": "toy",
+    "rounds": 5,
+    "data": {"dataset": "quadratic", "centers": [[0.0], [2.0]]},
+    "model": {"name": "point", "init": [1.0]},
+    "client": {"local_steps": 1, "lr": 0.1},
+    "engine": {"kind": "serial", "nodes": 1},
+}
+Plays = Mapping[int, Play[RunResult]]
+
+
+class Moment:
+    """Sends SIGINT at one of the places where Python looks for signals: a function begins, or one of C has returned."""
+
+    def __init__(self, file: str, number: int) -> None:
+        self._file, self._left = file, number
+        self.place: str | None = None
+
+    def __call__(self, frame: FrameType, event: str, _: object) -> None:
+        if event in ("call", "c_return") and frame.f_code.co_filename == self._file:
+            self._left -= 1
+            if self._left == 0:
+                self.place = f"{frame.f_code.co_name}, line {frame.f_lineno}"
+                signal.raise_signal(signal.SIGINT)
+
+
+@pytest.mark.parametrize(
+    ("drive", "file", "runs"),
+    [
+        pytest.param(lambda plays: waiting.alone(plays[0]), waiting.__file__, 1, id="alone"),
+        pytest.param(lambda plays: run_together(plays, lambda *_: None), company.__file__, 2, id="together"),
+    ],
+)
+def test_a_signal_between_a_run_and_its_driver_costs_no_round(
+    drive: Callable[[Plays], object], file: str, runs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ready, scenario = Session._ready, from_dict(SCENARIO)
+
+    def watched(self: Session, round: int) -> None:
+        if self.folder.path.name == str(runs - 1):  # the last one: all others have a round behind them, too
+            sys.setprofile(moment if round in (2, 3) else None)
+        ready(self, round)
+
+    monkeypatch.setattr(Session, "_ready", watched)
+    for number in count(1):
+        moment, folders = Moment(file, number), [tmp_path / str(number) / str(run) for run in range(runs)]
+        plays = {run: Batch(listener()).play(scenario, folder) for run, folder in enumerate(folders)}
+        try:
+            drive(plays)
+        except Stopped:
+            ends = [(read_summary(one).get("status"), bool(found_in(one / FOLDER))) for one in folders]
+            assert ends == [("interrupted", True)] * runs, moment.place
+        else:
+            break
+        finally:
+            sys.setprofile(None)
+            for play in plays.values():
+                play.close()  # one that was dropped still listens, and would end this process at the next signal
+    assert moment.place is None, "a signal was not heard"
+    assert number > 1
