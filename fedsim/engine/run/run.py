@@ -17,6 +17,7 @@ from fedsim.core.system.files import remove_temporaries
 from fedsim.core.system.signals import Signals, listener
 from fedsim.core.system.versions import versions
 from fedsim.engine.checkpoint.local import found_in, newest
+from fedsim.engine.checkpoint.place import checkpoints_of
 from fedsim.engine.experiment import build
 from fedsim.engine.processes.early import started_ahead
 from fedsim.engine.round.callbacks import Callbacks
@@ -25,7 +26,7 @@ from fedsim.engine.run.earlier import FINISHED, let_go, tell_again
 from fedsim.engine.run.folder import LOCK, ROUNDS, PreviousRun, create, read_past, refuse_others, reopen
 from fedsim.engine.run.foreign import keep_traceback
 from fedsim.engine.run.seals import rows_altered
-from fedsim.engine.run.session import Session, checkpoints_of
+from fedsim.engine.run.session import Session
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.outputs import store_in, store_of
 from fedsim.metrics.rounds_csv import whole_rounds

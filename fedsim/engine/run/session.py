@@ -20,6 +20,7 @@ from fedsim.core.system.files import atomic_write
 from fedsim.core.system.signals import Signals, Stopped
 from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.checkpoint.local import Saved
+from fedsim.engine.checkpoint.place import checkpoints_of
 from fedsim.engine.checkpoint.remote import CheckpointURL, Digests
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.nodes.grid import HostLostError
@@ -36,7 +37,7 @@ from fedsim.engine.run.foreign import keep_code
 from fedsim.engine.run.open import open_grid, open_loop
 from fedsim.engine.run.seals import FILES, seal
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, appearing, columns
-from fedsim.metrics.outputs import output, store_in
+from fedsim.metrics.outputs import store_in
 from fedsim.metrics.recorder import Recorder
 from fedsim.metrics.registry import find
 from fedsim.metrics.rounds_csv import RoundsCsv
@@ -44,7 +45,7 @@ from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import hash_so_far
-from fedsim.scenario import Scenario, dump, scenario_hash
+from fedsim.scenario import dump, scenario_hash
 from fedsim.scenario.foreign import blamed, unhashed
 from fedsim.store.delivered import lacking, rounds_of
 from fedsim.store.sink import Database, Later
@@ -387,13 +388,3 @@ class Session:
             self.recorder.close()
             raise
         return summary, [] if found == [] else known
-
-
-def checkpoints_of(scenario: Scenario, folder: Path, run: str) -> Path | CheckpointURL:
-    """Return where the checkpoints of a run are: in its folder, in another one, or at a URL."""
-    chosen = scenario.checkpoint and scenario.checkpoint.path
-    if not chosen:
-        return folder / checkpoint.FOLDER
-    if "://" in chosen and not chosen.startswith("file://"):
-        return CheckpointURL(chosen).check() / run
-    return checkpoint.possible_base(output(chosen.removeprefix("file://"), folder) / run)
