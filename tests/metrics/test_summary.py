@@ -2,6 +2,7 @@
 
 import json
 import math
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.core import DiskError
+from fedsim.core.system.portable import peak_of
 from fedsim.metrics.peak_rss import family, peak_rss_bytes
 from fedsim.metrics.summary import REQUIRED, read_summary, write_summary
 
@@ -46,16 +48,18 @@ def test_a_summary_that_cannot_be_written_says_where(tmp_path: Path) -> None:
         write_summary(tmp_path / "nowhere" / "summary.json", SUMMARY)
 
 
-def test_the_peak_counts_memory_that_is_free_again_and_children() -> None:
+def test_the_peak_counts_memory_that_is_free_again_and_children(monkeypatch: pytest.MonkeyPatch) -> None:
     program = "x = bytearray(80_000_000); del x; print(flush=True); input()"
     command = [sys.executable, "-c", program]
-    alone = peak_rss_bytes()
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         child.stdout.readline()
         assert child.pid in family(child.pid)
         assert peak_rss_bytes(child.pid) > 80_000_000
-        assert peak_rss_bytes() >= alone + peak_rss_bytes(child.pid)
+        # each is read once: the kernel's count of a living process may also fall, and other tests leave children
+        peaks = {process: peak_of(process) for process in (os.getpid(), child.pid)}
+        monkeypatch.setattr("fedsim.metrics.peak_rss.peak_of", lambda process: peaks.get(process, 0))
+        assert peak_rss_bytes() == sum(peaks.values())
 
 
 def test_a_process_that_is_gone_has_no_memory() -> None:
