@@ -15,8 +15,11 @@ import pytest
 from fedsim.analysis.outcome import RunResult
 from fedsim.core.system.signals import Stopped, listener
 from fedsim.engine.checkpoint.local import FOLDER, found_in
+from fedsim.engine.processes.hosts import Hosts
 from fedsim.engine.round import waiting
 from fedsim.engine.round.waiting import Play
+from fedsim.engine.run import session
+from fedsim.engine.run.run import execute
 from fedsim.engine.run.session import Session
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
@@ -85,3 +88,25 @@ def test_a_signal_between_a_run_and_its_driver_costs_no_round(
                 play.close()  # one that was dropped still listens, and would end this process at the next signal
     assert moment.place is None, "a signal was not heard"
     assert number > 1
+
+
+@pytest.mark.parametrize(
+    ("engine", "owner", "name"),
+    [("serial", session, "peak_rss_bytes"), ("processes", Hosts, "close"), ("serial", session, "write_summary")],
+)
+def test_a_signal_behind_the_last_round_lets_the_run_complete(
+    engine: str, owner: object, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    straight, real = execute(from_dict(SCENARIO), out=tmp_path / "straight"), getattr(owner, name)
+
+    def signalled(*given: Any) -> Any:
+        signal.raise_signal(signal.SIGINT)
+        return real(*given)
+
+    monkeypatch.setattr(owner, name, signalled)
+    with pytest.raises(KeyboardInterrupt) as raised:
+        execute(from_dict(SCENARIO, [f"engine.kind={engine}"]), out=tmp_path / "cut")
+    left = read_summary(tmp_path / "cut")
+    for key in ("status", "reason", "rounds", "params_sha256", "final"):
+        assert left.get(key) == straight.summary[key], key
+    assert isinstance(raised.value, Stopped)

@@ -142,26 +142,28 @@ class Session:
         self.recorder.emit(self.started)
         for one in unhashed(self.scenario):
             self._notice(f"{one}: is unhashed: it has no source, so nobody can tell if it changes", kind="unhashed")
-        try:
-            with self.signals.caught():
-                status = yield from self._train()
-        except Stopped as stop:
-            status, error = "interrupted", stop
-            stop.args = (f"{stop.word} {self._where()}",)
-        except FedsimError as failure:
-            status, error = "diverged" if isinstance(failure, NonFiniteError) else "failed", failure
-        except Exception as failure:
-            error = blamed(self.scenario, failure)
-        finally:
-            with self.signals.shielded():  # a signal now would leave the folder without a summary
-                self._watch_inputs()
-                summary = summary_of(self, status, str(error) if error else None)
-                summary = self._leave(summary, status)
+        with self.signals.caught(), ExitStack() as ending:
+            try:
+                with self.signals.caught():  # again: it makes `Stopped` of a plain `KeyboardInterrupt`
+                    status = yield from self._train(ending)
+            except Stopped as stop:
+                status, error = "interrupted", stop
+                stop.args = (f"{stop.word} {self._where()}",)
+            except FedsimError as failure:
+                status, error = "diverged" if isinstance(failure, NonFiniteError) else "failed", failure
+            except Exception as failure:
+                error = blamed(self.scenario, failure)
+            finally:
+                with self.signals.shielded():  # a signal now would leave the folder without a summary
+                    self._watch_inputs()
+                    summary = summary_of(self, status, str(error) if error else None)
+                    summary = self._leave(summary, status)
         if error is not None:
             raise error
         return summary
 
-    def _train(self) -> Play[str]:
+    def _train(self, ending: ExitStack) -> Play[str]:
+        """Train and return the status; behind the last round a signal waits until `ending` is left."""
         with ExitStack() as stack:
             grid = stack.enter_context(
                 open_grid(self.experiment, self.folder.path, self.ray, self._notice, self.flower, self.zygote)
@@ -195,6 +197,7 @@ class Session:
             self.startup_s = time.perf_counter() - self.began
             try:
                 yield from self._train_on(loop)
+                ending.enter_context(self.signals.shielded())  # hosts take a while to end, and no round is saved
             except KeyboardInterrupt:
                 if loop.progress.round > 0:
                     with self.signals.shielded(), suppress(FedsimError):  # who stops us may have stopped the hosts too
