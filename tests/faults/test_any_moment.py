@@ -17,6 +17,7 @@ from fedsim.core.system.signals import Stopped, listener
 from fedsim.engine.checkpoint.local import FOLDER, found_in
 from fedsim.engine.processes.hosts import Hosts
 from fedsim.engine.round import waiting
+from fedsim.engine.round.server_loop import Loop
 from fedsim.engine.round.waiting import Play
 from fedsim.engine.run import session
 from fedsim.engine.run.run import execute
@@ -110,3 +111,10 @@ def test_a_signal_behind_the_last_round_lets_the_run_complete(
     for key in ("status", "reason", "rounds", "params_sha256", "final"):
         assert left.get(key) == straight.summary[key], key
     assert isinstance(raised.value, Stopped)
+
+
+def test_a_signal_before_a_loop_stands_anywhere_is_told_as_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Loop, "first", lambda _: signal.raise_signal(signal.SIGINT))
+    with pytest.raises(Stopped, match="interrupted before the first round was done"):
+        execute(from_dict(SCENARIO), out=tmp_path / "cut")
+    assert read_summary(tmp_path / "cut")["status"] == "interrupted"

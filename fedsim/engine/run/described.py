@@ -85,7 +85,7 @@ def summary_of(session: Session, status: str, why: str | None) -> dict[str, Any]
         "strategy": scenario.strategy.name,
         "seed": scenario.seed,
         "clients": experiment.population.num_clients,
-        "rounds": loop.progress.round if loop and loop.progress else 0,
+        "rounds": session.done,
         "scenario_hash": session.hash,
         "inputs": [listed(one) for one in experiment.inputs],
         **({"unhashed": list(bare)} if (bare := unhashed(scenario)) else {}),

@@ -124,6 +124,11 @@ class Session:
         self.csv: RoundsCsv | None = None
         self.started: RunStarted | None = None
 
+    @property
+    def done(self) -> int:
+        """How many rounds are done; none until the loop stands somewhere."""
+        return self.loop.progress.round if self.loop and self.loop.progress else 0
+
     def run(self) -> dict[str, Any]:
         """Train to the end and return the summary; raise what stopped the run once the folder is in order."""
         return alone(self.play())
@@ -335,7 +340,7 @@ class Session:
 
     def _where(self) -> str:
         """Say how far the run came and how it goes on, for who stopped it."""
-        done = self.loop.progress.round if self.loop else 0
+        done = self.done
         how = f"after round {done} of {self.scenario.rounds}" if done else "before the first round was done"
         if self.earlier is None or not self.earlier.is_further_than(done, "interrupted"):
             goes = "goes on" if self.scenario.strategy.resumable else "begins again at round 1"
