@@ -102,3 +102,15 @@ def summary_of(session: Session, status: str, why: str | None) -> dict[str, Any]
         "store": session.store,
         "folder": os.path.abspath(session.bound_for or session.folder.path),
     }
+
+
+def how_far(session: Session) -> str:
+    """Say how far a run came and how it goes on, for who stopped it."""
+    done = session.done
+    how = f"after round {done} of {session.scenario.rounds}" if done else "before the first round was done"
+    if session.earlier is None or not session.earlier.is_further_than(done, "interrupted"):
+        goes = "goes on" if session.scenario.strategy.resumable else "begins again at round 1"
+        return f"{how}; fedsim resume {session.folder.path} {goes}"
+    stands = f"{session.earlier.summary['status']} after {session.earlier.rounds} rounds"
+    more = f"fedsim resume {session.folder.path} --rounds {session.scenario.rounds}"
+    return f"{how}; the run is again as it was, {stands}; {more} goes on"

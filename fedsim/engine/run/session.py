@@ -29,7 +29,7 @@ from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.rounds import Rounds, RunState, nowhere
 from fedsim.engine.round.waiting import Play, alone
-from fedsim.engine.run.described import head, machine, started, summary_of
+from fedsim.engine.run.described import head, how_far, machine, started, summary_of
 from fedsim.engine.run.earlier import Earlier, let_go, lost, tell_again
 from fedsim.engine.run.emptiness import nobody_took_part
 from fedsim.engine.run.folder import ROUNDS, SCENARIO, SUMMARY, RunFolder, remember
@@ -153,7 +153,7 @@ class Session:
                     status = yield from self._train(ending)
             except Stopped as stop:
                 status, error = "interrupted", stop
-                stop.args = (f"{stop.word} {self._where()}",)
+                stop.args = (f"{stop.word} {how_far(self)}",)
             except FedsimError as failure:
                 status, error = "diverged" if isinstance(failure, NonFiniteError) else "failed", failure
             except Exception as failure:
@@ -337,17 +337,6 @@ class Session:
         for name in sorted({*before, *now} if before else ()):
             if before.get(name) != now.get(name):
                 yield f"{name} was {before.get(name, 'unknown')}, is {now.get(name, 'unknown')}"
-
-    def _where(self) -> str:
-        """Say how far the run came and how it goes on, for who stopped it."""
-        done = self.done
-        how = f"after round {done} of {self.scenario.rounds}" if done else "before the first round was done"
-        if self.earlier is None or not self.earlier.is_further_than(done, "interrupted"):
-            goes = "goes on" if self.scenario.strategy.resumable else "begins again at round 1"
-            return f"{how}; fedsim resume {self.folder.path} {goes}"
-        stands = f"{self.earlier.summary['status']} after {self.earlier.rounds} rounds"
-        more = f"fedsim resume {self.folder.path} --rounds {self.scenario.rounds}"
-        return f"{how}; the run is again as it was, {stands}; {more} goes on"
 
     def _leave(self, summary: dict[str, Any], status: str) -> dict[str, Any]:
         """Leave parameters and summary; what went further before, and another's folder, stay as they were."""
