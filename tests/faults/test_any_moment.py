@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 from collections.abc import Callable, Mapping
 from itertools import count
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from fedsim.analysis.outcome import RunResult
 from fedsim.core.system.signals import Stopped, listener
 from fedsim.engine.checkpoint.local import FOLDER, found_in
+from fedsim.engine.nodes.hosted import HostedGrid
 from fedsim.engine.processes.hosts import Hosts
 from fedsim.engine.round import waiting
 from fedsim.engine.round.server_loop import Loop
 from fedsim.engine.round.waiting import Play
 from fedsim.engine.run import session
-from fedsim.engine.run.run import execute
+from fedsim.engine.run.run import execute, resume
 from fedsim.engine.run.session import Session
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
@@ -33,7 +35,7 @@ SCENARIO: dict[str, Any] = {
     "name": "toy",
     "rounds": 5,
     "data": {"dataset": "quadratic", "centers": [[0.0], [2.0]]},
-    "model": {"name": "point", "init": [1.0]},
+    "model": {"name": "point", "init": [4.0]},
     "client": {"local_steps": 1, "lr": 0.1},
     "engine": {"kind": "serial", "nodes": 1},
 }
@@ -118,3 +120,29 @@ def test_a_signal_before_a_loop_stands_anywhere_is_told_as_one(tmp_path: Path, m
     with pytest.raises(Stopped, match="interrupted before the first round was done"):
         execute(from_dict(SCENARIO), out=tmp_path / "cut")
     assert read_summary(tmp_path / "cut")["status"] == "interrupted"
+
+
+@pytest.mark.parametrize("strategy", [{"name": "mifa"}, {"name": "gossip"}], ids=lambda one: one["name"])
+def test_a_signal_before_a_new_host_has_its_memories_saves_nothing_of_it(
+    strategy: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = SCENARIO | {"strategy": strategy, "checkpoint": {"every": 2}, "engine": {"kind": "serial", "nodes": 2}}
+    replace_lost, grids = HostedGrid.replace_lost, []
+
+    def signalled(grid: HostedGrid) -> None:
+        replace_lost(grid)
+        signal.raise_signal(signal.SIGINT)
+
+    def kill(self: Session, round: int) -> None:
+        if round == 4 and not grids:
+            assert self.loop is not None
+            grids.append(grid := cast("Any", self.loop.grid))
+            os.kill(grid.hosts.places[1].process, signal.SIGKILL)
+
+    straight = execute(from_dict(world), out=tmp_path / "straight")
+    monkeypatch.setattr(HostedGrid, "replace_lost", signalled)
+    monkeypatch.setattr(Session, "_ready", kill)
+    with pytest.raises(Stopped):
+        execute(from_dict(world, ["engine.kind=processes", "engine.hosts=2"]), out=tmp_path / "cut")
+    assert (tmp_path / "cut" / "params.npz").exists() == (strategy["name"] == "mifa")  # whose model is the driver's
+    assert resume(tmp_path / "cut").summary["params_sha256"] == straight.summary["params_sha256"]
