@@ -81,3 +81,22 @@ print(os.waitstatus_to_exitcode(os.waitpid(forking._parent(), 0)[1]))
     mask, code = done.stdout.split()
     assert all(int(mask, 16) >> (number - 1) & 1 for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM))
     assert int(code) == -signal.SIGKILL
+
+
+@pytest.mark.slow
+def test_the_process_that_puts_runs_together_on_trial_ends_by_sigterm(tmp_path: Path) -> None:
+    net = f"""
+import multiprocessing, signal, torch
+def net(input_shape, num_classes):
+    if multiprocessing.current_process().name == "fedsim-trial":
+        with open({str(tmp_path / "trial.txt")!r}, "a") as told:
+            print("before", file=told, flush=True)
+            signal.raise_signal(signal.SIGTERM)
+            print("after", file=told)
+    return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, num_classes))
+"""
+    (tmp_path / "net.py").write_text(net)
+    (tmp_path / "s.yaml").write_text(WORLD.replace("{name: linear}", "{name: ./net.py:net}"))
+    options = ["--seeds", "2", "--parallel", "2", "--out", str(tmp_path / "all"), "--quiet"]
+    assert main(["compare", str(tmp_path / "s.yaml"), *options]) == 0  # they are put together here in its place
+    assert (tmp_path / "trial.txt").read_text() == "before\n"
