@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -42,6 +43,8 @@ class Signals:
         self._received: int | None = None
         self._held_back = False
         self._before: dict[signal.Signals, Any] = {}
+        self._hook = sys.unraisablehook
+        self._thread = threading.main_thread().ident
 
     def _handle(self, signum: int, frame: FrameType | None) -> None:
         if self._received is not None:
@@ -53,6 +56,13 @@ class Signals:
         if not self._held_back:
             raise Stopped(signum)
 
+    def _dropped(self, found: sys.UnraisableHookArgs) -> None:
+        """Hold back a signal that came inside a finaliser, out of which Python lets nothing be raised."""
+        if isinstance(found.exc_value, Stopped):
+            self._held_back = True
+        else:
+            self._hook(found)
+
     @contextmanager
     def caught(self) -> Iterator[None]:
         """Listen to SIGINT, SIGTERM and SIGHUP inside this block (in the main thread; elsewhere nothing changes).
@@ -63,6 +73,7 @@ class Signals:
         if outermost:
             self._received, self._held_back = None, False
             heard = [number for number in EXIT_CODES if number != signal.SIGHUP or not _under_nohup()]
+            self._hook, sys.unraisablehook = sys.unraisablehook, self._dropped
             self._before = {number: signal.signal(number, self._handle) for number in heard}
         try:
             yield
@@ -74,7 +85,7 @@ class Signals:
             if outermost:
                 for number, handler in self._before.items():
                     signal.signal(number, handler)
-                self._before = {}
+                self._before, sys.unraisablehook = {}, self._hook
 
     def listen_again(self) -> None:
         """Take the signals back from a library that has put its own handlers in place of these."""
@@ -84,7 +95,10 @@ class Signals:
 
     @contextmanager
     def shielded(self) -> Iterator[None]:
-        """Hold a signal back until this block is left."""
+        """Hold a signal back until this block is left; in the main thread, as no other is ever interrupted."""
+        if threading.get_ident() != self._thread:
+            yield
+            return
         self._depth += 1
         try:
             yield
