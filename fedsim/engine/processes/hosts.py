@@ -18,6 +18,7 @@ import cloudpickle
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.core.foreign.reference import carried
 from fedsim.core.system.portable import kills_for_memory
+from fedsim.core.system.signals import listener
 from fedsim.engine.nodes import hosted
 from fedsim.engine.nodes.grid import Notice
 from fedsim.engine.nodes.host import HostPlan
@@ -44,8 +45,9 @@ class Place:
     def take(self, patience_s: float) -> None:
         """Wait a while for an answer; raises EOFError or OSError when the process has ended."""
         if self.connection.poll(patience_s):
-            number, sound, answer = pickle.loads(self.connection.recv_bytes())
-            self.answers[number] = sound, answer
+            with listener().shielded():  # behind half a message no other could be read, and nothing be saved
+                number, sound, answer = pickle.loads(self.connection.recv_bytes())
+                self.answers[number] = sound, answer
 
     def silent_s(self) -> float:
         """Return for how long it has given no sign of life, as seen from here."""
@@ -56,7 +58,9 @@ class Place:
         return time.monotonic() - self.seen
 
     def close(self) -> None:
-        """Let go of it, and end it at once."""
+        """Let go of it, and end it at once. Closing twice is allowed."""
+        if self.connection.closed:
+            return
         self.connection.close()
         os.close(self.pulse)
         with suppress(ProcessLookupError):
@@ -111,10 +115,9 @@ class Hosts:
     def send(self, host: int, method: str, packed: Packed) -> int:
         """Start a call whose arguments are packed; return its number."""
         number, place = next(self._numbers), self.places[host]
-        for old in place.taken:
-            del place.answers[old]
-        place.taken.clear()
-        with suppress(OSError):  # who has ended is found out while its answer is waited for
+        with listener().shielded(), suppress(OSError):  # who has ended is found out while its answer is waited for
+            while place.taken:
+                del place.answers[place.taken.pop()]
             place.connection.send_bytes(pickle.dumps((number, method, packed)))
         return number
 
@@ -162,8 +165,9 @@ class Hosts:
 
     def replace(self, host: int) -> None:
         """End what is left of a host and start a new one, empty."""
-        self._end(host)
-        self.places[host] = self._fork(host)
+        with listener().shielded():  # no process that nobody knows of
+            self._end(host)
+            self.places[host] = self._fork(host)
         self._await_ready(host)
 
     def close(self) -> None:
