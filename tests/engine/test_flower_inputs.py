@@ -17,6 +17,7 @@ from fedsim.core.errors import InputsChangedError
 from fedsim.engine.checkpoint.remote import CheckpointURL
 from fedsim.engine.flower.client_app import NodeApp
 from fedsim.engine.flower.grid import FlowerGrid
+from fedsim.engine.nodes.grid import HostLostError
 
 OURS = Input(("data", "path"), "", "/server/d.npz", "a" * 64)
 THEIRS = Input(("data", "path"), "", "/phone/d.npz", "b" * 64)
@@ -74,3 +75,16 @@ def test_nodes_save_to_and_restore_from_a_url(tmp_path: Path) -> None:
     assert [*told] == ["node-0.txt"]
     grid.each("restore", {0: (place, 3)})
     assert found == ["3"]
+
+
+@pytest.mark.parametrize("stateful", [False, True])
+def test_nothing_is_saved_while_a_lost_node_is_waited_for(stateful: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    link = Link([])
+    grid = FlowerGrid(cast("Grid", link), 1, stateful=stateful)
+    monkeypatch.setattr("fedsim.engine.flower.grid.LOOK_S", 0.0)
+    monkeypatch.setattr(link, "push_messages", lambda _: ["never answered"])
+    monkeypatch.setattr(link, "get_node_ids", Mock(side_effect=[[], KeyboardInterrupt]))
+    with pytest.raises(HostLostError if stateful else KeyboardInterrupt):
+        grid.each("save", {0: (None, 1)})
+    with pytest.raises(HostLostError, match="has nothing to save"):
+        grid.each("save", {0: (None, 1)})

@@ -5,9 +5,13 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import weakref
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
+from multiprocessing.connection import Connection
 from pathlib import Path
+from threading import Barrier
 from types import FrameType
 from typing import Any, cast
 
@@ -22,7 +26,7 @@ from fedsim.engine.round import waiting
 from fedsim.engine.round.server_loop import Loop
 from fedsim.engine.round.waiting import Play
 from fedsim.engine.run import session
-from fedsim.engine.run.run import execute, resume
+from fedsim.engine.run.run import begun, execute, resume
 from fedsim.engine.run.session import Session
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
@@ -39,6 +43,7 @@ SCENARIO: dict[str, Any] = {
     "client": {"local_steps": 1, "lr": 0.1},
     "engine": {"kind": "serial", "nodes": 1},
 }
+ON_HOSTS = ["engine.kind=processes", "engine.hosts=2"]
 Plays = Mapping[int, Play[RunResult]]
 
 
@@ -122,27 +127,87 @@ def test_a_signal_before_a_loop_stands_anywhere_is_told_as_one(tmp_path: Path, m
     assert read_summary(tmp_path / "cut")["status"] == "interrupted"
 
 
-@pytest.mark.parametrize("strategy", [{"name": "mifa"}, {"name": "gossip"}], ids=lambda one: one["name"])
+def signalling(real: Callable[..., Any], due: Callable[[], object]) -> Callable[..., Any]:
+    """Return a function that is followed by SIGINT the first time that it is called when one is due."""
+    sent: list[bool] = []
+
+    def signalled(*given: Any) -> Any:
+        found = real(*given)
+        if due() and not sent:
+            sent.append(True)
+            signal.raise_signal(signal.SIGINT)
+        return found
+
+    return signalled
+
+
+@pytest.mark.parametrize(
+    ("strategy", "phase", "owner", "name"),
+    [
+        ("mifa", "choose", Hosts, "_end"),
+        ("mifa", "choose", Hosts, "_fork"),
+        ("mifa", "choose", Hosts, "replace"),
+        ("mifa", "choose", HostedGrid, "replace_lost"),
+        ("gossip", "choose", Hosts, "replace"),
+        ("gossip", "step", Hosts, "_lost"),  # the signal is held back, and then takes the place of the loss
+    ],
+)
+@pytest.mark.usefixtures("quick_hosts")
 def test_a_signal_before_a_new_host_has_its_memories_saves_nothing_of_it(
-    strategy: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    strategy: str, phase: str, owner: object, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = SCENARIO | {"strategy": strategy, "checkpoint": {"every": 2}, "engine": {"kind": "serial", "nodes": 2}}
-    replace_lost, grids = HostedGrid.replace_lost, []
+    straight, killed = execute(from_dict(world), out=tmp_path / "straight"), list[int]()
 
-    def signalled(grid: HostedGrid) -> None:
-        replace_lost(grid)
-        signal.raise_signal(signal.SIGINT)
+    def at(*reached: Any) -> None:
+        if reached == (phase, 4):  # not behind a checkpoint, which would not be written anew
+            assert cut.loop is not None
+            killed.append(cast("Any", cut.loop.grid).hosts.places[1].process)
+            os.kill(killed[0], signal.SIGKILL)
 
-    def kill(self: Session, round: int) -> None:
-        if round == 4 and not grids:
-            assert self.loop is not None
-            grids.append(grid := cast("Any", self.loop.grid))
-            os.kill(grid.hosts.places[1].process, signal.SIGKILL)
-
-    straight = execute(from_dict(world), out=tmp_path / "straight")
-    monkeypatch.setattr(HostedGrid, "replace_lost", signalled)
-    monkeypatch.setattr(Session, "_ready", kill)
-    with pytest.raises(Stopped):
-        execute(from_dict(world, ["engine.kind=processes", "engine.hosts=2"]), out=tmp_path / "cut")
-    assert (tmp_path / "cut" / "params.npz").exists() == (strategy["name"] == "mifa")  # whose model is the driver's
+    monkeypatch.setattr(owner, name, signalling(getattr(owner, name), lambda: killed))
+    with begun(from_dict(world, ON_HOSTS), out=tmp_path / "cut", at=at) as cut, pytest.raises(Stopped):
+        cut.run()
+    assert read_summary(tmp_path / "cut")["status"] == "interrupted"
+    assert (tmp_path / "cut" / "params.npz").exists() == (strategy == "mifa")  # whose model is the driver's
     assert resume(tmp_path / "cut").summary["params_sha256"] == straight.summary["params_sha256"]
+
+
+@pytest.mark.usefixtures("quick_hosts")
+def test_a_signal_in_the_middle_of_an_answer_costs_no_round(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rounds, scenario = list[int](), from_dict(SCENARIO, ["engine.kind=processes"])
+    # a message is read in two parts, its length first
+    monkeypatch.setattr(Connection, "_recv", signalling(vars(Connection)["_recv"], lambda: 3 in rounds))
+    with pytest.raises(Stopped):
+        execute(scenario, out=tmp_path / "cut", at=lambda _, round: rounds.append(round))
+    assert [place.name for place in found_in(tmp_path / "cut" / FOLDER)] == ["round-00000002"]
+
+
+def test_a_signal_inside_a_finaliser_stops_the_run_all_the_same(tmp_path: Path) -> None:
+    def at(*reached: Any) -> None:
+        if reached == ("send", 2):
+            weakref.finalize(set(), signal.raise_signal, signal.SIGINT)  # Python drops what is raised in there
+
+    hook = sys.unraisablehook
+    with pytest.raises(Stopped, match="after round 2 of 5"):
+        execute(from_dict(SCENARIO), out=tmp_path / "cut", at=at)
+    assert sys.unraisablehook is hook
+
+
+def test_another_thread_neither_holds_a_signal_back_nor_gets_it() -> None:
+    inside, signals = Barrier(2), listener()
+
+    def work() -> None:
+        with signals.shielded():
+            inside.wait()
+            inside.wait()
+
+    with ThreadPoolExecutor(1) as pool, signals.caught():
+        working = pool.submit(work)
+        inside.wait()
+        try:
+            with pytest.raises(Stopped):
+                signal.raise_signal(signal.SIGINT)
+        finally:
+            inside.wait()
+        assert working.exception() is None

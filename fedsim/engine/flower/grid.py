@@ -205,6 +205,7 @@ class FlowerGrid(NodeGrid):
     def _lose(self, asked: _Asked, reason: str | None) -> None:
         """Take leave of a node: roll back if it held memories, else ask the one that comes in its place."""
         part = self._part(asked.node)
+        self.emptied = True
         self._ids.pop(part, None)
         text = f"node {asked.node} was lost: {reason}"
         if self.stateful:
@@ -214,6 +215,7 @@ class FlowerGrid(NodeGrid):
         self.notice(f"{text}; its work goes to the next SuperNode with partition-id {part}", kind="retry")
         asked.attempts += 1
         self._meet()
+        self.emptied = False  # it had kept nothing
         self._waiting.append(asked)
 
     def replace_lost(self) -> None:
@@ -227,6 +229,7 @@ class FlowerGrid(NodeGrid):
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of the nodes: save and restore (a place that all can reach, a round), or audit (weights)."""
+        self.refuse_emptied(method)
         self._collect()
         for node, given in arguments.items():
             if method == "audit":
@@ -236,6 +239,7 @@ class FlowerGrid(NodeGrid):
                 content = codec.pack(method, {"place": None if place is None else str(place), "round": round})
             self._waiting.append(_Asked(f"{method}-{node}", node, content, MessageType.QUERY))
         answers = {node: codec.unpack(content) for node, content in self._collect().values()}
+        self.emptied = False
         return {node: arrays["result"] if arrays else told["result"] for node, (_, told, arrays) in answers.items()}
 
     def describe(self) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message
 
 from fedsim.core.contracts import Parameters
 from fedsim.engine.gossip.measure import judged_values, peer_values
-from fedsim.engine.nodes.grid import Collected, HostLostError
+from fedsim.engine.nodes.grid import Collected
 from fedsim.engine.round.rounds import Played, Rounds
 from fedsim.metrics.events import Notice
 from fedsim.strategies.flower.gossip import GossipStrategy, opened
@@ -110,8 +110,6 @@ class GossipLoop(Rounds):
 
     def results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
         """Return all models (N, d) as `nodes` beside their mean by name, and all models for the sha256."""
-        if self.going_back:
-            raise HostLostError("a host was lost with its clients' models")
         count, layout = self.experiment.population.num_clients, self.experiment.trainer.layout
         nodes = np.empty((count, layout.total), np.float32)  # (N, d + b)
         asked = dict.fromkeys(range(self.grid.num_nodes), (self.progress.round,))

@@ -95,6 +95,8 @@ class NodeGrid(FixedGrid):
         super().__init__(num_nodes)
         self.notice: Notice = notice or unheard
         self.chosen = ""
+        self.emptied = False
+        """Whether a host is gone with what its clients keep, and the nodes have not been restored since."""
         self.footprint: Mapping[int, int] = {}
         """The bytes that the run is predicted to hold, by the id of their owner."""
         self.host_seconds: dict[str, float] = {}
@@ -167,6 +169,11 @@ class NodeGrid(FixedGrid):
     @abstractmethod
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of the nodes that `arguments` names; return the results by node, ascending."""
+
+    def refuse_emptied(self, method: str) -> None:
+        """Raise HostLostError for all but `restore` while a host is empty: a signal would have it saved as it is."""
+        if self.emptied and method != "restore":
+            raise HostLostError(f"a host was lost, and has nothing to {method}")
 
     def audit(self, weights: Vector, name: str = DELTA) -> Vector:
         """Return sum_i weights_i m_i over all memories of a name, afresh, nodes ascending."""

@@ -281,6 +281,7 @@ class HostedGrid(NodeGrid):
         ------
         ClusterLostError, CapacityError : it was lost too often, and no client is to blame.
         """
+        self.emptied = self.stateful
         self._losses[job.host, job.round] += 1
         attempts = self._losses[job.host, job.round]
         self._tell(str(lost), lost.kind, job)
@@ -328,6 +329,7 @@ class HostedGrid(NodeGrid):
 
     def replace_lost(self) -> None:
         """Let the hosts finish what they were asked; replace those that cannot."""
+        self.emptied = self.stateful
         jobs, self._jobs = self._jobs, {}
         for host, job in sorted(jobs.items()):
             try:
@@ -344,6 +346,7 @@ class HostedGrid(NodeGrid):
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of the nodes, all hosts at once; a host that holds nothing is asked again when it is lost."""
+        self.refuse_emptied(method)
         shares = [{node: arguments[node] for node in nodes if node in arguments} for nodes in self.nodes_of]
         # all are called before the first is waited for
         calls = [self.hosts.call(host, "each", method, share) for host, share in enumerate(shares)]
@@ -362,6 +365,7 @@ class HostedGrid(NodeGrid):
                         raise HostLostError(f"{lost}, during {method}") from lost
                     self.hosts.replace(host)
                     reference = self.hosts.call(host, "each", method, shares[host])
+        self.emptied = False
         return dict(sorted(results.items()))
 
     def hurry(self, limit_s: float) -> None:

@@ -90,8 +90,6 @@ class Rounds(ABC):
     reason: str | None = None
     empty: bool = True
     """Whether nobody has taken part since this process trains."""
-    going_back: bool = False
-    """Whether nodes may hold nothing, or what is of another round than `progress`: none of it may be kept then."""
     clock: dict[str, float] = field(default_factory=dict)
     played: Played | None = None
 

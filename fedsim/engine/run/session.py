@@ -208,7 +208,7 @@ class Session:
                     with self.signals.shielded(), suppress(FedsimError):  # who stops us may have stopped the hosts too
                         grid.hurry(HURRY_S)
                         loop.settle(wait=True)
-                        if self.scenario.strategy.resumable and not loop.going_back:
+                        if self.scenario.strategy.resumable:
                             self._save()
                 raise
             finally:
@@ -236,10 +236,8 @@ class Session:
         while True:
             try:
                 if reached >= 0:  # inside the `try`: one more host may be lost while the others are brought back
-                    loop.going_back = True
                     loop.grid.replace_lost()
                     self._go_back(loop, self.saved, told=True)
-                    loop.going_back = False
                 yield from loop.train(self.scenario.rounds, self.until)
                 if loop.status == "completed" and self._worth_saving(loop.progress.round):
                     self._save()
