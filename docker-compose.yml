@@ -57,7 +57,7 @@ services:
       - --disable-usage-stats
       - --block
     healthcheck: &knock
-      test: ["CMD", "python", "-c", "from fedsim.engine.ray.cluster import knock; knock('ray-head:6379')"]
+      test: ["CMD", "python", "-c", "from fedsim.backends.ray.cluster import knock; knock('ray-head:6379')"]
       interval: 15s
       timeout: 12s
       retries: 4

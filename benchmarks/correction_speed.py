@@ -16,14 +16,14 @@ from time import process_time
 import numpy as np
 
 from benchmarks.workloads import WORKLOADS, Workload
+from fedsim.backends.host import HostPlan
+from fedsim.backends.serial import SerialGrid
 from fedsim.core import Population, Rule
 from fedsim.core.sums import DELTA
-from fedsim.engine.nodes.host import HostPlan
-from fedsim.engine.nodes.serial import SerialGrid
+from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.corrections.feddyn import FedDyn
 from fedsim.strategies.corrections.scaffold import Scaffold
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.strategies.flower.adapter import RuleStrategy
 
 RULES: dict[str, Rule] = {
     "fedavg": FedAvg(),

@@ -13,9 +13,9 @@ from dataclasses import replace
 
 import numpy as np
 
+from fedsim.conformance import Problem, play
+from fedsim.conformance.play import bernoulli
 from fedsim.core import Rule
-from fedsim.laws import Problem, play
-from fedsim.laws.play import bernoulli
 from fedsim.strategies.corrections import catalogue
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg

@@ -21,12 +21,12 @@ import numpy as np
 from flwr.app import ConfigRecord, Message, RecordDict
 
 import fedsim
+from fedsim.backends import arrays, records
+from fedsim.backends.grid import NodeGrid
 from fedsim.core import Population, Reply
-from fedsim.engine.nodes.grid import NodeGrid
 from fedsim.engine.round.measure import reply_bytes
+from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.fedstale import FedStale
-from fedsim.strategies.flower import arrays, codec
-from fedsim.strategies.flower.adapter import RuleStrategy
 
 CASES = [(4, 10_000), (100, 10_000), (1_000, 10_000), (4, 1_000_000), (16, 1_000_000)]
 """Nodes, and parameters d. One client lives on each node, and all of them take part."""
@@ -45,11 +45,11 @@ class Echo(NodeGrid):
 
     def submit(self, batch: dict[str, Message]) -> None:
         """Note who was asked."""
-        self._tasks.update({k: (self.node_of(m), codec.decode_task(m.content)) for k, m in batch.items()})
+        self._tasks.update({k: (self.node_of(m), records.decode_task(m.content)) for k, m in batch.items()})
 
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         """Answer."""
-        return {key: codec.encode_reply(self._reply(*self._tasks.pop(key))) for key in message_ids}
+        return {key: records.encode_reply(self._reply(*self._tasks.pop(key))) for key in message_ids}
 
     def _reply(self, node: int, task: Any) -> Reply:
         statistics = {"clients": 1.0, "examples": 1.0, "loss": 1.0, "delta_square": 1.0}

@@ -48,9 +48,9 @@ def first_round(engine: str, began: float) -> None:
     """Run the quickstart's first round here; print the seconds from `began` until it starts, and Ray's own of them."""
     from contextlib import nullcontext
 
-    from fedsim.core.system.garbage import collect_seldom
-    from fedsim.engine.processes.early import started_ahead
+    from fedsim.backends.processes.prestart import started_ahead
     from fedsim.scenario import load
+    from fedsim.system.garbage_collection import collect_seldom
 
     collect_seldom()
     reached: list[float] = []
@@ -65,7 +65,7 @@ def first_round(engine: str, began: float) -> None:
 
         asked = time.time()
         if engine == "ray":
-            from fedsim.engine.ray.session import session
+            from fedsim.backends.ray.session import session
 
             opening = session("local", 2)
         else:
@@ -108,7 +108,7 @@ def runs(turns: int) -> str:
 
 def loading() -> float:
     """Return the seconds until a fresh process has loaded what a host needs, torch above all."""
-    from fedsim.engine.processes.zygote import LOADED
+    from fedsim.backends.processes.fork_server import LOADED
 
     script = f"import gc, os; gc.disable(); import {LOADED}; os._exit(0)"
     began = time.perf_counter()

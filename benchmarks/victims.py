@@ -14,8 +14,8 @@ from threading import Event
 from time import monotonic
 from uuid import uuid4
 
-from fedsim.engine.ray.reaper import MARK as SESSION
-from fedsim.engine.ray.reaper import processes
+from fedsim.backends.ray.reaper import MARK as SESSION
+from fedsim.backends.ray.reaper import processes
 from fedsim.metrics.summary import read_summary
 
 MARK = "FEDSIM_TEST_MARK"

@@ -16,15 +16,15 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.clients.custom.kernel import Carried
 from fedsim.clients.deadline import ClientTimeoutError, deadline
-from fedsim.clients.foreign.kernel import Carried
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
 from fedsim.core import CapacityError, Failure
-from fedsim.core.client_half import Given
+from fedsim.core.client_hooks import Given
 from fedsim.core.contracts import Ids, Parameters, Vector
-from fedsim.core.foreign.failures import ForeignError, place_of_error
-from fedsim.core.foreign.failures import told as one_line
+from fedsim.plugins.errors import ForeignError, place_of_error
+from fedsim.plugins.errors import told as one_line
 
 Faults = Callable[[int, Ids], Mapping[Any, npt.NDArray[np.bool_]]]
 """Injected events of a round: kind -> who is struck; crash and message_loss deliver nothing, nan a poisoned delta."""

@@ -14,13 +14,13 @@ from fedsim.clients.kernels.feed import fresh
 from fedsim.clients.numerics import pin
 from fedsim.core import ClientData, Examples, ScenarioError, Targets, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
-from fedsim.core.foreign.chance import no_unseeded
 from fedsim.data import QuadraticData
 from fedsim.models import Model
-from fedsim.models.modules import draws
-from fedsim.models.modules.answers import called, refuse_counting, usable
+from fedsim.models.modules import generators
+from fedsim.models.modules.buffers import Held
 from fedsim.models.modules.building import build, layout, trained
-from fedsim.models.modules.held import Held
+from fedsim.models.modules.output_check import called, refuse_counting, usable
+from fedsim.plugins.randomness import no_unseeded
 from fedsim.task import LearningTask
 from fedsim.task.metric import Measured, TaskMetric
 
@@ -78,14 +78,14 @@ class Evaluator:
         others = (self._test.y != self._test.y[0]).reshape(len(self._test), -1).any(1)
         two = [0, int(others.argmax()) or min(1, len(self._test) - 1)]
         x, y = (fresh(array[two], self._device) for array in (self._test.x, self._test.y))
-        with torch.no_grad(), draws.kept(self._device):
+        with torch.no_grad(), generators.kept(self._device):
             with no_unseeded():
                 output = usable(self._module(x), self._name)
-            draws.turn(_KEY, self._device)
+            generators.turn(_KEY, self._device)
             kept = self._loss.remembered()
             try:
                 each = self._loss.of(output, y)
-                drew = draws.drawn_since(_KEY, self._device)
+                drew = generators.drawn_since(_KEY, self._device)
                 refuse_counting(self._loss, kept)
                 fits = each.shape == (len(y),)
                 alone = (
@@ -153,9 +153,9 @@ class Evaluator:
     @contextmanager
     def _holding(self, params: Parameters) -> Iterator[None]:
         """Have the module hold a model (d + b,) for a while, without gradients, its draws keyed and nobody else's."""
-        with torch.no_grad(), draws.kept(self._device) if self._own else nullcontext():
+        with torch.no_grad(), generators.kept(self._device) if self._own else nullcontext():
             if self._own:
-                draws.turn(rng.digest(self._seed, "draws"), self._device)
+                generators.turn(rng.digest(self._seed, "draws"), self._device)
             if self._held is not None:
                 self._held.load(fresh(params[self._layout.size :], self._device))
             parts = self._layout.views(np.ascontiguousarray(params))

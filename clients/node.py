@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.clients.custom.kernel import Carried
+from fedsim.clients.custom.states import States
 from fedsim.clients.delivery import Delivery, Faults
-from fedsim.clients.foreign.kernel import Carried
-from fedsim.clients.foreign.states import States
 from fedsim.clients.formats import Rows
-from fedsim.clients.halves import Halves
+from fedsim.clients.hooks import Halves
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.stream import Lane, Results
 from fedsim.clients.memory import Memory
@@ -24,7 +24,7 @@ from fedsim.clients.sketch import Sketch
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
 from fedsim.core import ClientHalf, Reply, Task
-from fedsim.core.client_half import NOTHING, PLAIN, Given, Order
+from fedsim.core.client_hooks import NOTHING, PLAIN, Given, Order
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import PAYLOAD
 from fedsim.core.sums import BUFFERS, DELTA, LOST, Dot, LinearSum, Totals, Vector

@@ -12,7 +12,7 @@ from typing import Any
 
 from threadpoolctl import ThreadpoolController
 
-from fedsim.core.system.portable import keep_freed_memory, processor
+from fedsim.system.portable import keep_freed_memory, processor
 from fedsim.variables import EARLY, set_early
 
 BRANCHES = {1: "off", 2: "AUTO", 3: "COMPATIBLE", 8: "SSE4_2", 10: "AVX2", 12: "AVX512", 14: "AVX512_E1"}

@@ -12,31 +12,31 @@ import torch
 
 from fedsim.clients import batches
 from fedsim.clients.augment import refuse_what_is_no_image
-from fedsim.clients.clipping import shorten
-from fedsim.clients.foreign.kernel import Carried, ForeignKernel, Opens
-from fedsim.clients.foreign.model import Loaded
+from fedsim.clients.custom.kernel import Carried, ForeignKernel, Opens
+from fedsim.clients.custom.model import Loaded
 from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.choice import KernelChoice, fit, plan
 from fedsim.clients.kernels.feed import Source, fresh, source
 from fedsim.clients.kernels.lane import LaneKernel
+from fedsim.clients.kernels.module_check import look
 from fedsim.clients.kernels.quadratic import QuadraticKernel
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stack import StackStepper
 from fedsim.clients.kernels.stream import Cutter
-from fedsim.clients.kernels.trial import look
 from fedsim.clients.kernels.vmap import VmapStepper
 from fedsim.clients.numerics import pin
 from fedsim.core import CapacityError, ClientData, Layout, LocalWork, ScenarioError, Targets, rng
-from fedsim.core.client_half import PLAIN, Given
+from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.sums import Vector
 from fedsim.data import QuadraticData
 from fedsim.models import Model
-from fedsim.models.modules import draws
+from fedsim.models.modules import generators
+from fedsim.models.modules.buffers import resting
 from fedsim.models.modules.building import build, layout, values
+from fedsim.models.modules.fisher import information
 from fedsim.models.modules.flops import forward_flops
-from fedsim.models.modules.held import resting
-from fedsim.models.modules.information import information
+from fedsim.privacy.clipping import shorten
 from fedsim.task import Loss, usual_loss
 
 _GROUP_BYTES = 1 << 22
@@ -188,10 +188,10 @@ class Trainer:
         assert self._loaded is not None, "a module of somebody's own is loaded"
         self._loaded.load(params)
         module, found = self._loaded.module, np.zeros(len(clients))
-        with torch.no_grad(), draws.kept(self._device), resting([module]):
+        with torch.no_grad(), generators.kept(self._device), resting([module]):
             for place in np.flatnonzero(self._counts[clients]):
                 x, y = self._all_examples(clients[place])
-                draws.turn(rng.digest(self._seed, "draws"), self._device)
+                generators.turn(rng.digest(self._seed, "draws"), self._device)
                 found[place] = self._loss.mean(module(x), y)
         return found
 

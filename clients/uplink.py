@@ -26,9 +26,9 @@ import numpy as np
 from fedsim.clients.formats import Ids, Rows
 from fedsim.clients.memory import Memory
 from fedsim.core import rng
+from fedsim.core.codec import VALUE_BYTES, Codec
 from fedsim.core.sums import DELTA
-from fedsim.core.uplink.codec import VALUE_BYTES, Codec
-from fedsim.strategies.flower.rates import Rates, ratio
+from fedsim.strategies.rates import Rates, ratio
 
 ERROR = "uplink."
 """Before the name of a vector: the memory of its error."""
@@ -49,7 +49,7 @@ class UplinkPlan:
     def memories(self) -> tuple[str, ...]:
         """Return the names of what clients keep for feedback, beside what they keep anyway.
 
-        >>> from fedsim.core.uplink.sign import Sign
+        >>> from fedsim.compression.sign import Sign
         >>> UplinkPlan(Sign(feedback="ef14"), 0).memories, UplinkPlan(Sign(), 0).memories
         (('uplink.delta',), ())
         """

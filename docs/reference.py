@@ -18,8 +18,8 @@ from typing import Any
 from markdown.extensions.toc import slugify
 
 from fedsim import participation, strategies
-from fedsim.core.server import catalogue as transforms
 from fedsim.metrics import FACTS, METRICS, Metric
+from fedsim.optimizers.server import catalogue as transforms
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.scenario.schema import SHORT, json_schema
@@ -58,7 +58,7 @@ SECTION = """\
 STRATEGIES = """\
 # Strategies
 
-*Written by `python docs/reference.py` from the modules in `strategies/` and `fedsim/core/server/`; do not edit it by
+*Written by `python docs/reference.py` from the modules in `strategies/` and `fedsim/optimizers/server/`; do not edit it by
 hand.*
 
 Once for all of them:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from fedsim.compat import install_aliases
 from fedsim.renamed import tell_of_new_names
 from fedsim.supported import why_not
 from fedsim.variables import set_early
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     __version__: str
 
 set_early()
+install_aliases()
 tell_of_new_names()
 
 _WHERE = {

@@ -16,11 +16,11 @@ def main() -> int:
         return 2
     try:
         from fedsim.cli import main as command_line
-        from fedsim.core.system import garbage
+        from fedsim.system import garbage_collection
 
-        garbage.collect_seldom()
+        garbage_collection.collect_seldom()
         code = command_line()
-        garbage.leave_to_the_system()
+        garbage_collection.leave_to_the_system()
     except KeyboardInterrupt:
         sys.stderr.write("interrupted\n")
         code = 130

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-LOADER = "fedsim.core.foreign.reference"
+LOADER = "fedsim.plugins.reference"
 """The module that imports files of a user's."""
 
 
@@ -107,7 +107,7 @@ def run(
         run.rounds.query("metric == 'test_accuracy'").plot(x="round", y="value")
     """
     _refuse_being_imported()
-    from fedsim.engine.processes.early import started_ahead
+    from fedsim.backends.processes.prestart import started_ahead
     from fedsim.engine.round.callbacks import Callbacks
 
     scenario, heard = read(source, overrides), Callbacks.of(callbacks)

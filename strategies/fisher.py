@@ -29,7 +29,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from fedsim.core.client_half import Before, Rows, Trained
+from fedsim.core.client_hooks import Before, Rows, Trained
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
 
 LEAST = 1e-30

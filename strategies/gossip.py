@@ -27,7 +27,7 @@ import numpy.typing as npt
 from annotated_types import Ge, Le
 
 from fedsim.core import PeerRule, ScenarioError, World, rng
-from fedsim.core.config.written import Written
+from fedsim.core.config.explicit_keys import Written
 from fedsim.core.contracts import Ids
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.topology import AnyTopology, Edges, Ring

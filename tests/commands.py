@@ -19,7 +19,7 @@ from pathlib import Path
 from traceback import print_exc
 from typing import Any
 
-LOADED = ("fedsim.cli", "fedsim.engine.run.run", "fedsim.engine.flower.app_run", "flwr.serverapp.strategy")
+LOADED = ("fedsim.cli", "fedsim.engine.run.run", "fedsim.backends.flower.app_run", "flwr.serverapp.strategy")
 
 
 def fedsim(
@@ -72,7 +72,7 @@ def _become(job: Mapping[str, Any]) -> None:
 
 
 def _serve() -> None:
-    import_module("fedsim.core.system.garbage").collect_seldom()
+    import_module("fedsim.system.garbage_collection").collect_seldom()
     for name in LOADED:
         import_module(name)
     gc.freeze()  # or a collection in a child would copy all pages

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from fedsim.core.system.garbage import collect_seldom
+from fedsim.system.garbage_collection import collect_seldom
 from tests.costs import Costs
 
 # Whoever collects compiles the whole project. That is kept, also where an environment says that nothing should be:
@@ -38,8 +38,8 @@ from pathlib import Path
 from typing import Any
 import ray
 from ray._private.services import get_node_ip_address
-from fedsim.engine.ray.reaper import MARK, clear
-from fedsim.engine.ray.session import start
+from fedsim.backends.ray.reaper import MARK, clear
+from fedsim.backends.ray.session import start
 folder, here = sys.argv[1], get_node_ip_address()
 os.environ[MARK] = folder
 start(Path(folder), lambda: ray.init(
@@ -102,7 +102,9 @@ def nothing_fetched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[str]:
     """The address of a running Ray cluster of this machine."""
-    from fedsim.engine.ray.session import LOCAL  # imports torch, which the process that only deals tests out needs not
+    from fedsim.backends.ray.session import (
+        LOCAL,  # imports torch, which the process that only deals tests out needs not
+    )
 
     folder = tempfile.mkdtemp(prefix="fs-", dir="/tmp")
     command = [sys.executable, "-c", _CLUSTER, folder]
@@ -126,7 +128,7 @@ def cluster() -> Iterator[str]:
 @pytest.fixture(scope="session")
 def lasting_parent() -> Iterator[Any]:
     """A parent of host processes that outlives the runs that it is lent to."""
-    from fedsim.engine.processes.zygote import Zygote
+    from fedsim.backends.processes.fork_server import Zygote
 
     class Lasting(Zygote):
         def __exit__(self, *_: object) -> None:
@@ -140,7 +142,7 @@ def lasting_parent() -> Iterator[Any]:
 @pytest.fixture
 def quick_hosts(lasting_parent: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Hosts of `kind: processes` are forked at once: no run starts, and loads, a parent of its own."""
-    monkeypatch.setattr("fedsim.engine.processes.zygote.Zygote", lambda *_: lasting_parent)
+    monkeypatch.setattr("fedsim.backends.processes.fork_server.Zygote", lambda *_: lasting_parent)
 
 
 @pytest.fixture

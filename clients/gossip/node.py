@@ -19,7 +19,7 @@ from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.merge import Merged, Row, TensorMoments, Tensors, merge, moments
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
-from fedsim.core.client_half import Given
+from fedsim.core.client_hooks import Given
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.state import save_arrays
 from fedsim.strategies.peers.mixing import Rows

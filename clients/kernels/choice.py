@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
-from fedsim.clients.kernels.trial import Found
+from fedsim.clients.kernels.module_check import Found
 from fedsim.core import LocalWork
 from fedsim.models import Model
 from fedsim.models.modules.building import trained

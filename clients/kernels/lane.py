@@ -20,7 +20,7 @@ from fedsim.clients.kernels.feed import Buffer, Source, fresh, shared, source
 from fedsim.clients.kernels.stacked import Stacked, completed, parted
 from fedsim.clients.kernels.update import Update
 from fedsim.core import ClientData, Layout, LocalWork
-from fedsim.core.client_half import PLAIN, Given
+from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.optimizers.pacing import Pacing
 

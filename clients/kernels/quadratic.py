@@ -10,7 +10,7 @@ from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.stacked import Stacked, completed, parted
 from fedsim.clients.kernels.update import Update
 from fedsim.core import LocalWork, rng
-from fedsim.core.client_half import PLAIN, Given
+from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.data import QuadraticData
 from fedsim.optimizers.pacing import Pacing

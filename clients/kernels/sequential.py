@@ -18,11 +18,11 @@ from fedsim.clients.kernels.feed import Buffer, fresh, shared, source
 from fedsim.clients.kernels.stacked import Stacked, completed, parted
 from fedsim.clients.kernels.update import Update
 from fedsim.core import ClientData, Layout, LocalWork, rng
-from fedsim.core.client_half import PLAIN, Given
+from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.models.modules import draws
+from fedsim.models.modules import generators
+from fedsim.models.modules.buffers import Held, resting
 from fedsim.models.modules.building import trained
-from fedsim.models.modules.held import Held, resting
 from fedsim.optimizers.pacing import Pacing
 from fedsim.task import Loss
 
@@ -79,7 +79,7 @@ class SequentialKernel:
         # no product reads the start, so that it may lie where it is
         starts = [] if params.ndim > 1 else self._cut(shared(params[:size], self._device))
         buffers = None if self._held is None else torch.empty((len(clients), self._held.size), device=self._device)
-        with draws.kept(self._device) if self._own else nullcontext():
+        with generators.kept(self._device) if self._own else nullcontext():
             for place in range(len(clients)):
                 if params.ndim > 1:
                     starts = self._cut(fresh(params[place, :size], self._device))
@@ -138,7 +138,7 @@ class SequentialKernel:
         examples = feed.alone(self._source, clients[place : place + 1], batches, place, augment)
         for number, (x, y) in enumerate(examples, 1):
             if self._own:
-                draws.turn(rng.digest(self._seed, "draws", round, int(clients[place]), number), self._device)
+                generators.turn(rng.digest(self._seed, "draws", round, int(clients[place]), number), self._device)
             with resting(self._few if len(x) == 1 else ()):
                 loss, gradients = self._gradient(x, y)
             with torch.no_grad():

@@ -19,7 +19,6 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.batches import Batches, Cuts, draw
-from fedsim.clients.clipping import shorten
 from fedsim.clients.kernels.base import Kernel, LaneResult
 from fedsim.clients.kernels.feed import Step
 from fedsim.clients.kernels.lane import LaneKernel
@@ -27,8 +26,9 @@ from fedsim.clients.kernels.stack import CrossEntropyOfLanes, StackStepper, left
 from fedsim.clients.kernels.stacked import Stacked
 from fedsim.clients.kernels.update import Update
 from fedsim.core import Layout
-from fedsim.core.client_half import PLAIN, Given
+from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
+from fedsim.privacy.clipping import shorten
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
 WINDOW_BYTES = 64 << 20

@@ -17,7 +17,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from fedsim.core import LocalWork
-from fedsim.core.client_half import PLAIN, Given
+from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.optimizers import Optimizer, chosen
 from fedsim.optimizers.sgd import Sgd
 

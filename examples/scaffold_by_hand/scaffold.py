@@ -11,7 +11,7 @@ import torch
 
 from fedsim import Work
 from fedsim.core import Cohort, LinearSum, Population, Rule
-from fedsim.core.client_half import Order
+from fedsim.core.client_hooks import Order
 
 
 class Client:

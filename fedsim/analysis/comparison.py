@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.analysis.bands import Band, band
-from fedsim.analysis.curves.over import SENT, over_bytes
+from fedsim.analysis.curves.x_axis import SENT, over_bytes
 from fedsim.analysis.figures import Forest, Panel
 from fedsim.analysis.frames import COLUMNS, load_runs
 from fedsim.analysis.outcome import RunResult
@@ -36,9 +36,9 @@ from fedsim.analysis.paired import (
 )
 from fedsim.analysis.tuned import Tuning
 from fedsim.core.config.plain import plain_value
-from fedsim.core.system.versions import versions
 from fedsim.metrics.metric import Better
 from fedsim.metrics.registry import bounds, called, higher_is_better, of_tasks, reported
+from fedsim.system.versions import versions
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -345,7 +345,7 @@ class Comparison:
 
     def plot(self) -> Figure:
         """Return the figure of the comparison: curves with their bands, and the paired differences."""
-        from fedsim.analysis.notebook.shown import plot
+        from fedsim.analysis.notebook.display import plot
 
         return plot(self.name, self.panels)
 
@@ -353,7 +353,7 @@ class Comparison:
         return f"Comparison({self.name}: {', '.join(self.labels)}; {len(self.seeds)} seeds; {self.folder})"
 
     def _repr_html_(self) -> str:
-        from fedsim.analysis.notebook.shown import html_of_comparison
+        from fedsim.analysis.notebook.display import html_of_comparison
 
         return html_of_comparison(self)
 

@@ -10,10 +10,10 @@ from fedsim.analysis.comparison_tables import remarks, tables
 from fedsim.analysis.figures import draw
 from fedsim.analysis.page.page import Section, page
 from fedsim.analysis.tuned import CSV as TUNING
-from fedsim.core.system.files import atomic_write
-from fedsim.core.system.terminal import visible
 from fedsim.metrics.csv_text import harmless_texts
 from fedsim.metrics.event_json import plain
+from fedsim.system.files import atomic_write
+from fedsim.system.terminal import visible
 
 TABLE, RESULT, PICTURE, PAGE = "comparison.csv", "comparison.json", "comparison.png", "comparison.html"
 FIGURE = "comparison.pdf"

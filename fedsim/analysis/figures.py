@@ -16,8 +16,8 @@ import numpy as np
 
 from fedsim.analysis.bands import Band
 from fedsim.analysis.paired import Difference
-from fedsim.core.system.pictures import SOFT, STYLE, plain_ticks
 from fedsim.metrics.registry import called, reported, unit_words
+from fedsim.system.plot_style import SOFT, STYLE, plain_ticks
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

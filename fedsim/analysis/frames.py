@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.grouping import About
 from fedsim.core.config.inputs import place_of
 from fedsim.core.errors import ScenarioError
-from fedsim.core.foreign.words import did_you_mean
+from fedsim.plugins.suggestions import did_you_mean
 
 if TYPE_CHECKING:
     import pandas as pd

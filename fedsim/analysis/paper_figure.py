@@ -12,7 +12,7 @@ from textwrap import fill
 from typing import TYPE_CHECKING, Any, Literal
 
 from fedsim.analysis.figures import COLOURS, DASHES, Forest, Panel, draw_curves, draw_forest, labels_of
-from fedsim.core.system.pictures import STYLE
+from fedsim.system.plot_style import STYLE
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -29,10 +29,10 @@ from fedsim.analysis.pictures.clusters import clusters, memberships
 from fedsim.analysis.pictures.presence import presence
 from fedsim.analysis.tables import TextTable, number, with_interval
 from fedsim.core import ScenarioError
-from fedsim.core.system.terminal import visible
 from fedsim.metrics.registry import bounds, called, direction, of_tasks
 from fedsim.store.database import RunRow, Store
 from fedsim.store.queries import Pair, Series, names, series
+from fedsim.system.terminal import visible
 
 MEASURES = (
     "test_accuracy",

@@ -19,8 +19,8 @@ import click
 from fedsim.cli import completion
 from fedsim.cli.commands import Commands
 from fedsim.core import CapacityError, DiskError, FedsimError
-from fedsim.core.system.signals import Stopped, listener
-from fedsim.core.system.terminal import Rim
+from fedsim.system.signals import Stopped, listener
+from fedsim.system.terminal import Rim
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "new": ("fedsim.cli.scenario.new:new", "Write a commented scenario to start from."),

@@ -15,7 +15,7 @@ from typer.core import TyperArgument, TyperCommand
 from typer.models import ArgumentInfo
 
 from fedsim.core import ScenarioError
-from fedsim.core.system.files import possible
+from fedsim.system.files import possible
 
 Table = Mapping[str, tuple[str, str]]
 

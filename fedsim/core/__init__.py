@@ -3,7 +3,7 @@
 Nothing here imports a framework: numpy and the standard library only.
 """
 
-from fedsim.core.client_half import ClientHalf, Order
+from fedsim.core.client_hooks import ClientHalf, Order
 from fedsim.core.contracts import (
     Cohort,
     Diagnostics,

@@ -24,16 +24,12 @@ is what this method makes of the numbers as they were read; it sees no examples,
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
 from fedsim.core.config.catalogue import room
 from fedsim.core.config.tagged import OneOf
-from fedsim.core.foreign.door import Door, made, options_of, refuse
-from fedsim.core.foreign.failures import blamed
-from fedsim.core.foreign.reference import Thing
 
 ARGUMENTS = ("module", "batches", "start", "round", "rng", "state")
 SHARED = "shared"
@@ -96,33 +92,9 @@ class OwnWork(ClientWork):
 BUILT_IN = room("fedsim.clients.works", "name")
 
 
-def config(door: Door, thing: Thing) -> type:
-    """Return a user's class as the config class `client: {work: {name: ...}}`."""
-    target, train = thing.target, getattr(thing.target, "train", None)
-    if inspect.isroutine(target) or not callable(train):
-        raise refuse(door, thing)
-    signature = inspect.signature(train)
-    more = {SHARED: None} if SHARED in signature.parameters else {}
-    try:
-        # None for self, where the function is not bound yet
-        signature.bind(*([None] if isinstance(target, type) else []), *ARGUMENTS, **more)
-    except TypeError:
-        raise refuse(door, thing, f"has train{signature}; it is called with ({', '.join(ARGUMENTS)})") from None
-    options, _ = options_of(door, thing) if isinstance(target, type) else ((), None)
-
-    def build(self: Any, folder: str, client: Any) -> Any:
-        with blamed(str(thing.text)):
-            return target(**self.options()) if isinstance(target, type) else target
-
-    own = {"build": build, "restores": callable(getattr(target, "restore", None))}
-    return made(door, thing, "name", ClientWork, options=options, methods=own)
-
-
 def catalogue() -> Mapping[str, type[ClientWork]]:
     """Return the work that has a word: SGD, and whatever stands beside the kernels."""
     return {"sgd": OwnWork, **BUILT_IN()}
 
 
-DOOR = Door("fedsim.client_work", f"local work: a class with train({', '.join(ARGUMENTS)})", config)
-"""How a reference stands under `client: {work: ...}`."""
-AnyWork = Annotated[ClientWork, OneOf("name", catalogue, DOOR)]
+AnyWork = Annotated[ClientWork, OneOf("name", catalogue, "fedsim.plugins.client_work:DOOR")]

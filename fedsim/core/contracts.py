@@ -16,13 +16,13 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Lt
 
-from fedsim.core.client_half import NOTHING, ClientHalf, Order
+from fedsim.core.client_hooks import NOTHING, ClientHalf, Order
 from fedsim.core.config.catalogue import room
 from fedsim.core.config.plain import LATER
 from fedsim.core.config.tagged import OneOf
-from fedsim.core.correction import DOOR, Correction
-from fedsim.core.schedules import AnySchedule
-from fedsim.core.server import ServerOptimizer
+from fedsim.core.correction import Correction
+from fedsim.core.schedule import AnySchedule
+from fedsim.core.server_optimizer import ServerOptimizer
 from fedsim.core.sums import Asked, Dot, LinearSum, Sums, Vector
 
 __all__ = ["Asked", "Dot", "LinearSum", "Order", "Sums", "Vector"]
@@ -171,7 +171,9 @@ class PeerRule(Strategy):
     """A strategy without a server model: every client keeps its own, and models go from client to client."""
 
 
-AnyCorrection = Annotated[Any, OneOf("name", room("fedsim.strategies.corrections", "name"), door=DOOR)]
+AnyCorrection = Annotated[
+    Any, OneOf("name", room("fedsim.strategies.corrections", "name"), "fedsim.strategies.corrections.plugin:DOOR")
+]
 """A `Correction` with the field `name`, which the abstract one has not."""
 
 

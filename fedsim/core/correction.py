@@ -12,9 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from fedsim.core.client_half import NOTHING, ClientHalf, Order
-from fedsim.core.foreign.door import Door, derived, made
-from fedsim.core.foreign.reference import Thing
+from fedsim.core.client_hooks import NOTHING, ClientHalf, Order
 from fedsim.core.sums import Asked, Sums, Vector
 
 if TYPE_CHECKING:
@@ -90,32 +88,3 @@ class Correction(ClientHalf, ABC):
 
         `cohort` is who replied; an empty one brings zero sums.
         """
-
-
-CALLED = (
-    "begin",
-    "remember",
-    "start",
-    "order",
-    "ask",
-    "step",
-    "problems",
-    "problems_in",
-    "memory_means",
-    "regrouped",
-    "known",
-)
-"""What the engine calls of a correction; what fails in there is told with its own file and line."""
-
-
-def config(door: Door, thing: Thing) -> type:
-    """Return a user's correction as the config class `correction: {name: ...}`: itself, called by its reference."""
-    cls = derived(door, thing, Correction, "a correction has start and step")
-    return made(door, thing, "name", cls, guard=CALLED)
-
-
-DOOR = Door(
-    "fedsim.corrections",
-    "a correction: a frozen dataclass derived from fedsim.core.Correction, with start and step",
-    config,
-)

@@ -6,9 +6,8 @@ import tomllib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
-
-from fedsim.core.foreign.code import Folder
 
 PROJECT = "pyproject.toml"
 LEFT_OUT = frozenset({"__pycache__", "node_modules", "build", "dist"})
@@ -44,7 +43,8 @@ class Project:
         packages += [first] if first.is_dir() and first not in packages else []  # a package may lack __init__.py
         found = [self.folder / PROJECT, *self.folder.glob("*.py")]
         found += [path for package in packages for path in _python(package)]
-        found += [Path(one.path) for one in Folder(str(self.folder)).closure(module).values() if one.path]
+        loader = resolve_name("fedsim.plugins.loader:Folder")  # by name, because core imports no package above it
+        found += [Path(one.path) for one in loader(str(self.folder)).closure(module).values() if one.path]
         return {path.relative_to(self.folder).as_posix(): path for path in sorted(found)}
 
 

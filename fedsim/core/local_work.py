@@ -15,7 +15,7 @@ from fedsim.core.client_work import AnyWork, OwnWork, catalogue
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
 from fedsim.core.flower_project import Value, rate_among, read_project
-from fedsim.core.schedules import AnySchedule
+from fedsim.core.schedule import AnySchedule
 
 Counts = npt.NDArray[np.int64]
 STEP = (

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.client_half import NOTHING, Order
+from fedsim.core.client_hooks import NOTHING, Order
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.sums import Asked, Sums
 

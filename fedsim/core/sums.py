@@ -3,7 +3,7 @@
 First what may be asked; then which sums go out in a round, to whom, and how what comes back is added up.
 
 Vectors have names. `delta` is what a client's training came to, and its memory is h_i, the delta it sent last. Others
-are those that the rule's or its correction's client half makes (`fedsim.core.client_half`), such as SCAFFOLD's
+are those that the rule's or its correction's client half makes (`fedsim.core.client_hooks`), such as SCAFFOLD's
 `control`; each has a memory under the same name when the half keeps it.
 
 Beside vectors nodes report statistics, which add up as well, a commutative monoid: a statistic is a mapping from names

@@ -11,8 +11,8 @@ import numpy.typing as npt
 from fedsim.core import Examples, ScenarioError
 from fedsim.core.data import Answers, Inputs
 from fedsim.core.rng import stream
+from fedsim.data.partitions.assignment import NOBODY, Ints, group
 from fedsim.data.partitions.config import Dealing
-from fedsim.data.partitions.dealing import NOBODY, Ints, group
 
 Features = npt.NDArray[np.float32] | npt.NDArray[np.uint8] | npt.NDArray[np.int64]
 

@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt
 
 from fedsim.core import Examples
 from fedsim.data.partitions import AnyDealing
-from fedsim.data.partitions.dealing import Ints
+from fedsim.data.partitions.assignment import Ints
 
 LARGEST = 1e19
 """Centers beyond this have squares that float32 cannot hold."""

@@ -15,7 +15,7 @@ from annotated_types import Ge
 from fedsim.core import Examples
 from fedsim.core.rng import bits, digest, uniforms
 from fedsim.data.partitioned import Partitioned, pool
-from fedsim.data.partitions.dealing import Ints
+from fedsim.data.partitions.assignment import Ints
 
 Floats = npt.NDArray[np.float64]
 

@@ -17,7 +17,6 @@ from annotated_types import Ge, Gt, Lt, MinLen
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
-from fedsim.core.foreign.words import did_you_mean
 from fedsim.data.partitioned import Partitioned, apart
 from fedsim.data.partitions import IID, AnyDealing
 from fedsim.data.partitions.iid import Iid
@@ -25,6 +24,7 @@ from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import deal
 from fedsim.data.reading.frames import CLIENT, Columns, arrays_of, left_out, twice
 from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.plugins.suggestions import did_you_mean
 
 if TYPE_CHECKING:
     import pandas as pd

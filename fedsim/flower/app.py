@@ -17,10 +17,10 @@ from flwr.clientapp import ClientApp
 from flwr.common.logger import log
 from flwr.serverapp import Grid, ServerApp
 
+from fedsim.backends.flower.client_app import NodeApp
+from fedsim.backends.host import Host
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import Experiment, build
-from fedsim.engine.flower.client_app import NodeApp
-from fedsim.engine.nodes.host import Host
 from fedsim.engine.run.run import execute
 from fedsim.scenario import Scenario, load
 

@@ -24,6 +24,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 from flwr.serverapp.strategy.strategy_utils import aggregate_metricrecords
 
+from fedsim.backends.grid import FIRST_NODE_ID, FixedGrid
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
@@ -31,10 +32,9 @@ from fedsim.core import Buffers, Failure, Layout, Population, Reply, Rule, Scena
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.sums import DELTA
 from fedsim.engine.experiment import objective_weights
-from fedsim.engine.nodes.grid import FIRST_NODE_ID, FixedGrid
 from fedsim.participation.redraw import coins
 from fedsim.scenario import Scenario, from_dict
-from fedsim.strategies.flower.adapter import RuleStrategy
+from fedsim.server.strategy import RuleStrategy
 
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 """Last names of arrays that are averaged over who came."""

@@ -9,7 +9,7 @@ from sqlalchemy.exc import ArgumentError
 
 from fedsim.core.config.inputs import place_of
 from fedsim.core.errors import ScenarioError
-from fedsim.core.system.files import possible
+from fedsim.system.files import possible
 
 
 def parse(store: str | Path, start: str = "") -> URL:

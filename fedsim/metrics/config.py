@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 from fedsim.core.config.catalogue import discover
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.errors import ScenarioError
-from fedsim.core.foreign.door import Door, made, options_of, refuse
-from fedsim.core.foreign.failures import blamed
-from fedsim.core.foreign.reference import Thing
 from fedsim.metrics import sinks
+from fedsim.plugins.errors import blamed
+from fedsim.plugins.extension_point import Door, made, options_of, refuse
+from fedsim.plugins.reference import Thing
 
 if TYPE_CHECKING:
     from fedsim.metrics.sinks.base import Sink

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedsim.core.system.terminal import visible
+from fedsim.system.terminal import visible
 
 if TYPE_CHECKING:
     import pandas as pd

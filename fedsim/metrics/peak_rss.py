@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from fedsim.core.system.portable import has_children, parents, peak_of
+from fedsim.system.portable import has_children, parents, peak_of
 
 
 def peak_rss_bytes(pid: int | None = None) -> int:

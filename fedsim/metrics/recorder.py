@@ -12,10 +12,10 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from fedsim.core.foreign.failures import place_of_error
 from fedsim.metrics.events import Evaluated, Event, RolledBack, RoundDone
 from fedsim.metrics.registry import check
 from fedsim.metrics.sinks.base import Sink
+from fedsim.plugins.errors import place_of_error
 
 log = logging.getLogger(__name__)
 

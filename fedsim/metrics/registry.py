@@ -8,10 +8,10 @@ from importlib import import_module
 from math import inf
 from pkgutil import iter_modules
 
-from fedsim.core.foreign.words import did_you_mean
 from fedsim.metrics import measured
 from fedsim.metrics.measured import SUBJECTS
 from fedsim.metrics.metric import Fact, Metric, of_clients, of_clusters, of_task
+from fedsim.plugins.suggestions import did_you_mean
 from fedsim.task.metrics import brought, known
 
 METRICS: dict[str, Metric] = {}

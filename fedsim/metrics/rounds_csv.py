@@ -15,9 +15,9 @@ from functools import cache
 from pathlib import Path
 
 from fedsim.core.errors import DiskError
-from fedsim.core.system.files import atomic_write, told_plainly, unwritable
 from fedsim.metrics.registry import find
 from fedsim.metrics.scalars_csv import SCALARS, ScalarsCsv
+from fedsim.system.files import atomic_write, told_plainly, unwritable
 
 
 @cache

@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.system.files import atomic_write, told_plainly
+from fedsim.system.files import atomic_write, told_plainly
 
 SCALARS = "scalars.csv"
 HEADER = "round,client,scalars\n"

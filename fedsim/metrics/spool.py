@@ -14,10 +14,10 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from fedsim.core.system.files import sync_folder
-from fedsim.core.system.portable import lock
 from fedsim.metrics.event_json import from_json, to_json
 from fedsim.metrics.events import Event
+from fedsim.system.files import sync_folder
+from fedsim.system.portable import lock
 
 log = logging.getLogger(__name__)
 

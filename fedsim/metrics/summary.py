@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import ScenarioError
-from fedsim.core.system.files import atomic_write
 from fedsim.metrics.event_json import plain
 from fedsim.metrics.events import STATUSES
 from fedsim.metrics.peak_rss import peak_rss_bytes
+from fedsim.system.files import atomic_write
 
 __all__ = ["REQUIRED", "SEAL", "altered", "peak_rss_bytes", "read_summary", "write_summary"]
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from fedsim.core.client_half import Pace
+from fedsim.core.client_hooks import Pace
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -11,7 +11,7 @@ import numpy as np
 from fedsim.core import Process, ScenarioError, World
 from fedsim.core.config.plain import LATER
 from fedsim.core.rng import digest
-from fedsim.participation.laws import Law
+from fedsim.participation.distributions import Law
 from fedsim.participation.modulations import AnyModulation
 from fedsim.participation.modulations.config import Modulation
 from fedsim.participation.select import Select

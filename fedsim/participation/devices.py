@@ -11,8 +11,8 @@ import numpy as np
 from annotated_types import Ge, Gt, Le
 
 from fedsim.core import Process, ScenarioError, World
+from fedsim.core.config.explicit_keys import Written
 from fedsim.core.config.inputs import InputPath, place_of
-from fedsim.core.config.written import Written
 from fedsim.core.contracts import Vector
 from fedsim.participation import fedscale
 from fedsim.participation.clock import Clock

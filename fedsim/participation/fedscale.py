@@ -17,7 +17,7 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.system.pickles import unpickled, word
+from fedsim.system.safe_pickle import unpickled, word
 
 TRAINING = 3.0
 """Inferences that a training step takes: the backward pass costs two."""

@@ -191,8 +191,8 @@ def draw(path: Path, title: str, there: Presence, found: Fitted, seed: int = 0) 
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    from fedsim.core.system.files import atomic_write
     from fedsim.participation.schedules.pictures import BLUE, ORANGE
+    from fedsim.system.files import atomic_write
 
     rounds, clients = there.shape
     again = presence(found.config.process(World(seed, clients)), rounds)

@@ -17,8 +17,8 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import digest
 from fedsim.graphs.topology import Edges
 from fedsim.participation.config import Participation, part_of
+from fedsim.participation.distributions import Law, resolve
 from fedsim.participation.faults import Faults
-from fedsim.participation.laws import Law, resolve
 from fedsim.participation.processes.all_of import AllOf
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.cyclic import Cyclic

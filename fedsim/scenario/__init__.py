@@ -1,6 +1,6 @@
 """Floor 2: the scenario. One YAML file in, one validated, frozen value out; or every problem at once, with its line."""
 
-from fedsim.scenario.checks.emptiness import warnings, why_nobody
+from fedsim.scenario.checks.notices import warnings, why_nobody
 from fedsim.scenario.identity import by_content, holder, read_inputs, scenario_hash
 from fedsim.scenario.loading import expand, from_dict, load, override, quick_form
 from fedsim.scenario.raw import as_plain, plain_text

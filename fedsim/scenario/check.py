@@ -17,10 +17,10 @@ from pydantic_core import ErrorDetails
 from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.accepted import is_accepted
 from fedsim.core.config.annotations import arms, inside
-from fedsim.core.foreign.door import Door, Foreign
-from fedsim.core.foreign.failures import ForeignError, RefusedError, blamed
-from fedsim.core.foreign.reference import Object
-from fedsim.core.foreign.words import closest
+from fedsim.plugins.errors import ForeignError, RefusedError, blamed
+from fedsim.plugins.extension_point import Door, Foreign
+from fedsim.plugins.reference import Object
+from fedsim.plugins.suggestions import closest
 from fedsim.scenario.messages import describe, did_you_mean, either, show
 from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, is_broken, nearest, opened, plain
 from fedsim.scenario.types import Key, Shape, keys_of, shape

@@ -13,8 +13,8 @@ from typing import Any
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.accepted import is_accepted
-from fedsim.core.foreign.reference import OBJECT, Object, ObjectText, of_object
 from fedsim.metrics.registry import no_goal
+from fedsim.plugins.reference import OBJECT, Object, ObjectText, of_object
 from fedsim.scenario.check import INVALID, Findings, read_keys
 from fedsim.scenario.checks import searches, variants
 from fedsim.scenario.checks.consistency import cross_problems

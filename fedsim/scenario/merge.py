@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from fedsim.core.foreign.reference import Object
+from fedsim.plugins.reference import Object
 from fedsim.scenario.check import Findings
 from fedsim.scenario.messages import show
 from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, exactly, opened, plain

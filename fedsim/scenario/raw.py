@@ -18,8 +18,8 @@ from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.annotations import inside
 from fedsim.core.config.inputs import place_of, reads
 from fedsim.core.config.plain import options
-from fedsim.core.foreign.door import WORD, Door, Foreign
-from fedsim.core.foreign.reference import Object, ObjectText
+from fedsim.plugins.extension_point import WORD, Door, Foreign
+from fedsim.plugins.reference import Object, ObjectText
 from fedsim.scenario import yaml_reader as document
 from fedsim.scenario.check import Findings
 from fedsim.scenario.checks.variants import without

@@ -9,20 +9,20 @@ from typing import Annotated, Any, Literal
 from annotated_types import Ge, Gt, Le, Lt, MaxLen, MinLen
 
 from fedsim import data, models
-from fedsim.analysis.cards.card import Card
-from fedsim.analysis.curves.figure import Figure
+from fedsim.compression import AnyCodec
 from fedsim.core import ClientData, LocalWork
 from fedsim.core.config.tagged import OneOf
-from fedsim.core.uplink import AnyCodec
-from fedsim.data import foreign as foreign_data
+from fedsim.data import plugin as foreign_data
 from fedsim.data.reading.validation import validated
 from fedsim.metrics import MetricsConfig
-from fedsim.models import foreign as foreign_models
+from fedsim.models import plugin as foreign_models
 from fedsim.participation import AnyParticipation
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.full import Full
+from fedsim.scenario.card import Card
 from fedsim.scenario.checks.searches import Searched
+from fedsim.scenario.figure import Figure
 from fedsim.scenario.sections import (
     DEFAULT_HOSTS,
     DEFAULT_NODES,

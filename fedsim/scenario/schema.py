@@ -11,7 +11,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from fedsim.core.config.plain import plain_value
-from fedsim.core.foreign.door import Door, Foreign
+from fedsim.plugins.extension_point import Door, Foreign
 from fedsim.scenario.check import adapter
 from fedsim.scenario.checks.searches import Range, Search
 from fedsim.scenario.checks.variants import MAX_NAME, NOT_HERE

@@ -12,7 +12,7 @@ from fedsim import strategies
 from fedsim.core.config.plain import LATER
 from fedsim.core.config.tagged import OneOf, Tagged
 from fedsim.core.contracts import MemoryOf
-from fedsim.strategies import foreign as foreign_strategies
+from fedsim.strategies import plugin as foreign_strategies
 
 AnyStrategy = Annotated[Any, OneOf("name", strategies.catalogue, foreign_strategies.DOOR)]
 """A `fedsim.core.Rule` with the field `name`, which the abstract rule has not."""

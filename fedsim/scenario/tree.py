@@ -11,8 +11,8 @@ from typing import Any, Literal
 import numpy as np
 
 from fedsim.core.config.plain import options
-from fedsim.core.foreign.door import Foreign, is_plain
-from fedsim.core.foreign.reference import Object
+from fedsim.plugins.extension_point import Foreign, is_plain
+from fedsim.plugins.reference import Object
 from fedsim.scenario.types import Shape, keys_of, shape
 
 Source = Literal["file", "base", "--set", "sweep", "default"]

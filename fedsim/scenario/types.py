@@ -14,15 +14,16 @@ from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
 from functools import lru_cache, partial, reduce
 from itertools import pairwise
 from operator import or_
+from pkgutil import resolve_name
 from textwrap import dedent
 from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 from weakref import WeakKeyDictionary
 
-from fedsim.core.config.of_class import of_class
+from fedsim.core.config.class_cache import of_class
 from fedsim.core.config.tagged import OneOf, Tagged
-from fedsim.core.foreign.door import Door
-from fedsim.core.foreign.failures import RefusedError
+from fedsim.plugins.errors import RefusedError
+from fedsim.plugins.extension_point import Door
 
 
 @dataclass(frozen=True)
@@ -121,7 +122,7 @@ def _marked(annotation: Any, default: Any) -> Any:
 def shape(annotation: Any) -> Shape:
     """Return what a type allows.
 
-    >>> from fedsim.core.server import ServerOptimizer
+    >>> from fedsim.optimizers.server import ServerOptimizer
     >>> sorted(shape(ServerOptimizer | None).members), shape(ServerOptimizer | None).leaf
     (['adabelief', 'adagrad', 'adam', 'amplify', 'fedhyper', 'lamb', 'momentum', 'yogi'], <class 'NoneType'>)
     """
@@ -133,7 +134,9 @@ def shape(annotation: Any) -> Shape:
         if tagged is not None:
             place = tagged if isinstance(tagged, OneOf) else OneOf(tagged.key, dict)
             spelled = place.spelled or partial(_word, tagged.key)
-            return Shape(tagged.key, tagged.members(inner), door=place.door, spelled=spelled, otherwise=otherwise)
+            return Shape(
+                tagged.key, tagged.members(inner), door=_extension_point(place), spelled=spelled, otherwise=otherwise
+            )
         found = shape(inner)
         if not found.structured:
             return Shape(leaf=annotation)
@@ -266,3 +269,10 @@ def _texts(cls: type) -> dict[str, str]:
 def _text(statement: ast.stmt) -> str:
     value = statement.value if isinstance(statement, ast.Expr) else None
     return value.value if isinstance(value, ast.Constant) and isinstance(value.value, str) else ""
+
+
+def _extension_point(place: OneOf) -> Door | None:
+    """Return the extension point of a key, importing it if the key gives only its name."""
+    found = resolve_name(place.door) if isinstance(place.door, str) else place.door
+    assert found is None or isinstance(found, Door)
+    return found

@@ -16,11 +16,11 @@ from fedsim.analysis.grouping import About, differences
 from fedsim.metrics.csv_text import harmless
 from fedsim.metrics.event_json import plain
 from fedsim.service import live, overlay
+from fedsim.service.errors import ASKED, FOREIGN, MISSING, beside_text
 from fedsim.service.event_models import Told
-from fedsim.service.refusals import ASKED, FOREIGN, MISSING, beside_text
 from fedsim.store import queries
 from fedsim.store.database import Store
-from fedsim.store.finding import Filter
+from fedsim.store.search import Filter
 from fedsim.store.senders import ForeignRunError
 
 MOST_STREAMS = 100

@@ -9,9 +9,9 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from fedsim.service.api import ServiceState, routes
 from fedsim.service.assets import ASSETS
+from fedsim.service.errors import EVERYWHERE, LOCKED, beside_text
 from fedsim.service.guard import Access, Guard
 from fedsim.service.prometheus import exposition
-from fedsim.service.refusals import EVERYWHERE, LOCKED, beside_text
 from fedsim.store import queries
 from fedsim.store.database import Store
 

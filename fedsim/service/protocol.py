@@ -7,7 +7,7 @@ from typing import Any
 
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from fedsim.core.system.portable import most_files
+from fedsim.system.portable import most_files
 
 REQUEST_S = 10.0
 """Time for the headers of a request, from the connection or from their first byte."""

@@ -15,7 +15,7 @@ from fedsim.metrics.event_json import plain
 from fedsim.metrics.registry import HEADLINES
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.finding import Filter, found
+from fedsim.store.search import Filter, found
 
 RUNS, METRICS = schema.runs.c, schema.metrics.c
 SHORT = [RUNS[name] for name in ("run", "name", "strategy", "seed", "num_clients", "rounds", "status", "round")]

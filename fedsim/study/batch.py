@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.outcome import GOOD, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
 from fedsim.core.config.inputs import Input, changes, hold, place_of
-from fedsim.core.system.files import possible, remove_temporaries, told_plainly
-from fedsim.engine.round.waiting import Play, alone
+from fedsim.engine.round.suspension import Play, alone
 from fedsim.engine.run.folder import LOCK, NOTE, SCENARIO, Note, RunFolder, wait_for_writers
 from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import read_summary
@@ -31,15 +30,16 @@ from fedsim.scenario import (
     slug,
     to_mapping,
 )
-from fedsim.scenario.foreign import keep, objects, same_objects, unhashed
 from fedsim.scenario.loading import given
+from fedsim.scenario.plugins import keep, objects, same_objects, unhashed
 from fedsim.study.cluster.connection import kept_open
+from fedsim.system.files import possible, remove_temporaries, told_plainly
 
 if TYPE_CHECKING:
+    from fedsim.backends.ray.session import RaySession
     from fedsim.core import ClientData
-    from fedsim.core.system.signals import Signals
-    from fedsim.engine.ray.session import RaySession
     from fedsim.engine.run.run import Run
+    from fedsim.system.signals import Signals
 
 STORE = "fedsim.db"
 RESULTS = ("comparison.json", "sweep.csv", "phase.csv", STORE, "tuning")
@@ -335,7 +335,7 @@ class Batch:
         if not isinstance(engine, Ray):
             return None
         if self._session is None or self._session[0] != engine.address:
-            from fedsim.engine.ray.session import session
+            from fedsim.backends.ray.session import session
 
             self._close_session()  # a process has one session at a time
             opened = self._stack.enter_context(session(engine.address, self._max_hosts))

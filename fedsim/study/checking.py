@@ -16,25 +16,25 @@ from typing import Any
 import numpy as np
 
 from fedsim import participation, strategies
+from fedsim.compression import DOOR as CODECS
+from fedsim.compression import Codec
+from fedsim.compression import catalogue as codecs
+from fedsim.conformance import CLAIMED, CODEC_LAWS, LAWS, PROCESS_LAWS, WORK_LAWS, Verdict
+from fedsim.conformance.flower import FLOWER_LAWS, quiet
+from fedsim.conformance.play import beside
+from fedsim.conformance.work import Bench, Done
 from fedsim.core import FedsimError, Rule, ScenarioError
-from fedsim.core.client_work import DOOR as WORK
 from fedsim.core.client_work import OwnWork
 from fedsim.core.client_work import catalogue as works
-from fedsim.core.foreign.door import Door
-from fedsim.core.foreign.failures import RefusedError, told
-from fedsim.core.foreign.reference import Thing, find
-from fedsim.core.uplink import DOOR as CODECS
-from fedsim.core.uplink import Codec
-from fedsim.core.uplink import catalogue as codecs
-from fedsim.laws import CLAIMED, CODEC_LAWS, LAWS, PROCESS_LAWS, WORK_LAWS, Verdict
-from fedsim.laws.flower import FLOWER_LAWS, quiet
-from fedsim.laws.play import beside
-from fedsim.laws.work import Bench, Done
-from fedsim.participation.foreign import DOOR as PROCESSES
+from fedsim.participation.plugin import DOOR as PROCESSES
+from fedsim.plugins.client_work import DOOR as WORK
+from fedsim.plugins.errors import RefusedError, told
+from fedsim.plugins.extension_point import Door
+from fedsim.plugins.reference import Thing, find
 from fedsim.scenario import Scenario, from_dict, plain_text
 from fedsim.scenario.messages import did_you_mean
 from fedsim.strategies import corrections
-from fedsim.strategies.foreign import DOOR as RULES
+from fedsim.strategies.plugin import DOOR as RULES
 from fedsim.strategies.stock import Stock
 from fedsim.study.strategies import parse
 
@@ -217,9 +217,9 @@ def _first_that_fits(block: Mapping[str, Any], folder: str) -> Scenario:
 
 def _bench(scenario: Scenario) -> Bench:
     """Return a bench on which the local work of a scenario can be tried."""
-    from fedsim.clients.foreign.kernel import Carried
-    from fedsim.clients.foreign.states import decode, encode
-    from fedsim.clients.foreign.work import ClassWork
+    from fedsim.clients.custom.kernel import Carried
+    from fedsim.clients.custom.states import decode, encode
+    from fedsim.clients.custom.work import ClassWork
     from fedsim.clients.training import Trainer
 
     work, data = scenario.client, scenario.load_data()
@@ -272,7 +272,7 @@ def partial_named(law: Callable[[Scenario, Any], Verdict], scenario: Scenario) -
 def said(law: Law) -> tuple[str, str]:
     """Return a law's name and what it says, from its docstring.
 
-    >>> from fedsim.laws import bits_repeat
+    >>> from fedsim.conformance import bits_repeat
     >>> said(bits_repeat)
     ('repeatable', 'the same inputs give the same bits')
     """

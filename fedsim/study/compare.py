@@ -11,11 +11,10 @@ from typing import Any, SupportsIndex
 from fedsim.analysis.attendance import others_came
 from fedsim.analysis.comparison import ComparedRun, Comparison, Target
 from fedsim.analysis.comparison_files import LIBRARIES, write
-from fedsim.analysis.curves.drawn import leave
+from fedsim.analysis.curves.plot import leave
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import Input
-from fedsim.core.system.signals import Signals, listener
 from fedsim.metrics.registry import no_goal, out_of_reach
 from fedsim.scenario import Scenario, Variant, read_inputs, slug, to_mapping
 from fedsim.scenario.messages import did_you_mean
@@ -36,6 +35,7 @@ from fedsim.study.search.tuning import Asked, grid, tuned
 from fedsim.study.seeds import seed_numbers
 from fedsim.study.strategies import all_problems, lineup, said, with_strategy
 from fedsim.study.workers import fit_there, run_all
+from fedsim.system.signals import Signals, listener
 
 Tell = Callable[[ComparedRun], None]
 

@@ -25,13 +25,12 @@ from fedsim.analysis.phase.picture import shown
 from fedsim.core import DiskError, Problem, ScenarioError
 from fedsim.core.config.plain import plain_value
 from fedsim.core.contracts import Vector
-from fedsim.core.system.signals import Signals, listener
 from fedsim.engine.experiment import build
-from fedsim.engine.experiment.probe import tags
 from fedsim.metrics.outputs import store_of
 from fedsim.metrics.spool import SPOOL
 from fedsim.participation.processes.full import Full
 from fedsim.scenario import OF_A_STUDY, Scenario, override, slug, to_mapping
+from fedsim.server.probe import tags
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import deliver
 from fedsim.strategies.fedavg import FedAvg
@@ -39,6 +38,7 @@ from fedsim.study.axes import fitted
 from fedsim.study.batch import Planned, RunJob, batch_folder, mapping_key, plan_key, recognised, run_folders
 from fedsim.study.strategies import Blocks, lineup, read_with_strategies, with_strategy
 from fedsim.study.workers import run_all
+from fedsim.system.signals import Signals, listener
 
 FAMILY = "fedavg,fedau,fedvarp,mifa,fedstale:beta=0,0.5,1"
 """What is compared where neither an option nor the scenario's `compare:` says it."""

@@ -12,7 +12,6 @@ from statistics import median
 
 from fedsim.core import CapacityError
 from fedsim.core.state import flatten
-from fedsim.core.system.portable import free_ram, free_shared
 from fedsim.engine.experiment import Experiment, build
 from fedsim.engine.run.capacity import HEADROOM, megabytes, memory_need
 from fedsim.engine.run.run import execute
@@ -22,6 +21,7 @@ from fedsim.metrics.sinks.base import Sink
 from fedsim.participation.schedules.statistics import summarise
 from fedsim.scenario import Evaluate, Ray, Scenario, Sourced, sources
 from fedsim.strategies.gossip import Gossip
+from fedsim.system.portable import free_ram, free_shared
 
 LOOKED_AT = 1_000
 """Rounds of the schedule that are looked at."""

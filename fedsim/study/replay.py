@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from fedsim.backends.serial import SerialGrid
 from fedsim.core import ScenarioError
 from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import place_of
 from fedsim.core.contracts import Parameters
 from fedsim.engine.experiment import Experiment, build
-from fedsim.engine.nodes.serial import SerialGrid
 from fedsim.engine.run.folder import params_sha256, read_past
 from fedsim.metrics.scalars_csv import SCALARS, read_scalars
 from fedsim.metrics.summary import read_summary

@@ -15,14 +15,12 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.cards.card import Card
 from fedsim.analysis.cards.files import RESULT, write
 from fedsim.analysis.cards.result import CardResult
 from fedsim.analysis.comparison import ComparedRun, Comparison, Target
 from fedsim.core import Problem, ScenarioError
-from fedsim.core.system.portable import cores_here
-from fedsim.core.system.signals import Signals
 from fedsim.scenario import Scenario, Variant, load, override, quick_form
+from fedsim.scenario.card import Card
 from fedsim.scenario.check import INVALID, Findings, read
 from fedsim.scenario.messages import did_you_mean
 from fedsim.scenario.raw import Overrides, read_scenario
@@ -30,6 +28,8 @@ from fedsim.scenario.tree import Keys, Place, exactly, nearest, plain
 from fedsim.study.compare import compare
 from fedsim.study.seeds import seed_numbers
 from fedsim.study.strategies import lineup
+from fedsim.system.portable import cores_here
+from fedsim.system.signals import Signals
 
 
 def shelf() -> dict[str, Path]:

@@ -20,7 +20,7 @@ from fedsim.scenario.messages import did_you_mean
 from fedsim.scenario.tree import plain
 from fedsim.scenario.types import keys_of
 from fedsim.strategies import catalogue
-from fedsim.strategies.foreign import DOOR
+from fedsim.strategies.plugin import DOOR
 
 Block = str | Mapping[str, Any] | Rule
 Blocks = Block | Iterable[Block]

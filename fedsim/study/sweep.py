@@ -11,13 +11,11 @@ from math import nan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.curves.drawn import leave
+from fedsim.analysis.curves.plot import leave
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import Interval, t_interval
 from fedsim.analysis.tables import value_words
 from fedsim.core import ScenarioError
-from fedsim.core.system.files import atomic_write
-from fedsim.core.system.signals import Signals, listener
 from fedsim.metrics.csv_text import harmless_texts
 from fedsim.scenario import Scenario, expand, slug
 from fedsim.scenario.raw import Overrides
@@ -25,6 +23,8 @@ from fedsim.study.batch import Planned, RunJob, batch_folder, plan_key, reasons,
 from fedsim.study.search.trials import Judge, Proposed, Trials, trials
 from fedsim.study.strategies import read_with_strategies
 from fedsim.study.workers import run_all
+from fedsim.system.files import atomic_write
+from fedsim.system.signals import Signals, listener
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -17,19 +17,19 @@ from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import place_of
 from fedsim.core.errors import InputsChangedError
-from fedsim.core.system.files import possible
-from fedsim.core.system.signals import Signals, listener
 from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.checkpoint.local import Saved
 from fedsim.engine.checkpoint.place import checkpoints_of
 from fedsim.engine.experiment import build
+from fedsim.engine.run.checksums import broken, is_sealed
 from fedsim.engine.run.folder import NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, RunFolder, read_past
-from fedsim.engine.run.seals import broken, is_sealed
 from fedsim.engine.run.session import Session
 from fedsim.metrics.registry import metric_of
 from fedsim.metrics.rounds_csv import read_rows, whole_rounds
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import Checkpoint, Scenario
+from fedsim.system.files import possible
+from fedsim.system.signals import Signals, listener
 
 
 @dataclass(frozen=True)

@@ -24,15 +24,15 @@ from typing import Any
 
 from fedsim.analysis.outcome import RunResult
 from fedsim.core.config.inputs import Input
-from fedsim.core.system.garbage import collect_seldom
-from fedsim.core.system.portable import cores_here
-from fedsim.core.system.signals import Signals, Stopped, listener
 from fedsim.scenario import from_dict, to_mapping
-from fedsim.scenario.foreign import objects
+from fedsim.scenario.plugins import objects
 from fedsim.study.batch import CRASHED, GRACE_S, Batch, Done, Numbered, Planned, RunJob, max_hosts, summary_in
 from fedsim.study.cluster.connection import disconnect
 from fedsim.study.forking import LEFT_TO_PARENT, WORTH, WORTH_S, blocked, context, processes
 from fedsim.study.lanes import grouping, run_together
+from fedsim.system.garbage_collection import collect_seldom
+from fedsim.system.portable import cores_here
+from fedsim.system.signals import Signals, Stopped, listener
 
 
 def run_jobs(groups: Sequence[Numbered], parallel: int, signals: Signals, done: Done, load: Sequence[str] = ()) -> None:
@@ -86,7 +86,7 @@ def run_all(
     that hold objects without a source can be in no other. While others work, this one will `load` modules for later.
     """
     for address in dict.fromkeys(job.cluster for job in jobs.values() if job.cluster is not None):
-        from fedsim.study.cluster.dealing import run_there  # loads torch, as what a machine does with its share does
+        from fedsim.study.cluster.dispatch import run_there  # loads torch, as what a machine does with its share does
 
         there = {place: job for place, job in jobs.items() if job.cluster == address}
         run_there(address, there, parallel, lanes=lanes, signals=signals, done=done, say=say)
@@ -172,7 +172,7 @@ def _few_but_heavy(jobs: Sequence[RunJob], batch: Batch, *, here: bool) -> bool:
     if not here and any(job.inputs for job in jobs):
         return True  # a user's files could bring this process down, and a second worker costs little beside the first
     from fedsim.engine.experiment import build
-    from fedsim.engine.run.choosing import training_s
+    from fedsim.engine.run.auto_engine import training_s
 
     seed = min(job.scenario.seed for job in jobs)
     first, *others = (job for job in jobs if job.scenario.seed == seed)

@@ -8,13 +8,13 @@ from typing import Annotated
 
 from fedsim.core import ScenarioError, Targets
 from fedsim.core.config.tagged import OneOf
-from fedsim.task import foreign, losses, metrics
+from fedsim.task import losses, metrics, plugin
 from fedsim.task.loss import Loss
 from fedsim.task.metric import TaskMetric
 from fedsim.task.usual import usual_loss
 
-AnyLoss = Annotated[Loss, OneOf("kind", losses.catalogue, foreign.LOSS)]
-AnyMetric = Annotated[TaskMetric, OneOf("kind", metrics.catalogue, foreign.METRIC, spelled=metrics.spelled)]
+AnyLoss = Annotated[Loss, OneOf("kind", losses.catalogue, plugin.LOSS)]
+AnyMetric = Annotated[TaskMetric, OneOf("kind", metrics.catalogue, plugin.METRIC, spelled=metrics.spelled)]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -33,7 +33,7 @@ from annotated_types import Ge, Gt
 
 from fedsim.core.clusters import ClusterRule, Placement, Question
 from fedsim.core.contracts import Cohort, Ids, Population, Vector
-from fedsim.core.schedules import AnySchedule
+from fedsim.optimizers.schedules import AnySchedule
 from fedsim.strategies.clusters.inside import AnyRule
 from fedsim.strategies.fedavg import FedAvg
 
@@ -78,7 +78,7 @@ class Clustered(ClusterRule):
     def pace(self, round: int) -> float:
         """Return m.
 
-        >>> from fedsim.core.schedules.linear import Linear
+        >>> from fedsim.optimizers.schedules.linear import Linear
         >>> rule = Clustered(after=10, clusters=2, step_schedule=Linear(rounds=2, min=0.46))
         >>> [round(rule.pace(r), 2) for r in (10, 11, 12, 13, 14)]
         [1.0, 1.0, 0.73, 0.46, 0.46]

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.contracts import Rule
-from fedsim.strategies.foreign import DOOR
+from fedsim.strategies.plugin import DOOR
 
 
 def rules() -> dict[str, type[Any]]:

@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Gt
 
-from fedsim.core.client_half import Before, Given, Order, Rows, Trained
+from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
 from fedsim.core.contracts import Cohort, Parameters, Population
 from fedsim.core.correction import Correction
 from fedsim.core.sums import LinearSum, Sums, Vector

@@ -23,7 +23,7 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge
 
-from fedsim.core.client_half import Before, Given, Order, Rows, Trained
+from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
 from fedsim.core.contracts import Cohort, Parameters, Population
 from fedsim.core.correction import Correction
 from fedsim.core.sums import LOST, LinearSum, Sums, Vector

@@ -31,7 +31,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Le
 
-from fedsim.core.client_half import Before, Given, Order, Pace
+from fedsim.core.client_hooks import Before, Given, Order, Pace
 from fedsim.core.config.plain import LATER
 from fedsim.core.contracts import Cohort, Parameters, Population
 from fedsim.core.correction import Correction, Setting

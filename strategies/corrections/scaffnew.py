@@ -26,7 +26,7 @@ import numpy as np
 from annotated_types import Gt, Le
 
 from fedsim.core import rng
-from fedsim.core.client_half import Before, Given, Order, Rows, Trained
+from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
 from fedsim.core.contracts import Cohort, Parameters, Population
 from fedsim.core.correction import Correction, Setting
 from fedsim.core.sums import Sums, Vector

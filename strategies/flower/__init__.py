@@ -1,1 +1,1 @@
-"""The one Flower adapter: rules as `flwr` strategies, tasks and replies as `flwr` messages."""
+"""The strategies that ship with Flower, which `strategy: {name: stock}` selects."""

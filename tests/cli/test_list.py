@@ -5,8 +5,8 @@ import pytest
 from fedsim import data, models, optimizers, participation, strategies
 from fedsim.cli import main
 from fedsim.cli.scenario.listing import _table
-from fedsim.core import server
 from fedsim.data import partitions
+from fedsim.optimizers import server
 from fedsim.strategies import corrections
 from fedsim.task import losses, metrics
 

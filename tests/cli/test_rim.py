@@ -15,10 +15,10 @@ import pytest
 import fedsim
 from fedsim.analysis.comparison_files import write
 from fedsim.cli import main
-from fedsim.core.system.terminal import Rim, as_written
 from fedsim.metrics import Evaluated, RunStarted
 from fedsim.metrics.csv_text import harmless
 from fedsim.store.database import Store
+from fedsim.system.terminal import Rim, as_written
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 

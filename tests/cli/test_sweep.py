@@ -17,10 +17,10 @@ from benchmarks.victims import until
 from fedsim.analysis.outcome import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
-from fedsim.core.system.signals import Stopped, listener
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study.sweep import GridPoint, Sweep, sweep
+from fedsim.system.signals import Stopped, listener
 
 pytestmark = pytest.mark.slow
 

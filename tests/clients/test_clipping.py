@@ -9,13 +9,13 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.clients.clipping import shorten
-from fedsim.clients.own_evaluation import personal_work
+from fedsim.clients.client_evaluation import personal_work
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork, ScenarioError
 from fedsim.data import QuadraticData
 from fedsim.engine.run.run import resume
 from fedsim.models.point import Point
+from fedsim.privacy.clipping import shorten
 from fedsim.scenario import from_dict, scenario_hash
 from tests.clients.fakes import collect, ragged
 from tests.models.own import Normalised

@@ -15,16 +15,16 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
+from fedsim.clients.custom.kernel import Carried
+from fedsim.clients.custom.states import States, UnkeepableError, decode, encode
+from fedsim.clients.custom.work import ClassWork
 from fedsim.clients.delivery import Delivered, Delivery
-from fedsim.clients.foreign.kernel import Carried
-from fedsim.clients.foreign.states import States, UnkeepableError, decode, encode
-from fedsim.clients.foreign.work import ClassWork
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork
 from fedsim.core.client_work import ClientWork, Work
-from fedsim.core.foreign.failures import ForeignError
 from fedsim.models import Model
 from fedsim.models.linear import Linear
+from fedsim.plugins.errors import ForeignError
 from tests.clients.fakes import ragged
 from tests.models.own import LowRank, Normalised
 

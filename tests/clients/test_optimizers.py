@@ -16,8 +16,6 @@ from fedsim.clients.batches import draw
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork
-from fedsim.core.schedules.cosine import Cosine
-from fedsim.core.schedules.step import Step
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.cnn import Cnn
@@ -25,6 +23,8 @@ from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
 from fedsim.models.modules.building import build
 from fedsim.models.point import Point
+from fedsim.optimizers.schedules.cosine import Cosine
+from fedsim.optimizers.schedules.step import Step
 from tests.clients.fakes import COUNTS, collect, ragged, train
 
 EVERYONE = np.arange(len(COUNTS))

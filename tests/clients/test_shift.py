@@ -10,13 +10,13 @@ import pytest
 
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork
-from fedsim.core.client_half import Given
+from fedsim.core.client_hooks import Given
 from fedsim.core.contracts import Ids
-from fedsim.core.schedules.step import Step
 from fedsim.models import Model
 from fedsim.models.cnn import Cnn
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
+from fedsim.optimizers.schedules.step import Step
 from tests.clients.fakes import COUNTS, collect, ragged
 
 EVERYONE = np.arange(len(COUNTS))

@@ -16,7 +16,7 @@ from fedsim.clients.kernels import stack as softmaxes
 from fedsim.clients.kernels.stream import Lane, Results, Streams
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork
-from fedsim.core.client_half import Given
+from fedsim.core.client_hooks import Given
 from fedsim.core.contracts import Ids
 from fedsim.data import QuadraticData
 from fedsim.models import Model

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import ray
 
-from fedsim.engine.ray.cluster import check_versions
-from fedsim.engine.ray.session import session
+from fedsim.backends.ray.cluster import check_versions
+from fedsim.backends.ray.session import session
 from fedsim.engine.run.run import execute
 from fedsim.scenario import from_dict
 

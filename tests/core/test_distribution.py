@@ -24,7 +24,7 @@ WITH_IT = (
     "scenarios/quickstart.yaml",
     "scenarios/cards/rodio2024-mnist.yaml",
     "tests/core/test_distribution.py",
-    "benchmarks/travel.py",
+    "benchmarks/bits.py",
 )
 
 

@@ -9,7 +9,7 @@ import pytest
 pytestmark = pytest.mark.slow
 ENDING = """
 import gc, sys
-from fedsim.core.system.garbage import leave_to_the_system
+from fedsim.system.garbage_collection import leave_to_the_system
 
 class Logging:
     def __init__(self):

@@ -12,20 +12,20 @@ import pytest
 
 import fedsim
 from fedsim.__main__ import main
-from fedsim.core.system import portable
-from fedsim.engine.ray import reaper
-from fedsim.engine.ray.session import _reaper
+from fedsim.backends.ray import reaper
+from fedsim.backends.ray.session import _reaper
 from fedsim.metrics.peak_rss import family, peak_rss_bytes
 from fedsim.supported import BEYOND, FIRST
+from fedsim.system import portable
 
 ROOT = Path(__file__).parents[2]
 LINUX = re.compile(r"/proc\b|memfd_create|sched_getaffinity|/dev/shm|import (?:fcntl|resource)\b|prctl\(")
 """What other systems lack."""
 GUARDED = {
-    "core/system/portable.py",
-    "engine/nodes/shared_memory.py",
-    "engine/processes/worker.py",
-    "engine/ray/reaper.py",
+    "system/portable.py",
+    "backends/shared_memory.py",
+    "backends/processes/worker.py",
+    "backends/ray/reaper.py",
 }
 
 ELSEWHERE = """

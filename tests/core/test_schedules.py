@@ -10,13 +10,13 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from fedsim.core.schedules import Schedule, catalogue
-from fedsim.core.schedules.constant import Constant
-from fedsim.core.schedules.cosine import Cosine
-from fedsim.core.schedules.inverse_sqrt import InverseSqrt
-from fedsim.core.schedules.linear import Linear
-from fedsim.core.schedules.power import Power
-from fedsim.core.schedules.step import Step
+from fedsim.optimizers.schedules import Schedule, catalogue
+from fedsim.optimizers.schedules.constant import Constant
+from fedsim.optimizers.schedules.cosine import Cosine
+from fedsim.optimizers.schedules.inverse_sqrt import InverseSqrt
+from fedsim.optimizers.schedules.linear import Linear
+from fedsim.optimizers.schedules.power import Power
+from fedsim.optimizers.schedules.step import Step
 
 EXAMPLES: dict[str, Schedule] = {
     "constant": Constant(),

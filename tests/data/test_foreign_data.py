@@ -9,10 +9,10 @@ import pandas as pd
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.core.foreign.reference import Object
-from fedsim.data.foreign import DOOR
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions.natural import Natural
+from fedsim.data.plugin import DOOR
+from fedsim.plugins.reference import Object
 
 X, Y = np.eye(30, 3, dtype=np.float32), np.arange(30) % 3
 

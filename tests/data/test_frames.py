@@ -6,11 +6,11 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedsim.core.foreign.content import digest_of
-from fedsim.core.foreign.failures import RefusedError
-from fedsim.data.foreign import takes
+from fedsim.data.plugin import takes
+from fedsim.data.reading.conversion import given
 from fedsim.data.reading.frames import Columns
-from fedsim.data.reading.given import given
+from fedsim.plugins.content_hash import digest_of
+from fedsim.plugins.errors import RefusedError
 
 
 def table_of(*names: str) -> pd.DataFrame:

@@ -17,13 +17,13 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.core.foreign.content import digest_of
-from fedsim.core.foreign.failures import RefusedError
-from fedsim.core.foreign.reference import Object
-from fedsim.data.foreign import DOOR, beside, takes
 from fedsim.data.partitioned import Partitioned
+from fedsim.data.plugin import DOOR, beside, takes
+from fedsim.data.reading.conversion import given as arrays_given
 from fedsim.data.reading.frames import Columns
-from fedsim.data.reading.given import given as arrays_given
+from fedsim.plugins.content_hash import digest_of
+from fedsim.plugins.errors import RefusedError
+from fedsim.plugins.reference import Object
 from fedsim.scenario import from_dict
 
 DRAW = np.random.default_rng(3)

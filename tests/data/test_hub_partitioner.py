@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from fedsim.core import ScenarioError
-from fedsim.core.foreign.failures import ForeignError
+from fedsim.plugins.errors import ForeignError
 from fedsim.scenario import load
 
 SCENARIO = """

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from fedsim.core import ScenarioError
 from fedsim.data import partitions
+from fedsim.data.partitions.assignment import group
 from fedsim.data.partitions.config import Dealing
-from fedsim.data.partitions.dealing import group
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.label_shares import LabelShares

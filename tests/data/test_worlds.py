@@ -11,8 +11,8 @@ import pytest
 from fedsim.core import ScenarioError, World
 from fedsim.core.rng import stream
 from fedsim.data.digits import Digits
+from fedsim.data.partitions.assignment import NOBODY, by_label
 from fedsim.data.partitions.config import Dealing
-from fedsim.data.partitions.dealing import NOBODY, by_label
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.fraction import Fraction
 from fedsim.data.partitions.iid import Iid
@@ -20,7 +20,7 @@ from fedsim.data.partitions.label_shares import LabelShares, shared_out
 from fedsim.data.partitions.label_swap import LabelSwap
 from fedsim.data.partitions.similarity import Similarity
 from fedsim.data.partitions.two_tier import TwoTier
-from fedsim.participation.laws import LabelDirichlet
+from fedsim.participation.distributions import LabelDirichlet
 from fedsim.scenario import load
 
 CIFAR = np.repeat(np.arange(10), 5000)

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.engine.flower.app_world import AppWorld, Heard
+from fedsim.backends.flower.app_participation import AppWorld, Heard
 from tests.engine.apps import ours, results, write
 
 BODY = """

@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 import torch
 
-from fedsim.engine.flower import app_run
-from fedsim.engine.nodes.app_host import seed_generators
+from fedsim.backends.flower import app_run
+from fedsim.backends.flower.app_host import seed_generators
 from tests.engine.apps import ours, results, write
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ from fedsim.engine.round.measure import RunTotals, WeightTotals
 from fedsim.engine.round.server_loop import TrainingState
 from fedsim.engine.run.run import execute
 from fedsim.scenario import from_dict
-from fedsim.strategies.flower.coordinator import ServerState
+from fedsim.server.coordinator import ServerState
 
 NAMES = {
     "progress": {"round"},

@@ -15,11 +15,11 @@ import pytest
 from ray._private import services
 
 import fedsim
+from fedsim.backends.ray import cluster as ray_cluster
+from fedsim.backends.ray.session import start
 from fedsim.core import CapacityError, ClusterLostError, ScenarioError
-from fedsim.core.system.signals import Stopped, listener
-from fedsim.engine.ray import cluster as ray_cluster
-from fedsim.engine.ray.session import start
 from fedsim.scenario import HostClass
+from fedsim.system.signals import Stopped, listener
 
 WORLD: dict[str, Any] = {
     "name": "address",

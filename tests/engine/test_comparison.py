@@ -15,9 +15,9 @@ from fedsim.analysis.comparison import ComparedRun, Comparison, Target
 from fedsim.analysis.comparison_tables import tables
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import Reached
+from fedsim.backends.ray import session as ray_session
 from fedsim.core import ScenarioError
 from fedsim.data.quadratic import Quadratic
-from fedsim.engine.ray import session as ray_session
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedstale import FedStale
 from fedsim.study.compare import compare

@@ -12,12 +12,12 @@ from flwr.app import Context, Message, RecordDict
 from flwr.serverapp import Grid
 from flwr.supercore.task_identity import TaskIdentity
 
+from fedsim.backends.flower.client_app import NodeApp
+from fedsim.backends.flower.grid import FlowerGrid
+from fedsim.backends.grid import HostLostError
 from fedsim.core.config.inputs import Input
 from fedsim.core.errors import InputsChangedError
-from fedsim.engine.checkpoint.remote import CheckpointURL
-from fedsim.engine.flower.client_app import NodeApp
-from fedsim.engine.flower.grid import FlowerGrid
-from fedsim.engine.nodes.grid import HostLostError
+from fedsim.system.remote_folder import CheckpointURL
 
 OURS = Input(("data", "path"), "", "/server/d.npz", "a" * 64)
 THEIRS = Input(("data", "path"), "", "/phone/d.npz", "b" * 64)
@@ -81,7 +81,7 @@ def test_nodes_save_to_and_restore_from_a_url(tmp_path: Path) -> None:
 def test_nothing_is_saved_while_a_lost_node_is_waited_for(stateful: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     link = Link([])
     grid = FlowerGrid(cast("Grid", link), 1, stateful=stateful)
-    monkeypatch.setattr("fedsim.engine.flower.grid.LOOK_S", 0.0)
+    monkeypatch.setattr("fedsim.backends.flower.grid.LOOK_S", 0.0)
     monkeypatch.setattr(link, "push_messages", lambda _: ["never answered"])
     monkeypatch.setattr(link, "get_node_ids", Mock(side_effect=[[], KeyboardInterrupt]))
     with pytest.raises(HostLostError if stateful else KeyboardInterrupt):

@@ -69,7 +69,7 @@ def test_the_parent_of_hosts_starts_before_the_driver_loads_torch(call: str, tmp
     script = f"""
 import sys, fedsim
 from fedsim.cli import main
-from fedsim.engine.processes import zygote
+from fedsim.backends.processes import fork_server as zygote
 FILE, KIND = sys.argv[1], "engine.kind=processes"
 zygote.Zygote = lambda: sys.exit("late" if "torch" in sys.modules else "early")
 {call}

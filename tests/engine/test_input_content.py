@@ -15,7 +15,6 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import ScenarioError, World
 from fedsim.core.errors import InputsChangedError
-from fedsim.core.system.signals import Stopped
 from fedsim.engine.experiment import build
 from fedsim.engine.run.run import execute, resume
 from fedsim.metrics import Notice
@@ -26,6 +25,7 @@ from fedsim.scenario import from_dict, read_inputs, scenario_hash
 from fedsim.study.compare import compare
 from fedsim.study.sweep import sweep
 from fedsim.study.verify import verify
+from fedsim.system.signals import Stopped
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 

@@ -10,9 +10,9 @@ import pytest
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.core.foreign.failures import ForeignError
 from fedsim.metrics.rounds_csv import whole_rounds
 from fedsim.metrics.summary import read_summary
+from fedsim.plugins.errors import ForeignError
 
 TOY: dict[str, Any] = {
     "name": "toy <b>",

@@ -14,9 +14,9 @@ import pytest
 
 import fedsim
 from fedsim.core import DiskError, LockedError, ScenarioError
-from fedsim.core.system.portable import lock
 from fedsim.engine.run.folder import RunFolder
 from fedsim.scenario import load, scenario_hash
+from fedsim.system.portable import lock
 
 SMALL: dict[str, Any] = {
     "name": "Small run",

@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.api import read
-from fedsim.clients.own_evaluation import by_presence, spread
+from fedsim.clients.client_evaluation import by_presence, spread
 from fedsim.clients.training import Trainer
 from fedsim.core import FedsimError, LocalWork, ScenarioError, rng
 from fedsim.engine.experiment import Experiment, build

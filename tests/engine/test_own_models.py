@@ -23,12 +23,12 @@ from fedsim.api import read
 from fedsim.clients.batches import draw
 from fedsim.core import ScenarioError, rng
 from fedsim.engine.experiment import build as experiment_of
+from fedsim.engine.run.checksums import FILES, seal
 from fedsim.engine.run.run import resume
-from fedsim.engine.run.seals import FILES, seal
 from fedsim.metrics.summary import write_summary
 from fedsim.models import Model
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules import draws
+from fedsim.models.modules import generators
 from fedsim.models.modules.building import build
 from fedsim.models.starting import Weights
 from fedsim.study.verify import verify
@@ -85,8 +85,8 @@ def by_hand(mode: str, rounds: int) -> dict[str, torch.Tensor]:
             for number, size in enumerate(batches.cuts.of(0), 1):
                 examples = data.rows(one, batches.positions[:1, number - 1, :size])
                 optimizer.zero_grad()
-                with draws.kept():
-                    draws.turn(rng.digest(seed, "draws", round, int(client), number))
+                with generators.kept():
+                    generators.turn(rng.digest(seed, "draws", round, int(client), number))
                     output = module(torch.from_numpy(np.array(examples.x[0])))
                 cross_entropy(output, torch.from_numpy(np.array(examples.y[0]))).backward()
                 optimizer.step()

@@ -13,8 +13,8 @@ import pytest
 import fedsim
 from fedsim.core import Cohort, ScenarioError
 from fedsim.core.contracts import Sums, Vector
-from fedsim.engine.experiment.probe import family
 from fedsim.scenario import Scenario, from_dict
+from fedsim.server.probe import family
 from fedsim.strategies import catalogue, shorthands
 from fedsim.strategies.fedavg import FedAvg
 

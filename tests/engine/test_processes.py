@@ -12,8 +12,8 @@ import fedsim
 from fedsim.api import read
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build
-from fedsim.engine.run import choosing
-from fedsim.engine.run.choosing import choose, training_s
+from fedsim.engine.run import auto_engine
+from fedsim.engine.run.auto_engine import choose, training_s
 from fedsim.engine.run.run import resume
 from fedsim.scenario import Auto, Ray
 from fedsim.study.batch import Planned
@@ -54,7 +54,7 @@ def choice(**changes: Any) -> tuple[str, str]:
 
 
 def test_little_work_is_done_here_and_much_in_processes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(choosing, "cores_here", lambda: 2)
+    monkeypatch.setattr(auto_engine, "cores_here", lambda: 2)
     kind, why = choice()
     assert kind == "serial"
     assert why.startswith("serial: less than a second of training; {kind: processes} would start 2 hosts")
@@ -62,7 +62,7 @@ def test_little_work_is_done_here_and_much_in_processes(monkeypatch: pytest.Monk
     kind, why = choice(**much)
     assert kind == "processes"
     assert why.startswith("processes x 2: about ")
-    monkeypatch.setattr(choosing, "cores_here", lambda: 1)
+    monkeypatch.setattr(auto_engine, "cores_here", lambda: 1)
     assert choice(**much)[1].startswith("serial: there is one core")
 
 

@@ -11,11 +11,11 @@ import pytest
 from flwr.app import ConfigRecord, Message
 
 from fedsim.api import read
+from fedsim.backends import arrays
+from fedsim.backends.grid import NodeGrid
 from fedsim.engine.experiment import Experiment, build
-from fedsim.engine.nodes.grid import NodeGrid
-from fedsim.engine.run.open import open_grid
-from fedsim.strategies.flower import arrays
-from fedsim.strategies.flower.adapter import RuleStrategy
+from fedsim.engine.run.open_backend import open_grid
+from fedsim.server.strategy import RuleStrategy
 
 SCENARIO: dict[str, Any] = {
     "name": "grid",

@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.engine.nodes.shared_memory import Posted, Reader, SharedMemory
-from fedsim.engine.ray import hosts as ray_hosts
-from fedsim.engine.ray import transport
+from fedsim.backends.ray import hosts as ray_hosts
+from fedsim.backends.ray import transport
+from fedsim.backends.shared_memory import Posted, Reader, SharedMemory
 
 READ = """
 import sys
-from fedsim.engine.nodes.shared_memory import Posted, Reader
+from fedsim.backends.shared_memory import Posted, Reader
 posted = eval(sys.argv[1])
 sys.stdout.buffer.write(Reader().read(Posted(*posted)).tobytes())
 """

@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 
 import fedsim
 from fedsim.api import read
+from fedsim.backends.hosted_grid import NodeJob
+from fedsim.backends.processes.grid import ProcessGrid
+from fedsim.backends.processes.work_stealing import MOST, evened
 from fedsim.core import LinearSum, Task
 from fedsim.engine.experiment import build
-from fedsim.engine.nodes.hosted import NodeJob
-from fedsim.engine.processes.grid import ProcessGrid
-from fedsim.engine.processes.sharing import MOST, evened
 from fedsim.engine.run.run import Run
 from tests.faults.scenes import assert_as_undisturbed, notices
 

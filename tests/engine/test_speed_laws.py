@@ -12,8 +12,8 @@ import pytest
 
 import fedsim
 from fedsim.api import read
-from fedsim.engine.nodes.hosted import HostedGrid, deal
-from fedsim.engine.ray import hosts as ray_hosts
+from fedsim.backends.hosted_grid import HostedGrid, deal
+from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.engine.run.run import execute
 
 SIZES = (3, 17, 8, 1, 30, 12, 5, 9)

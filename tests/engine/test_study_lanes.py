@@ -17,12 +17,12 @@ import fedsim
 from fedsim.clients.kernels.stream import Results
 from fedsim.clients.node import Node
 from fedsim.clients.training import Trainer
-from fedsim.core.system.signals import Stopped, listener
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study.compare import compare
 from fedsim.study.lanes import Grouping, grouping, lane_key
 from fedsim.study.sweep import sweep
+from fedsim.system.signals import Stopped, listener
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 

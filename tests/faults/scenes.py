@@ -13,8 +13,8 @@ from typing import Any
 import pandas as pd
 
 import fedsim
+from fedsim.backends.host import Host
 from fedsim.clients.training import Trainer
-from fedsim.engine.nodes.host import Host
 from fedsim.engine.run.run import Run
 from fedsim.store.database import Store
 

@@ -18,20 +18,20 @@ from typing import Any, cast
 import pytest
 
 from fedsim.analysis.outcome import RunResult
-from fedsim.core.system.signals import Stopped, listener
+from fedsim.backends.hosted_grid import HostedGrid
+from fedsim.backends.processes.hosts import Hosts
 from fedsim.engine.checkpoint.local import FOLDER, found_in
-from fedsim.engine.nodes.hosted import HostedGrid
-from fedsim.engine.processes.hosts import Hosts
-from fedsim.engine.round import waiting
+from fedsim.engine.round import suspension
 from fedsim.engine.round.server_loop import Loop
-from fedsim.engine.round.waiting import Play
+from fedsim.engine.round.suspension import Play
 from fedsim.engine.run import session
 from fedsim.engine.run.run import begun, execute, resume
 from fedsim.engine.run.session import Session
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study.batch import Batch
-from fedsim.study.lanes import company, run_together
+from fedsim.study.lanes import batched_runs, run_together
+from fedsim.system.signals import Stopped, listener
 
 pytestmark = pytest.mark.faults
 
@@ -65,8 +65,8 @@ class Moment:
 @pytest.mark.parametrize(
     ("drive", "file", "runs"),
     [
-        pytest.param(lambda plays: waiting.alone(plays[0]), waiting.__file__, 1, id="alone"),
-        pytest.param(lambda plays: run_together(plays, lambda *_: None), company.__file__, 2, id="together"),
+        pytest.param(lambda plays: suspension.alone(plays[0]), suspension.__file__, 1, id="alone"),
+        pytest.param(lambda plays: run_together(plays, lambda *_: None), batched_runs.__file__, 2, id="together"),
     ],
 )
 def test_a_signal_between_a_run_and_its_driver_costs_no_round(

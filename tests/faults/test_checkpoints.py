@@ -17,10 +17,10 @@ from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.engine.checkpoint.local import write
-from fedsim.engine.checkpoint.remote import CheckpointURL
 from fedsim.engine.run.run import Run, execute, resume
 from fedsim.store.database import Store
 from fedsim.study.verify import verify
+from fedsim.system.remote_folder import CheckpointURL
 from tests.faults.scenes import assert_as_undisturbed, scene, undisturbed
 
 pytestmark = pytest.mark.faults

@@ -12,10 +12,10 @@ import pytest
 
 import fedsim
 from fedsim.cli import main
-from fedsim.core.system.signals import Stopped
 from fedsim.engine.run.run import resume
 from fedsim.metrics.registry import find
 from fedsim.store.database import Store
+from fedsim.system.signals import Stopped
 
 pytestmark = pytest.mark.faults
 

@@ -13,14 +13,14 @@ import pytest
 
 import fedsim
 from fedsim.api import read
+from fedsim.backends import hosted_grid
+from fedsim.backends.hosted_grid import NodeJob
+from fedsim.backends.ray import grid as ray_grid
+from fedsim.backends.ray import hosts as ray_hosts
+from fedsim.backends.ray.grid import RayGrid
+from fedsim.backends.ray.hosts import Hosts
+from fedsim.backends.ray.session import RaySession, session
 from fedsim.core import CapacityError, ClientError
-from fedsim.engine.nodes import hosted
-from fedsim.engine.nodes.hosted import NodeJob
-from fedsim.engine.ray import grid as ray_grid
-from fedsim.engine.ray import hosts as ray_hosts
-from fedsim.engine.ray.grid import RayGrid
-from fedsim.engine.ray.hosts import Hosts
-from fedsim.engine.ray.session import RaySession, session
 from fedsim.engine.run.run import execute
 from fedsim.store.database import Store
 from tests.faults.scenes import (
@@ -79,7 +79,7 @@ class Killer:
 def test_dead_and_frozen_hosts_are_replaced_and_change_no_bit(
     strategy: str, ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hosted, "HUNG_S", 5.0)
+    monkeypatch.setattr(hosted_grid, "HUNG_S", 5.0)
     plan = {
         ("collect", 3): ([1], signal.SIGKILL),
         ("send", 6): ([0, 1], signal.SIGKILL),
@@ -148,7 +148,7 @@ def test_a_client_that_brings_its_host_down_is_found_and_left_out(
     client = {"local_steps": 2, "batch_size": 8, "lr": 0.1}
     without = fedsim.run(world(strategy, absent, client=client), out=tmp_path / "without")
     monkeypatch.setattr(RayGrid, "actor_type", poisoned(deed))
-    monkeypatch.setattr(hosted, "GRACE_S", 3.0)
+    monkeypatch.setattr(hosted_grid, "GRACE_S", 3.0)
     engine = {"kind": "ray", "hosts": 2}
     client |= {"timeout_s": 0.5} if deed == "is stuck" else {}
     scenario = world(strategy, cohorts, engine=engine, client=client, on_client_error="drop")

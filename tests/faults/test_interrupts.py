@@ -10,12 +10,12 @@ from unittest.mock import Mock
 import pytest
 
 from fedsim.api import read
-from fedsim.core.system.signals import Signals, Stopped
+from fedsim.backends.grid import HostLostError
 from fedsim.engine.gossip.serial_grid import PeerSerialGrid
-from fedsim.engine.nodes.grid import HostLostError
 from fedsim.engine.round.server_loop import Loop
 from fedsim.engine.run.run import execute, resume
 from fedsim.strategies.stock import Stock
+from fedsim.system.signals import Signals, Stopped
 
 pytestmark = pytest.mark.faults
 

@@ -16,15 +16,15 @@ import pytest
 
 import fedsim
 from fedsim.api import read
+from fedsim.backends import hosted_grid
+from fedsim.backends.processes import hosts as process_hosts
+from fedsim.backends.processes.grid import ProcessGrid
+from fedsim.backends.processes.hosts import Hosts
+from fedsim.backends.processes.worker import Worker
 from fedsim.core import CapacityError, ClientError
-from fedsim.core.system.portable import command_of
-from fedsim.engine.nodes import hosted
-from fedsim.engine.processes import hosts as process_hosts
-from fedsim.engine.processes.grid import ProcessGrid
-from fedsim.engine.processes.hosts import Hosts
-from fedsim.engine.processes.worker import Worker
 from fedsim.engine.run.run import execute, resume
 from fedsim.metrics.peak_rss import family
+from fedsim.system.portable import command_of
 from tests.faults.scenes import (
     BAD,
     COHORTS,
@@ -79,7 +79,7 @@ def gone(process: int) -> bool:
 def test_dead_and_frozen_hosts_are_replaced_and_change_no_bit(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hosted, "HUNG_S", 5.0)
+    monkeypatch.setattr(hosted_grid, "HUNG_S", 5.0)
     plan = {
         ("collect", 3): ([1], signal.SIGKILL),
         ("send", 6): ([0, 1], signal.SIGKILL),
@@ -163,7 +163,7 @@ def test_a_client_that_brings_its_host_down_is_found_and_left_out(
     client = {"local_steps": 2, "batch_size": 8, "lr": 0.1}
     without = fedsim.run(world(strategy, absent, client=client), out=tmp_path / "without")
     monkeypatch.setattr(ProcessGrid, "worker_type", poisoned(deed))
-    monkeypatch.setattr(hosted, "GRACE_S", 3.0)
+    monkeypatch.setattr(hosted_grid, "GRACE_S", 3.0)
     client |= {"timeout_s": 0.5} if deed == "is stuck" else {}
     scenario = world(strategy, cohorts, engine=TWO, client=client, on_client_error="drop")
     run = execute(read(scenario, {}), out=tmp_path / "run")

@@ -9,8 +9,8 @@ import pytest
 import ray as rays
 
 from fedsim.api import read
-from fedsim.engine.ray.hosts import Hosts
-from fedsim.engine.ray.session import session
+from fedsim.backends.ray.hosts import Hosts
+from fedsim.backends.ray.session import session
 from fedsim.engine.run.run import execute
 from tests.faults.scenes import scene
 

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from fedsim.analysis.cards.claims import ROUNDS, Claim, judge, judge_rounds
+from fedsim.analysis.cards.claims import judge, judge_rounds
 from fedsim.analysis.paired import Reached
+from fedsim.scenario.claim import ROUNDS, Claim
 
 BASE = [0.50, 0.60, 0.70]
 BETTER = [0.60, 0.71, 0.80]

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.analysis.curves.drawn import Drawn, leave
-from fedsim.analysis.curves.figure import Figure
+from fedsim.analysis.curves.plot import Drawn, leave
 from fedsim.analysis.outcome import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.metrics import Evaluated, Event, RoundDone
 from fedsim.scenario import from_dict, scenario_hash
+from fedsim.scenario.figure import Figure
 from fedsim.store.database import Store
 from tests.metrics.conftest import started
 

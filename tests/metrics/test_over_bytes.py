@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 
 import fedsim
 from fedsim.analysis.bands import band
-from fedsim.analysis.curves.over import over_bytes
+from fedsim.analysis.curves.x_axis import over_bytes
 from fedsim.analysis.figures import Panel, compose, draw
 from fedsim.analysis.page.page import page
 

@@ -7,13 +7,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedsim.analysis.curves.drawn import Drawn
-from fedsim.analysis.curves.figure import Figure
+from fedsim.analysis.curves.plot import Drawn
 from fedsim.analysis.figures import Forest
 from fedsim.analysis.paired import paired_difference
 from fedsim.analysis.report import Report, report
 from fedsim.core import ScenarioError
 from fedsim.metrics import Evaluated, Event, RoundDone, RunEnded
+from fedsim.scenario.figure import Figure
 from fedsim.store.database import Store
 from tests.metrics.conftest import started
 

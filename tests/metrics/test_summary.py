@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from fedsim.core import DiskError
-from fedsim.core.system.portable import peak_of
 from fedsim.metrics.peak_rss import family, peak_rss_bytes
 from fedsim.metrics.summary import REQUIRED, read_summary, write_summary
+from fedsim.system.portable import peak_of
 
 SUMMARY = {**dict.fromkeys(REQUIRED, 0), "status": "completed", "final": {"test_loss": math.nan, "test_accuracy": 0.1}}
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from fedsim.core import ScenarioError, World
-from fedsim.participation.laws import LabelDirichlet
+from fedsim.participation.distributions import LabelDirichlet
 from fedsim.participation.processes.all_of import AllOf
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.full import Full

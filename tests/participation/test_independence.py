@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from fedsim.core import World
 from fedsim.participation import catalogue, schedule_hash
 from fedsim.participation.config import Participation
-from fedsim.participation.laws import Beta, TwoLevel, UniformLaw
+from fedsim.participation.distributions import Beta, TwoLevel, UniformLaw
 from fedsim.participation.modulations.sine import Sine
 from fedsim.participation.modulations.staircase import Staircase
 from fedsim.participation.processes.all_of import AllOf

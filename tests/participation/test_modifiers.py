@@ -16,7 +16,7 @@ import pytest
 from fedsim.core import Process, ScenarioError, World
 from fedsim.graphs.topology import Regular
 from fedsim.participation.config import Participation
-from fedsim.participation.laws import Beta
+from fedsim.participation.distributions import Beta
 from fedsim.participation.modulations.config import Modulation
 from fedsim.participation.modulations.interleaved import Interleaved
 from fedsim.participation.modulations.sine import Sine

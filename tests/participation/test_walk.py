@@ -9,9 +9,8 @@ import numpy as np
 import pytest
 
 import fedsim
+from fedsim.backends.hosted_grid import HostedGrid
 from fedsim.core import ScenarioError, World
-from fedsim.engine.nodes import ahead
-from fedsim.engine.nodes.hosted import HostedGrid
 from fedsim.engine.run.run import resume
 from fedsim.graphs.topology import Complete, Edges, Regular
 from fedsim.participation.modulations.interleaved import Interleaved
@@ -19,6 +18,7 @@ from fedsim.participation.modulations.staircase import Staircase
 from fedsim.participation.processes.walk import BLOCK, Steps, Walk
 from fedsim.participation.select import Select
 from fedsim.scenario import from_dict
+from fedsim.server import round_blocks
 from fedsim.study.verify import verify
 
 CHORD = ((0, 1), (1, 2), (2, 3), (3, 4), (4, 0), (0, 2))
@@ -151,7 +151,7 @@ def test_hosts_play_blocks_of_steps_and_each_step_is_as_if_alone(
 ) -> None:
     """Two messages bring 16 steps and 24, and every row and checkpoint is that of steps played one by one."""
     messages: list[str] = []
-    monkeypatch.setattr(ahead, "BLOCK_S", 1e9)
+    monkeypatch.setattr(round_blocks, "BLOCK_S", 1e9)
     asked = HostedGrid.each
 
     def each(self: Any, method: str, arguments: Any) -> Any:

@@ -9,7 +9,7 @@ from jsonschema import Draft7Validator
 
 from fedsim.core import ScenarioError
 from fedsim.scenario import json_schema, load, schema_text
-from fedsim.scenario.checks.about import checks
+from fedsim.scenario.checks.triggers import checks
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 SHIPPED = sorted(SCENARIOS.rglob("*.yaml"))

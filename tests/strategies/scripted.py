@@ -8,14 +8,14 @@ from typing import Any
 import numpy as np
 from flwr.app import ConfigRecord, Message, RecordDict
 
+from fedsim.backends import arrays, records
+from fedsim.backends.grid import NodeGrid
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
 from fedsim.core import ClientHalf, Cohort, Layout, Population, Rule
-from fedsim.engine.nodes.grid import NodeGrid
-from fedsim.strategies.flower import arrays, codec
-from fedsim.strategies.flower.adapter import RuleStrategy
-from fedsim.strategies.flower.coordinator import RoundResult
+from fedsim.server.coordinator import RoundResult
+from fedsim.server.strategy import RuleStrategy
 
 Deltas = Callable[[int, int], Sequence[float]]
 
@@ -86,7 +86,7 @@ class ScriptedGrid(NodeGrid):
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         calls = {key: self.waiting.pop(key) for key in message_ids}
         return {
-            key: codec.encode_reply(self.nodes[node].train(codec.decode_task(content)))
+            key: records.encode_reply(self.nodes[node].train(records.decode_task(content)))
             for key, (node, content) in calls.items()
         }
 

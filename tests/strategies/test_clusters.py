@@ -15,8 +15,8 @@ from fedsim.analysis.frames import open_for_reading
 from fedsim.analysis.paired import paired_difference
 from fedsim.analysis.pictures.clusters import clusters, memberships
 from fedsim.core import ScenarioError
-from fedsim.core.schedules.linear import Linear
 from fedsim.engine.run.run import resume
+from fedsim.optimizers.schedules.linear import Linear
 from fedsim.scenario import from_dict
 from fedsim.strategies.clusters.clustered import Clustered
 

@@ -11,11 +11,11 @@ import pytest
 import yaml
 
 import fedsim
+from fedsim.conformance import CORRECTION_LAWS, LAWS, Problem, controls_are_means, play, reaches_the_optimum
+from fedsim.conformance.play import bernoulli, one_by_one
 from fedsim.core import Cohort, Correction, Rule, ScenarioError
-from fedsim.core.client_half import Before, Given, Trained
+from fedsim.core.client_hooks import Before, Given, Trained
 from fedsim.core.sums import LinearSum, Sums, Vector
-from fedsim.laws import CORRECTION_LAWS, LAWS, Problem, controls_are_means, play, reaches_the_optimum
-from fedsim.laws.play import bernoulli, one_by_one
 from fedsim.scenario import from_dict
 from fedsim.strategies import catalogue, corrections
 from fedsim.strategies.corrections.amplified_scaffold import AmplifiedScaffold
@@ -343,7 +343,7 @@ from typing import Annotated, ClassVar
 from annotated_types import Ge
 
 from fedsim.core import Correction
-from fedsim.core.client_half import Given
+from fedsim.core.client_hooks import Given
 
 
 @dataclass(frozen=True, kw_only=True)

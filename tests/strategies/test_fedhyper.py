@@ -11,7 +11,7 @@ import torch
 
 import fedsim
 from fedsim.core import Cohort, Population, ScenarioError
-from fedsim.core.client_half import Pace
+from fedsim.core.client_hooks import Pace
 from fedsim.engine.run.run import resume
 from fedsim.optimizers.pacing import Pacing
 from fedsim.scenario import from_dict

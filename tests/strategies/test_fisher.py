@@ -13,11 +13,11 @@ from torch.nn.functional import log_softmax
 import fedsim
 from fedsim.clients.training import Trainer
 from fedsim.core import Cohort, LocalWork, Population, ScenarioError
-from fedsim.core.client_half import Before, Trained
+from fedsim.core.client_hooks import Before, Trained
 from fedsim.data.digits import Digits
 from fedsim.engine.run.run import resume
 from fedsim.models.linear import Linear
-from fedsim.models.modules.information import information
+from fedsim.models.modules.fisher import information
 from fedsim.scenario import from_dict
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fisher import Fisher

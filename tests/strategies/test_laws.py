@@ -15,10 +15,10 @@ from annotated_types import Ge, Le
 
 from fedsim.core import Cohort, Dot, Population, Rule
 from fedsim.core.coefficients import coefficients
-from fedsim.core.server import Adam
-from fedsim.core.server import catalogue as transforms
-from fedsim.core.server.amplify import Amplify
 from fedsim.core.state import flatten, restore
+from fedsim.optimizers.server import Adam
+from fedsim.optimizers.server import catalogue as transforms
+from fedsim.optimizers.server.amplify import Amplify
 from fedsim.strategies import catalogue
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from fedsim.core import Rule
+from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedvarp import FedVARP
-from fedsim.strategies.flower.adapter import RuleStrategy
 from fedsim.strategies.mifa import MIFA
 
 from .scripted import ScriptedGrid, advance, play_on, population

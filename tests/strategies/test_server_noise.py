@@ -13,10 +13,10 @@ from scipy.stats import norm
 
 import fedsim
 from fedsim.core import Cohort, Population, ScenarioError
-from fedsim.engine.experiment.accountant import epsilon
-from fedsim.engine.experiment.privacy import largest
 from fedsim.engine.run.run import resume
+from fedsim.privacy.accountant import epsilon
 from fedsim.scenario import from_dict, scenario_hash
+from fedsim.server.privacy import largest
 from fedsim.strategies.fedavg import FedAvg
 
 D, CLIP, SIGMA = 64 * 32 + 32 + 32 * 10 + 10, 0.5, 3.0

@@ -13,14 +13,14 @@ import yaml
 
 import fedsim
 from fedsim.core import Layout, ScenarioError
-from fedsim.core.schedules.constant import Constant
-from fedsim.core.schedules.linear import Linear
-from fedsim.core.schedules.step import Step
-from fedsim.core.server import Adam, Server, Transform, catalogue
-from fedsim.core.server.adabelief import AdaBelief
-from fedsim.core.server.amplify import Amplify
-from fedsim.core.server.fedhyper import FedHyper
-from fedsim.core.server.lamb import Lamb
+from fedsim.optimizers.schedules.constant import Constant
+from fedsim.optimizers.schedules.linear import Linear
+from fedsim.optimizers.schedules.step import Step
+from fedsim.optimizers.server import Adam, Server, Transform, catalogue
+from fedsim.optimizers.server.adabelief import AdaBelief
+from fedsim.optimizers.server.amplify import Amplify
+from fedsim.optimizers.server.fedhyper import FedHyper
+from fedsim.optimizers.server.lamb import Lamb
 from fedsim.scenario import from_dict, scenario_hash
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.mifa import MIFA

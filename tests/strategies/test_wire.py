@@ -10,10 +10,10 @@ import pytest
 from flwr.app import ConfigRecord, RecordDict
 from ray import cloudpickle
 
+from fedsim.backends import arrays, pickling, records
 from fedsim.core import Failure, LinearSum, Reply, Task
-from fedsim.core.client_half import Order
+from fedsim.core.client_hooks import Order
 from fedsim.core.sums import Dot, plan
-from fedsim.strategies.flower import arrays, codec, wire
 
 AWKWARD = np.array([1 / 3, -0.0, 5e-324, np.pi * 1e300])
 
@@ -21,12 +21,12 @@ AWKWARD = np.array([1 / 3, -0.0, 5e-324, np.pi * 1e300])
 @pytest.mark.parametrize("pickler", [None, pickle, cloudpickle], ids=["plain", "pickle", "cloudpickle"])
 @pytest.mark.parametrize("stale", [None, -AWKWARD], ids=["fresh", "fresh-and-stale"])
 def test_a_task_comes_out_as_it_went_in(pickler: object, stale: np.ndarray | None) -> None:
-    wire.register()
+    pickling.register()
     params = np.arange(3, dtype=np.float32)
     sums = {"update": LinearSum(AWKWARD), "innovation": LinearSum(AWKWARD[::-1].copy(), stale, stored=True)}
     task = Task(7, params, np.array([2, 5, 2**40, 2**62]), sums, remember=True, attempt=2)
-    content = codec.encode_task(task, arrays.record(params=params))
-    found = codec.decode_task(content if pickler is None else pickler.loads(pickler.dumps(content)))
+    content = records.encode_task(task, arrays.record(params=params))
+    found = records.decode_task(content if pickler is None else pickler.loads(pickler.dumps(content)))
     assert (found.round, found.remember, found.attempt) == (7, True, 2)
     assert found.clients.tolist() == task.clients.tolist()
     assert found.params.tobytes() == params.tobytes()
@@ -45,7 +45,7 @@ def test_coefficients_of_any_type_arrive_as_numbers(given: Any) -> None:
     sums = {"sum": LinearSum(given, stale=given), "dot": Dot(given)}
     sent = plan(sums, 2, coarse=False, variance=False).sent
     task = Task(1, np.zeros(1, np.float32), np.array([0, 1]), sent, order=Order(numbers={"visits": given}))
-    found = codec.decode_task(codec.encode_task(task, arrays.record(params=task.params)))
+    found = records.decode_task(records.encode_task(task, arrays.record(params=task.params)))
     arrived = [
         found.sums["sum"].fresh,
         found.sums["sum"].stale,
@@ -56,10 +56,10 @@ def test_coefficients_of_any_type_arrive_as_numbers(given: Any) -> None:
 
 
 def test_a_reply_comes_out_as_it_went_in() -> None:
-    wire.register()
+    pickling.register()
     failure = Failure(4, "raised", "Traceback ...\nValueError: ünsound")
     reply = Reply(1, 7, np.array([3, 9]), {"update": AWKWARD}, {"loss": 1 / 3}, (failure,), {"train": 0.1})
-    found = codec.decode_reply(pickle.loads(pickle.dumps(codec.encode_reply(reply))))
+    found = records.decode_reply(pickle.loads(pickle.dumps(records.encode_reply(reply))))
     assert found.sums["update"].tobytes() == AWKWARD.tobytes()
     assert found.clients.tolist() == [3, 9]
     assert (found.node, found.round, found.statistics, found.failures) == (1, 7, {"loss": 1 / 3}, (failure,))
@@ -68,13 +68,13 @@ def test_a_reply_comes_out_as_it_went_in() -> None:
 def test_a_task_without_sums_or_a_reply_without_clients_is_no_special_case() -> None:
     params = np.zeros(1, np.float32)
     task = Task(1, params, np.array([0]), {})
-    assert codec.decode_task(codec.encode_task(task, arrays.record(params=params))).sums == {}
+    assert records.decode_task(records.encode_task(task, arrays.record(params=params))).sums == {}
     empty = Reply(0, 1, np.zeros(0, np.int64), {"update": np.zeros(1)})
-    assert codec.decode_reply(codec.encode_reply(empty)).clients.tolist() == []
+    assert records.decode_reply(records.encode_reply(empty)).clients.tolist() == []
 
 
 def test_an_unpickled_record_still_checks_what_is_put_into_it() -> None:
-    wire.register()
+    pickling.register()
     record = pickle.loads(pickle.dumps(RecordDict({"told": ConfigRecord({"round": 1})})))
     with pytest.raises(TypeError):
         record["told"]["round"] = object()
@@ -83,6 +83,6 @@ def test_an_unpickled_record_still_checks_what_is_put_into_it() -> None:
 
 
 def test_records_are_small_when_pickled() -> None:
-    wire.register()
+    pickling.register()
     content = RecordDict({"told": ConfigRecord({"round": 1})})
     assert len(cloudpickle.dumps(content)) < 200

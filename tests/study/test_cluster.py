@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.core.system.signals import Stopped, listener
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.store.database import Store
 from fedsim.study.batch import Planned
-from fedsim.study.cluster import dealing
+from fedsim.study.cluster import dispatch
 from fedsim.study.sweep import GridPoint, sweep
+from fedsim.system.signals import Stopped, listener
 
 OWN = '''
 """A rule that ends its process, or says where it is, when it is told to."""
@@ -128,8 +128,8 @@ def test_a_study_on_a_cluster_equals_one_here_and_takes_its_files_along(
 def test_a_run_that_ends_its_process_takes_no_other_with_it(
     cluster: str, world: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dealing, "TOGETHER", 1)
-    monkeypatch.setattr(dealing, "ALONE", 1)
+    monkeypatch.setattr(dispatch, "TOGETHER", 1)
+    monkeypatch.setattr(dispatch, "ALONE", 1)
     world |= {"engine": {"kind": "auto", "address": cluster}, "sweep": {"strategy.deadly": [False, True]}}
     told: list[str] = []
     found = sweep(world, out=tmp_path / "there", parallel=1, say=told.append)

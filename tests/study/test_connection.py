@@ -21,7 +21,7 @@ def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         yield
         found.append(f"close {address}")
 
-    monkeypatch.setattr("fedsim.engine.ray.session.session", session)
+    monkeypatch.setattr("fedsim.backends.ray.session.session", session)
     return found
 
 

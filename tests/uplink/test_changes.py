@@ -36,7 +36,7 @@ def test_a_codec_leaves_a_correction_its_optimum(correction: str, codec: dict[st
 OWN = '''
 from dataclasses import dataclass
 import numpy as np
-from fedsim.core.uplink import Codec
+from fedsim.compression import Codec
 
 @dataclass(frozen=True, kw_only=True)
 class Coin(Codec):

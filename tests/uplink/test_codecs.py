@@ -8,17 +8,17 @@ from typing import ClassVar, Literal
 import numpy as np
 import pytest
 
+from fedsim.compression import Codec, catalogue
+from fedsim.compression.float16 import Float16
+from fedsim.compression.log import Log
+from fedsim.compression.none import Nothing
+from fedsim.compression.qsgd import Qsgd
+from fedsim.compression.randk import RandK
+from fedsim.compression.sign import Sign
+from fedsim.compression.topk import TopK
+from fedsim.conformance.codecs import CODEC_LAWS, has_its_variance, is_keyed, is_unbiased_where_claimed
 from fedsim.core import ScenarioError, rng
-from fedsim.core.uplink import Codec, catalogue
-from fedsim.core.uplink.codec import Row
-from fedsim.core.uplink.float16 import Float16
-from fedsim.core.uplink.log import Log
-from fedsim.core.uplink.none import Nothing
-from fedsim.core.uplink.qsgd import Qsgd
-from fedsim.core.uplink.randk import RandK
-from fedsim.core.uplink.sign import Sign
-from fedsim.core.uplink.topk import TopK
-from fedsim.laws.codecs import CODEC_LAWS, has_its_variance, is_keyed, is_unbiased_where_claimed
+from fedsim.core.codec import Row
 from fedsim.scenario import from_dict
 from fedsim.study.checking import check
 

@@ -9,12 +9,12 @@ import pytest
 
 from fedsim.clients.memory import Memory
 from fedsim.clients.uplink import Uplink, UplinkPlan
+from fedsim.compression import Codec
+from fedsim.compression.qsgd import Qsgd
+from fedsim.compression.randk import RandK
+from fedsim.compression.sign import Sign
+from fedsim.compression.topk import TopK
 from fedsim.core import rng
-from fedsim.core.uplink import Codec
-from fedsim.core.uplink.qsgd import Qsgd
-from fedsim.core.uplink.randk import RandK
-from fedsim.core.uplink.sign import Sign
-from fedsim.core.uplink.topk import TopK
 
 CLIENTS, SIZE = np.array([2, 3, 5, 11, 40]), 61
 

@@ -81,7 +81,7 @@ def test_ef21_with_smoothness_as_weights_is_ef21_under_topk_and_not_under_a_thre
 THRESHOLD = '''
 from dataclasses import dataclass
 import numpy as np
-from fedsim.core.uplink import Codec
+from fedsim.compression import Codec
 
 @dataclass(frozen=True, kw_only=True)
 class Threshold(Codec):

@@ -9,9 +9,9 @@ from fedsim.analysis import paper_figure
 from fedsim.analysis.cards.result import CardResult
 from fedsim.analysis.figures import draw
 from fedsim.analysis.page.page import Section, page
-from fedsim.core.system.files import atomic_write
-from fedsim.core.system.terminal import visible
 from fedsim.metrics.event_json import plain
+from fedsim.system.files import atomic_write
+from fedsim.system.terminal import visible
 
 RESULT, PAGE, PICTURE, FIGURE = "card.json", "report.html", "curves.png", "curves.svg"
 

@@ -11,7 +11,7 @@ from importlib.resources import files
 from fedsim.analysis.figures import Forest, Panel, labels_of
 from fedsim.analysis.page import chart
 from fedsim.analysis.tables import TextTable
-from fedsim.core.system.terminal import visible
+from fedsim.system.terminal import visible
 
 
 @dataclass(frozen=True)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from fedsim.analysis.phase.map import PhaseMap
 from fedsim.analysis.phase.picture import draw
-from fedsim.core.system.files import atomic_write
 from fedsim.metrics.csv_text import harmless_texts
+from fedsim.system.files import atomic_write
 
 TABLE, BORDERS, PICTURE, FIGURE = "phase.csv", "borders.csv", "phase.png", "phase.pdf"
 

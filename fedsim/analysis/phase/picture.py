@@ -14,8 +14,8 @@ import numpy as np
 
 from fedsim.analysis.figures import COLOURS
 from fedsim.analysis.phase.cells import Axis, Cell
-from fedsim.core.system.pictures import INK, SOFT, STYLE
-from fedsim.core.system.terminal import visible
+from fedsim.system.plot_style import INK, SOFT, STYLE
+from fedsim.system.terminal import visible
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

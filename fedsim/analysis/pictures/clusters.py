@@ -12,8 +12,8 @@ import numpy.typing as npt
 
 from fedsim.analysis.figures import COLOURS
 from fedsim.analysis.pictures.canvas import blank, saved
-from fedsim.core.system.pictures import INK
 from fedsim.store.database import Store
+from fedsim.system.plot_style import INK
 
 
 @dataclass(frozen=True)

@@ -35,7 +35,7 @@ def export(
         harmless_texts(frame).to_csv(content, index=False)
     else:
         frame.to_parquet(content, index=False)
-    from fedsim.core.system.files import atomic_write
+    from fedsim.system.files import atomic_write
 
     atomic_write(out, content.getvalue())
     typer.echo(f"{len(frame)} values of {frame['run'].nunique()} runs in {out}")

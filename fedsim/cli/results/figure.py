@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 if TYPE_CHECKING:
-    from fedsim.analysis.curves.figure import Figure
     from fedsim.scenario import Scenario
+    from fedsim.scenario.figure import Figure
     from fedsim.store.database import RunRow
 
 
@@ -38,10 +38,10 @@ def figure(
     --------
     fedsim figure runs/short --y test_accuracy,test_loss --out figure.pdf
     """
-    from fedsim.analysis.curves.drawn import KINDS, Drawn
+    from fedsim.analysis.curves.plot import KINDS, Drawn
     from fedsim.analysis.frames import chosen, open_for_reading, store_for
     from fedsim.core import ScenarioError
-    from fedsim.core.system.files import atomic_write
+    from fedsim.system.files import atomic_write
 
     kind = next((one for one in KINDS if out.suffix.lower() == f".{one}"), None)
     if kind is None:
@@ -77,8 +77,8 @@ def _with(written: Figure | None, given: dict[str, Any]) -> Figure:
     """Return a figure with what the options say over what the scenario says."""
     from dataclasses import replace
 
-    from fedsim.analysis.curves.figure import WIDTHS, Figure
     from fedsim.core import ScenarioError
+    from fedsim.scenario.figure import WIDTHS, Figure
 
     asked = replace(written or Figure(), **{key: value for key, value in given.items() if value is not None})
     if asked.width not in (None, *WIDTHS):

@@ -34,7 +34,7 @@ def report(
     with open_for_reading(store_for(runs, store)) as opened:
         rows = chosen(opened.runs(), runs)
         from fedsim.analysis.report import report as reported
-        from fedsim.core.system.files import atomic_write
+        from fedsim.system.files import atomic_write
 
         made = reported(opened, rows, title)
         written: dict[str, Callable[[], bytes]] = {

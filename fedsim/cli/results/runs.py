@@ -39,10 +39,10 @@ def runs(
 
     from fedsim.analysis.frames import open_for_reading
     from fedsim.analysis.grouping import differences
-    from fedsim.core.system.terminal import visible
     from fedsim.metrics.registry import called
-    from fedsim.store.finding import Filter, found
     from fedsim.store.queries import changed
+    from fedsim.store.search import Filter, found
+    from fedsim.system.terminal import visible
 
     with open_for_reading(store) as opened:
         every = found(opened, Filter(text=search, tag=tag))

@@ -34,11 +34,11 @@ def flower_app(
     --------
     fedsim flower-app examples/flower_client/app --nodes 10 --run-config "num-server-rounds=3"
     """
-    from fedsim.core.system.terminal import as_written
+    from fedsim.system.terminal import as_written
 
     with as_written():  # also while Flower is imported, whose logger keeps the stream that it finds
-        from fedsim.engine.flower.app_run import run_app
-        from fedsim.engine.nodes.app_folder import read_app
+        from fedsim.backends.flower.app_folder import read_app
+        from fedsim.backends.flower.app_run import run_app
 
         app = read_app(path, run_config or ())
         if participation is None and out is None:

@@ -21,8 +21,8 @@ def run(
     --------
     fedsim run mine.yaml --set rounds=20 --out runs/short
     """
+    from fedsim.backends.processes.prestart import started_ahead
     from fedsim.core import NonFiniteError
-    from fedsim.engine.processes.early import started_ahead
     from fedsim.scenario import load, warnings
 
     loaded = load(scenario, set_ or [])

@@ -60,9 +60,9 @@ def data(
         raise ScenarioError("--out: these targets are no labels that could be drawn")
     _print_split(loaded, split, summary)
     if out is not None:
-        from fedsim.core.system.files import atomic_write
-        from fedsim.core.system.terminal import visible
         from fedsim.data.picture import draw
+        from fedsim.system.files import atomic_write
+        from fedsim.system.terminal import visible
 
         atomic_write(out, draw(summary, visible(loaded.name), _told(loaded, split)))
         typer.echo(f"picture: {out}")

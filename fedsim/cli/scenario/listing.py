@@ -13,15 +13,16 @@ from typing import Annotated
 import typer
 
 from fedsim.core import ScenarioError
-from fedsim.core.foreign.registered import entry_points
+from fedsim.plugins.entry_points import entry_points
 
 
 def _catalogues() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
     """Return the catalogues by their words, each with where in a scenario its names stand."""
-    from fedsim import data, models, optimizers, participation, strategies
-    from fedsim.core import client_work, server, uplink
+    from fedsim import compression, data, models, optimizers, participation, strategies
+    from fedsim.core import client_work
     from fedsim.data import partitions
     from fedsim.metrics import config as sinks
+    from fedsim.optimizers import server
     from fedsim.strategies import corrections
     from fedsim.task import losses, metrics
 
@@ -36,7 +37,7 @@ def _catalogues() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
         "optimizers": ("client: {optimizer: ...}", optimizers.catalogue),
         "server-optimizers": ("strategy: {server_optimizer: {kind: ...}}", server.catalogue),
         "client-work": ("client: {work: ...}", client_work.catalogue),
-        "codecs": ("uplink: {codec: ...}", uplink.catalogue),
+        "codecs": ("uplink: {codec: ...}", compression.catalogue),
         "processes": ("participation: {kind: ...}", participation.catalogue),
         "sinks": ("metrics: {sinks: [...]}", sinks.catalogue),
         "laws": ("probabilities: {law: ...}", participation.laws),
@@ -66,7 +67,7 @@ def listing(
     if what is not None and what not in known:
         raise ScenarioError(f"{what!r} is none of {', '.join(known)}{did_you_mean(what, known)}")
     from fedsim.scenario import load
-    from fedsim.scenario.foreign import classes
+    from fedsim.scenario.plugins import classes
 
     own = [] if with_ is None else classes(load(with_))
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from fedsim.core import ScenarioError
-from fedsim.core.system.files import atomic_write
+from fedsim.system.files import atomic_write
 
 SCHEMA_FILE = "fedsim.schema.json"
 

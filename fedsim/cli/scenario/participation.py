@@ -37,13 +37,13 @@ def participation(
     import json
 
     from fedsim.core import ScenarioError, World
-    from fedsim.core.system.files import atomic_write
-    from fedsim.core.system.terminal import visible
     from fedsim.participation.devices import environment
     from fedsim.participation.schedules.pictures import write_pictures
     from fedsim.participation.schedules.report import facts
     from fedsim.participation.schedules.statistics import summarise
     from fedsim.scenario import load, slug
+    from fedsim.system.files import atomic_write
+    from fedsim.system.terminal import visible
 
     if scenario == "fit":
         _fit(trace, kind, round_s, rounds, out, set)
@@ -92,8 +92,8 @@ def _fit(
 ) -> None:
     """Fit a process to a trace, print its block and its errors, and draw it beside the trace."""
     from fedsim.core import ScenarioError
-    from fedsim.core.system.terminal import visible
     from fedsim.participation.fit import KINDS, draw, fitted, recorded
+    from fedsim.system.terminal import visible
 
     if trace is None:
         raise ScenarioError("fit: give a trace: fedsim participation fit TRACE --kind markov")
@@ -128,8 +128,8 @@ def _print(known: dict[str, Any], found: ScheduleSummary, title: str) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from fedsim.core.system.terminal import visible
     from fedsim.participation.schedules.report import gap_bins, rows
+    from fedsim.system.terminal import visible
 
     console = Console(highlight=False)
     if not console.is_terminal:

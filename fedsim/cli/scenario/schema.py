@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from fedsim.core.system.files import atomic_write
+from fedsim.system.files import atomic_write
 
 
 def schema(
@@ -25,7 +25,7 @@ def schema(
     fedsim schema --out schema.json
     """
     from fedsim.scenario import load, schema_text
-    from fedsim.scenario.foreign import classes
+    from fedsim.scenario.plugins import classes
 
     text = schema_text([] if with_ is None else classes(load(with_)))
     if out is None:

@@ -42,7 +42,7 @@ def _print(found: Checked) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from fedsim.core.system.terminal import visible
+    from fedsim.system.terminal import visible
 
     console = Console(highlight=False)
     if not console.is_terminal:

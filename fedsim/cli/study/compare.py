@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedsim.cli.study.telling import interruptible, tell, tell_empty, tell_failed, warn
+from fedsim.cli.study.progress import interruptible, tell, tell_empty, tell_failed, warn
 
 if TYPE_CHECKING:
     from fedsim.analysis.comparison import ComparedRun, Comparison

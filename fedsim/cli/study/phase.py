@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from fedsim.cli.study.telling import warn
+from fedsim.cli.study.progress import warn
 
 
 def phase(
@@ -57,10 +57,10 @@ def phase(
     columns, rows = parse_grid(grid)
     across, up = parse_axis("--x", x, columns), parse_axis("--y", y, rows)
 
-    from fedsim.core.system.signals import Stopped
     from fedsim.study.phase import phase as run_all
     from fedsim.study.phase import read_family
     from fedsim.study.seeds import parse_seeds, seed_numbers
+    from fedsim.system.signals import Stopped
 
     loaded = read_family(scenario, family, set_ or [])
     if not quiet:

@@ -32,9 +32,9 @@ def profile(
 
     loaded = load(scenario, [*(set_ or []), f"rounds={rounds}"])
 
-    from fedsim.core.system.terminal import visible
     from fedsim.study.profiling.flame import draw
     from fedsim.study.profiling.profile import profile as measure
+    from fedsim.system.terminal import visible
 
     if out is not None:
         found = measure(loaded, out)
@@ -52,8 +52,8 @@ def _print(found: Profile) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from fedsim.core.system.terminal import visible
     from fedsim.study.profiling.profile import MEANING, PHASES
+    from fedsim.system.terminal import visible
 
     console = Console(highlight=False)
     if not console.is_terminal:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedsim.cli.study.telling import interruptible, warn
+from fedsim.cli.study.progress import interruptible, warn
 
 if TYPE_CHECKING:
     from fedsim.analysis.cards.result import CardResult

@@ -21,7 +21,7 @@ from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from fedsim.core.config.annotations import inside
-from fedsim.core.config.of_class import of_class
+from fedsim.core.config.class_cache import of_class
 from fedsim.core.errors import InputsChangedError, ScenarioError
 
 Signature = tuple[int, int, int, int]

@@ -10,8 +10,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from typing import Any, get_args
 
-from fedsim.core.foreign.door import Door
-
 
 @dataclass(frozen=True)
 class Tagged:
@@ -45,7 +43,8 @@ class OneOf(Tagged):
     """
 
     catalogue: Callable[[], Mapping[str, type]]
-    door: Door | None = None
+    door: object = None
+    """The extension point that accepts plugins here, or its name `package.module:NAME`, imported on first use."""
     spelled: Callable[[str], Mapping[str, Any]] | None = None
     """What a word alone means as a mapping, where it says more than which member: `top_5`."""
 

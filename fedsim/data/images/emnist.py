@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.data.images.idx import IdxFiles
 from fedsim.data.partitions import IID, AnyDealing
-from fedsim.data.partitions.dealing import Ints
+from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.normalise import Normalise
 
 

@@ -17,7 +17,7 @@ from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
 from fedsim.data.partitioned import Partitioned, apart, deal_out
 from fedsim.data.partitions import IID, AnyDealing
-from fedsim.data.partitions.dealing import Ints
+from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.files import damages, find_all, missing, read
 from fedsim.data.reading.normalise import Normalise, normalised
 

@@ -12,8 +12,8 @@ from typing import Annotated
 from fedsim.core.config.catalogue import discover
 from fedsim.core.config.tagged import OneOf
 from fedsim.data.partitions.config import Dealing, Partition
-from fedsim.data.partitions.foreign import DOOR
 from fedsim.data.partitions.iid import Iid
+from fedsim.data.partitions.plugin import DOOR
 
 IID = Iid()
 """The default partition."""

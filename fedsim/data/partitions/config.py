@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
-from fedsim.data.partitions.dealing import Ints
+from fedsim.data.partitions.assignment import Ints
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,8 +10,8 @@ from annotated_types import Gt, Le
 
 from fedsim.core.rng import stream
 from fedsim.data.partitions import IID, AnyDealing
+from fedsim.data.partitions.assignment import NOBODY, Ints
 from fedsim.data.partitions.config import Dealing
-from fedsim.data.partitions.dealing import NOBODY, Ints
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,12 +8,12 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core.foreign.door import Door, made, options_of
-from fedsim.core.foreign.failures import ForeignError, blamed
-from fedsim.core.foreign.reference import Thing
 from fedsim.core.rng import digest
+from fedsim.data.partitions.assignment import NOBODY, Ints
 from fedsim.data.partitions.config import Dealing
-from fedsim.data.partitions.dealing import NOBODY, Ints
+from fedsim.plugins.errors import ForeignError, blamed
+from fedsim.plugins.extension_point import Door, made, options_of
+from fedsim.plugins.reference import Thing
 
 ROW = "row"
 

@@ -8,8 +8,8 @@ from typing import Literal
 import numpy as np
 
 from fedsim.core.rng import stream
+from fedsim.data.partitions.assignment import Ints, must_suffice
 from fedsim.data.partitions.config import Dealing
-from fedsim.data.partitions.dealing import Ints, must_suffice
 
 
 @dataclass(frozen=True, kw_only=True)

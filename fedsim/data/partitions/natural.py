@@ -8,8 +8,8 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.data.partitions.assignment import Ints
 from fedsim.data.partitions.config import Partition
-from fedsim.data.partitions.dealing import Ints
 
 
 @dataclass(frozen=True, kw_only=True)

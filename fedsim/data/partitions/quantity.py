@@ -9,8 +9,8 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core.rng import stream
+from fedsim.data.partitions.assignment import Ints, cut, must_suffice, top_up
 from fedsim.data.partitions.config import Dealing
-from fedsim.data.partitions.dealing import Ints, cut, must_suffice, top_up
 
 
 @dataclass(frozen=True, kw_only=True)

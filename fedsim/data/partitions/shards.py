@@ -9,8 +9,8 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core.rng import stream
+from fedsim.data.partitions.assignment import Ints, by_label, must_suffice
 from fedsim.data.partitions.config import Dealing
-from fedsim.data.partitions.dealing import Ints, by_label, must_suffice
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,8 +10,8 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.rng import stream
+from fedsim.data.partitions.assignment import Ints, by_label, cut, must_suffice, top_up
 from fedsim.data.partitions.config import Dealing
-from fedsim.data.partitions.dealing import Ints, by_label, cut, must_suffice, top_up
 
 
 @dataclass(frozen=True, kw_only=True)

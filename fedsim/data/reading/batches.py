@@ -8,8 +8,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.system.pickles import unpickled, word
 from fedsim.data.reading.files import read
+from fedsim.system.safe_pickle import unpickled, word
 
 
 def read_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:

@@ -19,8 +19,8 @@ from typing import IO
 from zipfile import ZipFile, is_zipfile
 
 from fedsim.core import ScenarioError
-from fedsim.core.system.portable import lock
 from fedsim.data.reading.headers import UNREADABLE
+from fedsim.system.portable import lock
 
 FETCHED = "fetched"
 """The folder in which a client works."""

@@ -27,10 +27,10 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import NoCheckpointError, ScenarioError
-from fedsim.core.foreign.failures import ForeignError
 from fedsim.core.state import UnsavableError, packed, restore, save_arrays
-from fedsim.core.system.files import atomic_folder, possible
-from fedsim.engine.checkpoint.remote import CheckpointURL, Digests, digests_of
+from fedsim.plugins.errors import ForeignError
+from fedsim.system.files import atomic_folder, possible
+from fedsim.system.remote_folder import CheckpointURL, Digests, digests_of
 
 FORMAT = 1
 FOLDER = "checkpoints"

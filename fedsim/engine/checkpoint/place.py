@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from fedsim.engine.checkpoint.local import FOLDER, possible_base
-from fedsim.engine.checkpoint.remote import CheckpointURL
 from fedsim.metrics.outputs import output
 from fedsim.scenario import Scenario
+from fedsim.system.remote_folder import CheckpointURL
 
 
 def checkpoints_of(scenario: Scenario, folder: Path, run: str) -> Path | CheckpointURL:

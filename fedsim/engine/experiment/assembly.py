@@ -24,16 +24,16 @@ from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned
 from fedsim.data.reading.arrays import channels_last
 from fedsim.data.reading.targets import as_numbers, must_be_chances
-from fedsim.engine.experiment import sending
-from fedsim.engine.experiment.measuring import unmeasured
-from fedsim.engine.experiment.parts import Experiment, world_of
+from fedsim.engine.experiment import uplink
+from fedsim.engine.experiment.components import Experiment, world_of
+from fedsim.engine.experiment.reported_metrics import unmeasured
 from fedsim.models import Model
 from fedsim.participation.devices import environment
 from fedsim.participation.environment import local_steps
 from fedsim.participation.redraw import coins, redraws
 from fedsim.scenario import Scenario, placed, read_inputs
-from fedsim.scenario.checks.probed import ungathered
-from fedsim.scenario.foreign import blamed, refuse_edited
+from fedsim.scenario.checks.probe import ungathered
+from fedsim.scenario.plugins import blamed, refuse_edited
 from fedsim.strategies.gossip import Gossip
 from fedsim.task import Loss, usual_loss
 
@@ -166,8 +166,8 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
         experiment.evaluator.try_out()
     size = experiment.trainer.layout.size  # a model that does not fit the data is refused here, not in round 1
     if experiment.uplink is not None:
-        changes = sending.changes(strategy.rule, population)
-        sending.check(experiment.uplink.codec, sending.length(scenario, size), changes=changes)
+        changes = uplink.changes(strategy.rule, population)
+        uplink.check(experiment.uplink.codec, uplink.length(scenario, size), changes=changes)
     _ = experiment.judge  # who cannot be judged is told here
     if scenario.probe is not None:
         _probeable(strategy, population, size, strategy.name)

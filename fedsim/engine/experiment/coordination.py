@@ -7,16 +7,15 @@ from typing import TYPE_CHECKING
 
 from fedsim.clients.sketch import Sketch
 from fedsim.core.clusters import ClusterRule
-from fedsim.engine.experiment import privacy
 from fedsim.participation.environment import Environment
-from fedsim.strategies.flower import stock
-from fedsim.strategies.flower.adapter import RuleStrategy
-from fedsim.strategies.flower.clusters import ClusterStrategy
-from fedsim.strategies.flower.coordinator import Coordinator
+from fedsim.server import privacy, stock
+from fedsim.server.clusters import ClusterStrategy
+from fedsim.server.coordinator import Coordinator
+from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.stock import Stock
 
 if TYPE_CHECKING:
-    from fedsim.engine.experiment.parts import Experiment
+    from fedsim.engine.experiment.components import Experiment
 
 
 def coordinator(experiment: Experiment, environment: Environment) -> Coordinator:

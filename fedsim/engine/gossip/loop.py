@@ -11,12 +11,12 @@ import numpy as np
 import numpy.typing as npt
 from flwr.app import ArrayRecord, ConfigRecord, Message
 
+from fedsim.backends.grid import Collected
 from fedsim.core.contracts import Parameters
 from fedsim.engine.gossip.measure import judged_values, peer_values
-from fedsim.engine.nodes.grid import Collected
 from fedsim.engine.round.rounds import Played, Rounds
 from fedsim.metrics.events import Notice
-from fedsim.strategies.flower.gossip import GossipStrategy, opened
+from fedsim.server.gossip import GossipStrategy, opened
 from fedsim.strategies.gossip import GossipState
 from fedsim.strategies.peers.mixing import Rows, spectral_gap
 

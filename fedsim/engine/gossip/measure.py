@@ -14,7 +14,7 @@ from fedsim.core import Layout
 from fedsim.core.sums import total
 from fedsim.engine.round.measure import CRASHES
 from fedsim.participation.environment import Attendance
-from fedsim.strategies.flower.gossip import PeerOutcome, PeerReply
+from fedsim.server.gossip import PeerOutcome, PeerReply
 
 TAGGED = (
     ("variance_before", "clients", "variance_before"),

@@ -13,16 +13,16 @@ from typing import Any
 import numpy as np
 from flwr.app import RecordDict
 
+from fedsim.backends.host import HostPlan
+from fedsim.backends.records import pack, unpack
 from fedsim.clients import numerics
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.node import PeerNode
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData
-from fedsim.engine.checkpoint.remote import called
-from fedsim.engine.nodes.host import HostPlan
-from fedsim.strategies.flower.codec import pack, unpack
-from fedsim.strategies.flower.gossip import ROWS
+from fedsim.server.gossip import ROWS
 from fedsim.strategies.peers.mixing import Rows
+from fedsim.system.remote_folder import called
 
 Publications = Mapping[int, Any]
 """What nodes offer to others, by node."""

@@ -6,15 +6,15 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
-from fedsim.engine.gossip.hearing import HearingGrid
+from fedsim.backends import pickling
+from fedsim.backends.grid import HostLostError
+from fedsim.backends.hosted_grid import NodeJob
+from fedsim.backends.processes.grid import ProcessGrid
+from fedsim.backends.processes.transport import Packed, Packer
+from fedsim.backends.processes.worker import Worker
+from fedsim.backends.shared_memory import Reader
+from fedsim.engine.gossip.exchange import HearingGrid
 from fedsim.engine.gossip.peers import PeerHost
-from fedsim.engine.nodes.grid import HostLostError
-from fedsim.engine.nodes.hosted import NodeJob
-from fedsim.engine.nodes.shared_memory import Reader
-from fedsim.engine.processes.grid import ProcessGrid
-from fedsim.engine.processes.transport import Packed, Packer
-from fedsim.engine.processes.worker import Worker
-from fedsim.strategies.flower import wire
 
 PHASES = 2
 """Publications that stay in shared memory: the last, and the one before it, which others may still be reading."""
@@ -26,7 +26,7 @@ class PeerWorker(Worker):
     host_type: ClassVar[type[Any]] = PeerHost
 
     def __init__(self, plan: Any, data: Any, nodes: Sequence[int]) -> None:
-        wire.register()
+        pickling.register()
         super().__init__(plan, data, nodes)
         self._offered: deque[Packer] = deque()
 

@@ -14,13 +14,13 @@ import ray
 from flwr.app import RecordDict
 from ray.exceptions import ObjectLostError, RayTaskError
 
+from fedsim.backends.grid import HostLostError
+from fedsim.backends.hosted_grid import NodeJob
+from fedsim.backends.ray.grid import RayGrid
+from fedsim.backends.ray.hosts import HostActor
 from fedsim.core import ClusterLostError
-from fedsim.engine.gossip.hearing import HearingGrid
+from fedsim.engine.gossip.exchange import HearingGrid
 from fedsim.engine.gossip.peers import PeerHost
-from fedsim.engine.nodes.grid import HostLostError
-from fedsim.engine.nodes.hosted import NodeJob
-from fedsim.engine.ray.grid import RayGrid
-from fedsim.engine.ray.hosts import HostActor
 
 
 class _PeerActor(HostActor):

@@ -7,10 +7,10 @@ from typing import Any, ClassVar
 
 from flwr.app import RecordDict
 
+from fedsim.backends.host import HostPlan
+from fedsim.backends.serial import SerialGrid
 from fedsim.core import ClientData
 from fedsim.engine.gossip.peers import PeerHost, Publications
-from fedsim.engine.nodes.host import HostPlan
-from fedsim.engine.nodes.serial import SerialGrid
 
 
 class PeerSerialGrid(SerialGrid):

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.errors import FedsimError, ScenarioError
-from fedsim.core.foreign.failures import failed
+from fedsim.plugins.errors import failed
 
 Callback = Callable[..., Any]
 """f(round, metrics): True ends the run, whatever else it returns does not."""

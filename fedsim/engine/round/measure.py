@@ -20,7 +20,7 @@ from fedsim.core import Diagnostics, Population, Reply, Strategy
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
 from fedsim.core.messages import PAYLOAD
 from fedsim.participation.environment import Attendance
-from fedsim.strategies.flower.coordinator import RoundResult
+from fedsim.server.coordinator import RoundResult
 
 Arrays = dict[str, npt.NDArray[Any]]
 CRASHES = ("raised", "non-finite", "shape", "timeout", "crash", "host")

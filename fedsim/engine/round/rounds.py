@@ -11,21 +11,21 @@ from typing import Any, ParamSpec, TypeVar
 
 import numpy.typing as npt
 
+from fedsim.backends.grid import Collected, NodeGrid, Work
 from fedsim.core import ClientError, Failure, NonFiniteError
 from fedsim.core.contracts import Parameters
 from fedsim.core.messages import LAST_OF_ONE
-from fedsim.core.system.signals import Signals
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.nodes.grid import Collected, NodeGrid, Work
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
-from fedsim.engine.round.waiting import Play, Wanted
+from fedsim.engine.round.suspension import Play, Wanted
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone
 from fedsim.metrics.metric import Metric, Round
 from fedsim.metrics.rounds_csv import RoundsCsv
 from fedsim.participation import ScheduleHash
 from fedsim.participation.environment import Attendance, Environment
-from fedsim.scenario.foreign import told_of
+from fedsim.scenario.plugins import told_of
+from fedsim.system.signals import Signals
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -11,18 +11,18 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.backends.grid import Collected, Work
 from fedsim.core.contracts import ADDED_UP, Parameters, Vector
 from fedsim.core.state import SAVED_AS
 from fedsim.core.sums import DELTA
-from fedsim.engine.experiment import privacy
-from fedsim.engine.experiment.judging import evaluated
-from fedsim.engine.experiment.probe import Prober
-from fedsim.engine.nodes.grid import Collected, Work
+from fedsim.engine.experiment.client_evaluation import evaluated
 from fedsim.engine.round.measure import RunTotals, round_values, traffic
 from fedsim.engine.round.rounds import Played, Rounds
 from fedsim.metrics.metric import Round
-from fedsim.strategies.flower.adapter import RuleStrategy
-from fedsim.strategies.flower.coordinator import Coordinator, ServerState
+from fedsim.server import privacy
+from fedsim.server.coordinator import Coordinator, ServerState
+from fedsim.server.probe import Prober
+from fedsim.server.strategy import RuleStrategy
 
 
 @dataclass(frozen=True)

@@ -12,15 +12,13 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.backends.flower.app_folder import App
+from fedsim.backends.flower.app_participation import AppWorld, Heard
+from fedsim.backends.flower.app_run import run_app
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Process, World
 from fedsim.core.flower_project import read_project
-from fedsim.core.system.files import atomic_write
-from fedsim.core.system.versions import versions
-from fedsim.engine.flower.app_run import run_app
-from fedsim.engine.flower.app_world import AppWorld, Heard
-from fedsim.engine.nodes.app_folder import App
-from fedsim.engine.run.described import timing
+from fedsim.engine.run.description import timing
 from fedsim.engine.run.folder import ROUNDS, SCENARIO, SUMMARY, RunFolder, create
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.recorder import Recorder
@@ -31,6 +29,8 @@ from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import ScheduleHash
 from fedsim.scenario import Scenario, from_dict, slug
 from fedsim.store.sink import Database
+from fedsim.system.files import atomic_write
+from fedsim.system.versions import versions
 
 NUMBERS = {"accuracy": "test_accuracy", "acc": "test_accuracy", "loss": "test_loss"}
 """Names under which apps tell how good the global model is, and ours for the same."""

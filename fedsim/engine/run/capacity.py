@@ -10,8 +10,8 @@ import numpy as np
 
 from fedsim.clients.formats import row_bytes
 from fedsim.core import CapacityError, PeerRule
-from fedsim.core.system.portable import free_ram
 from fedsim.engine.experiment import Experiment
+from fedsim.system.portable import free_ram
 
 HEADROOM = 0.9
 """The share of what is free that memories may take."""

@@ -22,14 +22,14 @@ from fedsim.core.config.inputs import Input, changes, place_of, renewed
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.state import save_arrays
-from fedsim.core.system.files import atomic_write, possible, remove_temporaries, told_plainly
-from fedsim.core.system.portable import lock
 from fedsim.metrics import outputs
 from fedsim.metrics.rounds_csv import whole_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.spool import SPOOL
 from fedsim.scenario import Scenario, from_dict, holder, load, override, read_inputs, scenario_hash, to_mapping
 from fedsim.scenario.raw import Overrides
+from fedsim.system.files import atomic_write, possible, remove_temporaries, told_plainly
+from fedsim.system.portable import lock
 
 SCENARIO, ROUNDS, PARAMS, SUMMARY = "scenario.yaml", "rounds.csv", "params.npz", "summary.json"
 LOCK, NOTE, CODE, ERROR_LOG = ".lock", outputs.NOTE, "code", "error.log"

@@ -10,22 +10,19 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedsim.backends.processes.prestart import started_ahead
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import Input, place_of
-from fedsim.core.system.files import remove_temporaries
-from fedsim.core.system.signals import Signals, listener
-from fedsim.core.system.versions import versions
 from fedsim.engine.checkpoint.local import found_in, newest
 from fedsim.engine.checkpoint.place import checkpoints_of
 from fedsim.engine.experiment import build
-from fedsim.engine.processes.early import started_ahead
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.rounds import nowhere
-from fedsim.engine.run.earlier import FINISHED, let_go, tell_again
+from fedsim.engine.run.checksums import rows_altered
 from fedsim.engine.run.folder import LOCK, ROUNDS, PreviousRun, create, read_past, refuse_others, reopen
-from fedsim.engine.run.foreign import keep_traceback
-from fedsim.engine.run.seals import rows_altered
+from fedsim.engine.run.plugin_files import keep_traceback
+from fedsim.engine.run.previous_result import FINISHED, let_go, tell_again
 from fedsim.engine.run.session import Session
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.outputs import store_in, store_of
@@ -34,16 +31,19 @@ from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import Scenario, dump, scenario_hash, slug
 from fedsim.scenario.raw import Overrides
-from fedsim.store.delivered import rounds_of
+from fedsim.store.completeness import rounds_of
+from fedsim.system.files import remove_temporaries
+from fedsim.system.signals import Signals, listener
+from fedsim.system.versions import versions
 
 if TYPE_CHECKING:
     import pandas as pd
     from flwr.serverapp import Grid
     from matplotlib.figure import Figure
 
+    from fedsim.backends.processes.fork_server import Zygote
+    from fedsim.backends.ray.session import RaySession
     from fedsim.core import ClientData
-    from fedsim.engine.processes.zygote import Zygote
-    from fedsim.engine.ray.session import RaySession
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ class Run:
 
     def plot(self) -> Figure:
         """Return a figure of the run's main metrics over the rounds, each with its unit along its axis."""
-        from fedsim.analysis.notebook.shown import plot_run
+        from fedsim.analysis.notebook.display import plot_run
 
         return plot_run(self.summary, self.rounds)
 
@@ -99,7 +99,7 @@ class Run:
         )
 
     def _repr_html_(self) -> str:
-        from fedsim.analysis.notebook.shown import html_of_run
+        from fedsim.analysis.notebook.display import html_of_run
 
         return html_of_run(self.id, str(self.folder), self.summary)
 

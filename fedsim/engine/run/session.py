@@ -13,29 +13,26 @@ from typing import TYPE_CHECKING, Any
 
 import numpy.typing as npt
 
+from fedsim.backends.grid import HostLostError
+from fedsim.backends.hosted_grid import HostedGrid
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
 from fedsim.core.config.inputs import changes, renewed
 from fedsim.core.contracts import Parameters
-from fedsim.core.system.files import atomic_write
-from fedsim.core.system.signals import Signals, Stopped
 from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.checkpoint.local import Saved
 from fedsim.engine.checkpoint.place import checkpoints_of
-from fedsim.engine.checkpoint.remote import CheckpointURL, Digests
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.nodes.grid import HostLostError
-from fedsim.engine.nodes.hosted import HostedGrid
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.rounds import Rounds, RunState, nowhere
-from fedsim.engine.round.waiting import Play, alone
-from fedsim.engine.run.described import head, how_far, machine, started, summary_of
-from fedsim.engine.run.earlier import Earlier, let_go, lost, tell_again
-from fedsim.engine.run.emptiness import nobody_took_part
+from fedsim.engine.round.suspension import Play, alone
+from fedsim.engine.run.checksums import FILES, seal
+from fedsim.engine.run.description import head, how_far, machine, started, summary_of
+from fedsim.engine.run.empty_run import nobody_took_part
 from fedsim.engine.run.folder import ROUNDS, SCENARIO, SUMMARY, RunFolder, remember
-from fedsim.engine.run.foreign import keep_code
-from fedsim.engine.run.open import open_grid, open_loop
-from fedsim.engine.run.seals import FILES, seal
+from fedsim.engine.run.open_backend import open_grid, open_loop
+from fedsim.engine.run.plugin_files import keep_code
+from fedsim.engine.run.previous_result import Earlier, let_go, lost, tell_again
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, appearing, columns
 from fedsim.metrics.outputs import store_in
 from fedsim.metrics.recorder import Recorder
@@ -46,15 +43,18 @@ from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import hash_so_far
 from fedsim.scenario import dump, scenario_hash
-from fedsim.scenario.foreign import blamed, unhashed
-from fedsim.store.delivered import lacking, rounds_of
+from fedsim.scenario.plugins import blamed, unhashed
+from fedsim.store.completeness import lacking, rounds_of
 from fedsim.store.sink import Database, Later
+from fedsim.system.files import atomic_write
+from fedsim.system.remote_folder import CheckpointURL, Digests
+from fedsim.system.signals import Signals, Stopped
 
 if TYPE_CHECKING:
     from flwr.serverapp import Grid
 
-    from fedsim.engine.processes.zygote import Zygote
-    from fedsim.engine.ray.session import RaySession
+    from fedsim.backends.processes.fork_server import Zygote
+    from fedsim.backends.ray.session import RaySession
 
 log = logging.getLogger(__name__)
 

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.core.system.terminal import visible
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.registry import called
 from fedsim.metrics.sinks.base import Sink
+from fedsim.system.terminal import visible
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any, Literal
 
 from fedsim.core.errors import ScenarioError
-from fedsim.core.system.terminal import visible
 from fedsim.metrics.events import Evaluated, Event, RolledBack, RoundDone, RunStarted
 from fedsim.metrics.outputs import output
 from fedsim.metrics.sinks.base import Sink
+from fedsim.system.terminal import visible
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,12 +14,12 @@ from torch.nn.parameter import UninitializedParameter
 from fedsim.core import CapacityError, Layout, ScenarioError
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import FedsimError
-from fedsim.core.foreign.failures import told
 from fedsim.core.rng import digest
 from fedsim.models.config import Model
-from fedsim.models.modules import draws
+from fedsim.models.modules import generators
+from fedsim.models.modules.buffers import Held, buffers_of, into_training
 from fedsim.models.modules.files import load_file
-from fedsim.models.modules.held import Held, buffers_of, into_training
+from fedsim.plugins.errors import told
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -81,8 +81,8 @@ def values(module: nn.Module, mode: str = "average") -> Parameters:
 
 def _valued(config: Model, input_shape: tuple[int, ...], num_classes: int, key: int, tokens: bool) -> nn.Module:
     """Make a module with values of its own, drawn under a key, and refuse one that cannot be trained."""
-    with draws.kept():
-        draws.turn(key)
+    with generators.kept():
+        generators.turn(key)
         try:
             module: Any = config.module(input_shape, num_classes)
             made = isinstance(module, nn.Module)
@@ -94,7 +94,7 @@ def _valued(config: Model, input_shape: tuple[int, ...], num_classes: int, key: 
             raise ScenarioError(f"model: {config.name}: {told(error)}") from error
         if not made:
             raise ScenarioError(f"model: {config.name} returns {type(module).__name__}, not a torch.nn.Module")
-        if draws.reseeded(key):
+        if generators.reseeded(key):
             raise ScenarioError(
                 f"model: {config.name} seeds torch's global generator; leave that out: its draws are keyed by the seed "
                 "of the run, so that every seed has starting values of its own"

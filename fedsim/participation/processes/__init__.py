@@ -8,7 +8,7 @@ from typing import Annotated
 from fedsim.core.config.catalogue import discover
 from fedsim.core.config.tagged import OneOf
 from fedsim.participation.config import Participation
-from fedsim.participation.foreign import DOOR
+from fedsim.participation.plugin import DOOR
 
 
 @cache

@@ -15,7 +15,7 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import stream
 from fedsim.participation import rhythm
 from fedsim.participation.config import Participation
-from fedsim.participation.laws import Probabilities, probability_problems, probability_problems_in, resolve
+from fedsim.participation.distributions import Probabilities, probability_problems, probability_problems_in, resolve
 
 
 @dataclass(frozen=True, eq=False)

@@ -13,7 +13,7 @@ from fedsim.core import World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Chances, Mask, toss
 from fedsim.participation.config import Participation
-from fedsim.participation.laws import Probabilities, probability_problems, probability_problems_in, resolve
+from fedsim.participation.distributions import Probabilities, probability_problems, probability_problems_in, resolve
 
 
 class MarkovProcess:

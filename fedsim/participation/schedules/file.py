@@ -24,8 +24,8 @@ import numpy.typing as npt
 from fedsim.core import Process, ScenarioError
 from fedsim.core.config.inputs import Signature, signature
 from fedsim.core.errors import InputsChangedError
-from fedsim.core.system.files import TEMPORARY, sync_folder, told_plainly
 from fedsim.participation.environment import ScheduleHash, packed_row
+from fedsim.system.files import TEMPORARY, sync_folder, told_plainly
 
 _BLOCK_BYTES = 4 * 2**20
 # zipfile raises NotImplementedError for a compression that it does not know

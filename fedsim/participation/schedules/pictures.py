@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core.contracts import Vector
-from fedsim.core.system.pictures import INK, SOFT, STYLE, plain_ticks
 from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, correlations, label_shares
+from fedsim.system.plot_style import INK, SOFT, STYLE, plain_ticks
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -14,8 +14,8 @@ import numpy.typing as npt
 from fedsim import optimizers
 from fedsim.core import LocalWork, ScenarioError, Strategy, World
 from fedsim.core.clusters import ClusterRule
-from fedsim.scenario.checks.about import Found, about, checks, defaults
 from fedsim.scenario.checks.strategy.clusters import rules_inside
+from fedsim.scenario.checks.triggers import Found, about, checks, defaults
 from fedsim.scenario.messages import did_you_mean
 
 MAX_CLIENTS = 100_000_000

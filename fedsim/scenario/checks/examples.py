@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from fedsim.scenario.checks.about import Found, about
 from fedsim.scenario.checks.consistency import asked, unfit
 from fedsim.scenario.checks.goals import parts
+from fedsim.scenario.checks.triggers import Found, about
 
 IMAGE_SIDES = {"digits": 8, "cifar": 32}
 """Sides of the images of datasets that always have the same."""

@@ -9,7 +9,7 @@ from typing import Any
 from fedsim.core import Rule
 from fedsim.metrics.registry import metric_of, no_goal, out_of_reach
 from fedsim.participation import Participation
-from fedsim.scenario.checks.about import Found, about
+from fedsim.scenario.checks.triggers import Found, about
 
 
 def _of_task(name: str) -> bool:

@@ -8,8 +8,8 @@ from fedsim.core import World
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.redraw import coins
 from fedsim.participation.select import Select
-from fedsim.scenario.checks.about import Found, about
 from fedsim.scenario.checks.consistency import asked
+from fedsim.scenario.checks.triggers import Found, about
 
 
 @about("strategy.probabilities", each=True)

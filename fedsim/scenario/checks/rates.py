@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.scenario.checks.about import Found, about
 from fedsim.scenario.checks.consistency import LARGEST
+from fedsim.scenario.checks.triggers import Found, about
 
 
 @about("client.lr_decay", "client.schedule")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from fedsim.scenario.checks.about import Found, about
+from fedsim.scenario.checks.triggers import Found, about
 
 LINEAR = ("linear", "linear-regression")
 MANY = 1 << 40

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 from typing import Any
 
-from fedsim.core.foreign.reference import Object
+from fedsim.plugins.reference import Object
 from fedsim.scenario.check import Findings
 from fedsim.scenario.messages import did_you_mean, show
 from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, exactly, plain

@@ -49,7 +49,7 @@ def connected(address: str) -> Iterator[None]:
     ------
     ClusterLostError : there is none, or its machines have other software than this one.
     """
-    from fedsim.engine.ray.session import session
+    from fedsim.backends.ray.session import session
 
     kept = _kept.get()
     if kept is None:

@@ -8,12 +8,12 @@ from functools import cache
 from typing import Any
 
 from fedsim.analysis.outcome import RunResult
+from fedsim.backends.ray.cluster import refuse_difference, software
 from fedsim.core.config.inputs import sent_along
-from fedsim.core.system.signals import Stopped, listener
-from fedsim.engine.ray.cluster import refuse_difference, software
 from fedsim.study.batch import Batch, Numbered
-from fedsim.study.cluster.parcels import Files, packed, received, unpacked, workplace
+from fedsim.study.cluster.file_transfer import Files, packed, received, unpacked, workplace
 from fedsim.study.lanes import run_together
+from fedsim.system.signals import Stopped, listener
 
 
 @dataclass(frozen=True)

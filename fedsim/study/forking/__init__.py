@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from multiprocessing import forkserver, get_all_start_methods, get_context, resource_tracker
 from multiprocessing.context import ForkServerContext, SpawnContext
 
-from fedsim.core.system.portable import cores_here
+from fedsim.system.portable import cores_here
 from fedsim.variables import ONE_THREAD
 
 WORTH = 1000

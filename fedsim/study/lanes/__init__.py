@@ -14,11 +14,11 @@ from math import ceil
 
 from fedsim.analysis.outcome import RunResult
 from fedsim.clients.kernels.update import Update
-from fedsim.core.system.garbage import Litter
-from fedsim.engine.round.waiting import Play
+from fedsim.engine.round.suspension import Play
 from fedsim.scenario import Scenario, to_mapping
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.forking import processes
+from fedsim.system.garbage_collection import Litter
 
 MOST = 64
 """Runs in one stream at most: with so many no client waits for company."""
@@ -109,7 +109,9 @@ def run_together(plays: Mapping[int, Play[RunResult]], done: Done) -> None:
 
     Raises Stopped after a signal, when all that have begun have been saved.
     """
-    from fedsim.study.lanes.company import Company  # loads torch, which a process that only deals out runs does without
+    from fedsim.study.lanes.batched_runs import (
+        Company,  # loads torch, which a process that only deals out runs does without
+    )
 
     queue = deque(plays.items())
     while queue:

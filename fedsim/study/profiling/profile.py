@@ -8,7 +8,6 @@ from pathlib import Path
 from statistics import median
 from time import perf_counter
 
-from fedsim.core.system.signals import listener
 from fedsim.engine.experiment import build
 from fedsim.engine.round.server_loop import Loop
 from fedsim.engine.run.folder import create
@@ -17,6 +16,7 @@ from fedsim.metrics import MetricsConfig, new_run_id
 from fedsim.metrics.events import Evaluated, Event
 from fedsim.metrics.sinks.base import Sink
 from fedsim.scenario import Scenario
+from fedsim.system.signals import listener
 
 PHASES = ("choose", "train", "reduce", "ship", "step", "record", "evaluate", "save", "idle")
 """In the order in which they are shown. What each of them is says `MEANING`."""

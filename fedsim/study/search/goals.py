@@ -28,7 +28,7 @@ def refuse_unmeasured(option: str, metric: str, scenarios: Iterable[Scenario]) -
     What else is wrong with them is not told here: they are all put together, or run, later.
     """
     from fedsim.engine.experiment import build
-    from fedsim.engine.experiment.measuring import unmeasured
+    from fedsim.engine.experiment.reported_metrics import unmeasured
 
     why = None
     for one in scenarios:

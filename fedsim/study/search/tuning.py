@@ -21,7 +21,6 @@ from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.tuned import Tried, Tuning
 from fedsim.core import FedsimError, Problem, ScenarioError
-from fedsim.core.system.signals import Signals
 from fedsim.metrics.registry import HEADLINES, no_goal
 from fedsim.scenario import Scenario, as_plain, override, plain_text
 from fedsim.scenario.loading import MAX_RUNS
@@ -30,6 +29,7 @@ from fedsim.scenario.types import keys_of
 from fedsim.study.batch import Planned, RunJob, recognised, run_folders
 from fedsim.study.search.goals import beyond_target
 from fedsim.study.workers import run_all
+from fedsim.system.signals import Signals
 
 FOLDER = "tuning"
 """Where the runs are, in the folder of the comparison; they have a store of their own there."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from fedsim.core.clusters import ClusterRule
-from fedsim.scenario.checks.about import Found, about
+from fedsim.scenario.checks.triggers import Found, about
 
 
 def rules_inside(sections: Mapping[str, Any], check: Callable[[Mapping[str, Any]], Found]) -> Found:

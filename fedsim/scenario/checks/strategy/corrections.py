@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.conformance.play import Problem, play
 from fedsim.core import Correction, FedsimError, Rule
 from fedsim.core.correction import Setting
-from fedsim.laws.play import Problem, play
-from fedsim.scenario.checks.about import Found, about, crowd
+from fedsim.scenario.checks.triggers import Found, about, crowd
 from fedsim.strategies.fedavg import FedAvg
 
 

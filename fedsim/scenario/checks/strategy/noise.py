@@ -7,7 +7,7 @@ from typing import Any
 
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.scenario.checks.about import Found, about
+from fedsim.scenario.checks.triggers import Found, about
 from fedsim.strategies.fedavg import FedAvg
 
 KEY, DELTA = "server_noise", "dp_delta"

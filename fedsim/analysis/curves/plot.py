@@ -1,0 +1,144 @@
+"""Draws a `Figure` from runs of a store: bands over seeds, each group of runs a curve."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Literal
+
+from fedsim.analysis import paper_figure
+from fedsim.analysis.bands import Band, band
+from fedsim.analysis.curves.x_axis import over
+from fedsim.analysis.figures import Panel, draw
+from fedsim.analysis.frames import about, open_for_reading
+from fedsim.analysis.grouping import About, RunGroup, common_name, flat, groups, not_counted
+from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.page import page
+from fedsim.core import ScenarioError
+from fedsim.metrics.registry import HEADLINES, bounds, called
+from fedsim.plugins.suggestions import did_you_mean
+from fedsim.scenario.figure import ROUND, Figure
+from fedsim.store.database import RunRow, Store
+from fedsim.store.queries import Pair, Series, names, series
+from fedsim.system.files import atomic_write
+from fedsim.system.terminal import visible
+
+Kind = Literal["pdf", "svg", "png", "html"]
+KINDS: tuple[Kind, ...] = ("pdf", "svg", "png", "html")
+log = logging.getLogger(__name__)
+LEFT = "figure.pdf"
+MOST = 400
+"""Points of a curve."""
+
+
+@dataclass(frozen=True)
+class Drawn:
+    """Some runs of a store, drawn as a `Figure` says."""
+
+    store: Store
+    rows: tuple[RunRow, ...]
+    asked: Figure
+
+    @cached_property
+    def title(self) -> str:
+        """The scenario's name, with which those of a comparison's lines begin, or how many runs there are."""
+        return common_name(row.name for row in self.rows) or f"{len(self.rows)} runs"
+
+    @cached_property
+    def metrics(self) -> tuple[str, ...]:
+        """The metrics on the y axes. Raises ScenarioError for one that no run has."""
+        there = sorted({name for row in self.rows for name in names(self.store, row.run)})
+        wanted = [("--y", name) for name in self.asked.y or ()] + [("--x", self.asked.x)] * (self.asked.x != ROUND)
+        lacking = [
+            f"{key}: these runs have no {name}{did_you_mean(name, there)}" for key, name in wanted if name not in there
+        ]
+        if lacking:
+            raise ScenarioError("\n".join(lacking))
+        if self.asked.y is not None:
+            return self.asked.y
+        first = next((name for name in HEADLINES if name in there), None)
+        if first is None:
+            raise ScenarioError(f"--y: say which metric; these runs have {', '.join(there) or 'none yet'}")
+        return (first,)
+
+    @cached_property
+    def parts(self) -> Mapping[Pair, Series]:
+        """The measured (rounds, values) by run and metric."""
+        wanted = {*self.metrics, self.asked.x} - {ROUND}
+        return series(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
+
+    def _facets(self) -> Iterator[tuple[str, list[About]]]:
+        """Yield the runs of each panel with a word for it: all of them, or by the values of a key."""
+        ordered = sorted(self.rows, key=lambda row: row.started)
+        names = [row.name.removeprefix(f"{self.title}: ") for row in ordered]
+        abouts = [about(row, name) for name, row in zip(names, ordered, strict=True)]
+        key = self.asked.panels
+        if key is None:
+            yield "", abouts
+            return
+        leaves = {one.run: flat(one.scenario) for one in abouts}
+        known = {name for one in leaves.values() for name in one}
+        if key not in known:
+            raise ScenarioError(f"--panels: these runs' scenarios have no {key}{did_you_mean(key, known)}")
+        for value in dict.fromkeys(leaves[one.run].get(key, "null") for one in abouts):
+            yield f"{key.rpartition('.')[2]} {value}", [a for a in abouts if leaves[a.run].get(key, "null") == value]
+
+    @property
+    def not_counted(self) -> str:
+        """Which runs are not drawn, as others of their seed are the result; empty where all are."""
+        return not_counted(group for _, abouts in self._facets() for group in groups(abouts) if group.results)
+
+    @cached_property
+    def panels(self) -> list[Panel]:
+        """A panel for each metric, and for each value of the key in `panels`."""
+        made = []
+        for word, abouts in self._facets():
+            together = groups(abouts)
+            for metric in self.metrics:
+                curves = {group.label: self._curve(group, metric) for group in together}
+                curves = {label: curve for label, curve in curves.items() if len(curve.rounds)}
+                title = ", ".join(filter(None, (called(metric), word)))
+                if curves:
+                    made.append(Panel(title, curves, metric, over=self.asked.x))
+        if not made:
+            raise ScenarioError("these runs have measured nothing that could be drawn yet")
+        return made
+
+    def _curve(self, group: RunGroup, metric: str) -> Band:
+        """Return the band of a metric over rounds, or over what x has come to by then, in the mean over seeds."""
+        wanted = {metric, self.asked.x} - {ROUND}
+        runs = [run for run in group.by_seed.values() if all((run, one) in self.parts for one in wanted)]
+        found = band([self.parts[run, metric] for run in runs], places=MOST, ended=bool(group.results))
+        found = found.within(*bounds(metric))
+        if self.asked.x == ROUND:
+            return found
+        return over(found, self.asked.x, [self.parts[run, self.asked.x] for run in runs])
+
+    def file(self, kind: Kind, only: Panel | None = None) -> bytes:
+        """Return the figure, or one panel of it, in a form; PDF and SVG are as wide as a paper wants them."""
+        title, panels = visible(self.title), self.panels if only is None else [only]
+        if kind == "png":
+            return draw(title, panels)
+        if kind == "html":
+            return page(self.title, panels).encode()
+        return paper_figure.figure(title, panels, kind, self.asked.width)
+
+    def files(self, kind: Kind) -> dict[str, bytes]:
+        """Return each panel by itself, by a word for its file's name."""
+        return {re.sub(r"\W+", "-", panel.title).strip("-"): self.file(kind, panel) for panel in self.panels}
+
+
+def leave(folder: Path, runs: Iterable[RunResult], asked: Figure) -> None:
+    """Draw the runs of a comparison or sweep into its folder; nothing, but a warning, where they lack what is asked."""
+    ids = [str(one.summary["run"]) for one in runs if "store" in one.summary]
+    if ids:
+        with open_for_reading(folder) as opened:
+            if rows := tuple(opened.runs(ids)):
+                try:
+                    atomic_write(folder / LEFT, Drawn(opened, rows, asked).file("pdf"))
+                except ScenarioError as error:  # all has been trained
+                    log.warning("no %s: %s", LEFT, error)

@@ -1,0 +1,1 @@
+"""Where clients run: in the driver process (serial), in worker processes, on Ray, or on Flower's runtime."""

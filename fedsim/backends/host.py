@@ -1,0 +1,179 @@
+"""A host runs one or more nodes: in this process for the serial grid, in a Ray actor for the Ray grid.
+
+The same class does both, so that the Ray grid can equal the serial grid bit for bit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from time import perf_counter
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.clients import numerics
+from fedsim.clients.custom.kernel import Carried, Opens
+from fedsim.clients.custom.states import States
+from fedsim.clients.delivery import Delivery, Faults
+from fedsim.clients.formats import MemoryType
+from fedsim.clients.gossip.node import PeerPlan
+from fedsim.clients.kernels import LaneResult
+from fedsim.clients.kernels.stream import Streams
+from fedsim.clients.memory import Memory
+from fedsim.clients.node import Node, finished, lanes
+from fedsim.clients.training import Trainer
+from fedsim.clients.uplink import UplinkPlan
+from fedsim.core import ClientData, ClientHalf, LocalWork, Reply, Task
+from fedsim.core.sums import DELTA
+from fedsim.system.remote_folder import called
+from fedsim.task import LearningTask
+
+if TYPE_CHECKING:
+    from flwr.app import RecordDict
+
+PULSE_S = 2.0
+"""A host's pulse beats so often, in a thread beside the training."""
+
+
+@dataclass(frozen=True)
+class HostPlan:
+    """What a host needs to know to run its nodes; it travels to Ray actors, the data apart from it by reference.
+
+    `memories` are the names of what clients keep, `memory` the number format; None when they keep nothing. `halves` are
+    what they do beside plain training, `uplink` how they send.
+    """
+
+    model: Any
+    work: LocalWork
+    seed: int
+    device: str = "cpu"
+    memory: MemoryType | None = None
+    memory_folder: Path | None = None
+    memories: tuple[str, ...] = (DELTA,)
+    halves: tuple[ClientHalf, ...] = ()
+    faults: Faults | None = None
+    peers: PeerPlan | None = None
+    task: LearningTask | None = None
+    foreign: Opens | None = None
+    uplink: UplinkPlan | None = None
+
+
+class Host:
+    """The nodes of one host, sharing a trainer."""
+
+    def __init__(self, plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> None:
+        numerics.pin()  # before anything is multiplied: how it sums is settled at the first product
+        self.plan = plan
+        self.num_examples = data.num_examples
+        self._data = data
+        self._proximal: dict[float, Trainer] = {}
+        self.streams = Streams()
+        self.trainer = self._made(plan.work)
+        self.nodes = {
+            index: Node(
+                index,
+                self.trainer,
+                self.memories(index),
+                plan.faults,
+                plan.work.timeout_s,
+                halves=plan.halves,
+                states=None if plan.foreign is None else States(),
+                uplink=plan.uplink,
+            )
+            for index in nodes
+        }
+
+    def _made(self, work: LocalWork) -> Trainer:
+        plan = self.plan
+        loss = plan.task.loss if plan.task else None
+        return Trainer(plan.model, work, self._data, plan.seed, plan.device, loss, plan.foreign)
+
+    def memories(self, node: int) -> dict[str, Memory]:
+        """Return empty memories of a node's clients, by name."""
+        plan, size = self.plan, self.trainer.layout.size
+        if plan.memory is None:
+            return {}
+        stems = {name: f"node-{node}" if name == DELTA else f"node-{node}.{name}" for name in plan.memories}
+        paths = {name: plan.memory_folder and plan.memory_folder / f"{stem}.rows" for name, stem in stems.items()}
+        return {name: Memory(size, plan.memory, path, seed=plan.seed, name=name) for name, path in paths.items()}
+
+    def handle(self, node: int, content: RecordDict) -> RecordDict:
+        """Answer one message: a task brings a reply, a stock instruction a client's model."""
+        # imported here: plain host processes get tasks, and never load Flower
+        from fedsim.backends import records
+
+        if not records.is_task(content):
+            return self._stock(node, content)
+        return records.encode_reply(self.nodes[node].train(records.decode_task(content)))
+
+    def _stock(self, client: int, content: RecordDict) -> RecordDict:
+        """Train one client as stock strategies ask, or say why it did not deliver; client i is node i."""
+        from fedsim.backends import stock_messages
+        from fedsim.backends.flower.app_work import AppWork
+
+        layout = self.trainer.layout
+        told = stock_messages.decode(content, layout)
+        states = self.nodes[client].states
+        begins = None if states is None else Carried(states.open(told.round))
+        trainer, limit = self._trainer(told.proximal_mu), self.plan.work.timeout_s
+        delivery = Delivery(
+            trainer, self.plan.faults, told.params, np.array([client]), told.round, timeout_s=limit, foreign=begins
+        )
+        delivered: list[LaneResult] = []
+        failures = delivery.run(delivered.append).failures
+        if failures:
+            return stock_messages.encode_failure(failures[0])
+        (lane,) = delivered  # (1, d) deltas: a lane of this one client
+        if states is not None and lane.states is not None:
+            states.write(lane.clients, lane.states)
+        buffers = None if lane.buffers is None else lane.buffers[0]
+        # an app has data of its own, and says how many
+        examples = lane.examples[0] if isinstance(self.plan.foreign, AppWork) else self.num_examples[client]
+        return stock_messages.encode(layout, told, lane.deltas[0], int(examples), float(lane.losses[0]), buffers)
+
+    def _trainer(self, proximal_mu: float | None) -> Trainer:
+        """Return the trainer for a mu that comes with the message, as FedProx sends it; None is the scenario's own."""
+        if proximal_mu is None or proximal_mu == self.plan.work.proximal_mu:
+            return self.trainer
+        if proximal_mu not in self._proximal:
+            self._proximal[proximal_mu] = self._made(replace(self.plan.work, proximal_mu=proximal_mu))
+        return self._proximal[proximal_mu]
+
+    def alone(self, node: int, asked: Task | RecordDict, client: int) -> None:
+        """Train one client of a task by itself and throw the result away."""
+        self.nodes[node].alone(asked if isinstance(asked, Task) else _decoded(asked), client)
+
+    def handle_all(self, calls: Sequence[tuple[int, Any]]) -> tuple[list[Any], float]:
+        """Answer a round's calls for this host, nodes ascending; also the seconds it took.
+
+        A task brings a reply, a message (a `RecordDict`) another message.
+        """
+        began = perf_counter()
+        calls = sorted(calls, key=lambda call: call[0])  # the order in which messages come must not reach the sums
+        if all(isinstance(asked, Task) for _, asked in calls):
+            return self._trained(calls), perf_counter() - began
+        from fedsim.backends import pickling, records
+
+        pickling.register()
+        if not all(records.is_task(content) for _, content in calls):
+            return [self.handle(node, content) for node, content in calls], perf_counter() - began
+        replies = self._trained([(node, records.decode_task(content)) for node, content in calls])
+        return [records.encode_reply(reply) for reply in replies], perf_counter() - began
+
+    def _trained(self, tasks: Sequence[tuple[int, Task]]) -> list[Reply]:
+        turns = [self.nodes[node].begin(task) for node, task in tasks]
+        # one pass over the lanes of all nodes; each node then adds up its own
+        return list(finished(turns, self.streams.train(lanes(turns))))
+
+    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+        """Call a method of every node that `arguments` names and that lives here; results by node."""
+        mine = ((index, node) for index, node in self.nodes.items() if index in arguments)
+        return {index: called(node, method, arguments[index]) for index, node in mine}
+
+
+def _decoded(content: RecordDict) -> Task:
+    from fedsim.backends import records
+
+    return records.decode_task(content)

@@ -1,0 +1,67 @@
+"""The serial grid: every node in this process, one after the other. It is the specification."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from time import perf_counter
+from typing import Any, ClassVar
+
+from flwr.app import Message, RecordDict
+
+from fedsim.backends.grid import Collected, NodeGrid
+from fedsim.backends.host import Host, HostPlan
+from fedsim.clients.node import Turn, finished, lanes
+from fedsim.core import ClientData
+
+
+class SerialGrid(NodeGrid):
+    """Nodes answer in ascending order, in the caller's process. Tasks reach them as they are; so do replies."""
+
+    host_type: ClassVar[type[Any]] = Host
+    near: ClassVar[bool] = True
+
+    def __init__(self, plan: HostPlan, data: ClientData, num_nodes: int) -> None:
+        super().__init__(num_nodes)
+        self.host = self.host_type(plan, data, range(num_nodes))
+        self.served = {"serial": [*range(num_nodes)]}
+        self._waiting: dict[str, tuple[int, RecordDict]] = {}
+
+    def deliver(self, work: Any) -> Any:
+        """Leave tasks as they are: they are done when the replies are collected."""
+        return work if isinstance(work, Mapping) else super().deliver(work)
+
+    def begin(self, sent: Any) -> list[Turn]:
+        """Take up tasks, whose clients may train together with those of other runs; none where messages were sent."""
+        return [self.host.nodes[node].begin(task) for node, task in sent.items()] if isinstance(sent, Mapping) else []
+
+    def collect(self, sent: Any) -> Collected:
+        """Do the work, and say what it took."""
+        if not isinstance(sent, Mapping):
+            return super().collect(sent)
+        began = perf_counter()
+        turns = self.begin(sent)
+        replies = list(finished(turns, self.host.streams.train(lanes(turns))))
+        return Collected(replies, {"serial": perf_counter() - began} if replies else {})
+
+    def submit(self, batch: dict[str, Message]) -> None:
+        """Note messages, of strategies that speak in these."""
+        self._waiting.update({key: (self.node_of(message), message.content) for key, message in batch.items()})
+
+    def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
+        """Answer messages, nodes ascending."""
+        ordered = sorted(message_ids, key=lambda key: self._waiting[key][0])
+        contents, seconds = self.host.handle_all([self._waiting.pop(key) for key in ordered])
+        self.host_seconds = {"serial": seconds}
+        return dict(zip(ordered, contents, strict=True))
+
+    def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
+        """Call the nodes one after the other."""
+        found: dict[int, Any] = self.host.each(method, arguments)
+        return found
+
+    def describe(self) -> dict[str, Any]:
+        """Return the place and the training path."""
+        return {"kind": "serial", "nodes": self.num_nodes, "training": self.host.trainer.describe()}
+
+    def close(self) -> None:
+        """Nothing to release."""

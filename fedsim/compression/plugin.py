@@ -1,0 +1,38 @@
+"""Codecs that are not ours: a user's own frozen dataclass `Codec`."""
+
+from __future__ import annotations
+
+from functools import wraps
+
+import numpy as np
+
+from fedsim.core.codec import Codec, Row
+from fedsim.plugins.errors import ForeignError, guarded
+from fedsim.plugins.extension_point import Door, derived, made
+from fedsim.plugins.reference import Thing
+
+CALLED = ("nbytes", "whole", "variance", "contraction", "problems", "fits")
+"""What a run calls of a codec beside `code`; what fails in there is told with its own file and line."""
+
+
+def config(door: Door, thing: Thing) -> type:
+    """Return a user's codec as the config class of `uplink:`: itself, called by its reference."""
+    cls = derived(door, thing, Codec, "a codec has code and nbytes")
+    code = guarded(cls.code, str(thing.text))
+
+    @wraps(cls.code)
+    def coding(self: Codec, vector: Row, chance: np.random.Generator) -> Row:
+        read: Row = code(self, vector, chance)
+        if np.shape(read) != np.shape(vector):
+            text = f"code gave shape {np.shape(read)}, expected {np.shape(vector)}"
+            raise ForeignError(f"{thing.text}: {thing.place}: {text}")
+        return read
+
+    return made(door, thing, "codec", cls, methods={"code": coding}, guard=CALLED)
+
+
+DOOR = Door(
+    "fedsim.codecs",
+    "a codec: a frozen dataclass derived from fedsim.compression.Codec, with code and nbytes",
+    config,
+)

@@ -1,1 +1,0 @@
-"""Code that is not ours: found by a reference, imported once, known by its source, carried to other machines."""

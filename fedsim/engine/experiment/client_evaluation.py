@@ -1,0 +1,137 @@
+"""How a run judges the global model client by client: who, on what, and the names of what it finds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from fedsim.clients.client_evaluation import (
+    DECILES,
+    ClientEvaluator,
+    by_presence,
+    judged_clients,
+    own_part,
+    personal_work,
+    spread,
+)
+from fedsim.clients.evaluation import Evaluator, reported
+from fedsim.core import ClientData, Population, ScenarioError
+from fedsim.core.contracts import Ids, Parameters, Vector
+from fedsim.metrics.metric import SPREAD
+from fedsim.scenario import Scenario
+from fedsim.task import LearningTask
+
+Models = Sequence[tuple[Parameters, Ids | None]]
+"""The server's models, each with the ids of the clients that have it; one model is everybody's, which None says."""
+
+
+@dataclass(frozen=True)
+class Judge:
+    """Tells what the global model is worth to each client.
+
+    `probabilities` (M,) are those of the judged clients, None where they are not known, do not differ, or are fewer
+    than ten.
+    """
+
+    clients: ClientEvaluator
+    probabilities: Vector | None
+    told: Mapping[str, Any]
+
+    def evaluate(self, models: Models, round: int) -> dict[str, float]:
+        """Return the metrics of an evaluation by their names; each client is judged with the model that it has."""
+        metric, judged = self.clients.metric, self._each(models, ClientEvaluator.evaluate)
+        found = spread(f"client_{metric.name}", judged, metric.better)
+        if self.probabilities is not None:
+            found |= by_presence(f"client_{metric.name}", judged, self.probabilities)
+        if self.clients.personal is not None:
+            own = self._each(models, partial(ClientEvaluator.personalised, round=round))
+            found |= spread(f"personal_{metric.name}", own, metric.better)
+        for number, (_, members) in enumerate(models):
+            if members is not None and len(theirs := judged[np.isin(self.clients.clients, members)]):
+                found[f"cluster_client_{metric.name}.{number}"] = float(np.nanmean(theirs))
+        return found
+
+    def _each(self, models: Models, ask: Callable[[ClientEvaluator, Parameters], Vector]) -> Vector:
+        """Return a number for each judged client (M,), of the model that it has."""
+        found = np.zeros(len(self.clients.clients))
+        for params, members in models:
+            if members is None:
+                return ask(self.clients, params)
+            here = np.isin(self.clients.clients, members)
+            if here.any():
+                found[here] = ask(replace(self.clients, clients=self.clients.clients[here]), params)
+        return found
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of what it tells."""
+        name, personal = self.clients.metric.name, self.clients.personal is not None
+        tenths = () if self.probabilities is None else range(1, DECILES + 1)
+        kinds = ("client", "personal") if personal else ("client",)
+        spreads = tuple(f"{kind}_{name}_{key}" for kind in kinds for key in SPREAD)
+        return (*spreads, *(f"client_{name}_p{tenth}" for tenth in tenths))
+
+
+def evaluated(
+    evaluator: Evaluator, judge: Judge | None, population: Population, models: Models, round: int
+) -> dict[str, float]:
+    """Return what the server's models are worth, by the names under which a run reports it.
+
+    Several are told one by one (`cluster_loss.0`), and as the mean over clients of what each one's model is worth.
+    """
+    if models[0][1] is None:
+        found = reported(evaluator.evaluate(models[0][0]))
+    else:
+        found, whole = {}, dict[str, float]()
+        for number, (params, members) in enumerate(models):
+            if members is None or not len(members):
+                continue
+            part = np.zeros(population.num_clients)
+            part[members] = population.part(members).weights
+            share, each = float(population.weights[members].sum()), evaluator.among(part).evaluate(params)
+            whole = {name: whole.get(name, 0.0) + share * value for name, value in each.items()}
+            found |= {f"cluster_{name}.{number}": value for name, value in each.items()}
+        found |= reported(whole)
+    return found | (judge.evaluate(models, round) if judge else {})
+
+
+def judge(
+    scenario: Scenario, data: ClientData, population: Population, task: LearningTask | None, evaluator: Evaluator
+) -> Judge | None:
+    """Return what judges client by client, None where the scenario does not ask for it.
+
+    Raises
+    ------
+    ScenarioError : there are fewer clients than wanted, or the task has no metric.
+    """
+    wanted = scenario.evaluate.clients
+    if wanted is None or task is None:
+        return None
+    if not task.metrics:
+        raise ScenarioError("evaluate.clients: judges by the first of task.metrics, which is empty")
+    if isinstance(wanted, int) and wanted > data.num_clients:
+        raise ScenarioError(f"evaluate.clients: there are {data.num_clients} clients, got {wanted}; `all` takes them")
+    assert task.loss is not None
+    own, epochs = own_part(data), scenario.evaluate.personal_epochs
+    counts = data.num_examples if own is None else own.num_examples
+    chosen = judged_clients(counts, wanted if isinstance(wanted, int) else None, scenario.seed)
+    likely = None if population.probabilities is None else population.probabilities[chosen]
+    if likely is not None and (len(chosen) < DECILES or likely.min() == likely.max()):
+        likely = None
+    clients = ClientEvaluator(
+        evaluator,
+        data,
+        task.metrics[0],
+        chosen,
+        scenario.model,
+        task.loss,
+        scenario.seed,
+        None if epochs is None else personal_work(scenario.client, epochs),
+    )
+    on = "the training examples of each client" if own is None else "the own test part of each client"
+    told = {"metric": task.metrics[0].name, "clients": len(chosen), "on": on}
+    return Judge(clients, likely, told)

@@ -1,1 +1,0 @@
-"""Where nodes live: the grid that every engine has, the host of nodes or of a Flower app, the serial grid."""

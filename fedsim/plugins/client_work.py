@@ -1,0 +1,37 @@
+"""The extension point `client.work`: a user's class with a `train` method."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+from fedsim.core.client_work import ARGUMENTS, SHARED, ClientWork
+from fedsim.plugins.errors import blamed
+from fedsim.plugins.extension_point import Door, made, options_of, refuse
+from fedsim.plugins.reference import Thing
+
+
+def config(door: Door, thing: Thing) -> type:
+    """Return a user's class as the config class `client: {work: {name: ...}}`."""
+    target, train = thing.target, getattr(thing.target, "train", None)
+    if inspect.isroutine(target) or not callable(train):
+        raise refuse(door, thing)
+    signature = inspect.signature(train)
+    more = {SHARED: None} if SHARED in signature.parameters else {}
+    try:
+        # None for self, where the function is not bound yet
+        signature.bind(*([None] if isinstance(target, type) else []), *ARGUMENTS, **more)
+    except TypeError:
+        raise refuse(door, thing, f"has train{signature}; it is called with ({', '.join(ARGUMENTS)})") from None
+    options, _ = options_of(door, thing) if isinstance(target, type) else ((), None)
+
+    def build(self: Any, folder: str, client: Any) -> Any:
+        with blamed(str(thing.text)):
+            return target(**self.options()) if isinstance(target, type) else target
+
+    own = {"build": build, "restores": callable(getattr(target, "restore", None))}
+    return made(door, thing, "name", ClientWork, options=options, methods=own)
+
+
+DOOR = Door("fedsim.client_work", f"local work: a class with train({', '.join(ARGUMENTS)})", config)
+"""How a reference stands under `client: {work: ...}`."""

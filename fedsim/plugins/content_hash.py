@@ -1,0 +1,105 @@
+"""What examples hold, as a hash: arrays, tensors, tables and datasets of any library, without importing one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.plugins.object_hash import inside_of
+from fedsim.plugins.randomness import keyed
+
+
+def is_frame(value: Any) -> bool:
+    """Return whether a value is a pandas frame."""
+    return _library(value) == "pandas" and hasattr(value, "columns")
+
+
+def is_hub(value: Any) -> bool:
+    """Return whether a value is a Dataset of Hugging Face's `datasets`."""
+    return _library(value) == "datasets" and hasattr(value, "column_names") and hasattr(value, "with_format")
+
+
+def is_array(value: Any) -> bool:
+    """Return whether a value is a numpy array, a tensor, or a column of a pandas frame."""
+    column = _library(value) == "pandas" and hasattr(value, "to_numpy") and not is_frame(value)
+    return isinstance(value, np.ndarray) or column or (hasattr(value, "detach") and hasattr(value, "numpy"))
+
+
+def is_items(value: Any) -> bool:
+    """Return whether a value is a map-style dataset: a length, and an item at each place."""
+    named = isinstance(value, type | str | bytes | list | tuple | Mapping)
+    return not (named or is_array(value) or is_frame(value)) and all(
+        hasattr(value, name) for name in ("__len__", "__getitem__")
+    )
+
+
+def is_dataset(value: Any) -> bool:
+    """Return whether a value is a table or a dataset, of whatever library."""
+    return is_frame(value) or is_hub(value) or is_items(value)
+
+
+def as_array(value: Any) -> npt.NDArray[Any]:
+    """Return a tensor, a picture, numbers or lists of them as an array."""
+    if hasattr(value, "detach"):
+        value = value.detach().cpu()
+        value = value.float() if str(value.dtype) in ("torch.bfloat16", "torch.float16") else value
+        return np.asarray(value.numpy())
+    return np.asarray(value)
+
+
+def digest_of(target: Any) -> str:
+    """Return a hash of what examples hold, empty for what holds none, or holds what has no bytes of its own."""
+    if not (isinstance(target, Mapping | list | tuple) or is_dataset(target)) or not len(target):
+        return ""
+    known = is_items(target) and getattr(type(target), "__hash__", None) == object.__hash__
+    if known and target in _known:
+        inside, digest = _known[target]
+        if inside and inside == inside_of(target):
+            return digest
+    found = sha256()
+    with keyed(0):  # items may be drawn
+        digest = found.hexdigest()[:16] if _add(found, target) else ""
+    if known:
+        _known[target] = inside_of(target), digest  # looked into last: it may have kept items that it made
+    return digest
+
+
+_known: WeakKeyDictionary[Any, tuple[str, str]] = WeakKeyDictionary()
+"""Of datasets, whose items may take long to make, with what they held in themselves at that time."""
+
+
+def _add(found: Any, value: Any) -> bool:
+    """Add a value to a hash; return whether that can be done."""
+    if isinstance(value, Mapping):
+        return all(isinstance(name, str) for name in value) and all(
+            _named(found, name, value[name]) for name in sorted(value)
+        )
+    if is_frame(value):
+        return all(_named(found, str(name), value[name]) for name in value.columns)
+    if is_items(value):
+        return all(_add(found, value[place]) for place in range(len(value)))
+    if isinstance(value, list | tuple) and any(not isinstance(part, bool | int | float | str) for part in value):
+        found.update(f"({len(value)})".encode())
+        return all(_add(found, part) for part in value)
+    array = as_array(value)
+    if array.dtype.hasobject and _library(value) == "pandas":  # text, dates, lists
+        array = np.array([str(one.tolist() if isinstance(one, np.ndarray) else one) for one in array])
+    if array.dtype.hasobject:
+        return False
+    found.update(f"{array.dtype.str} {array.shape} ".encode())  # equal bytes may be other arrays
+    found.update(np.ascontiguousarray(array).tobytes())
+    return True
+
+
+def _named(found: Any, name: str, value: Any) -> bool:
+    found.update(f"{name} ".encode())
+    return _add(found, value)
+
+
+def _library(value: Any) -> str:
+    return "" if isinstance(value, type) else type(value).__module__.partition(".")[0]

@@ -1,0 +1,380 @@
+"""Doors: how what a reference means becomes a config class like any other.
+
+A place in a scenario that takes foreign things says so in one word more:
+
+    AnyStrategy = Annotated[Any, OneOf("name", catalogue, door=Door("fedsim.strategies", WHAT, config))]
+
+`config` turns a `Thing` into a frozen dataclass with the place's key and the options that the scenario may give, most
+simply by `made`, or raises `RefusedError` and says what is wrong where. Reading, checks with line and column, hashes,
+`--set`, sweeps, schema and lists, copies in the run folder and other machines need nothing else.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import MISSING, dataclass, field, fields, is_dataclass, make_dataclass
+from enum import Enum
+from functools import partial, reduce
+from operator import or_
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from weakref import WeakValueDictionary
+
+from fedsim.core.config.class_cache import forget
+from fedsim.core.config.inputs import InputPath, Reads, placed
+from fedsim.plugins.entry_points import entry_points
+from fedsim.plugins.errors import RefusedError, guarded, told
+from fedsim.plugins.reference import Object, Thing, find, is_reference, of_object
+
+T = TypeVar("T")
+UNREADABLE = (NameError, AttributeError, SyntaxError)
+"""What a type raises that means nothing while the program runs, such as one imported under TYPE_CHECKING."""
+WORD = Annotated[str, "reference"]
+"""The type of the key at which a reference stands."""
+NAME_OR_PATH = Annotated[str, Reads(or_name=True)]
+LISTS = (Sequence, Collection, Iterable, set, frozenset)
+"""Types of options that a file holds as a list."""
+
+
+@dataclass(frozen=True)
+class Option:
+    """A key that may stand beside a reference."""
+
+    name: str
+    annotation: Any
+    default: Any = field(default_factory=lambda: MISSING)  # MISSING itself would say that there must be one
+    loose: bool = False
+    """Whether it is one of `**kwargs`, which takes what the section itself has no key for."""
+
+
+class Foreign:
+    """Mixed into every config class that stands for foreign code."""
+
+    thing: ClassVar[Thing]
+    door: ClassVar[Door]
+    key: ClassVar[str]
+    passed: ClassVar[tuple[Option, ...]] = ()
+
+    def options(self) -> dict[str, Any]:
+        """Return what foreign code is called with: its own options by name; paths start at the scenario's folder."""
+        return {one.name: placed(getattr(self, one.name), one.annotation, self.thing.folder) for one in self.passed}
+
+    def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
+        """Return the files of the code, beside those that the options name."""
+        above = getattr(super(), "inputs", None)
+        return {**({} if above is None else above(folder)), self.key: self.thing.files}
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # every door is a dataclass, which a mix-in cannot say to the type checker
+        values = {f.name: getattr(self, f.name) for f in fields(self) if f.init and f.name != self.key}  # type: ignore[arg-type]
+        return _revived, (self.door, self.thing, values)
+
+
+def given_to(part: object, given: T) -> T:
+    """Return what a part is given: to foreign code a copy, as it may write there in place, and others read on."""
+    return deepcopy(given) if isinstance(part, Foreign) else given
+
+
+def _revived(door: Door, thing: Thing, values: Mapping[str, Any]) -> Any:
+    return door.config_of(thing)(**values)
+
+
+def _none(value: Any) -> Collection[str]:
+    return ()
+
+
+@dataclass(frozen=True)
+class Door:
+    """What foreign things a place takes.
+
+    Attributes
+    ----------
+    group : the entry point group in which installed packages register such things.
+    what : what such a thing must be, in words, as in "must be {what}".
+    config : makes the config class of a thing; raises RefusedError when it is something else.
+    takes : whether a Python value that a file could hold too, such as a mapping of arrays, is meant as such a thing;
+        None where none is.
+    beside : the keys of a section that go on holding when such a value alone comes in its place.
+    """
+
+    group: str
+    what: str
+    config: Callable[[Door, Thing], type] = field(repr=False)
+    takes: Callable[[Any], bool] | None = field(default=None, repr=False)
+    beside: Callable[[Any], Collection[str]] = field(default=_none, repr=False)
+
+    def words(self) -> Collection[str]:
+        """Return the words that installed packages have registered."""
+        return entry_points(self.group)
+
+    def opens(self, word: Any) -> bool:
+        """Return whether a word, which is no built-in's, means something foreign."""
+        return isinstance(word, Object) or (isinstance(word, str) and (is_reference(word) or word in self.words()))
+
+    def choose(self, word: Any, folder: str, keys: Sequence[str] = ()) -> type:
+        """Return the config class of a word or object with some keys beside it.
+
+        Raises
+        ------
+        RefusedError : there is no such thing, its module cannot be imported, or it is not what stands here.
+        """
+        thing = of_object(word.target) if isinstance(word, Object) else find(word, folder, self.group)
+        return self.config_of(thing.beside(tuple(keys), folder))
+
+    def config_of(self, thing: Thing) -> type:
+        """Return the config class of a thing, the same one as long as somebody has it: until others come at least."""
+        kept = thing.given if _takes_any(thing.target) else ()  # with **kwargs the keys beside it are its options
+        # an id is its target's here: the class holds the target
+        files = tuple(thing.files.items())
+        known = (self.group, str(thing.text), id(thing.target), tuple(sorted(kept)), files, thing.folder)
+        made = _made.get(known)
+        if made is None:
+            forget()
+            made = _made[known] = self.config(self, thing)
+        return made
+
+
+_made: WeakValueDictionary[Any, type] = WeakValueDictionary()
+
+
+def _takes_any(target: Any) -> bool:
+    if is_dataclass(target) or not callable(target):
+        return False
+    try:
+        return any(p.kind is p.VAR_KEYWORD for p in inspect.signature(target).parameters.values())
+    except (ValueError, TypeError):
+        return True
+
+
+def refuse(door: Door, thing: Thing, why: str = "") -> RefusedError:
+    """Return the error for a thing that is not what stands at a place."""
+    kind = "class" if isinstance(thing.target, type) else "function" if inspect.isroutine(thing.target) else "object"
+    called = f"{thing.place}: the {kind} {thing.name or thing.text}"
+    return RefusedError(f"{called} {why}" if why else f"must be {door.what}; {called} is not")
+
+
+def derived(door: Door, thing: Thing, bases: type | tuple[type, ...], needs: str) -> type[Any]:
+    """Return a user's own config class: a frozen dataclass derived from one of `bases`, with nothing left abstract.
+
+    `needs` says what it must define, as in "a rule has start, ask and step".
+    """
+    cls = thing.target
+    if not isinstance(cls, type) or not issubclass(cls, bases):
+        raise refuse(door, thing)
+    if not is_dataclass(cls) or (inspect.get_annotations(cls) and "__dataclass_params__" not in cls.__dict__):
+        raise refuse(door, thing, "lacks the line @dataclass(frozen=True, kw_only=True) above it")
+    lacking = sorted(getattr(cls, "__abstractmethods__", ()))
+    if lacking:
+        raise refuse(door, thing, f"lacks {' and '.join(lacking)}; {needs}")
+    hints = _hints(cls)
+    for one in fields(cls):
+        for kind in _parts(hints.get(one.name)):
+            if isinstance(kind, type) and issubclass(kind, Path | Enum):
+                what = f"has a field {one.name!r} of type {kind.__name__}; here options are plain: use str"
+                raise refuse(door, thing, what)
+    return cls
+
+
+def _parts(annotation: Any) -> Iterator[Any]:
+    yield annotation
+    for part in get_args(annotation):
+        yield from _parts(part)
+
+
+def made(
+    door: Door,
+    thing: Thing,
+    key: str,
+    base: type,
+    *,
+    options: Sequence[Option] = (),
+    methods: Mapping[str, Any] | None = None,
+    guard: Sequence[str] = (),
+    yields: Collection[str] = (),
+) -> type:
+    """Return a config class for a thing: `base`, with the thing's options as keys.
+
+    Parameters
+    ----------
+    key : the key at which the reference stands. options : what foreign code is called with.
+    methods : what the class does, in place of the base's. guard : its methods that blame the user's file.
+    yields : keys of the base that make way for an option of the same name.
+    """
+    own = {f.name for f in fields(base)} if is_dataclass(base) else set()
+    options = [option for option in options if not (option.loose and option.name in own)]
+    names = {option.name for option in options}
+    if taken := sorted(names & (own - {*yields} | {key})):
+        raise refuse(door, thing, f"has a parameter {taken[0]!r}, which is a key of this section itself; rename it")
+    if taken := sorted(name for name in names - own if name in (methods or {}) or _does(base, name)):
+        raise refuse(door, thing, f"has a parameter {taken[0]!r}, a name that fedsim needs in its place; rename it")
+    parts: list[Any] = [(key, WORD, field(default=thing.text))]
+    for option in options:
+        default = option.default
+        # lists are refused as defaults
+        given = field() if default is MISSING else field(default_factory=partial(_same, default))
+        parts.append((option.name, option.annotation, given))
+    namespace: dict[str, Any] = {"thing": thing, "door": door, "key": key, "passed": tuple(options)}
+    namespace |= {
+        "__doc__": _doc(thing.target) or f"{door.what.partition(':')[0].capitalize()} of your own.",
+        "__module__": base.__module__,
+    }
+    namespace |= {name: guarded(getattr(base, name), str(thing.text)) for name in guard}
+    namespace |= methods or {}
+    name = (thing.name or "Foreign").rpartition(".")[2].strip("<>")
+    name = name[:1].upper() + name[1:]  # a class, also where a function or a tuple is meant
+    try:
+        cls: type = make_dataclass(name, parts, bases=(Foreign, base), frozen=True, kw_only=True, namespace=namespace)
+        get_type_hints(cls, include_extras=True)
+    except (TypeError, NameError, AttributeError, ValueError) as error:
+        raise refuse(door, thing, f"cannot be read: {told(error)}") from error
+    return cls
+
+
+def _does(base: type, name: str) -> bool:
+    """Return whether a config of this class has something else by this name: what it does, or says of itself."""
+    return any(name in vars(one) or name in inspect.get_annotations(one) for one in (*base.__mro__, Foreign))
+
+
+def _doc(target: Any) -> str:
+    """Return the text that somebody wrote under a class or function: none that is inherited, or made by Python."""
+    whose = target if hasattr(target, "__qualname__") else type(target)
+    text = inspect.cleandoc(vars(whose).get("__doc__") or "") if isinstance(whose, type) else inspect.getdoc(whose)
+    return "" if not text or (is_dataclass(whose) and text.startswith(f"{whose.__name__}(")) else text
+
+
+def _same(value: Any) -> Any:
+    return value
+
+
+def options_of(
+    door: Door, thing: Thing, *, without: Collection[str] = (), target: Any = None
+) -> tuple[tuple[Option, ...], frozenset[str]]:
+    """Return the options of a class or function, and those names of `without` that its signature has.
+
+    A dataclass has its fields, everything else the parameters of its signature; one without annotation takes any plain
+    value, `**kwargs` any key. `without` are parameters that the run itself gives. Types that a file cannot hold take
+    any plain value; a parameter whose default is no plain value keeps it.
+    """
+    target = thing.target if target is None else target
+    try:
+        signature = inspect.signature(target)
+        hints = _hints(target)
+    except (ValueError, TypeError, NameError) as error:
+        raise refuse(door, thing, f"has a signature that cannot be read: {error}") from error
+    found, named, free = [], set(), False
+    for name, parameter in signature.parameters.items():
+        if parameter.kind is parameter.VAR_KEYWORD:
+            free = True
+        elif parameter.kind is parameter.VAR_POSITIONAL:
+            continue
+        elif name in without:
+            named.add(name)
+        elif parameter.kind is parameter.POSITIONAL_ONLY:
+            if parameter.default is parameter.empty:
+                raise refuse(door, thing, f"has a parameter {name!r} that cannot be given by name")
+        else:
+            default = _default(target, name, parameter)
+            annotation = _plain(hints.get(name, Path if isinstance(default, Path) else Any))
+            default = default if annotation is Any else _written(default)
+            if default is MISSING or is_plain(default):
+                found.append(Option(name, annotation, default))
+    if free:
+        known = {option.name for option in found} | {*without}
+        found += [Option(name, Any, loose=True) for name in thing.given if name not in known]
+    return tuple(found), frozenset(named)
+
+
+def _hints(target: Any) -> dict[str, Any]:
+    whose = target
+    if isinstance(target, type) and not is_dataclass(target):
+        found: Any = vars(target).get("__init__") or getattr(target, "__init__", None)
+        whose = found if inspect.isfunction(found) else target.__new__
+    try:
+        return get_type_hints(whose, include_extras=True)
+    except TypeError:
+        return {}
+    except UNREADABLE:
+        return _one_by_one(whose)
+
+
+def _one_by_one(whose: Any) -> dict[str, Any]:
+    """Return the types of a class or function; one that cannot be resolved, as it is imported for a checker, is Any.
+
+    A class has it written down, for others ask the class itself.
+    """
+    found: dict[str, Any] = {}
+    for one in reversed(whose.__mro__) if isinstance(whose, type) else (inspect.unwrap(whose),):
+        if isinstance(one, type):
+            known, own = getattr(sys.modules.get(one.__module__), "__dict__", {}), vars(one).get("__annotations__", {})
+        else:
+            known, own = one.__globals__, inspect.get_annotations(one)
+        for name, hint in own.items():
+            try:
+                alone = type(name, (), {"__annotations__": {name: hint}})
+                found |= get_type_hints(alone, known, dict(vars(one)), include_extras=True)
+            except UNREADABLE:
+                found[name] = own[name] = Any
+    return found
+
+
+def _default(target: Any, name: str, parameter: inspect.Parameter) -> Any:
+    if is_dataclass(target):
+        one = next((f for f in fields(target) if f.name == name), None)
+        if one is not None and one.default_factory is not MISSING:
+            return one.default_factory()
+    return MISSING if parameter.default is parameter.empty else parameter.default
+
+
+def is_plain(value: Any) -> bool:
+    """Return whether a scenario file can hold a value."""
+    if isinstance(value, Mapping):
+        return all(isinstance(key, str) and is_plain(inner) for key, inner in value.items())
+    if isinstance(value, list | tuple):
+        return all(map(is_plain, value))
+    return (
+        value is None or type(value) in (bool, int, float, str) or (is_dataclass(value) and not isinstance(value, type))
+    )
+
+
+def _written(value: Any) -> Any:
+    """Return a default with its paths as a file would hold them."""
+    if isinstance(value, Mapping):
+        return {key: _written(inner) for key, inner in value.items()}
+    if isinstance(value, list | tuple):
+        return [*map(_written, value)] if isinstance(value, list) else tuple(map(_written, value))
+    return str(value) if isinstance(value, Path) else value
+
+
+def _plain(annotation: Any) -> Any:
+    """Return what of a type a file can hold: a path is an input file, what no file holds is any plain value."""
+    annotation = {list: list[Any], tuple: tuple[Any, ...], dict: Mapping[str, Any]}.get(annotation, annotation)
+    return _with_inputs(annotation) if _holdable(annotation) else Any
+
+
+def _with_inputs(annotation: Any) -> Any:
+    """Return a type with an input file in the place of each path, also in lists and mappings."""
+    origin, parts = get_origin(annotation), get_args(annotation)
+    if annotation is Path:
+        return InputPath
+    if origin is Annotated:
+        return Annotated[(_with_inputs(parts[0]), *parts[1:])]
+    if origin in (Union, UnionType):  # where a text is taken too, it need not be a file
+        return reduce(or_, (NAME_OR_PATH if part is Path and str in parts else _with_inputs(part) for part in parts))
+    if origin in (None, Literal):
+        return annotation
+    return (list if origin in LISTS else origin)[tuple(map(_with_inputs, parts))]
+
+
+def _holdable(annotation: Any) -> bool:
+    origin, parts = get_origin(annotation), get_args(annotation)
+    if origin is Annotated:
+        return _holdable(parts[0])
+    if origin is Literal or annotation in (bool, int, float, str, Path, NoneType, None, Any, list, tuple, dict, ...):
+        return True
+    if origin in (Union, UnionType, list, tuple, dict, Mapping, *LISTS):
+        return all(map(_holdable, parts))
+    return is_dataclass(annotation)

@@ -1,0 +1,389 @@
+"""Importing a user's files: under names of our own, so that nothing of theirs collides and `sys.path` stays as it is.
+
+A file `net.py` in a folder becomes the module `fedsim_code.<folder>.net`. What it imports from its own folder is found
+there first, as if it were a script; everything else is imported as ever. Its functions may be pickled by reference:
+another machine that has been given the same sources knows the same names.
+"""
+
+from __future__ import annotations
+
+import builtins
+import importlib
+import os
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from hashlib import sha256
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec, spec_from_loader
+from types import CodeType, ModuleType
+from typing import Any
+
+from fedsim.plugins.imports import imports
+from fedsim.plugins.randomness import no_unseeded
+from fedsim.plugins.source_files import is_installed
+
+PACKAGE = "fedsim_code"
+"""The package under which all of a user's files are imported."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """The text of one module, and where it was read.
+
+    `package` is the folder of a module that may hold others (empty where it has none), None for one that may not.
+    `beside` is the package whose modules it finds by their bare names, as a script does its neighbours; empty for none.
+    """
+
+    path: str
+    text: bytes
+    package: str | None = None
+    beside: str = ""
+
+
+Sources = Mapping[str, Source]
+"""Sources by the full names of their modules."""
+
+
+class _Loader:
+    """Executes a source; what it imports goes through its folder first."""
+
+    def __init__(self, name: str, source: Source) -> None:
+        self._name, self._source = name, source
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Leave the making of the module to Python."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Execute the source in a module."""
+        module.__file__ = self._source.path or None
+        root = ".".join(self._name.split(".")[:2])
+        if self._name.startswith(f"{PACKAGE}.") and self._name != root:
+            # builtins of their own: only what these modules import looks into their folder first
+            module.__dict__["__builtins__"] = {**vars(builtins), "__import__": _importer(root, self._source.beside)}
+        exec(self.get_code(self._name), module.__dict__)
+
+    def get_code(self, name: str) -> CodeType:
+        """Return the compiled source."""
+        # dont_inherit: the `from __future__` of this file is not theirs
+        return compile(self._source.text, self._source.path or f"<{name}>", "exec", dont_inherit=True)
+
+    def get_source(self, name: str) -> str:
+        """Return the text, for tracebacks on machines that have no such file."""
+        return self._source.text.decode("utf-8", "replace")
+
+    def is_package(self, name: str) -> bool:
+        """Return whether the module may hold others."""
+        return self._source.package is not None
+
+
+class _Finder:
+    """Finds what stands under `fedsim_code`, and what another machine was given."""
+
+    def __init__(self) -> None:
+        self.given: dict[str, Source] = {}
+        self.roots: dict[str, Folder] = {}
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
+        """Return how to load a module, None when it is not ours."""
+        source = self._source(name)
+        if source is None:
+            return None
+        loader: Any = _Loader(name, source)
+        spec = spec_from_loader(name, loader, origin=source.path or None, is_package=source.package is not None)
+        if spec is not None and source.package:
+            spec.submodule_search_locations = [
+                source.package
+            ]  # `__path__`, in which a package looks for its own modules
+        return spec
+
+    def _source(self, name: str) -> Source | None:
+        if name in self.given:
+            return self.given[name]
+        package, _, rest = name.partition(".")
+        if package != PACKAGE:
+            return None
+        root, _, inside = rest.partition(".")
+        if not inside:
+            return Source("", b"", package="")
+        return self.roots[root].read(inside) if root in self.roots else None
+
+
+_finder = _Finder()
+
+
+class _Listing:
+    """Lists the modules of a package whose folder is on another machine, for `pkgutil.iter_modules(__path__)`."""
+
+    def __init__(self, path: str) -> None:
+        self._packages = [name for name, source in _finder.given.items() if source.package == path]
+        if not path or not self._packages or os.path.isdir(path):
+            raise ImportError(path)
+
+    def iter_modules(self, prefix: str = "") -> list[tuple[str, bool]]:
+        """Return the names of the modules, and whether each is a package."""
+        inside = {n.rpartition(".")[2]: s for n, s in _finder.given.items() if n.rpartition(".")[0] in self._packages}
+        return [(f"{prefix}{name}", source.package is not None) for name, source in sorted(inside.items())]
+
+    def find_spec(self, name: str, target: object = None) -> None:
+        """Leave the finding to `_Finder`."""
+
+
+def _importer(root: str, beside: str) -> Any:
+    """Return what stands for `__import__` in the modules of a folder: names of its own come first."""
+
+    def importing(
+        name: str,
+        globals: Mapping[str, Any] | None = None,
+        locals: Mapping[str, Any] | None = None,
+        fromlist: Sequence[str] | None = (),
+        level: int = 0,
+    ) -> ModuleType:
+        first, dot, rest = name.partition(".")
+        own = _own(root, beside, first) if level == 0 else None
+        if own is not None:
+            module = builtins.__import__(f"{own}{dot}{rest}", globals, locals, fromlist or ("__name__",), 0)
+            return module if fromlist else sys.modules[own]  # `import a.b` binds a
+        module = builtins.__import__(name, globals, locals, fromlist or (), level)
+        return _Importlib(root, beside) if module is importlib else module
+
+    return importing
+
+
+class _Importlib(ModuleType):
+    """`importlib` as the modules of a folder see it: `import_module` finds what is theirs first, as `import` does."""
+
+    def __init__(self, root: str, beside: str) -> None:
+        super().__init__(importlib.__name__, importlib.__doc__)
+        self._where = root, beside
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(importlib, name)
+
+    def import_module(self, name: str, package: str | None = None) -> ModuleType:
+        """Import a module by its name."""
+        first, dot, rest = name.partition(".")
+        own = _own(*self._where, first) if first else None  # a relative name begins with its dot
+        return importlib.import_module(name if own is None else f"{own}{dot}{rest}", package)
+
+
+def _own(root: str, beside: str, first: str) -> str | None:
+    """Return the full name of what a bare name means in a folder's modules, None where it is not of the folder."""
+    folder = _finder.roots.get(root.rpartition(".")[2])
+    if folder is not None:
+        dotted = folder.meant(first)
+        return dotted and folder.named(dotted)
+    near = [f"{root}.{beside}.{first}"] if beside and not _installed(first) else []
+    return next((name for name in (*near, f"{root}.{first}") if name in _finder.given), None)
+
+
+class Folder:
+    """A folder from which modules are imported.
+
+    `prefix` is what stands before their names, empty for plain ones; `beside` is as of `Source`.
+    """
+
+    def __init__(self, path: str, prefix: str = "", beside: str = "") -> None:
+        self.path, self.prefix, self.beside = path, prefix, beside
+        self.loaded: dict[str, Source] = {}
+
+    def named(self, dotted: str) -> str:
+        """Return the full name of a module of this folder."""
+        return f"{self.prefix}.{dotted}" if self.prefix else dotted
+
+    def has(self, first: str) -> bool:
+        """Return whether a top-level name is one of this folder's; a folder without `__init__.py` comes last."""
+        if first == "fedsim":  # a folder of that name beside a user's file must not hide ours
+            return False
+        return self._holds(first, first)
+
+    def _holds(self, dotted: str, first: str) -> bool:
+        base = os.path.join(self.path, *dotted.split("."))
+        if os.path.isfile(f"{base}.py") or os.path.isfile(os.path.join(base, "__init__.py")):
+            return True
+        return os.path.isdir(base) and any(n.endswith(".py") for n in os.listdir(base)) and not _elsewhere(first)
+
+    def meant(self, first: str) -> str | None:
+        """Return which module of this folder a bare name means, None where it is none of them."""
+        near = f"{self.beside}.{first}"
+        if self.beside and first != "fedsim" and self._holds(near, first) and not _installed(first):
+            return near
+        return first if self.has(first) else None
+
+    def file(self, dotted: str) -> str | None:
+        """Return the file of a module: `a.b` is a/b.py or a/b/__init__.py; a bare folder has none."""
+        base = os.path.join(self.path, *dotted.split("."))
+        return next((f for f in (os.path.join(base, "__init__.py"), f"{base}.py") if os.path.isfile(f)), None)
+
+    def read(self, dotted: str) -> Source | None:
+        """Read a module's source and keep what was read; None when there is none."""
+        source = self._source(dotted)
+        if source is not None and source.path:
+            self.loaded[dotted] = source
+        return source
+
+    def _source(self, dotted: str) -> Source | None:
+        file, base = self.file(dotted), os.path.join(self.path, *dotted.split("."))
+        if file is None:
+            return Source("", b"", base) if os.path.isdir(base) else None
+        with open(file, "rb") as stream:
+            return Source(file, stream.read(), None if file == f"{base}.py" else base, self.beside)
+
+    def changed(self) -> bool:
+        """Return whether a file that was imported holds something else by now."""
+        return bool(self.others())
+
+    def others(self) -> list[str]:
+        """Return the files that hold something else by now than when they were imported."""
+        return [source.path for source in self.loaded.values() if not _unchanged(source)]
+
+    def closure(self, dotted: str) -> dict[str, Source]:
+        """Return the sources of a module, and of all it imports from this folder, also inside functions, by name.
+
+        The imports are read from the text: nothing is executed.
+        """
+        found: dict[str, Source] = {}
+        waiting = [*_above(dotted)]
+        while waiting:
+            name = waiting.pop()
+            if name not in found and (source := self._source(name)) is not None:
+                found[name] = source
+                waiting += [part for used in self._used(source, name) for part in _above(used)]
+        return dict(sorted(found.items()))
+
+    def _used(self, source: Source, dotted: str) -> list[str]:
+        """Return what a module imports of this folder, by dotted names from its top."""
+        found = []
+        for name in imports(source.text, dotted.rpartition(".")[0] if source.package is None else dotted):
+            first, dot, rest = name.partition(".")
+            # a relative name begins with its dot; of `net_*` no part is whole
+            own = self.meant(first) if first and "*" not in first else first
+            used = "" if own is None else f"{own}{dot}{rest}".lstrip(".")
+            found += self._all(used[:-1]) if used.endswith("*") else [used] if used else []
+        return found
+
+    def _all(self, start: str) -> list[str]:
+        """Return all modules whose names begin with a text, and those inside them."""
+        package, dot, begins = start.rpartition(".")
+        base = os.path.join(self.path, *package.split("."))
+        there = os.listdir(base) if os.path.isdir(base) else []
+        names = {n.removesuffix(".py") for n in there if n.startswith(begins) and n != "__init__.py"}
+        found = [f"{package}{dot}{name}" for name in sorted(names) if name.isidentifier()]
+        return [name for one in found for name in ([one] if self.file(one) else []) + self._all(f"{one}.")]
+
+    def is_script(self, dotted: str) -> bool:
+        """Return whether a module, or one that it imports, finds a neighbour by its bare name as only a script does."""
+        known = self.closure(dotted)
+        bare = {name.partition(".")[0] for source in known.values() for name in imports(source.text, "")}
+        return any(self.meant(first) not in (first, None) for first in bare if first)
+
+
+def _elsewhere(first: str) -> bool:
+    try:
+        return find_spec(first) is not None
+    except (ImportError, ValueError):
+        return False
+
+
+def _installed(first: str) -> bool:
+    """Return whether a name is Python's or an installed package's."""
+    if first in sys.stdlib_module_names:
+        return True
+    try:
+        spec = find_spec(first)
+    except (ImportError, ValueError):
+        return False
+    places = [spec.origin, *(spec.submodule_search_locations or ())] if spec is not None else []
+    return any(is_installed(place) for place in places if place)
+
+
+def _unchanged(source: Source) -> bool:
+    try:
+        with open(source.path, "rb") as stream:
+            return stream.read() == source.text
+    except OSError:
+        return False
+
+
+def _above(dotted: str) -> list[str]:
+    """Return a module and the packages it is in: importing it executes all of them."""
+    parts = dotted.split(".")
+    return [".".join(parts[: k + 1]) for k in range(len(parts))]
+
+
+def folder_of(file: str) -> tuple[str, str]:
+    """Return the folder in which a file is a module, and its dotted name there: packages are left by their top."""
+    folder, name = os.path.split(file)
+    parts = [name.removesuffix(".py")]
+    if parts == ["__init__"]:
+        folder, name = os.path.split(folder)
+        parts = [name]
+    while os.path.isfile(os.path.join(folder, "__init__.py")) and os.path.dirname(folder) != folder:
+        folder, name = os.path.split(folder)
+        parts.insert(0, name)
+    return folder, ".".join(parts)
+
+
+_generations: dict[str, int] = {}
+_current: dict[str, Folder] = {}
+
+
+def opened(path: str, beside: str = "") -> Folder:
+    """Return a folder of a user's files; one of which a file has changed since it was imported begins anew."""
+    path = os.path.abspath(path)
+    place = f"{path}:{beside}" if beside else path
+    folder = _current.get(place)
+    if folder is None or folder.changed():
+        _listen()
+        # a new name, as objects of the old modules may live on
+        number = _generations[place] = _generations.get(place, 0) + 1
+        words = re.sub(r"\W", "_", os.path.basename(path)) or "root"
+        root = f"{words}_{sha256(place.encode()).hexdigest()[:8]}" + (f"_{number}" if number > 1 else "")
+        folder = _current[place] = _finder.roots[root] = Folder(path, f"{PACKAGE}.{root}", beside)
+    return folder
+
+
+def opened_for(file: str) -> tuple[Folder, str]:
+    """Return the folder in which a file is a module, and its dotted name there.
+
+    In a package it may import its neighbours as a package's module does, by the package's name or a dot, or as a script
+    does, by their bare names. The folder of the latter is one of its own: there the same name may mean another file.
+    """
+    where, dotted = folder_of(file)
+    beside = os.path.relpath(os.path.dirname(file), where).replace(os.sep, ".").strip(".")
+    as_script = beside and Folder(where, beside=beside).is_script(dotted)
+    return opened(where, beside if as_script else ""), dotted
+
+
+def imported(folder: Folder, dotted: str) -> ModuleType:
+    """Import a module of a folder, once; its errors go through, and it may not ask the system for chance."""
+    with no_unseeded():
+        return importlib.import_module(folder.named(dotted))
+
+
+def received(sources: Sources) -> None:
+    """Make sources that another process sent importable here; a module that can be found anyway is left alone."""
+    _listen()
+    tops = {name.partition(".")[0] for name in sources}
+    ours = {top for top in tops if top == PACKAGE or top in _finder.given or not _elsewhere(top)}
+    for name, source in sources.items():
+        if name in _finder.given or whereabouts(name) is not None or name.partition(".")[0] not in ours:
+            continue
+        _finder.given |= {above: Source("", b"", package="") for above in _above(name)[:-1] if above not in sources}
+        _finder.given[name] = source
+
+
+def _listen() -> None:
+    if _finder not in sys.meta_path:
+        # first, as Python's own finders would take a module from a package's `__path__` under plain rules
+        sys.meta_path.insert(0, _finder)
+        sys.path_hooks.append(_Listing)
+
+
+def whereabouts(module: str) -> tuple[Folder, str] | None:
+    """Return the folder and the dotted name of a module that was imported from a user's files, else None."""
+    package, _, rest = module.partition(".")
+    root, _, dotted = rest.partition(".")
+    folder = _finder.roots.get(root) if package == PACKAGE else None
+    return None if folder is None or not dotted else (folder, dotted)

@@ -1,0 +1,196 @@
+"""What foreign objects keep from one call to the next, told apart by its value.
+
+In another process, where other clients were before, it would be something else: whatever a result may depend on has to
+be known to fedsim, as a buffer, a parameter or a client's state.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import sys
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping
+from copyreg import dispatch_table
+from enum import EnumType
+from hashlib import blake2b
+from itertools import count
+from random import Random
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, cast
+from zlib import crc32
+
+import numpy as np
+
+from fedsim.plugins.source_files import is_library
+
+LARGEST = 1 << 20
+"""Of a value that takes more bytes beside its arrays, its length and its beginning are looked at."""
+PLAIN = (
+    *(bool, int, float, complex, str, bytes, type(None)),
+    *(list, tuple, dict, set, frozenset, deque, SimpleNamespace, count),
+)
+"""Types whose values are data; so are arrays, tensors, modules and generators."""
+CODE = (FunctionType, BuiltinFunctionType, MethodType, ModuleType, type)
+
+
+def lasting(values: Mapping[str, Any], known: Collection[int] = ()) -> dict[str, bytes]:
+    """Return a digest of each value by name.
+
+    Arrays count whole, what nobody can look into, such as an open file, by its type alone.
+
+    `known` are ids of objects, such as a module's parameters, whose values do not count.
+
+    >>> one, other = lasting({"a": [1, 2], "b": None}), lasting({"a": [1, 3], "b": None})
+    >>> one["a"] == other["a"], one["b"] == other["b"]
+    (False, True)
+    """
+    return {name: _digest(value, known) for name, value in values.items()}
+
+
+def differing(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> list[str]:
+    """Return the names of what is new or no longer the same."""
+    return [name for name, value in after.items() if before.get(name) != value]
+
+
+def behind(owner: Any) -> dict[str, bytes]:
+    """Return digests of the variables of the files behind an object or a function, by name."""
+    return {f"{name} in {file}": one for file, held in _variables(owner) for name, one in lasting(held).items()}
+
+
+def _variables(owner: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield (name, variables) of the file that an object's class, or a function, is written in, and of all it imports.
+
+    Only a user's own files count; the attributes of their classes are variables, too.
+    """
+    first = getattr(owner if isinstance(owner, FunctionType) else type(owner), "__module__", None)
+    waiting, seen = [first], set()
+    while waiting:
+        name = waiting.pop()
+        if not name or name in seen or is_library(file := _file(name)):
+            continue
+        seen.add(name)
+        held = dict(vars(sys.modules[name]))
+        classes = (one for one in held.values() if isinstance(one, type) and one.__module__ == name)
+        # an enumeration notes combinations of its members as it meets them
+        spaces = {f"{one.__name__}.": vars(one) for one in classes if not isinstance(one, EnumType)}
+        yield (
+            os.path.basename(file),
+            {
+                f"{space}{key}": one
+                for space, names in ({"": held} | spaces).items()
+                for key, one in names.items()
+                if not key.startswith("__") and (is_data(one) or is_own(one))
+            },
+        )
+        waiting += [
+            one.__name__ if isinstance(one, ModuleType) else one.__module__
+            for one in held.values()
+            if isinstance(one, CODE) and not isinstance(one, MethodType | BuiltinFunctionType)
+        ]
+
+
+def is_data(value: Any) -> bool:
+    """Return whether a value is plain, or an array, a tensor, a module or a generator of numbers."""
+    if isinstance(value, (*PLAIN, np.ndarray, np.generic, np.random.Generator, Random)):
+        return True
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(value, torch.Tensor | torch.nn.Module | torch.Generator)
+
+
+def is_own(value: Any) -> bool:
+    """Return whether a value's class is written in a file of the user's."""
+    return not is_library(_file(type(value).__module__))
+
+
+def _file(module: str) -> str:
+    return getattr(sys.modules.get(module), "__file__", None) or "<none>"
+
+
+def _digest(value: Any, known: Collection[int]) -> bytes:
+    for fast in (True, False):
+        sink = _Sink()
+        reader = _Reader(sink, known)
+        # without the memo equal values give equal bytes, whoever else holds their parts; circles need it
+        reader.fast = fast
+        try:
+            reader.dump(value)
+        except _LargeError:
+            sink.digest.update(str(len(value) if hasattr(value, "__len__") else "").encode())
+        except Exception:  # a circle
+            continue
+        return sink.digest.digest()
+    return b""
+
+
+class _LargeError(Exception):
+    """A value has more bytes than are looked at."""
+
+
+class _Sink:
+    def __init__(self) -> None:
+        self.digest, self.size = blake2b(digest_size=16), 0
+
+    def write(self, data: Any) -> None:
+        self.size += len(data)
+        if self.size > LARGEST:
+            raise _LargeError
+        self.digest.update(data)
+
+
+class _Reader(pickle.Pickler):
+    """Reads a value as pickle does, but code by where it is written, and arrays and tensors by a checksum."""
+
+    def __init__(self, sink: _Sink, known: Collection[int]) -> None:
+        super().__init__(sink, protocol=5)
+        self._known, self._torch = known, cast(Any, sys.modules.get("torch"))
+        self._read: dict[int, tuple[Any, int]] = {}
+
+    def reducer_override(self, value: Any) -> Any:
+        """Return what is read of an object; pickle asks for none of the plain ones, which makes these fast."""
+        if value is tuple or type(value) in dispatch_table:  # of tuples the answers below are made
+            return NotImplemented
+        if id(value) in self._known:
+            return tuple, (("same", id(value)),)
+        if isinstance(value, CODE):
+            # a function that is made anew in every call is the same one
+            code = getattr(value, "__code__", None)
+            place = None if code is None else (code.co_filename, code.co_firstlineno)
+            return tuple, ((getattr(value, "__qualname__", value.__name__), place),)
+        try:
+            found = self._held(value)
+        except Exception:  # a lock, an open file
+            found = type(value).__qualname__
+        return (tuple, ((found,),)) if isinstance(found, str) else found
+
+    def _held(self, value: Any) -> Any:
+        if isinstance(value, np.memmap) and not value.flags.writeable:  # nobody can change it, and it may be huge
+            return "mapped"
+        if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+            return tuple, ((value.dtype.str, value.shape, self._sum(value)),)
+        torch = self._torch
+        if torch is not None and isinstance(value, torch.Tensor):
+            return tuple, ((str(value.dtype), tuple(value.shape), self._sum(value)),)
+        if torch is not None and isinstance(value, torch.Generator):
+            return tuple, ((_checksum(value.get_state().numpy()),),)
+        if torch is not None and isinstance(value, torch.nn.Module):
+            # without its mode, which is set before it is used, and a dozen empty tables
+            kept = {n: v for n, v in vars(value).items() if n != "training" and (not isinstance(v, dict) or v)}
+            return tuple, ((kept,),)
+        return value.__reduce_ex__(5)
+
+    def _sum(self, value: Any) -> int:
+        if id(value) not in self._read:
+            held = value
+            if not isinstance(value, np.ndarray):
+                held = value.detach().cpu().contiguous().reshape(-1).view(self._torch.uint8).numpy()
+            self._read[id(value)] = value, _checksum(held)  # held, as another may get its id
+        return self._read[id(value)][1]
+
+
+def _checksum(values: np.ndarray[Any, Any]) -> int:
+    flat = np.ascontiguousarray(values).reshape(-1).view(np.uint8)
+    if flat.nbytes <= LARGEST:
+        return crc32(flat.data)
+    words = flat[: flat.nbytes // 4096 * 4096].view(np.uint64).reshape(-1, 512)
+    return crc32(flat[words.nbytes :].data, crc32(words.sum(axis=1).data))

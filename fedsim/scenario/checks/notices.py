@@ -1,0 +1,108 @@
+"""What is allowed and hardly meant, and so told: worlds in which nobody ever takes part, and options without effect."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import prod
+
+from fedsim.compression.none import Nothing
+from fedsim.core import Problem, ScenarioError, Strategy, World
+from fedsim.scenario.checks.triggers import defaults
+from fedsim.scenario.scenario import Scenario
+from fedsim.scenario.sections import MemoryOptions
+from fedsim.scenario.tree import nearest
+
+
+def why_nobody(scenario: Scenario, num_clients: int | None = None) -> tuple[str, str] | None:
+    """Return (section, reason) when it is certain that nobody takes part in any round, None when somebody may.
+
+    `num_clients` is what the data said, where the scenario does not.
+    """
+    count = num_clients if scenario.num_clients is None else scenario.num_clients
+    if count is None:
+        return None
+    world = World(scenario.seed, count, folder=scenario.folder)
+    try:
+        why = scenario.participation.nobody_comes(world, scenario.rounds)
+        if why is not None:
+            return "participation", why
+        return _nobody_in_time(scenario, world)
+    except ScenarioError:  # a problem of its own, told when the run is put together
+        return None
+
+
+def _nobody_in_time(scenario: Scenario, world: World) -> tuple[str, str] | None:
+    devices, steps = scenario.devices, scenario.client.local_steps
+    # with jitter, somebody may be quick enough by chance
+    if devices is None or devices.deadline_s is None or devices.jitter or steps is None:
+        return None
+    fastest = steps / float(devices.clock(world).steps_per_s.max())
+    if fastest <= devices.deadline_s:
+        return None
+    text = f"the fastest device needs {fastest:g} s for {steps} steps, and deadline_s is {devices.deadline_s:g}"
+    return "devices", f"{text}: raise deadline_s, or steps_per_s"
+
+
+def _idle(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield options that change nothing beside the others, with the reason."""
+    probe, uplink, rule, stop = scenario.probe, scenario.uplink, scenario.strategy, scenario.stop
+    if probe is not None and probe.every > scenario.rounds:
+        yield ("probe", "every"), f"nothing is probed: there are {scenario.rounds} rounds"
+    if isinstance(uplink, Nothing) and uplink.feedback != "none":
+        yield ("uplink", "feedback"), "has nothing to make up for: codec is none"
+    inner = rule.rule  # of clusters, that of each
+    half = inner is not None and (inner.memories or inner.corrected_by() is not None)
+    if not (rule.remembers or half or uplink or probe or scenario.compare):
+        for key, usual in defaults(MemoryOptions).items():
+            if getattr(scenario.memory, key) != usual:
+                yield ("memory", key), f"{rule.name} remembers nothing of its clients"
+    if stop is not None and stop.worse_than and min(stop.worse_than)[0] > scenario.rounds:
+        yield ("stop", "worse_than"), f"none of its rounds comes: there are {scenario.rounds}"
+    if stop is not None and stop.patience is not None:
+        every = scenario.evaluate.every if str(stop.metric).startswith("test_") else 1
+        between = (scenario.rounds - 1) // every + len(stop.worse_than or ())
+        if stop.patience > between:
+            yield ("stop", "patience"), f"never runs out: {between} evaluations come between the first and the last"
+    yield from ((("strategy", key), text) for key, text in _idle_in(rule))
+
+
+def _idle_in(rule: Strategy) -> Iterator[tuple[str, str]]:
+    """Yield the options of a strategy that change nothing beside its others."""
+    divides_by = getattr(rule, "normalise", "inverse_probability")
+    if divides_by != "inverse_probability" and getattr(rule, "probabilities", "known") != "known":
+        yield "probabilities", f"is for `normalise: inverse_probability`; normalise is {divides_by}"
+
+
+def _idle_lines(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield what lines of a comparison say in vain."""
+    variants = scenario.origin.variants if scenario.origin is not None else ()
+    for one in variants:
+        for path, text in _idle(one.scenario):
+            if ".".join(path) in one.says:
+                yield ("compare", str(one.position), *path), text
+    rules, taken = scenario.compare or (), {one.position for one in variants}
+    places = (place for place in range(len(rules) + len(taken)) if place not in taken)
+    for place, rule in zip(places, rules, strict=False):
+        yield from ((("compare", str(place), key), text) for key, text in _idle_in(rule))
+
+
+def _left_out(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield the runs that one run is none of."""
+    search = scenario.origin.search if scenario.origin is not None else None
+    if scenario.sweep or search is not None:
+        count = prod(map(len, (scenario.sweep or {}).values())) if search is None else search.how.trials
+        what = "runs" if search is None else "trials"
+        yield ("sweep",), f"is left out, and one run made without it; `fedsim sweep` makes these {count:,} {what}"
+
+
+def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
+    """Yield what is allowed in a scenario and hardly meant, each with its place; `alone` where it makes one run."""
+    if scenario.origin is None:
+        return
+    found, told = why_nobody(scenario), [*_idle(scenario), *(_left_out if alone else _idle_lines)(scenario)]
+    if found is not None:
+        section, why = found
+        told.append(((section,), f"nobody takes part in any of {scenario.rounds:,} rounds; {why}"))
+    for path, text in told:
+        place, origin = nearest(scenario.origin.tree, path).place, scenario.origin
+        yield Problem(place.file or origin.file, place.line, place.column, ".".join(path), f"warning: {text}")

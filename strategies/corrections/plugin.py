@@ -1,0 +1,35 @@
+"""Custom drift corrections: a user's frozen dataclass derived from `Correction`."""
+
+from __future__ import annotations
+
+from fedsim.core.correction import Correction
+from fedsim.plugins.extension_point import Door, derived, made
+from fedsim.plugins.reference import Thing
+
+CALLED = (
+    "begin",
+    "remember",
+    "start",
+    "order",
+    "ask",
+    "step",
+    "problems",
+    "problems_in",
+    "memory_means",
+    "regrouped",
+    "known",
+)
+"""What the engine calls of a correction; what fails in there is told with its own file and line."""
+
+
+def config(door: Door, thing: Thing) -> type:
+    """Return a user's correction as the config class `correction: {name: ...}`: itself, called by its reference."""
+    cls = derived(door, thing, Correction, "a correction has start and step")
+    return made(door, thing, "name", cls, guard=CALLED)
+
+
+DOOR = Door(
+    "fedsim.corrections",
+    "a correction: a frozen dataclass derived from fedsim.core.Correction, with start and step",
+    config,
+)

@@ -1,0 +1,110 @@
+"""Strategies that are not ours: a user's own frozen dataclass `Rule`, or a `Gossip` of its own kind."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from functools import wraps
+from typing import Any
+
+import numpy as np
+
+from fedsim.core.contracts import Cohort, Dot, LinearSum, Rule, Sums, Vector
+from fedsim.plugins.errors import ForeignError, guarded
+from fedsim.plugins.extension_point import Door, derived, made, refuse
+from fedsim.plugins.reference import Thing
+from fedsim.strategies.gossip import Gossip
+
+CALLED = {"start": ("params", "population"), "ask": ("state", "cohort"), "step": ("state", "cohort", "sums")}
+"""What the engine calls of a rule, with what."""
+PEERS = {"start": ("world",), "turns": ("state", "world", "round", "present")}
+FLOWERS = (
+    "is a Flower strategy: those that ship with Flower are `{name: stock, flower: FedAdam}` here, and one of your own "
+    "runs in its app, by `fedsim flower-app PATH --participation ...`"
+)
+ALWAYS = ("problems", "needs_probabilities", "needs_coins", "diagnostics", "memory_mean")
+
+
+def config(door: Door, thing: Thing) -> type:
+    """Return a user's rule as the config class `strategy: {name: ...}`: the rule itself, called by its reference."""
+    whose = thing.target if isinstance(thing.target, type) else type(thing.target)
+    if any(base.__module__.startswith("flwr.") for base in whose.__mro__):
+        raise refuse(door, thing, FLOWERS)
+    cls = derived(door, thing, (Rule, Gossip), "a rule has start, ask and step")
+    called = CALLED if issubclass(cls, Rule) else PEERS
+    for name, arguments in called.items():
+        try:
+            inspect.signature(getattr(cls, name)).bind(None, *arguments)  # None for self: the function is not bound yet
+        except TypeError:
+            given = inspect.signature(getattr(cls, name))
+            raise refuse(door, thing, f"has {name}{given}; it is called with ({', '.join(arguments)})") from None
+    checked = {"ask": _asking(thing, cls), "step": _stepping(thing, cls)} if issubclass(cls, Rule) else {}
+    return made(door, thing, "name", cls, methods=checked, guard=[*called, *ALWAYS])
+
+
+def _asking(thing: Thing, cls: type[Rule]) -> Callable[..., Any]:
+    """Return a rule's `ask` that refuses what no sum can be formed of."""
+    ask = guarded(cls.ask, str(thing.text))
+
+    @wraps(cls.ask)
+    def asking(self: Rule, state: Any, cohort: Cohort) -> Any:
+        found = ask(self, state, cohort)
+        if not isinstance(found, Mapping):
+            raise _wrong(thing, f"ask must return sums by name, got {type(found).__name__}")
+        for name, one in found.items():
+            if not isinstance(one, LinearSum | Dot):
+                raise _wrong(thing, f"ask: {name!r} must be a LinearSum(coefficients) or a Dot, got {_told(one)}")
+            coefficients = (one.fresh, one.stale) if isinstance(one, LinearSum) and one.over == "cohort" else ()
+            for given in coefficients:
+                if given is not None and np.shape(given) != (len(cohort),):
+                    text = f"of shape {np.shape(given)} for {len(cohort)} clients"
+                    raise _wrong(thing, f"ask: {name!r} has coefficients {text}")
+            if one.reads and not self.remembers:
+                text = "the deltas that clients sent last, which they keep where the class says remembers = True"
+                raise _wrong(thing, f"ask: {name!r} counts {text}")
+        return found
+
+    return asking
+
+
+def _stepping(thing: Thing, cls: type[Rule]) -> Callable[..., Any]:
+    """Return a rule's `step` that refuses what cannot be added to the parameters."""
+    step = guarded(cls.step, str(thing.text))
+
+    @wraps(cls.step)
+    def stepping(self: Rule, state: Any, cohort: Cohort, sums: Sums) -> Any:
+        found = step(self, state, cohort, sums)
+        if not isinstance(found, tuple) or len(found) != 2:
+            raise _wrong(thing, f"step must return (state, update), got {_told(found)}")
+        # d; a Dot's sum has length 1, and where there are these alone they do not tell it
+        length, shape = max((np.size(one) for one in sums.values()), default=1), np.shape(found[1])
+        if found[1] is not None and (len(shape) != 1 or shape[0] != length > 1):
+            raise _wrong(thing, f"step: the update must be of shape ({length},) or None, got {_told(found[1])}")
+        if found[1] is not None and (bad := _spoilt(found[1], sums)):
+            raise _wrong(thing, f"step: {bad} of {np.size(found[1])} numbers of the update are not finite")
+        return found
+
+    return stepping
+
+
+def _spoilt(update: Vector, sums: Sums) -> int:
+    """Return how many numbers of an update are not finite though all of the sums are."""
+    bad = np.size(update) - int(np.isfinite(update).sum())
+    # what diverged before is not the rule's fault
+    return bad if bad and all(np.isfinite(one).all() for one in sums.values()) else 0
+
+
+def _told(value: Any) -> str:
+    return f"shape {value.shape}" if isinstance(value, np.ndarray) else type(value).__name__
+
+
+def _wrong(thing: Thing, text: str) -> ForeignError:
+    return ForeignError(f"{thing.text}: {thing.place}: {text}")
+
+
+DOOR = Door(
+    "fedsim.strategies",
+    "a strategy: a frozen dataclass derived from fedsim.core.Rule, with start, ask and step",
+    config,
+)
+"""How a reference stands under `strategy: {name: ...}`."""

@@ -1,0 +1,162 @@
+"""Chance in foreign code: a seed makes it repeat, without one it is refused with its line."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+import fedsim
+from fedsim.core import FedsimError
+from fedsim.data.plugin import DOOR
+from fedsim.models.modules import generators
+from fedsim.plugins.content_hash import digest_of
+from fedsim.plugins.randomness import UnseededError, keyed, no_unseeded
+from fedsim.plugins.reference import Object
+
+CODE = """
+import random
+
+import numpy as np
+from torch import nn
+
+
+def unseeded(input_shape, num_classes):
+    np.random.default_rng().normal()
+    return nn.Linear(input_shape[0], num_classes)
+
+
+def drawn(seed):
+    return {"x": np.random.normal(size=(60, 2)), "y": np.arange(60) % 2}
+
+
+def from_nowhere():
+    return {"x": np.random.default_rng().normal(size=(60, 2)), "y": np.arange(60) % 2}
+
+
+class Some:
+    def __init__(self, world):
+        self.n = world.num_clients
+
+    def cohort(self, round):
+        return np.flatnonzero(np.random.random(self.n) < 0.5)
+
+
+class Anybody(Some):
+    def cohort(self, round):
+        return [random.Random().randrange(self.n)]
+"""
+WORLD: dict[str, Any] = {
+    "name": "chance",
+    "rounds": 3,
+    "data": {"dataset": "./mine.py:drawn", "clients": 6},
+    "model": {"name": "linear"},
+    "client": {"local_steps": 1},
+    "participation": {"kind": "./mine.py:Some"},
+}
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> dict[str, Any]:
+    (tmp_path / "mine.py").write_text(CODE)
+    return WORLD | {"folder": str(tmp_path)}
+
+
+def test_global_generators_are_keyed_and_put_back(world: dict[str, Any], tmp_path: Path) -> None:
+    before = random.getstate(), np.random.get_state()[1].tobytes()  # type: ignore[index]  # noqa: NPY002
+    first = fedsim.run(world, out=tmp_path / "first")
+    assert (random.getstate(), np.random.get_state()[1].tobytes()) == before  # type: ignore[index]  # noqa: NPY002
+    np.random.seed(5)  # noqa: NPY002 - whatever the process has drawn before
+    again = fedsim.run(world, out=tmp_path / "again")
+    other = fedsim.run(world, seed=7, out=tmp_path / "other")
+    for key in ("params_sha256", "schedule_hash"):
+        assert first.summary[key] == again.summary[key] != other.summary[key]
+    assert len(set(first.rounds.query("metric == 'cohort_size'")["value"])) > 1  # another draw in another round
+
+
+@pytest.mark.parametrize(
+    ("changes", "line"),
+    [
+        ({"model": {"name": "./mine.py:unseeded"}}, 9),
+        ({"data": {"dataset": "./mine.py:from_nowhere", "clients": 6}}, 18),
+        ({"participation": {"kind": "./mine.py:Anybody"}}, 31),
+    ],
+)
+def test_what_asks_the_system_is_refused_with_its_line(
+    changes: dict[str, Any], line: int, world: dict[str, Any], tmp_path: Path
+) -> None:
+    with pytest.raises(FedsimError, match=rf"mine\.py:{line}: UnseededError: .* gives other numbers every time"):
+        fedsim.run(world | changes, out=tmp_path / "run")
+
+
+class Noisy:
+    """Items that are drawn."""
+
+    def __len__(self) -> int:
+        return 20
+
+    def __getitem__(self, place: int) -> Any:
+        return [np.random.normal(), random.random(), torch.rand(()).item()], place % 2  # noqa: NPY002
+
+
+@pytest.mark.parametrize("given", [Noisy, Noisy()], ids=["class", "object"])
+def test_drawn_items_of_a_dataset_follow_the_seed(given: Any) -> None:
+    found = DOOR.choose(Object(given), ".")(clients=2)
+    first, again, other = (found.load(seed).x for seed in (1, 1, 2))
+    np.testing.assert_array_equal(first, again)
+    assert not np.isin(other, first).any()
+    assert digest_of(Noisy()) == digest_of(Noisy())
+
+
+UNSEEDED: tuple[Callable[[], Any], ...] = (
+    lambda: random.Random(),
+    lambda: random.Random(1).seed(),
+    lambda: random.seed(),
+    lambda: np.random.seed(),  # noqa: NPY002
+    lambda: np.random.RandomState(),
+    lambda: np.random.default_rng(),
+    lambda: np.random.SeedSequence(),
+    lambda: np.random.Philox(),  # without a key
+    lambda: torch.seed(),
+    lambda: torch.random.seed(),
+)
+
+
+@pytest.mark.parametrize("ask", UNSEEDED)
+def test_every_way_to_ask_the_system_is_refused_inside_alone(ask: Callable[[], Any]) -> None:
+    with keyed(1):  # which puts the global generators back
+        with no_unseeded(), pytest.raises(UnseededError):
+            ask()
+        ask()
+
+
+def test_what_has_a_seed_or_a_key_may_be_made() -> None:
+    with keyed(1), no_unseeded():
+        random.seed(1)
+        random.Random(1)
+        np.random.default_rng(1)
+        np.random.Philox(key=1)
+
+
+@pytest.mark.parametrize("block", [generators.kept, lambda: keyed(1)])
+def test_an_evaluation_in_another_thread_waits_for_the_generators(
+    block: Callable[[], AbstractContextManager[None]],
+) -> None:
+    def drawn() -> float:
+        with keyed(2):
+            return random.random()
+
+    alone = drawn()
+    with ThreadPoolExecutor(1) as other:
+        with block():
+            found = other.submit(drawn)
+            with pytest.raises(TimeoutError):
+                found.result(0.05)
+        assert found.result() == alone

@@ -1,0 +1,133 @@
+"""A server optimiser and a sink of one's own, by reference."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import fedsim
+from fedsim.api import read
+from fedsim.core import ScenarioError
+from fedsim.plugins.reference import find
+from fedsim.scenario import scenario_hash
+
+CODE = """
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from fedsim.core import Correction, LinearSum, Rule
+from fedsim.optimizers.server import Transform
+
+
+@dataclass(frozen=True, kw_only=True)
+class Part(Transform):
+    by: float = 0.5
+
+    def init(self, params):
+        return 0
+
+    def apply(self, state, update, server):
+        update *= self.by
+        return state + 1, update
+
+
+@dataclass(frozen=True, kw_only=True)
+class Half(Correction):
+    def start(self, params, population):
+        return None
+
+    def step(self, state, cohort, sums, update):
+        update *= 0.5
+        return None, update
+
+
+@dataclass(frozen=True, kw_only=True)
+class Mean(Rule):
+    def start(self, params, population):
+        return None
+
+    def ask(self, state, cohort):
+        return {"sum": LinearSum(np.ones(len(cohort)))}
+
+    def step(self, state, cohort, sums):
+        (total,) = sums.values()
+        total /= max(1, len(cohort))
+        return None, total
+
+
+class Counts:
+    def __init__(self, run_folder):
+        self.file = Path(run_folder) / "counted.txt"
+
+    def write(self, events):
+        with self.file.open("a") as stream:
+            stream.writelines("." for _ in events)
+"""
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> dict[str, Any]:
+    (tmp_path / "mine.py").write_text(CODE)
+    return {
+        "name": "mine",
+        "rounds": 3,
+        "data": {"dataset": "quadratic", "centers": [[0.0], [4.0]]},
+        "model": {"name": "point", "init": [1.0]},
+        "client": {"local_steps": 1, "lr": 0.5},
+        "folder": str(tmp_path),
+    }
+
+
+def test_a_part_of_the_update_is_a_smaller_rate_and_a_sink_of_ones_own_hears_it(
+    world: dict[str, Any], tmp_path: Path
+) -> None:
+    server = {"name": "fedavg", "server_optimizer": {"kind": "./mine.py:Part", "by": 0.25}}
+    part = fedsim.run(world | {"strategy": server, "metrics": {"sinks": ["./mine.py:Counts"]}}, out=tmp_path / "part")
+    rate = fedsim.run(world | {"strategy": {"name": "fedavg", "server_lr": 0.25}}, out=tmp_path / "rate")
+    assert part.summary["params_sha256"] == rate.summary["params_sha256"]
+    assert part.summary["scenario_hash"] != rate.summary["scenario_hash"]
+    assert len((tmp_path / "part" / "counted.txt").read_text()) > 3
+
+
+@pytest.mark.parametrize(
+    ("mine", "ours"),
+    [
+        ({"name": "mifa", "server_optimizer": "./mine.py:Part"}, {"name": "mifa", "server_lr": 0.5}),
+        ({"name": "mifa", "correction": "./mine.py:Half"}, {"name": "mifa", "server_lr": 0.5}),
+        ({"name": "./mine.py:Mean", "correction": "feddyn"}, {"name": "fedavg", "correction": "feddyn"}),
+    ],
+)
+def test_what_writes_in_place_writes_to_nothing_of_ours(
+    mine: dict[str, Any], ours: dict[str, Any], world: dict[str, Any], tmp_path: Path
+) -> None:
+    one, other = (fedsim.run(world | {"strategy": it}, out=tmp_path / str(n)) for n, it in enumerate((mine, ours)))
+    assert one.summary["params_sha256"] == other.summary["params_sha256"]
+
+
+def test_an_object_inside_of_an_object_is_what_its_references_say(world: dict[str, Any], tmp_path: Path) -> None:
+    mean, part = (find(f"./mine.py:{name}", str(tmp_path), "").target for name in ("Mean", "Part"))
+    server = {"name": "./mine.py:Mean", "server_optimizer": {"kind": "./mine.py:Part", "by": 0.25}}
+    written = read(world, {"strategy": server})
+    given = read(world, {"strategy": mean(server_optimizer=part(by=0.25))})
+    assert given.strategy.server_optimizer.by == 0.25
+    assert scenario_hash(given) == scenario_hash(written)
+    changed = read(given, {"strategy__server_optimizer__by": 0.5})
+    assert changed.strategy.server_optimizer.by == 0.5
+    both = read(world, {"strategy": mean(server_optimizer=part()), "strategy__server_optimizer__by": 0.25})
+    assert both.strategy == given.strategy
+
+
+@pytest.mark.parametrize(
+    ("given", "told"),
+    [
+        ({"kind": "./mine.py:Part", "bye": 1.0}, r"server_optimizer.bye: unknown key; did you mean 'by'\?"),
+        ({"kind": "./mine.py:Counts"}, r"must be a server optimiser: .*: the class Counts is not"),
+        ({"kind": "./mine.py:Parts"}, r"did you mean 'Part'\?"),
+    ],
+)
+def test_mistakes_are_told(given: dict[str, Any], told: str, world: dict[str, Any]) -> None:
+    with pytest.raises(ScenarioError, match=told):
+        fedsim.run(world | {"strategy": {"name": "fedavg", "server_optimizer": given}})
