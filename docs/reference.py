@@ -1,4 +1,4 @@
-"""Write the pages that only repeat what the program knows: scenario, strategies, participation, metrics, the README.
+"""Write the pages that only repeat what the program knows: scenario, strategies, participation, metrics.
 
 python docs/reference.py
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import inspect
 import json
 import re
-import tomllib
 from collections import deque
 from collections.abc import Iterator, Mapping
 from importlib import import_module
@@ -58,8 +57,8 @@ SECTION = """\
 STRATEGIES = """\
 # Strategies
 
-*Written by `python docs/reference.py` from the modules in `strategies/` and `fedsim/optimizers/server/`; do not edit it by
-hand.*
+*Written by `python docs/reference.py` from the modules in `strategies/` and `fedsim/optimizers/server/`;
+do not edit it by hand.*
 
 Once for all of them:
 
@@ -153,18 +152,7 @@ def pages() -> dict[str, str]:
         ),
         "participation.md": "\n".join([PARTICIPATION, *(_part(title, found) for title, found in world.items())]),
         "metrics.md": METRICS_PAGE + "".join(map(_metric, METRICS.values())),
-        "../deploy/README.md": published(),
     }
-
-
-def published() -> str:
-    """Return the README as a package index shows it: every relative link absolute."""
-    project = tomllib.loads((FOLDER.parent / "pyproject.toml").read_text())["project"]
-    home = project["urls"]["Repository"]
-    raw = home.replace("https://github.com/", "https://raw.githubusercontent.com/") + "/main/"
-    text = (FOLDER.parent / "README.md").read_text()
-    text = re.sub(r"(!\[[^\]]*\]\()(?!https?:)", rf"\g<1>{raw}", text)
-    return re.sub(r"((?<!!)\[[^\]]*\]\()(?!https?:|#)", rf"\g<1>{home}/blob/main/", text)
 
 
 def scenario(schema: Node) -> dict[str, str]:
