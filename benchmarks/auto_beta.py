@@ -2,7 +2,8 @@
 
     python -m benchmarks.auto_beta --seeds 10
 
-It makes the table of docs/variance.md. Finished runs lie in `--out` and are not repeated. A run is judged by its test
+It makes the table of docs/explanation/bias-and-variance.md.
+Finished runs lie in `--out` and are not repeated. A run is judged by its test
 accuracy, the mean of the last three evaluations; all betas of a seed see the same data, first parameters and absences.
 """
 

@@ -1,4 +1,4 @@
-"""Where every rule under every correction ends on a problem whose optimum is 3: the table of docs/corrections.md.
+"""Run every strategy with every correction on a quadratic problem, for docs/explanation/client-drift.md.
 
     python -m benchmarks.corrections
 

@@ -1,4 +1,4 @@
-"""Five rules under three corrections in six worlds, paired over seeds: the tables of docs/choosing.md.
+"""Compare strategies under six participation patterns, for docs/explanation/choosing-a-strategy.md.
 
     python -m benchmarks.worlds --seeds 5 --rounds 100
 

@@ -27,12 +27,12 @@ HEAD = """\
 *Written by `python docs/api.py` from signatures and docstrings; do not edit it by hand.*
 
 `import fedsim` loads neither torch nor Ray; what is asked for is loaded when it is asked for. Scenarios and their keys
-are on [pages of their own](scenario.md), code that a scenario names in [Code of your own](own-code.md).
+are on [pages of their own](configuration.md), code that a scenario names in [Code of your own](../how-to/plugins.md).
 """
 ROOMS = {
     "fedsim": "What `import fedsim` gives.",
     "What they return": "Results, beside `fedsim.Run`. In a notebook each shows itself as a table.",
-    "fedsim.flower": "For a ServerApp of your own: [Flower, both ways](flower.md).",
+    "fedsim.flower": "For a ServerApp of your own: [Flower, both ways](../how-to/flower.md).",
     "fedsim.core": "The contracts that strategies, processes and local work are written against.",
 }
 SECTION = re.compile(r"^(Parameters|Attributes|Returns|Raises|Examples)\n-+$", re.MULTILINE)
@@ -55,7 +55,7 @@ def pages() -> dict[str, str]:
         # functions first, then classes, then names of types
         ordered = sorted(members.items(), key=lambda member: (_order(member[1]), member[0].lower()))
         parts += [_member(prefix + name, thing) for name, thing in ordered]
-    return {"api.md": "\n".join(parts)}
+    return {"reference/python-api.md": "\n".join(parts)}
 
 
 def _order(thing: Any) -> int:

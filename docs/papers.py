@@ -19,7 +19,7 @@ from fedsim.study.reproduce import read_about, shelf
 
 FOLDER = Path(__file__).parent
 KEPT = FOLDER / "cards"
-PAGE = FOLDER / "papers.md"
+PAGE = FOLDER / "reference" / "paper-reproductions.md"
 INTRO = """\
 # What the papers claim, and what was found
 
@@ -41,7 +41,7 @@ two evaluations a target was reached is not known, and intervals of rounds are a
 it no difference can be formed, and the log-rank test decides. Every claim is judged by itself: of twenty claims that
 are neither true nor false one is decided by chance.
 
-A card of your own is a scenario with a section `card:` ([its keys](scenario/card.md)), and is run by its path. Each
+A card of your own is a scenario with a section `card:` ([keys](configuration/card.md)), and is run by its path. Each
 card says what differs from the paper. What a paper prints stands beside what was found only where it was read: so far
 for none of these cards, whose papers' tables were not at hand.
 
@@ -106,7 +106,7 @@ def _parts(one: Mapping[str, Any]) -> Iterator[str]:
     yield (
         f"The {one['form']} form, seeds {', '.join(map(str, seeds))}: {hours['spent']:.2g} hours on {hours['cores']} "
         f"cores (expected on two: full {expected['full']:g}, quick {expected['quick']:g}). All that was found, with "
-        f"hashes of data and schedules: [{one['card']}.json](cards/{one['card']}.json)."
+        f"hashes of data and schedules: [{one['card']}.json](../cards/{one['card']}.json)."
     )
     rows = [(markdown(c["says"]), _verdict(c), _difference(c), markdown(_checked(c))) for c in one["claims"]]
     yield _table(("claim", "verdict", "difference", "checked"), rows)

@@ -122,7 +122,7 @@ class Scenario:
     sweep: Annotated[Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]], MinLen(1)] | None = None
     """Dotted keys and the values each takes; the grid of all combinations is run by `fedsim sweep`. With `search: tpe`
     or `search: random` beside them values are drawn, from ranges too: `client.lr: {low: 0.001, high: 1, log: true}`;
-    [how](studies.md#a-search)."""
+    [how](how-to/compare-and-tune.md)."""
     card: Card | None = None
     """What makes this the set-up of a paper, for `fedsim reproduce`: source, claims, a quick form."""
     figure: Figure | None = None

@@ -11,7 +11,7 @@ import pytest
 from fedsim.cli import main
 from tests.docs.test_pages import ROOT, blocks
 
-TROUBLE = (ROOT / "docs" / "troubleshooting.md").read_text()
+TROUBLE = (ROOT / "docs" / "how-to/troubleshooting.md").read_text()
 ENDS = [
     pytest.param(int(code), text, id=code)
     for code, section in re.findall(r"^## (\d+):(.*?)(?=^## |\Z)", TROUBLE, re.MULTILINE | re.DOTALL)
@@ -25,7 +25,7 @@ def test_the_commands_of_the_troubled_end_as_the_page_says(
     code: int, shown: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    Path("s.yaml").write_text(blocks(ROOT / "docs" / "troubleshooting.md", "yaml")[0])
+    Path("s.yaml").write_text(blocks(ROOT / "docs" / "how-to/troubleshooting.md", "yaml")[0])
     command, *said = shown.splitlines()
     assert main(shlex.split(command)[2:]) == code
     # how much memory and disk there is differs from machine to machine
@@ -35,7 +35,7 @@ def test_the_commands_of_the_troubled_end_as_the_page_says(
 
 @pytest.mark.slow
 def test_fedsims_half_of_the_same_task_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = ROOT / "docs" / "coming-from.md"
+    page = ROOT / "docs" / "how-to/migrate.md"
     monkeypatch.chdir(tmp_path)
     Path("coming.yaml").write_text(blocks(page, "yaml")[0])
     names: dict[str, object] = {}

@@ -81,7 +81,7 @@ def strategy_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
 
 @pytest.mark.slow
 def test_the_strategy_of_the_page_is_found_checked_and_run(strategy_folder: Path) -> None:
-    page = ROOT / "docs" / "extending.md"
+    page = ROOT / "docs" / "how-to/custom-strategy.md"
     (code,), (text,) = blocks(page, "python"), blocks(page, "yaml")
     (strategy_folder / "fading.py").write_text(code)
     assert "fading" in strategies.catalogue()
@@ -95,7 +95,7 @@ def test_the_strategy_of_the_page_is_found_checked_and_run(strategy_folder: Path
 
 
 def test_the_metric_of_the_page_has_a_column(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (code,) = blocks(ROOT / "docs" / "extending.md", "py")
+    (code,) = blocks(ROOT / "docs" / "how-to/custom-strategy.md", "py")
     (tmp_path / "coming.py").write_text(code)
     with monkeypatch.context() as patched:
         patched.setattr(measured, "__path__", [*measured.__path__, str(tmp_path)])
@@ -114,7 +114,7 @@ def test_the_metric_of_the_page_has_a_column(tmp_path: Path, monkeypatch: pytest
 
 @pytest.mark.slow
 def test_local_training_of_the_page_learns_and_every_key_of_it_counts(tmp_path: Path) -> None:
-    (text,) = blocks(ROOT / "docs" / "local-training.md", "yaml")
+    (text,) = blocks(ROOT / "docs" / "how-to/local-training.md", "yaml")
     scenario = yaml.safe_load(text)
     run = fedsim.run(scenario, out=tmp_path / "run")
     assert run.final["test_accuracy"] > 0.9
@@ -163,7 +163,7 @@ def test_the_readme_shows_the_measured_speeds() -> None:
 
 @pytest.mark.slow
 def test_the_runs_of_the_page_of_tasks_learn(tmp_path: Path) -> None:
-    page = ROOT / "docs" / "own-task.md"
+    page = ROOT / "docs" / "how-to/custom-loss-and-metrics.md"
     table, own = blocks(page, "python")
     load_diabetes(as_frame=True).frame.to_csv(tmp_path / "diabetes.csv", index=False)
     assert "load_diabetes(as_frame=True).frame.to_csv" in table

@@ -21,7 +21,7 @@ def test_every_formula_is_set_and_nothing_is_fetched_from_elsewhere(tmp_path: Pa
     pages = [
         path.relative_to(tmp_path) for path in tmp_path.rglob("*.html") if 'class="arithmatex"' in path.read_text()
     ]
-    assert Path("rules.html") in pages
+    assert Path("explanation/rules.html") in pages
     asked: list[str] = []
     with files(tmp_path) as address, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=browser_program(), args=[*OPTIONS], timeout=BUSY_MS)

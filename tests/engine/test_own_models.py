@@ -320,7 +320,7 @@ def test_an_example_runs_from_its_own_folder(name: str, tmp_path: Path) -> None:
 
 
 def test_the_module_of_the_page_runs_and_is_got_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = (ROOT / "docs" / "own-model.md").read_text()
+    page = (ROOT / "docs" / "how-to/custom-model.md").read_text()
     for file, language in (("net.py", "python"), ("scenario.yaml", "yaml")):
         (text,) = re.findall(rf"^```{language}\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
         (tmp_path / file).write_text(text)

@@ -1,4 +1,4 @@
-"""What a round sends is what docs/scaling.md says: by nodes, parameters and sums; not by clients, not by hosts."""
+"""The traffic of a round follows the formulas in docs/explanation/communication-cost.md."""
 
 from __future__ import annotations
 

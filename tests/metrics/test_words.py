@@ -67,7 +67,7 @@ def test_panels_of_the_page_have_no_titles_of_their_own() -> None:
 
 
 def test_the_docs_have_the_words_of_the_registry() -> None:
-    page = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference/metrics.md").read_text(encoding="utf-8")
     rows = dict(re.findall(r"^\| `([a-z0-9_]+)` \| ([^|]+) \|", page, re.MULTILINE))
     assert rows == {name: called(name) for name in rows}
     assert {*HEADLINES} <= rows.keys()

@@ -14,7 +14,7 @@ import fedsim
 from fedsim.core import ScenarioError
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "own-data.md").read_text()
+PAGE = (ROOT / "docs" / "how-to/your-own-data.md").read_text()
 BASE = {
     "name": "page",
     "rounds": 1,
