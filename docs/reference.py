@@ -50,7 +50,7 @@ A key without a default must be given. What stands in a section is on the sectio
 SECTION = """\
 # `{key}`
 
-*Written by `python docs/reference.py` from `fedsim schema`; do not edit it by hand. [All sections](../scenario.md).*
+*Written by `python docs/reference.py` from `fedsim schema`; do not edit it by hand. [All sections](../configuration.md).*
 
 {meaning}
 """
@@ -70,7 +70,7 @@ Once for all of them:
   server sees sums only.
 - An empty `S` is an event with a defined meaning for every strategy, not an error.
 
-[Update rules](rules.md) has them side by side, as equations. Under any of them what clients do may be
+[Update rules](../explanation/rules.md) has them side by side, as equations. Under any of them what clients do may be
 [corrected](#corrections), and any of these updates may be transformed before it is added:
 [server optimisers](#server-optimisers).
 """
@@ -78,7 +78,7 @@ CORRECTIONS = """\
 ## Corrections
 
 `correction: {name: ...}` stands under any strategy with a server model: what goes into every gradient while clients
-train, what each remembers for it, and what becomes of the rule's update. [Corrections](corrections.md) shows every rule
+train, what each remembers for it, and what becomes of the rule's update. [Corrections](../explanation/client-drift.md) shows every rule
 under every one of them, and what each costs.
 """
 TRANSFORMS = """\
@@ -140,7 +140,7 @@ def pages() -> dict[str, str]:
     }
     return {
         **scenario(json_schema()),
-        "strategies.md": "\n".join(
+        "reference/algorithms.md": "\n".join(
             [
                 STRATEGIES,
                 *(_chapter(name, found) for name, found in rules.items()),
@@ -150,8 +150,10 @@ def pages() -> dict[str, str]:
                 *(f"#{_chapter(f'kind: {kind}', found)}" for kind, found in optimisers.items()),
             ]
         ),
-        "participation.md": "\n".join([PARTICIPATION, *(_part(title, found) for title, found in world.items())]),
-        "metrics.md": METRICS_PAGE + "".join(map(_metric, METRICS.values())),
+        "reference/participation.md": "\n".join(
+            [PARTICIPATION, *(_part(title, found) for title, found in world.items())]
+        ),
+        "reference/metrics.md": METRICS_PAGE + "".join(map(_metric, METRICS.values())),
     }
 
 
@@ -164,13 +166,17 @@ def scenario(schema: Node) -> dict[str, str]:
         parts = list(_sections(key, node, schema["definitions"], seen))
         if parts:
             text = "\n".join([SECTION.format(key=key, meaning=node.get("description", "")), *parts])
-            # descriptions are written for the folder above
-            found[f"scenario/{key}.md"] = re.sub(r"\]\((?=[a-z-]+\.md)", "](../", text)
+            found[f"reference/configuration/{key}.md"] = _relative(text, "../../")
     table = _table(top, schema["else"]["required"], schema["definitions"]).replace("section, see below", "section")
     for key in top:
-        if f"scenario/{key}.md" in found:
-            table = table.replace(f"\n| `{key}` |", f"\n| [`{key}`](scenario/{key}.md) |")
-    return {"scenario.md": f"{SCENARIO}\n## Top level\n\n{table}"} | found
+        if f"reference/configuration/{key}.md" in found:
+            table = table.replace(f"\n| `{key}` |", f"\n| [`{key}`](configuration/{key}.md) |")
+    return {"reference/configuration.md": _relative(f"{SCENARIO}\n## Top level\n\n{table}", "../")} | found
+
+
+def _relative(text: str, root: str) -> str:
+    """Prefix `root` to links from docstrings, which are written relative to the `docs` folder."""
+    return re.sub(r"\]\((?=(?:how-to|explanation|reference)/)", f"]({root}", text)
 
 
 def _sections(key: str, top: Node, definitions: Node, seen: dict[str, tuple[str, str]]) -> Iterator[str]:
@@ -219,7 +225,7 @@ def _kind(node: Node, definitions: Node) -> str:
         name = node["$ref"].removeprefix(PREFIX)
         return f"`{_tag(definitions[name])[1]}`" if _tag(definitions[name]) else "section, see below"
     if node.get("title") == "reference":
-        return "[code of your own](own-code.md)"
+        return "[code of your own](how-to/plugins.md)"
     if "const" in node:
         return f"`{_plain(node['const'])}`"
     if "enum" in node:
@@ -294,6 +300,6 @@ def _chapter(name: str, source: object) -> str:
 
 
 if __name__ == "__main__":
-    (FOLDER / "scenario").mkdir(exist_ok=True)
+    (FOLDER / "reference" / "configuration").mkdir(parents=True, exist_ok=True)
     for name, text in pages().items():
         (FOLDER / name).write_text(text)
