@@ -76,6 +76,8 @@ nav:
       - how-to/decentralized-training.md
       - reference/paper-reproductions.md
       - explanation/methods/clustered.md
+      - explanation/methods/ef21.md
+      - explanation/methods/one-byte.md
       - explanation/methods/fedhyper.md
       - explanation/methods/fedins.md
       - explanation/methods/fisher.md

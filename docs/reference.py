@@ -50,7 +50,8 @@ A key without a default must be given. What stands in a section is on the sectio
 SECTION = """\
 # `{key}`
 
-*Written by `python docs/reference.py` from `fedsim schema`; do not edit it by hand. [All sections](../configuration.md).*
+*Written by `python docs/reference.py` from `fedsim schema`; do not edit it by hand.
+[All sections](../configuration.md).*
 
 {meaning}
 """
@@ -78,7 +79,8 @@ CORRECTIONS = """\
 ## Corrections
 
 `correction: {name: ...}` stands under any strategy with a server model: what goes into every gradient while clients
-train, what each remembers for it, and what becomes of the rule's update. [Corrections](../explanation/client-drift.md) shows every rule
+train, what each remembers for it, and what becomes of the update.
+[Corrections](../explanation/client-drift.md) shows every rule
 under every one of them, and what each costs.
 """
 TRANSFORMS = """\
