@@ -65,7 +65,7 @@ MOVED = {
     "fedsim.engine.flower": "fedsim.backends.flower",
     "fedsim.engine.flower.app_world": "fedsim.backends.flower.app_participation",
     "fedsim.engine.flower.simulation": "fedsim.engine.run.flower_simulation",
-    "fedsim.engine.gossip.hearing": "fedsim.engine.gossip.exchange",
+    "fedsim.engine.gossip.peers": "fedsim.backends.gossip_host",
     "fedsim.engine.nodes": "fedsim.backends",
     "fedsim.engine.nodes.ahead": "fedsim.server.round_blocks",
     "fedsim.engine.nodes.app_folder": "fedsim.backends.flower.app_folder",

@@ -13,15 +13,12 @@ from flwr.serverapp import Grid
 from flwr.supercore.run import Run
 from flwr.supercore.task_identity import TaskIdentity
 
-from fedsim.core import ClusterLostError, Reply, Task
+from fedsim.core import Reply, Task
+from fedsim.core.errors import HostLostError as HostLostError
 from fedsim.core.sums import DELTA, Vector
 
 FIRST_NODE_ID = 1
 """Flower's node ids are these plus the node's number; fixed, so that no order depends on chance."""
-
-
-class HostLostError(ClusterLostError):
-    """A host is gone with the memories of its clients: its work cannot simply be sent again."""
 
 
 Notice = Callable[..., None]

@@ -37,6 +37,10 @@ PULSE_S = 2.0
 """A host's pulse beats so often, in a thread beside the training."""
 
 
+Publications = Mapping[int, Any]
+"""What nodes offer to other nodes in one phase of a round, by node. Only gossip publishes anything."""
+
+
 @dataclass(frozen=True)
 class HostPlan:
     """What a host needs to know to run its nodes; it travels to Ray actors, the data apart from it by reference.
@@ -145,22 +149,24 @@ class Host:
         """Train one client of a task by itself and throw the result away."""
         self.nodes[node].alone(asked if isinstance(asked, Task) else _decoded(asked), client)
 
-    def handle_all(self, calls: Sequence[tuple[int, Any]]) -> tuple[list[Any], float]:
-        """Answer a round's calls for this host, nodes ascending; also the seconds it took.
+    def handle_all(
+        self, calls: Sequence[tuple[int, Any]], published: Sequence[Publications] = ()
+    ) -> tuple[list[Any], float, Publications]:
+        """Answer a round's calls in node order. Return the replies, the seconds taken, and no publications.
 
-        A task brings a reply, a message (a `RecordDict`) another message.
+        A `Task` is answered with a `Reply`, and a Flower `RecordDict` with another `RecordDict`.
         """
         began = perf_counter()
         calls = sorted(calls, key=lambda call: call[0])  # the order in which messages come must not reach the sums
         if all(isinstance(asked, Task) for _, asked in calls):
-            return self._trained(calls), perf_counter() - began
+            return self._trained(calls), perf_counter() - began, {}
         from fedsim.backends import pickling, records
 
         pickling.register()
         if not all(records.is_task(content) for _, content in calls):
-            return [self.handle(node, content) for node, content in calls], perf_counter() - began
+            return [self.handle(node, content) for node, content in calls], perf_counter() - began, {}
         replies = self._trained([(node, records.decode_task(content)) for node, content in calls])
-        return [records.encode_reply(reply) for reply in replies], perf_counter() - began
+        return [records.encode_reply(reply) for reply in replies], perf_counter() - began, {}
 
     def _trained(self, tasks: Sequence[tuple[int, Task]]) -> list[Reply]:
         turns = [self.nodes[node].begin(task) for node, task in tasks]

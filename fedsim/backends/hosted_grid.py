@@ -163,6 +163,8 @@ class HostedGrid(NodeGrid):
         self.nodes_of = [nodes for nodes_of in dealt for nodes in nodes_of]
         self.predict = None if stateful else predict
         self.host_of = {node: host for host, nodes in enumerate(self.nodes_of) for node in nodes}
+        self.published: list[Any] = []
+        """References to what the hosts published in the last phase. The data itself never reaches the driver."""
         self._jobs: dict[int, NodeJob] = {}
         self._lost: set[int] = set()
         self._losses: Counter[tuple[int, int]] = Counter()
@@ -196,7 +198,7 @@ class HostedGrid(NodeGrid):
         """Have the host train one client of a job by itself, for nothing; return the reference."""
 
     def whole(self, job: NodeJob, answer: Any) -> Any:
-        """Return replies and seconds from a host's answer; raises LostError when it cannot be read any more."""
+        """Return the replies, seconds and publications in a host's answer; raise LostError if it is unreadable."""
         return answer
 
     def submit(self, batch: dict[str, Message]) -> None:
@@ -245,14 +247,16 @@ class HostedGrid(NodeGrid):
         """Collect every host's reply; ask a replacement when a host without memories is lost."""
         contents: dict[str, RecordDict] = {}
         seconds: dict[str, float] = {}
+        published: list[Any] = []
         for host in sorted(self._jobs):
             job = self._jobs[host]
-            replies, taken = self._collect(job)
+            replies, taken, references = self._collect(job)
+            published += references
             contents.update(zip(job.keys, replies, strict=True))
             seconds[f"host-{host}"] = taken
         self.served = {f"host-{host}": [call[0] for call in job.calls] for host, job in self._jobs.items()}
         self._jobs.clear()
-        self.host_seconds = seconds
+        self.host_seconds, self.published = seconds, published
         return {key: contents[key] for key in message_ids}
 
     def _collect(self, job: NodeJob) -> Any:
@@ -330,6 +334,7 @@ class HostedGrid(NodeGrid):
     def replace_lost(self) -> None:
         """Let the hosts finish what they were asked; replace those that cannot."""
         self.emptied = self.stateful
+        self.published = []
         jobs, self._jobs = self._jobs, {}
         for host, job in sorted(jobs.items()):
             try:

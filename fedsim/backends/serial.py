@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from time import perf_counter
 from typing import Any, ClassVar
 
 from flwr.app import Message, RecordDict
 
 from fedsim.backends.grid import Collected, NodeGrid
-from fedsim.backends.host import Host, HostPlan
+from fedsim.backends.host import HostPlan, Publications
+from fedsim.backends.host_factory import create_host
 from fedsim.clients.node import Turn, finished, lanes
 from fedsim.core import ClientData
 
@@ -17,7 +18,7 @@ from fedsim.core import ClientData
 class SerialGrid(NodeGrid):
     """Nodes answer in ascending order, in the caller's process. Tasks reach them as they are; so do replies."""
 
-    host_type: ClassVar[type[Any]] = Host
+    host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
     near: ClassVar[bool] = True
 
     def __init__(self, plan: HostPlan, data: ClientData, num_nodes: int) -> None:
@@ -25,6 +26,7 @@ class SerialGrid(NodeGrid):
         self.host = self.host_type(plan, data, range(num_nodes))
         self.served = {"serial": [*range(num_nodes)]}
         self._waiting: dict[str, tuple[int, RecordDict]] = {}
+        self._published: Publications = {}
 
     def deliver(self, work: Any) -> Any:
         """Leave tasks as they are: they are done when the replies are collected."""
@@ -50,7 +52,8 @@ class SerialGrid(NodeGrid):
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
         """Answer messages, nodes ascending."""
         ordered = sorted(message_ids, key=lambda key: self._waiting[key][0])
-        contents, seconds = self.host.handle_all([self._waiting.pop(key) for key in ordered])
+        calls = [self._waiting.pop(key) for key in ordered]
+        contents, seconds, self._published = self.host.handle_all(calls, [self._published])
         self.host_seconds = {"serial": seconds}
         return dict(zip(ordered, contents, strict=True))
 

@@ -94,3 +94,7 @@ class LockedError(FedsimError):
     """Another process is writing into the same run folder."""
 
     exit_code = 10
+
+
+class HostLostError(ClusterLostError):
+    """A host was lost together with its clients' state, so its work cannot simply be sent again."""

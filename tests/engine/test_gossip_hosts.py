@@ -9,7 +9,7 @@ import pytest
 import ray
 
 import fedsim
-from fedsim.engine.gossip.ray_grid import RayPeerGrid
+from fedsim.backends.ray.grid import RayGrid
 
 pytestmark = pytest.mark.ray
 
@@ -55,7 +55,7 @@ def test_hosts_on_ray_give_the_bits_of_one_process(ticks: Any, cluster: str, tmp
 
 def test_no_model_comes_to_the_driver(cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     passed: list[int] = []
-    send, collect = RayPeerGrid.send, RayPeerGrid._collect
+    send, collect = RayGrid.send, RayGrid._collect
 
     def counted_send(self: Any, job: Any) -> Any:
         passed.append(len(ray.cloudpickle.dumps(job.calls)))
@@ -68,8 +68,8 @@ def test_no_model_comes_to_the_driver(cluster: str, tmp_path: Path, monkeypatch:
         assert all(isinstance(reference, ray.ObjectRef) for reference in published)
         return replies, seconds, published
 
-    monkeypatch.setattr(RayPeerGrid, "send", counted_send)
-    monkeypatch.setattr(RayPeerGrid, "_collect", counted_collect)
+    monkeypatch.setattr(RayGrid, "send", counted_send)
+    monkeypatch.setattr(RayGrid, "_collect", counted_collect)
     totals = []
     for width in (8, 800):
         passed.clear()
@@ -91,7 +91,7 @@ def test_a_lost_host_rolls_the_run_back_to_the_same_bits(
     scenario = {**SCENARIO, "checkpoint": {"every": 2}}
     serial = fedsim.run({**scenario, "engine": ONE_PROCESS}, out=tmp_path / "serial")
     struck: list[int] = []
-    submit = RayPeerGrid.submit
+    submit = RayGrid.submit
 
     def strike(self: Any, batch: Any) -> None:
         kinds = {(message.metadata.group_id, message.metadata.message_type) for message in batch.values()}
@@ -100,7 +100,7 @@ def test_a_lost_host_rolls_the_run_back_to_the_same_bits(
             ray.kill(self.hosts.actors[victim], no_restart=True)
         submit(self, batch)
 
-    monkeypatch.setattr(RayPeerGrid, "submit", strike)
+    monkeypatch.setattr(RayGrid, "submit", strike)
     run = fedsim.run({**scenario, "engine": hosts(2, cluster)}, out=tmp_path / "ray")
     assert struck
     assert run.summary["params_sha256"] == serial.summary["params_sha256"]

@@ -11,7 +11,7 @@ import pytest
 
 from fedsim.api import read
 from fedsim.backends.grid import HostLostError
-from fedsim.engine.gossip.serial_grid import PeerSerialGrid
+from fedsim.backends.serial import SerialGrid
 from fedsim.engine.round.server_loop import Loop
 from fedsim.engine.run.run import execute, resume
 from fedsim.strategies.stock import Stock
@@ -76,15 +76,15 @@ def test_a_checkpoint_that_lacks_a_strategys_own_state_is_passed_over(
 def test_a_host_that_is_lost_after_the_last_round_costs_no_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    scenario, each, asked = read(SCENARIO | {"strategy": STRATEGIES["gossip"]}, {}), PeerSerialGrid.each, []
+    scenario, each, asked = read(SCENARIO | {"strategy": STRATEGIES["gossip"]}, {}), SerialGrid.each, []
 
-    def lost_once(grid: PeerSerialGrid, method: str, arguments: Any) -> Any:
+    def lost_once(grid: SerialGrid, method: str, arguments: Any) -> Any:
         asked.append(method)
         if method == "export" and asked.count(method) == 2:
             raise HostLostError("gone")
         return each(grid, method, arguments)
 
-    monkeypatch.setattr(PeerSerialGrid, "each", lost_once)
+    monkeypatch.setattr(SerialGrid, "each", lost_once)
     straight, run = (execute(scenario, out=tmp_path / name) for name in ("straight", "run"))
     assert asked.count("export") == 3
     assert run.summary["params_sha256"] == straight.summary["params_sha256"]

@@ -33,7 +33,7 @@ ENDING_S = 2.0
 """A process whose connection broke ends by itself within this time, or it is killed."""
 LOADED = "fedsim.backends.processes.worker"
 """What hosts need, loaded once for all of them."""
-GOSSIP = "fedsim.engine.gossip.peers"
+GOSSIP = "fedsim.backends.gossip_host"
 """What hosts of gossip need besides."""
 COMMAND, HOST = (sys.executable, "-m", "fedsim.backends.processes.fork_server"), "host"
 """What starts the parent, and the word after it that starts a host instead."""

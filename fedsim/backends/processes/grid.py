@@ -80,7 +80,7 @@ class ProcessGrid(HostedGrid):
         return self.hosts.call(job.host, "handle_all", *self._given(job))
 
     def _given(self, job: NodeJob) -> tuple[Any, ...]:
-        return ([(node, _plain(asked)) for node, asked in job.calls],)
+        return [(node, _plain(asked)) for node, asked in job.calls], self.published
 
     def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
         """Have the host train one client; see `HostedGrid.alone`."""

@@ -13,34 +13,51 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import Connection
 from typing import Any, ClassVar
 
-from fedsim.backends.host import PULSE_S, Host
-from fedsim.backends.processes.transport import Packer
+from fedsim.backends.host import PULSE_S
+from fedsim.backends.host_factory import create_host
+from fedsim.backends.processes.transport import Packed, Packer
 from fedsim.backends.shared_memory import Reader
 from fedsim.core import FedsimError
+from fedsim.core.errors import HostLostError
 
 PR_SET_PDEATHSIG = 1
+KEPT_PHASES = 2
+"""Publications that stay in shared memory: the last one, and the one before, which others may still be reading."""
 
 
 class Worker:
     """What a host process answers: its public methods are the calls."""
 
-    host_type: ClassVar[type[Any]] = Host
+    host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
 
     def __init__(self, plan: Any, data: Any, nodes: Sequence[int]) -> None:
         self.host = self.host_type(plan, data, nodes)
+        self._published: deque[Packer] = deque()
 
     def ready(self) -> str:
         """Return how this host trains."""
         training: str = self.host.trainer.describe()
         return training
 
-    def handle_all(self, *call: Any) -> Any:
-        """Answer a round's messages; also the seconds it took."""
-        return self.host.handle_all(*call)
+    def handle_all(self, calls: Sequence[Any], published: Sequence[Packed]) -> tuple[list[Any], float, list[Packed]]:
+        """Answer a round's calls. Publications stay in shared memory, and the driver gets only their location."""
+        try:
+            # A new reader for each phase, because the next publications lie in other memory.
+            received = [packed.read(Reader()) for packed in published]
+        except (OSError, ValueError) as gone:
+            raise HostLostError(f"the models that a lost host had published are gone ({gone})") from gone
+        replies, seconds, offers = self.host.handle_all(calls, received)
+        if not offers:
+            return replies, seconds, []
+        self._published.append(Packer())
+        while len(self._published) > KEPT_PHASES:
+            self._published.popleft().close()
+        return replies, seconds, list(self._published[-1].write([offers]))
 
     def alone(self, node: int, content: Any, client: int) -> None:
         """Train one client of a task by itself, to find out whether it brings its host down."""

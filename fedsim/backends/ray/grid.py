@@ -5,34 +5,39 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
+import ray
 from flwr.app import RecordDict
+from ray.exceptions import ObjectLostError, RayTaskError
 
 from fedsim.backends import records
-from fedsim.backends.host import Host, HostPlan
+from fedsim.backends.host import HostPlan
 from fedsim.backends.hosted_grid import HostedGrid, LostError, NodeJob
 from fedsim.backends.ray import transport
 from fedsim.backends.ray.hosts import HostActor, Hosts
 from fedsim.backends.ray.transport import Call, Large, PostedRecord, RayJob
 from fedsim.backends.shared_memory import SharedMemory
+from fedsim.core.errors import ClusterLostError, HostLostError
 
 
 class _HostActor(HostActor):
     """A host inside a Ray actor: puts each message together from what came apart, and takes the replies apart."""
 
-    host_type = Host
-
     def handle_all(
-        self, calls: Sequence[Call], *given: Any
-    ) -> tuple[list[RecordDict], float, list[dict[str, PostedRecord]]]:
-        """Answer a round's messages; also the seconds it took, and where the large records of the replies are."""
+        self, calls: Sequence[Call], num_large: int, *given: Any
+    ) -> tuple[list[RecordDict], float, list[Any], list[dict[str, PostedRecord]]]:
+        """Answer a round's messages.
+
+        `given` holds `num_large` large records, then the publications of the previous phase. They are separate
+        arguments because Ray resolves only top-level references.
+
+        Returns the replies, the seconds taken, a reference to this host's publications (in a list, so that Ray does not
+        send them to the driver), and the location of the replies' large records.
+        """
         whole = [transport.unpack(call, given, self.reader) for call in calls]
         tasks = all(records.is_task(content) for _, content in whole)  # a stock strategy may keep what it was sent
-        replies, seconds = self.host.handle_all(whole)
-        return (
-            replies,
-            seconds,
-            transport.detach(replies, self.shared) if tasks and self.beside else [{}] * len(replies),
-        )
+        replies, seconds, offers = self.host.handle_all(whole, given[num_large:])
+        posted = transport.detach(replies, self.shared) if tasks and self.beside else [{}] * len(replies)
+        return replies, seconds, [ray.put(offers)] if offers else [], posted
 
     def alone(self, call: Call, client: int, *given: Any) -> None:
         """Train one client of a task by itself, to find out whether it brings its host down."""
@@ -82,7 +87,18 @@ class RayGrid(HostedGrid):
 
     def send(self, job: NodeJob) -> Any:
         """Call the host's actor."""
-        return self.hosts.call(job.host, "handle_all", job.calls, *self._given(job))
+        large = self._given(job)
+        return self.hosts.call(job.host, "handle_all", job.calls, len(large), *large, *self.published)
+
+    def _collect(self, job: NodeJob) -> Any:
+        """Wait for a host's answer. If it needs the publications of a lost host, the run has to roll back."""
+        try:
+            return super()._collect(job)
+        except ClusterLostError as failure:
+            cause = failure.__cause__
+            if self.published and isinstance(cause, RayTaskError) and isinstance(cause.cause, ObjectLostError):
+                raise HostLostError(f"host {job.host} needs models that a lost host had published") from cause
+            raise
 
     def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
         """Have the actor train one client; see `HostedGrid.alone`."""
@@ -99,12 +115,12 @@ class RayGrid(HostedGrid):
         ------
         LostError : the host ended after it had replied, and its memory with it.
         """
-        replies, taken, posted = answer
+        replies, taken, published, posted = answer
         try:
             transport.attach(replies, posted, self.hosts.reader)
         except (OSError, ValueError) as gone:
             raise LostError("host-lost", f"{self.hosts.name(job.host)} was lost with its reply ({gone})") from gone
-        return replies, taken
+        return replies, taken, published
 
     def close(self) -> None:
         """End the hosts."""

@@ -20,6 +20,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from fedsim.backends import hosted_grid, pickling
 from fedsim.backends.grid import Notice
 from fedsim.backends.host import PULSE_S
+from fedsim.backends.host_factory import create_host
 from fedsim.backends.hosted_grid import PATIENCE_S, LostError, host_name, lighter
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.shared_memory import Posted, Reader, SharedMemory, available
@@ -38,7 +39,7 @@ CONTACT_S = 30.0
 class HostActor:
     """What every host actor has: a host of some type, and a pulse."""
 
-    host_type: ClassVar[type[Any]]
+    host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
 
     def __init__(self, plan: Any, data: Any, nodes: Sequence[int], pulse: str) -> None:
         pickling.register()
