@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.offline import offline_environment
 from benchmarks.workloads import Workload
 
 
@@ -64,7 +65,8 @@ def plain(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int
 
 def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
     """Flower's simulation engine: its FedAvg, two actors of one core each, a message per client."""
-    os.environ |= {"FLWR_TELEMETRY_ENABLED": "0", "RAY_DEDUP_LOGS": "0", "RAY_USAGE_STATS_ENABLED": "0"}
+    home = tempfile.TemporaryDirectory(prefix="fedsim-home-")
+    os.environ |= {**offline_environment(Path(home.name)), "RAY_DEDUP_LOGS": "0"}
     import torch
     from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
     from flwr.clientapp import ClientApp
@@ -112,9 +114,10 @@ def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], in
 
     resources: dict[str, Any] = {"num_cpus": 1, "num_gpus": 0.0}
     # without an address Ray would join whatever session runs on this machine
-    init = {"address": "local", "num_cpus": 2, "logging_level": "ERROR"}
+    init = {"address": "local", "num_cpus": 2, "logging_level": "ERROR", "include_dashboard": False}
     backend: Any = {"client_resources": resources, "init_args": init}
-    run_simulation(server, client, workload.clients, backend_config=backend)
+    with home:
+        run_simulation(server, client, workload.clients, backend_config=backend)
     return ends, peaks[0]
 
 

@@ -12,6 +12,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from benchmarks.offline import offline_environment
+
 BIN = Path(sys.executable).parent
 PORT = 6379
 QUICK = {  # Ray's own defaults take half a minute to notice that a machine is gone
@@ -83,8 +85,8 @@ class Network:
         self.prefix = folder.name
         self.bridge = f"{self.prefix}-br"
         self.machines: dict[str, Machine] = {}
-        self.environment = {**os.environ, **QUICK, "RAY_USAGE_STATS_ENABLED": "0", "OMP_NUM_THREADS": "1"}
-        self.environment |= {"RAY_TMPDIR": str(folder), "FLWR_TELEMETRY_ENABLED": "0"}
+        self.environment = {**os.environ, **QUICK, "OMP_NUM_THREADS": "1", "RAY_TMPDIR": str(folder)}
+        self.environment |= offline_environment(folder / "user")
         ip("netns", "add", self.bridge)
         ip("-n", self.bridge, "link", "add", "br0", "type", "bridge")
         ip("-n", self.bridge, "link", "set", "br0", "up")

@@ -18,6 +18,10 @@ RUN = 7
 
 
 def main(folder: str, ray: str, workers: str) -> None:
+    sys.path.append(str(Path(__file__).parents[3]))
+    from benchmarks.offline import offline_environment
+
+    os.environ.update(offline_environment(Path(ray, "home")))
     sys.path.insert(0, folder)
     # Ray's own niceness of 15 would leave clients a thirtieth of a core beside busy processes
     os.environ.update({"PYTHONPATH": folder, "RAY_worker_niceness": "0"})
@@ -36,7 +40,7 @@ def main(folder: str, ray: str, workers: str) -> None:
         run=run,
         backend_config={
             "client_resources": {"num_cpus": 1, "num_gpus": 0.0},
-            "init_args": {"num_cpus": int(workers), "_temp_dir": ray},
+            "init_args": {"num_cpus": int(workers), "_temp_dir": ray, "include_dashboard": False},
         },
     )
 
