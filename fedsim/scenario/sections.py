@@ -20,6 +20,7 @@ AnyStrategy = Annotated[Any, OneOf("name", strategies.catalogue, foreign_strateg
 DEFAULT_NODES = 4
 DEFAULT_HOSTS = 2
 Count = Annotated[int, Ge(1)]
+Device = Literal["cpu", "cuda", "auto"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,6 +46,10 @@ class Serial:
     kind: Literal["serial"] = "serial"
     nodes: Count | None = None
     """Client groups, part of what decides the bits; the default is min(4, clients)."""
+    device: Device | None = field(default=None, metadata=LATER)
+    """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
+    deterministic: bool = field(default=True, metadata=LATER)
+    """`false` allows nondeterministic GPU kernels, TF32 and cuDNN's autotuner; results then differ between runs."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,7 +72,12 @@ class Processes:
     nodes: Count | None = None
     """Client groups, part of what decides the bits; the default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
-    """Processes that run the nodes, 1 to nodes, default min(2, nodes); auto: one per core. It changes no bit."""
+    """The number of worker processes, from 1 to `nodes`; `auto` is one per core. The default is min(2, nodes). On GPUs,
+    the default and `auto` are one per GPU."""
+    device: Device | None = field(default=None, metadata=LATER)
+    """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
+    deterministic: bool = field(default=True, metadata=LATER)
+    """`false` allows nondeterministic GPU kernels, TF32 and cuDNN's autotuner; results then differ between runs."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that exclude each other."""
@@ -86,9 +96,16 @@ class Ray:
     nodes: Count | None = None
     """Client groups, part of what decides the bits; the default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
-    """Processes that run the nodes, 1 to nodes, default min(2, nodes); auto: one per core or GPU. It changes no bit."""
+    """The number of worker processes, from 1 to `nodes`; `auto` is one per core. The default is min(2, nodes). On GPUs,
+    the default and `auto` are as many as fit."""
+    device: Device | None = field(default=None, metadata=LATER)
+    """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
+    `gpus_per_host` is above 0."""
+    deterministic: bool = field(default=True, metadata=LATER)
+    """`false` allows nondeterministic GPU kernels, TF32 and cuDNN's autotuner; results then differ between runs."""
     gpus_per_host: Annotated[float, Ge(0)] = 0.0
-    """GPUs for each host; fractions share one."""
+    """The GPUs that each host reserves; a fraction lets hosts share a GPU. With 0, the hosts of a GPU run divide the
+    GPUs among themselves."""
     resources: Mapping[str, Annotated[float, Gt(0)]] = field(default_factory=dict)
     """What else each host takes of the resources that a cluster's machines were started with, e.g. {big: 1}."""
     classes: tuple[HostClass, ...] = ()
@@ -100,8 +117,8 @@ class Ray:
 
     @property
     def placed(self) -> bool:
-        """Whether it says how many hosts a run has, or what they need: more than some core of some machine."""
-        return isinstance(self.hosts, int) or bool(self.gpus_per_host or self.resources or self.classes)
+        """Whether a run needs a given number of hosts, GPUs or other resources, and not just any core."""
+        return isinstance(self.hosts, int) or requested_device(self) != "cpu" or bool(self.resources or self.classes)
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that exclude each other."""
@@ -148,27 +165,38 @@ def _is_host_and_port(text: str) -> bool:
 class Auto:
     """Whatever is quickest: one process where little is to be done, else processes on this machine's cores.
 
-    It decides when the run starts, by cores and predicted work, and says what it took; no choice changes a bit. With an
-    `address` or `gpus_per_host` it is Ray. A GPU has other bits, and so is never taken unasked.
+    fedsim chooses when the run starts, from the cores, the GPUs and the predicted work, and reports its choice. With an
+    `address` or `gpus_per_host` it chooses Ray. A GPU rounds differently, so it is only used when `device` asks for it.
     """
 
     kind: Literal["auto"] = "auto"
     nodes: Count | None = None
     """Client groups, part of what decides the bits; the default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
-    """Processes that run the nodes, where there are several: 1 to nodes; the default, and auto, is one per core."""
+    """The number of worker processes, if several are used: 1 to `nodes`. The default is one per core or GPU."""
+    device: Device | None = field(default=None, metadata=LATER)
+    """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU, or `cuda` if
+    `gpus_per_host` is above 0."""
+    deterministic: bool = field(default=True, metadata=LATER)
+    """`false` allows nondeterministic GPU kernels, TF32 and cuDNN's autotuner; results then differ between runs."""
     address: str | None = None
     """A Ray cluster to run on: auto (that of this machine), or host:port; null: this machine, without Ray."""
     gpus_per_host: Annotated[float, Ge(0)] = field(default=0.0, metadata=LATER)
-    """GPUs for each host; fractions share one."""
+    """The GPUs that each host reserves on Ray; a fraction lets hosts share a GPU."""
 
     @property
     def on_ray(self) -> Ray | None:
-        """The engine that it stands for where it asks for what only Ray has: a cluster, or GPUs."""
+        """The equivalent Ray engine if `address` or `gpus_per_host` is given, else None."""
         if self.address is None and not self.gpus_per_host:
             return None
-        address = self.address or "local"
-        return Ray(nodes=self.nodes, hosts=self.hosts, address=address, gpus_per_host=self.gpus_per_host)
+        return Ray(
+            nodes=self.nodes,
+            hosts=self.hosts,
+            device=self.device,
+            deterministic=self.deterministic,
+            address=self.address or "local",
+            gpus_per_host=self.gpus_per_host,
+        )
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that exclude each other."""
@@ -185,6 +213,27 @@ class Flower:
 
 
 Engine = Annotated[Auto | Serial | Processes | Ray | Flower, Tagged("kind")]
+
+
+def requested_device(engine: Engine) -> Device:
+    """Return the device that an engine asks for.
+
+    >>> requested_device(Serial()), requested_device(Ray(gpus_per_host=0.5)), requested_device(Auto(device="auto"))
+    ('cpu', 'cuda', 'auto')
+    """
+    if isinstance(engine, Flower):
+        return "cpu"
+    return engine.device or ("cuda" if isinstance(engine, Auto | Ray) and engine.gpus_per_host > 0 else "cpu")
+
+
+def is_deterministic(engine: Engine) -> bool:
+    """Return whether an engine is limited to deterministic kernels."""
+    return isinstance(engine, Flower) or engine.deterministic
+
+
+def as_serial(engine: Auto | Ray) -> Serial:
+    """Return the serial engine with the same nodes and device settings."""
+    return Serial(nodes=engine.nodes, device=engine.device, deterministic=engine.deterministic)
 
 
 @dataclass(frozen=True, kw_only=True)
