@@ -7,19 +7,12 @@ under way is then saved as after any interrupt. A worker whose parent is killed 
 
 from __future__ import annotations
 
-import os
 import signal
-import sys
-import threading
-import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from functools import partial
 from importlib import import_module
-from multiprocessing import parent_process
 from multiprocessing.connection import Connection, wait
-from multiprocessing.process import BaseProcess
-from types import ModuleType
 from typing import Any
 
 from fedsim.analysis.outcome import RunResult
@@ -28,9 +21,8 @@ from fedsim.scenario import from_dict, to_mapping
 from fedsim.scenario.plugins import objects
 from fedsim.study.batch import CRASHED, GRACE_S, Batch, Done, Numbered, Planned, RunJob, max_hosts, summary_in
 from fedsim.study.cluster.connection import disconnect
-from fedsim.study.forking import LEFT_TO_PARENT, WORTH, WORTH_S, blocked, context, processes
+from fedsim.study.forking import WORTH, WORTH_S, WorkerProcess, processes, start
 from fedsim.study.lanes import grouping, run_together
-from fedsim.system.garbage_collection import collect_seldom
 from fedsim.system.portable import cores_here
 from fedsim.system.signals import Signals, Stopped, listener
 
@@ -126,25 +118,23 @@ def fit_there(
     if not own or count == 1 or any(objects(one.scenario) for one in tried):
         return False
     sent = [(to_mapping(one.scenario), one.scenario.folder, one.inputs) for one in tried]
-    process = context().Process(target=_try, args=(sent, dict(os.environ)), name="fedsim-trial", daemon=True)
+    process = None
     try:
         with signals.caught():
-            _load(load, signals)  # while the workers' parent loads
-            with signals.shielded(), blocked(*LEFT_TO_PARENT), _without_script():
-                process.start()
-            process.join()
+            start()
+            _load(load, signals)  # while the fork server does its imports
+            with signals.shielded():
+                process = WorkerProcess(partial(_try, sent), "fedsim-trial", GRACE_S)
+            process.running(None)
     finally:
-        if process.is_alive():
-            process.kill()
-            process.join()
-    return process.exitcode == 0
+        code = CRASHED if process is None else process.end()
+    return code == 0
 
 
-def _try(sent: Sequence[tuple[Any, str, Sequence[Input]]], environment: Mapping[str, str]) -> None:
-    """Put runs together, for nothing; end with 0 when all could be."""
+def _try(sent: Sequence[tuple[Any, str, Sequence[Input]]], connection: Connection) -> int:
+    """Build the runs without training them. Return 0 if all could be built."""
     from fedsim.engine.experiment import build
 
-    _settle(environment)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # there is nothing to save
     batch = Batch(listener())
     try:
@@ -152,7 +142,8 @@ def _try(sent: Sequence[tuple[Any, str, Sequence[Input]]], environment: Mapping[
             scenario = from_dict(mapping, folder=origin)
             build(scenario, batch.data(scenario, inputs), inputs)
     except Exception:
-        sys.exit(CRASHED)
+        return CRASHED
+    return 0
 
 
 def _load(modules: Sequence[str], signals: Signals) -> None:
@@ -196,7 +187,7 @@ class _Worker:
     def __init__(self, signals: Signals, hosts: int) -> None:
         self._signals = signals
         self._hosts = hosts
-        self._process: BaseProcess | None = None
+        self._process: WorkerProcess | None = None
         self._jobs: Numbered = {}
         self._many = False
         self.connection: Any = None
@@ -208,7 +199,8 @@ class _Worker:
     def take(self, jobs: Numbered) -> None:
         """Send jobs to the process, which is started when there is none."""
         self._jobs, self._many = dict(jobs), len(jobs) > 1
-        if self._process is None or not self._process.is_alive():
+        if self._process is None or not self._process.running():
+            self.end()
             with self._signals.shielded():  # no process that nobody knows of
                 self._start()
         sent = {
@@ -218,14 +210,8 @@ class _Worker:
         self.connection.send(sent)
 
     def _start(self) -> None:
-        made = context()
-        self.connection, theirs = made.Pipe()
-        given = theirs, self._hosts, dict(os.environ)
-        process = made.Process(target=_work, args=given, name="fedsim-worker", daemon=True)
-        with blocked(*LEFT_TO_PARENT), _without_script():  # the child inherits the mask
-            process.start()
-        self._process = process
-        theirs.close()  # held open here, it would hide the worker's end
+        self._process = WorkerProcess(partial(_work, self._hosts), "fedsim-worker", GRACE_S)
+        self.connection = self._process.connection
 
     def results(self) -> tuple[list[tuple[int, RunResult]], Numbered]:
         """Return what has ended, and the jobs of a group whose process died, to be run one by one.
@@ -248,10 +234,9 @@ class _Worker:
 
     def _epitaph(self) -> str:
         assert self._process is not None, "a job has a process"
-        self._process.join(GRACE_S)
-        code = self._process.exitcode
+        code = self._process.end(GRACE_S)
         self._process, self.connection = None, None
-        if code is not None and code < 0:
+        if code < 0:
             return f"its process was killed by {signal.Signals(-code).name}" + (
                 ", perhaps for want of memory" if -code == signal.SIGKILL else ""
             )
@@ -267,47 +252,13 @@ class _Worker:
 
     def end(self) -> None:
         """Wait for the process to end; kill it when it does not."""
-        if self._process is None:
-            return
-        self._process.join(GRACE_S)
-        if self._process.is_alive():
-            self._process.kill()
-            self._process.join()
+        if self._process is not None:
+            self._process.end(GRACE_S)
         self._process = None
 
 
-@contextmanager
-def _without_script() -> Iterator[None]:
-    """Keep a child from running the script that called us once more: nothing of what a worker is told is from there."""
-    main = sys.modules["__main__"]
-    sys.modules["__main__"] = ModuleType("__main__")
-    try:
-        yield
-    finally:
-        sys.modules["__main__"] = main
-
-
-def _end_with_study() -> None:
-    """Wait until the study's own process is gone; then do what it would have done: ask this one to end, and kill it."""
-    study = parent_process()
-    assert study is not None, "a worker was started by somebody"
-    study.join()
-    os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(GRACE_S)
-    os._exit(CRASHED)
-
-
-def _settle(environment: Mapping[str, str]) -> None:
-    """Make a new process one of the study's: it has its `environment`, and ends with it."""
-    collect_seldom()
-    os.environ.clear()
-    os.environ.update(environment)
-    threading.Thread(target=_end_with_study, daemon=True).start()
-
-
-def _work(connection: Connection, hosts: int, environment: Mapping[str, str]) -> None:
-    """Run what comes through the connection until its other end is closed; `environment` is the study's."""
-    _settle(environment)
+def _work(hosts: int, connection: Connection) -> None:
+    """Run the jobs that arrive on the connection until the study closes it."""
     signals = listener()  # the one that a Ray session hands signals back to
     signals.led = True
 
@@ -323,5 +274,5 @@ def _work(connection: Connection, hosts: int, environment: Mapping[str, str]) ->
                     for place, (mapping, origin, folder, inputs, anew) in connection.recv().items()
                 }
                 run_together({place: batch.job(job) for place, job in jobs.items()}, done)
-    except (EOFError, BrokenPipeError, Stopped):
+    except (EOFError, ConnectionError, Stopped):
         pass  # the parent wants no more

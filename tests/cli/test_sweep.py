@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from multiprocessing import active_children
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +20,7 @@ from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study.sweep import GridPoint, Sweep, sweep
 from fedsim.system.signals import Stopped, listener
+from tests.study_workers import kill_study_workers, study_workers
 
 pytestmark = pytest.mark.slow
 
@@ -114,9 +114,7 @@ def test_a_sweep_goes_on_with_new_values(swept: tuple[Path, int], file: Path) ->
 def test_a_worker_that_dies_takes_one_run_with_it(tmp_path: Path) -> None:
     def kill(point: GridPoint) -> None:
         if point.values["rounds"] == 3:
-            for child in active_children():
-                child.kill()
-                child.join()
+            kill_study_workers()
 
     whole = {**NOISY, "sweep": {"rounds": [3, 10_000_000, 4]}}
     found = sweep(whole, out=tmp_path / "all", parallel=2, tell=kill)
@@ -124,7 +122,7 @@ def test_a_worker_that_dies_takes_one_run_with_it(tmp_path: Path) -> None:
     assert found.failed[0].outcome
     assert "killed by SIGKILL" in str(found.failed[0].outcome.error)
     assert found.exit_code == 1
-    assert not active_children()
+    assert not study_workers()
 
 
 @pytest.mark.full
@@ -136,7 +134,7 @@ def test_an_interrupt_ends_the_workers_and_leaves_the_table(tmp_path: Path) -> N
     with pytest.raises(Stopped) as stopped:
         sweep(whole, out=tmp_path / "all", parallel=2, tell=interrupt)
     assert stopped.value.exit_code == 130
-    assert not active_children()
+    assert not study_workers()
     assert pd.read_csv(tmp_path / "all" / "sweep.csv")["status"].tolist() == ["completed", "not run"]
 
 
@@ -152,7 +150,7 @@ def test_an_interrupt_saves_the_runs_that_workers_have_on_hosts(kind: str, tmp_p
     with pytest.raises(Stopped):
         sweep(whole, out=tmp_path / "all", parallel=1)
     waiting.join()
-    assert not active_children()
+    assert not study_workers()
     assert len(pd.read_csv(tmp_path / "all" / "sweep.csv")) == 1
     (saved,) = (read_summary(path.parent) for path in tmp_path.glob("all/*/summary.json"))
     assert (saved["status"], saved["rounds"] >= 3) == ("interrupted", True)

@@ -6,7 +6,6 @@ import gc
 import os
 import signal
 from collections.abc import Iterator
-from multiprocessing import active_children
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
@@ -23,6 +22,7 @@ from fedsim.study.compare import compare
 from fedsim.study.lanes import Grouping, grouping, lane_key
 from fedsim.study.sweep import sweep
 from fedsim.system.signals import Stopped, listener
+from tests.study_workers import kill_study_workers
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -216,9 +216,7 @@ def test_a_process_that_dies_takes_no_other_run_of_its_stream_with_it(tmp_path: 
         nonlocal killed
         if not killed:
             killed = True
-            for child in active_children():
-                child.kill()
-                child.join()
+            kill_study_workers()
 
     world = WORLD | {"strategy": {"name": "mifa"}, "sweep": {"client.lr": [0.1, 0.05], "seed": [1, 2]}}
     together = sweep(world, out=tmp_path / "together", parallel=2, tell=kill)

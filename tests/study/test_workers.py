@@ -60,6 +60,7 @@ def test_the_parent_starts_before_the_scenario_is_read_for_many_seeds_alone(
     seeds: str, parallel: int | None, cores: int, early: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[bool] = []
+    monkeypatch.setattr(forking, "_servers", {})
     monkeypatch.setattr(forking, "start", lambda: started.append(True))
     monkeypatch.setattr(forking, "cores_here", lambda: cores)
     with forking.ahead(seeds, parallel):
@@ -73,14 +74,15 @@ import os
 from contextlib import suppress
 from fedsim.study import forking
 with suppress(ValueError), forking.ahead("20", 2):
-    print(*(line.split()[1] for line in open(f"/proc/{forking._parent()}/status") if line.startswith("SigBlk")))
+    pid = forking.start().pid
+    print(*(line.split()[1] for line in open(f"/proc/{pid}/status") if line.startswith("SigBlk")))
     raise ValueError
-print(os.waitstatus_to_exitcode(os.waitpid(forking._parent(), 0)[1]))
+print(os.path.exists(f"/proc/{pid}"))
 """
     done = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True, check=True)
-    mask, code = done.stdout.split()
+    mask, alive = done.stdout.split()
     assert all(int(mask, 16) >> (number - 1) & 1 for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM))
-    assert int(code) == -signal.SIGKILL
+    assert alive == "False"
 
 
 @pytest.mark.slow

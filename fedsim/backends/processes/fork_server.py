@@ -1,9 +1,11 @@
-"""A clean parent for host processes: it has loaded what hosts need, holds no thread, and forks one whenever asked.
+"""The fork server: a single-threaded process that imports the libraries once and forks workers on request.
 
-To fork the driver itself would be quicker still, and wrong: it has threads by then, whose locks nobody would release in
-the copy. The parent starts while the driver itself loads, so that on two cores it costs hardly a moment; each host
-after that, also one in the place of another, is there within milliseconds. Where Python cannot fork, the parent
-loads nothing, and each host is a fresh process that loads what it needs.
+It starts the hosts of `engine: processes` and the workers of a study. Forking the driver itself is unsafe, because the
+driver has threads whose locks would stay held in the copy. The server starts while the driver is still importing, and
+each worker then takes milliseconds. Where Python cannot fork, each worker is a new process that does its own imports.
+
+The standard library's fork server does not fit: a process can have only one, it cannot be stopped, and a daemonic
+process, such as a worker of a user's `multiprocessing.Pool`, may not use it.
 """
 
 from __future__ import annotations
@@ -16,9 +18,12 @@ import subprocess
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib import import_module
 from multiprocessing.connection import Connection
+from pkgutil import resolve_name
 from types import TracebackType
 from typing import NoReturn, Self
 
@@ -26,37 +31,39 @@ from fedsim.core import ClusterLostError
 from fedsim.system.garbage_collection import collect_seldom, lasting
 from fedsim.variables import ONE_THREAD
 
-REQUEST = struct.Struct("=8sq")
-"""What is asked and answered: a word, and a process or how it ended."""
-FORK, END = b"fork", b"end"
+REQUEST = struct.Struct("=128sq")
+"""A function to run in a new worker, or an empty name and the pid of a worker to end."""
+RESPONSE = struct.Struct("=q")
+"""The pid of the new worker, or the exit code of the one that ended."""
 ENDING_S = 2.0
-"""A process whose connection broke ends by itself within this time, or it is killed."""
+"""A worker that is being ended has this long to exit by itself before it is killed."""
 LOADED = "fedsim.backends.processes.worker"
-"""What hosts need, loaded once for all of them."""
+"""The module that every fork server imports in advance."""
 GOSSIP = "fedsim.backends.gossip_host"
-"""What hosts of gossip need besides."""
-COMMAND, HOST = (sys.executable, "-m", "fedsim.backends.processes.fork_server"), "host"
-"""What starts the parent, and the word after it that starts a host instead."""
+"""The module that gossip hosts need in addition."""
+HOST = f"{LOADED}:serve"
+"""The main function of a host."""
 
 
 class Zygote:
-    """The driver's side: starts the parent at once, without waiting for it, and asks it for hosts.
+    """Starts a fork server, without waiting for its imports, and requests workers from it.
 
-    `also` names modules that it loads besides what all hosts need.
+    Parameters
+    ----------
+    preload : further modules that the server imports before it forks.
+    detached : put the server and its workers in their own session, so that Ctrl-C in a terminal does not reach them.
     """
 
-    def __init__(self, *also: str) -> None:
+    def __init__(self, *preload: str, detached: bool = True) -> None:
         here, there = socket.socketpair()
-        command = [*COMMAND, str(there.fileno()), *also]
-        # a session of its own, so that Ctrl-C in a terminal does not reach it
         self._process = subprocess.Popen(
-            command,
+            _command(f"_serve({there.fileno()}, {[LOADED, *preload]!r})"),
             stdin=subprocess.DEVNULL,
             pass_fds=[there.fileno()],
-            start_new_session=True,
-            env=os.environ | ONE_THREAD,
+            start_new_session=detached,
+            env=os.environ | ONE_THREAD,  # a thread in the server would be missing in its workers
         )
-        there.close()  # or the parent's end would not be seen here: the socket would stay open
+        there.close()  # otherwise the socket would stay open after the server has ended
         self._socket = here
         self._lock = threading.Lock()
 
@@ -67,121 +74,133 @@ class Zygote:
         self.close()
 
     @property
+    def pid(self) -> int:
+        """The process id of the server."""
+        return self._process.pid
+
+    @property
     def alive(self) -> bool:
-        """Whether it can be asked."""
+        """Whether the server is running."""
         return self._process.poll() is None
 
-    def fork(self) -> tuple[int, Connection, int]:
-        """Return a new host process: its number, the connection to it, and the pipe of its pulse.
+    def fork(self, target: str = HOST) -> tuple[int, Connection, int]:
+        """Start a worker that calls `target(connection, heartbeat)`, where `target` is `module:function`.
+
+        Returns
+        -------
+        The worker's pid, the connection to it, and the file descriptor of a second, non-blocking socket. That socket
+        carries heartbeats, and each side reads end-of-file from it when the other has exited.
 
         Raises
         ------
-        ClusterLostError : the parent has ended.
+        ClusterLostError : the server has ended.
         """
         here, there = socket.socketpair()
-        pulse, beating = os.pipe()
-        # while the driver is busy nobody reads the pulse; a full pipe must not stop the host
-        os.set_blocking(pulse, False)
-        os.set_blocking(beating, False)
-        try:
-            process = self._ask(FORK, 0, [there.fileno(), beating])
-        finally:
-            there.close()
-            os.close(beating)
-        return process, Connection(here.detach()), pulse
+        heartbeat, beating = socket.socketpair()
+        # Nobody reads heartbeats while the driver is busy, and a full buffer must not stop the worker.
+        heartbeat.setblocking(False)
+        beating.setblocking(False)
+        with here, there, heartbeat, beating:
+            pid = self._request(target, 0, [there.fileno(), beating.fileno()])
+            return pid, Connection(here.detach()), heartbeat.detach()
 
-    def end(self, process: int) -> int:
-        """Make sure that a host process has ended; return its exit code, or minus the signal that ended it."""
+    def end(self, pid: int) -> int:
+        """Make sure that a worker has ended. Return its exit code, or minus the signal that ended it."""
         try:
-            return self._ask(END, process)
-        except ClusterLostError:  # its children have ended with it
+            return self._request("", pid)
+        except ClusterLostError:  # hosts are killed when the server ends
             return -signal.SIGKILL
 
-    def _ask(self, word: bytes, number: int, files: list[int] | None = None) -> int:
-        with self._lock:  # an answer has no name: it belongs to the last question
+    def _request(self, target: str, pid: int, files: Sequence[int] = ()) -> int:
+        with self._lock:  # a response belongs to the last request
             try:
-                socket.send_fds(self._socket, [REQUEST.pack(word, number)], files or [])
-                answer = self._socket.recv(REQUEST.size, socket.MSG_WAITALL)
+                socket.send_fds(self._socket, [REQUEST.pack(target.encode(), pid)], files)
+                response = self._socket.recv(RESPONSE.size, socket.MSG_WAITALL)
             except OSError:
-                answer = b""
-        if len(answer) < REQUEST.size:
-            raise ClusterLostError(f"the parent of the hosts (process {self._process.pid}) has ended")
-        _, found = REQUEST.unpack(answer)
-        return int(found)
+                response = b""
+        if len(response) < RESPONSE.size:
+            raise ClusterLostError(f"the fork server that starts worker processes (process {self.pid}) has ended")
+        return int(RESPONSE.unpack(response)[0])
 
     def close(self) -> None:
-        """End it, and with it every host process."""
-        self._socket.close()  # the parent reads the end of it, and ends itself
+        """End the server, also in the middle of its imports. Its hosts end with it."""
+        self._socket.close()
+        self._process.kill()
         self._process.wait()
 
 
-def _serve(control: socket.socket) -> None:
-    """The parent's side: fork and end hosts, until the driver is gone."""
-    while True:
-        request, files, _, _ = socket.recv_fds(control, REQUEST.size, 2)
-        if len(request) < REQUEST.size:
-            return
-        word, number = REQUEST.unpack(request)
-        if word.rstrip(b"\0") == FORK:
-            number = _forked(control, files) if hasattr(os, "fork") else _spawned(files)
-            for file in files:
-                os.close(file)  # or the driver would not see the host's end
-        else:
-            number = _ended(number)
-        control.sendall(REQUEST.pack(word, number))
+def _command(call: str) -> list[str]:
+    """Return the command line that makes a call in this module, with the module search path of this process."""
+    path = [str(entry) for entry in sys.path]
+    return [sys.executable, "-c", f"import sys; sys.path[:] = {path!r}; import {__name__} as server; server.{call}"]
 
 
-def _forked(control: socket.socket, files: Sequence[int]) -> int:
-    """Return the number of a new host, a copy of this process; `files` are its connection and its pulse."""
-    number = os.fork()
-    if number == 0:
-        control.close()  # held open here, it would hide the parent's end from the driver
-        _host(files)
-    return number
-
-
-def _spawned(files: Sequence[int]) -> int:
-    """Return the number of a new host, a fresh process."""
-    for file in files:
-        os.set_inheritable(file, True)
-    return os.posix_spawn(sys.executable, [*COMMAND, HOST, *map(str, files)], os.environ)
-
-
-def _host(files: Sequence[int]) -> NoReturn:
-    from fedsim.backends.processes.worker import serve
-
-    serve(Connection(files[0]), files[1])
-    os._exit(0)  # not sys.exit: what the parent would tidy up at its end is not the host's
-
-
-def _ended(process: int) -> int:
-    """Wait a moment for a child to end, then kill it; return its exit code or minus its signal."""
-    until = time.monotonic() + ENDING_S
-    try:
-        while True:
-            found, status = os.waitpid(process, os.WNOHANG)
-            if found:
-                return os.waitstatus_to_exitcode(status)
-            if time.monotonic() > until:
-                os.kill(process, signal.SIGKILL)
-                return os.waitstatus_to_exitcode(os.waitpid(process, 0)[1])
-            time.sleep(0.005)
-    except (ChildProcessError, ProcessLookupError):
-        return 0  # it was waited for already
-
-
-def _main() -> None:
+def _serve(descriptor: int, preload: Sequence[str]) -> NoReturn:
+    """Start and end workers until the driver closes the control socket."""
     collect_seldom()
-    if sys.argv[1] == HOST:
-        _host([int(file) for file in sys.argv[2:]])
-    control = socket.socket(fileno=int(sys.argv[1]))
+    control = socket.socket(fileno=descriptor)
     control.set_inheritable(False)
     with lasting():
-        for name in (LOADED, *sys.argv[2:]) if hasattr(os, "fork") else ():
+        for name in preload if hasattr(os, "fork") else ():
             import_module(name)
-    _serve(control)
+    with suppress(ConnectionError):
+        while True:
+            request, files, _, _ = socket.recv_fds(control, REQUEST.size, 2)
+            if len(request) < REQUEST.size:
+                break
+            padded, pid = REQUEST.unpack(request)
+            target = padded.rstrip(b"\0").decode()
+            control.sendall(RESPONSE.pack(_start(target, files, control) if target else _end(pid)))
     os._exit(0)
 
 
-if __name__ == "__main__":
-    _main()
+def _start(target: str, files: Sequence[int], control: socket.socket) -> int:
+    """Start a worker on the given connection and heartbeat socket, and return its pid."""
+    if hasattr(os, "fork"):
+        pid = os.fork()
+        if pid == 0:
+            control.close()  # otherwise the driver would not notice the end of the server
+            _work(target, files)
+    else:
+        for file in files:
+            os.set_inheritable(file, True)
+        pid = os.posix_spawn(sys.executable, _command(f"_work({target!r}, {list(files)!r})"), os.environ)
+    for file in files:
+        os.close(file)  # otherwise the driver would not notice the end of the worker
+    return pid
+
+
+def _work(target: str, files: Sequence[int]) -> NoReturn:
+    """Run a worker's main function, and exit with the code that it returns."""
+    code = 1
+    try:
+        collect_seldom()
+        for file in files:
+            os.set_inheritable(file, False)
+        connection = Connection(files[0])
+        code = resolve_name(target)(connection, files[1]) or 0
+    except SystemExit as stop:
+        code = stop.code if isinstance(stop.code, int) else int(stop.code is not None)
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(Exception):
+                stream.flush()
+        os._exit(code)  # not sys.exit: the server's exit handlers are not the worker's
+
+
+def _end(pid: int) -> int:
+    """Wait briefly for a worker to exit, then kill it. Return its exit code, or minus its signal."""
+    deadline = time.monotonic() + ENDING_S
+    try:
+        while True:
+            found, status = os.waitpid(pid, os.WNOHANG)
+            if found:
+                return os.waitstatus_to_exitcode(status)
+            if time.monotonic() > deadline:
+                os.kill(pid, signal.SIGKILL)
+                return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+            time.sleep(0.005)
+    except (ChildProcessError, ProcessLookupError):
+        return 0  # already collected

@@ -1,96 +1,140 @@
-"""How many worker processes a study has, and their clean parent, which loads once what all of them need.
+"""The worker processes of a study: how many there are, and how they are started and ended.
 
-The parent is Python's own fork server: it holds no thread, and a worker is there within milliseconds. It may be started
-while the study itself still loads. Where the system cannot fork, each worker is a fresh process.
+All studies of a process share one fork server. It stays in the terminal's process group, so that Ctrl-Z also suspends
+the workers, but it blocks the signals that end a program: the study decides when its workers stop.
 """
 
 from __future__ import annotations
 
+import atexit
 import os
 import signal
-from collections.abc import Iterator
-from contextlib import contextmanager
-from multiprocessing import forkserver, get_all_start_methods, get_context, resource_tracker
-from multiprocessing.context import ForkServerContext, SpawnContext
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from multiprocessing import current_process
+from multiprocessing.connection import Connection, wait
 
+from fedsim.backends.processes.fork_server import Zygote
 from fedsim.system.portable import cores_here
-from fedsim.variables import ONE_THREAD
 
 WORTH = 1000
-"""Rounds of all runs together from which more processes save more than their start takes, however light each is."""
+"""The total number of rounds from which more processes save more time than they take to start."""
 WORTH_S = 10.0
-"""The same of fewer rounds, in seconds of training."""
+"""The same threshold in seconds of training, for studies with few but slow rounds."""
 MANY_SEEDS = 10
-"""Two lines of fifty rounds come to `WORTH` with so many."""
-LOADED = ["fedsim.study.forking.parent"]
-"""What workers need."""
-LEFT_TO_PARENT = (signal.SIGINT, signal.SIGHUP)
-"""What reaches all processes of a terminal; workers leave it to who drives them."""
+"""With this many seeds, two variants of fifty rounds reach `WORTH`."""
+PRELOAD = "fedsim.study.forking.parent"
+"""The module that imports what workers need."""
+
+_servers: dict[int, Zygote] = {}
+"""The fork server by the pid of its owner: a forked copy of this process must start its own."""
 
 
 def processes(asked: int | None, rounds: int, *, own: bool) -> int:
-    """Return on how many processes runs of so many `rounds` together go on, when nobody `asked` for a number.
+    """Return the number of worker processes for runs that have `rounds` rounds in total.
 
-    `own` says that each trains in the process that drives it; other runs have processes of their own.
+    `asked` is the user's choice, if any. `own` says that the runs train in the process that drives them; other runs
+    start processes of their own.
     """
     if asked is not None:
         return asked
     return cores_here() if own and rounds >= WORTH else 1
 
 
-def context() -> ForkServerContext | SpawnContext:
-    """Return what makes workers."""
-    if "forkserver" not in get_all_start_methods():
-        return get_context("spawn")
-    start()
-    return get_context("forkserver")
+def start() -> Zygote:
+    """Return the fork server. Start it if necessary, without waiting for its imports."""
+    server = _servers.get(os.getpid())
+    if server is None or not server.alive:
+        _stop()
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGHUP, signal.SIGTERM))
+        try:  # the server and its workers inherit the mask
+            server = _servers[os.getpid()] = Zygote(PRELOAD, detached=False)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+    return server
 
 
-def start() -> None:
-    """Start the parent where there is none, without waiting for it."""
-    if "forkserver" not in get_all_start_methods():
-        return
-    forkserver.set_forkserver_preload(LOADED)
-    before = dict(os.environ)
-    os.environ.update(ONE_THREAD)  # a thread in the parent would be missing in its children
-    try:
-        resource_tracker.ensure_running()  # first: its start lets signals through again
-        # it and its children inherit the mask; who ends it loses the workers, so that nothing but our own end does
-        with blocked(*LEFT_TO_PARENT, signal.SIGTERM):
-            forkserver.ensure_running()
-    finally:
-        os.environ.clear()
-        os.environ.update(before)
+@atexit.register
+def _stop() -> None:
+    if (server := _servers.pop(os.getpid(), None)) is not None:
+        server.close()
 
 
 @contextmanager
 def ahead(seeds: str, asked: int | None) -> Iterator[None]:
-    """Have the parent load while a scenario is read, where so many `seeds` are worth workers with next to any.
+    """Start the fork server while a scenario is being read, if that many `seeds` will need workers.
 
-    When the scenario is refused the parent is ended: it would load on, and keep the command's pipes open meanwhile.
+    If the scenario is rejected, the server is ended at once, because it would keep the command's pipes open.
     """
-    before = _parent()
-    if seeds.isdecimal() and int(seeds) >= MANY_SEEDS and processes(asked, WORTH, own=True) > 1:
+    early = os.getpid() not in _servers and seeds.isdecimal() and int(seeds) >= MANY_SEEDS
+    if early and processes(asked, WORTH, own=True) > 1:
         start()
     try:
         yield
     except BaseException:
-        begun = _parent()
-        if begun is not None and begun != before:
-            os.kill(begun, signal.SIGKILL)
+        if early:
+            _stop()
         raise
 
 
-def _parent() -> int | None:
-    """Return the number of the parent, where one was started; multiprocessing has no public word for it."""
-    return getattr(getattr(forkserver, "_forkserver", None), "_forkserver_pid", None)
+class WorkerProcess:
+    """A process that runs `main(connection)` with the environment, folder and module search path of this process.
+
+    It starts with SIGTERM blocked. If this process dies, the worker sends itself SIGTERM and exits after `grace_s`.
+    """
+
+    def __init__(self, main: Callable[[Connection], int | None], name: str, grace_s: float) -> None:
+        self._server = start()
+        self.pid, self.connection, self._lifeline = self._server.fork(f"{__name__}:_run")
+        self._exit_code: int | None = None
+        with suppress(OSError):  # a worker that died at once is noticed when its results are read
+            self.connection.send((name, grace_s, dict(os.environ), os.getcwd(), sys.path))
+            self.connection.send(main)
+
+    def running(self, after_s: float | None = 0) -> bool:
+        """Return whether the worker is still running after waiting up to `after_s` seconds (None: until it exits)."""
+        return self._exit_code is None and not wait([self._lifeline], after_s)
+
+    def terminate(self) -> None:
+        """Send SIGTERM, on which a worker saves its runs and exits."""
+        self._signal(signal.SIGTERM)
+
+    def end(self, grace_s: float = 0) -> int:
+        """Give the worker `grace_s` seconds to exit, then kill it. Return its exit code, or minus its signal."""
+        if self._exit_code is None:
+            self.connection.close()
+            if self.running(grace_s):
+                self._signal(signal.SIGKILL)
+            self._exit_code = self._server.end(self.pid)
+            os.close(self._lifeline)
+        return self._exit_code
+
+    def _signal(self, number: signal.Signals) -> None:
+        if self.running():
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
 
 
-@contextmanager
-def blocked(*numbers: signal.Signals) -> Iterator[None]:
-    """Keep signals waiting."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+def _run(connection: Connection, lifeline: int) -> int | None:
+    """Set up a new worker as `WorkerProcess` describes, and run its main function."""
     try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        current_process().name, grace_s, environment, folder, sys.path[:] = connection.recv()
+        os.environ.clear()
+        os.environ.update(environment)
+        os.chdir(folder)
+        main: Callable[[Connection], int | None] = connection.recv()
+    except EOFError:
+        return None
+    threading.Thread(target=_end_with_study, args=(lifeline, grace_s), daemon=True).start()
+    return main(connection)
+
+
+def _end_with_study(lifeline: int, grace_s: float) -> None:
+    """Wait for the study's process to die, then end this worker as the study would have."""
+    wait([lifeline])
+    os.kill(os.getpid(), signal.SIGTERM)
+    time.sleep(grace_s)
+    os._exit(1)
