@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -57,8 +58,13 @@ LENGTHS = {"cluster": 100, "ray": 20, "slow": 10, "faults": 5}
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """What the tests cost is told at their end."""
+    """Report the cost of the tests at the end, and undo the signal settings of `nohup` and background jobs."""
     config.pluginmanager.register(Costs())
+    # A child process inherits an ignored signal and would never stop on it. It does not inherit a handler.
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
 
 
 @pytest.hookimpl(tryfirst=True)
