@@ -1,1 +1,1 @@
-"""Who is whose neighbour: the graphs that gossip runs on and that a walk walks on."""
+"""Communication graphs between clients, used by gossip and by random-walk participation."""

@@ -1,7 +1,7 @@
-"""Who is whose neighbour: what a graph of clients is, and how it is drawn, keyed by the run's seed.
+"""The graph of clients, and the base class of topologies.
 
-A graph is a set of arcs (receiver, sender). Undirected graphs hold both directions of every edge; only
-`one_peer_exponential` is directed. Random graphs are drawn anew, up to a hundred times, until they are connected.
+A graph is a set of arcs (receiver, sender). An undirected graph holds both directions of every edge; only
+`one_peer_exponential` is directed. A random graph is redrawn, up to 100 times, until it is connected.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ if TYPE_CHECKING:
 
 Problems = Iterator[tuple[str, str]]
 ATTEMPTS = 100
-"""Draws of a random graph before it is called disconnected."""
+"""How many times a random graph is drawn before fedsim reports that it is disconnected."""
 
 
 @dataclass(frozen=True)
 class Graph:
-    """Arcs over N clients, without loops or doubles, ordered by (receiver, sender).
+    """Arcs between N clients, sorted by (receiver, sender), without self-loops or duplicates.
 
     Attributes
     ----------
-    receivers, senders : (E,) both ends of each arc; models flow from sender to receiver.
+    receivers, senders : (E,) the two ends of each arc. Models flow from sender to receiver.
     """
 
     num_clients: int
@@ -42,20 +42,20 @@ class Graph:
 
     @property
     def in_degrees(self) -> Ids:
-        """Neighbours that each client hears, (N,)."""
+        """The number of neighbors that each client receives from, (N,)."""
         return np.bincount(self.receivers, minlength=self.num_clients)
 
     @property
     def out_degrees(self) -> Ids:
-        """Neighbours that hear each client, (N,)."""
+        """The number of neighbors that each client sends to, (N,)."""
         return np.bincount(self.senders, minlength=self.num_clients)
 
     def where(self, kept: npt.NDArray[np.bool_]) -> Graph:
-        """Return the graph with some of its arcs (E,)."""
+        """Return the subgraph of the arcs selected by the mask `kept` (E,)."""
         return Graph(self.num_clients, self.receivers[kept], self.senders[kept])
 
     def num_components(self) -> int:
-        """Return how many parts do not hear each other."""
+        """Return the number of connected components, ignoring the direction of arcs."""
         import networkx as nx
 
         graph = nx.empty_graph(self.num_clients)
@@ -64,18 +64,18 @@ class Graph:
 
 
 def directed(num_clients: int, receivers: Ids, senders: Ids) -> Graph:
-    """Return the graph of some arcs, given in any order; loops and doubles are dropped."""
-    codes = np.unique((receivers * num_clients + senders)[receivers != senders])  # one number an arc, so that they sort
+    """Build a graph from arcs in any order. Self-loops and duplicates are dropped."""
+    codes = np.unique((receivers * num_clients + senders)[receivers != senders])  # one sortable number per arc
     return Graph(num_clients, *np.divmod(codes, max(1, num_clients)))
 
 
 def undirected(num_clients: int, pairs: npt.NDArray[np.int64]) -> Graph:
-    """Return the graph of some edges (E, 2), each of them two arcs."""
+    """Build a graph from edges (E, 2). Each edge becomes two arcs."""
     return directed(num_clients, np.concatenate([pairs[:, 0], pairs[:, 1]]), np.concatenate([pairs[:, 1], pairs[:, 0]]))
 
 
 def from_networkx(graph: nx.Graph[Any]) -> Graph:
-    """Return a networkx graph whose nodes are numbered, or sort into the order of the clients."""
+    """Convert a networkx graph. Its nodes, in sorted order, become clients 0, 1, 2, ..."""
     place = {node: number for number, node in enumerate(sorted(graph))}
     pairs = [(place[a], place[b]) for a, b in graph.edges]
     return undirected(len(place), np.array(pairs, np.int64).reshape(-1, 2))
@@ -83,52 +83,52 @@ def from_networkx(graph: nx.Graph[Any]) -> Graph:
 
 @dataclass(frozen=True, kw_only=True)
 class Topology(ABC):
-    """One kind of graph. Concrete classes carry `kind: Literal["..."]`, the word in `topology: {kind: ...}`."""
+    """A kind of graph. Each subclass has a field `kind`, which selects it in `topology: {kind: ...}`."""
 
     changes: ClassVar[bool] = False
-    """Whether each round has a graph of its own."""
+    """Whether the graph changes from round to round."""
     sparse: ClassVar[bool] = False
-    """Whether single rounds need not be connected, as only their sequence is."""
+    """Whether the graph of a single round may be disconnected, because only the sequence of graphs is connected."""
 
     kind: str
-    """The word that chooses this kind of graph."""
+    """The name of this topology."""
 
     @abstractmethod
     def draw(self, world: World, key: int) -> Graph:
-        """Return the graph; `key` is the seed of random ones, or the round (from 1) of `sparse` ones."""
+        """Return the graph. `key` is the random seed, or the round (from 1) for a `sparse` topology."""
 
     def problems(self) -> Problems:
-        """Yield (key, message) for options that exclude each other."""
+        """Yield (key, message) for options that contradict each other."""
         yield from ()
 
     def problems_in(self, world: World) -> Problems:
-        """Yield (key, message) for options that do not fit the number of clients, or a file that is not usable."""
+        """Yield (key, message) for options that do not fit the number of clients, and for unusable files."""
         yield from ()
 
     def graph(self, world: World, round: int, *, allow_disconnected: bool = False) -> Graph:
-        """Return the graph of a round, a function of (seed, round).
+        """Return the graph of a round. It depends only on the seed and the round.
 
         Raises
         ------
-        ScenarioError : it falls apart, and `allow_disconnected` does not say that it may.
+        ScenarioError : the graph is disconnected and `allow_disconnected` is false.
         """
         number = round if self.changes else 0
-        # files are hashed here only where nobody has done so
+        # Hash the input files here only if the caller has not done so.
         held = world.content or "".join(content(file).sha256 for file in files_of(self, world.folder))
         return _graph(self, world.seed, world.num_clients, world.folder, held, number, allow_disconnected)
 
 
 @lru_cache(maxsize=8)
 def _graph(topology: Topology, seed: int, num_clients: int, folder: str, held: str, number: int, anyhow: bool) -> Graph:
-    """Return a graph; `held` is what the file that it comes from holds, so that another content is another graph."""
+    """Draw a graph. `held` is the hash of its input file, so that the cache misses when the file changes."""
     world = World(seed, num_clients, folder=folder)
     if topology.sparse:
         return topology.draw(world, number)
     for attempt in range(ATTEMPTS):
-        # 32 bits, as numpy's old seeds
+        # networkx passes the seed to NumPy's legacy generator, which takes 32 bits.
         graph = topology.draw(world, rng.digest(seed, "topology", number, attempt) & 0xFFFFFFFF)
         if anyhow or graph.num_components() <= 1:
             return graph
     parts = graph.num_components()
-    text = f"this {topology.kind} graph falls into {parts} parts that never hear each other; give it more edges"
+    text = f"this {topology.kind} graph is disconnected: it falls into {parts} parts; give it more edges"
     raise ScenarioError(text)

@@ -1,4 +1,4 @@
-"""The kinds of graphs of clients, through networkx: fixed, random, or another one in each round."""
+"""The built-in topologies: fixed graphs, random graphs, and graphs that change in every round."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Probability = Annotated[float, Ge(0), Le(1)]
 
 @dataclass(frozen=True, kw_only=True)
 class Ring(Topology):
-    """A cycle: everybody has two neighbours."""
+    """A cycle: every client has two neighbors."""
 
     kind: Literal["ring"] = "ring"
 
@@ -48,7 +48,7 @@ class Path_(Topology):  # noqa: N801 - pathlib has the plain name
 
 @dataclass(frozen=True, kw_only=True)
 class Star(Topology):
-    """Client 0 is the neighbour of all the others, who have no other."""
+    """A star: client 0 is connected to every other client, and there are no other edges."""
 
     kind: Literal["star"] = "star"
 
@@ -61,7 +61,7 @@ class Star(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class Complete(Topology):
-    """Everybody is everybody's neighbour."""
+    """The complete graph: every client is connected to every other client."""
 
     kind: Literal["complete"] = "complete"
 
@@ -73,14 +73,14 @@ class Complete(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class Torus(Topology):
-    """A grid whose borders are joined: everybody has four neighbours."""
+    """A grid that wraps around at its borders: every client has four neighbors."""
 
     kind: Literal["torus"] = "torus"
     rows: Count | None = None
-    """Rows of the grid; must divide the clients. The default makes it as square as possible."""
+    """The number of rows, which must divide the number of clients. By default the grid is as square as possible."""
 
     def problems_in(self, world: World) -> Problems:
-        """The rows divide the clients."""
+        """Check that `rows` divides the number of clients."""
         if self.rows is not None and world.num_clients % self.rows:
             yield "rows", f"must divide the {world.num_clients} clients, got {self.rows}"
 
@@ -95,12 +95,12 @@ class Torus(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class Hypercube(Topology):
-    """2^k clients, neighbours when their numbers differ in one binary digit."""
+    """A hypercube of 2^k clients: two clients are neighbors if their ids differ in one bit."""
 
     kind: Literal["hypercube"] = "hypercube"
 
     def problems_in(self, world: World) -> Problems:
-        """The clients are a power of two."""
+        """Check that the number of clients is a power of two."""
         if world.num_clients & (world.num_clients - 1):
             yield "", f"a hypercube has 2, 4, 8, ... clients, got {world.num_clients}"
 
@@ -121,14 +121,14 @@ def _regular_problems(degree: int, world: World) -> Problems:
 
 @dataclass(frozen=True, kw_only=True)
 class Regular(Topology):
-    """A random graph in which everybody has the same number of neighbours."""
+    """A random graph in which every client has the same number of neighbors."""
 
     kind: Literal["regular"] = "regular"
     degree: Count = 8
-    """Neighbours of each client; degree x clients must be even."""
+    """The number of neighbors of each client; degree x clients must be even."""
 
     def problems_in(self, world: World) -> Problems:
-        """Such a graph exists."""
+        """Check that a regular graph of this degree exists."""
         yield from _regular_problems(self.degree, world)
 
     def draw(self, world: World, key: int) -> Graph:
@@ -146,10 +146,10 @@ class FreshRegular(Topology):
 
     kind: Literal["fresh_regular"] = "fresh_regular"
     degree: Count = 8
-    """Neighbours of each client; degree x clients must be even."""
+    """The number of neighbors of each client; degree x clients must be even."""
 
     def problems_in(self, world: World) -> Problems:
-        """Such a graph exists."""
+        """Check that a regular graph of this degree exists."""
         yield from _regular_problems(self.degree, world)
 
     def draw(self, world: World, key: int) -> Graph:
@@ -163,7 +163,7 @@ class ErdosRenyi(Topology):
 
     kind: Literal["erdos_renyi"] = "erdos_renyi"
     probability: Probability
-    """Chance of each edge."""
+    """The probability of each edge."""
 
     def draw(self, world: World, key: int) -> Graph:
         """Draw the graph."""
@@ -174,21 +174,21 @@ class ErdosRenyi(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class WattsStrogatz(Topology):
-    """A small world: a ring of near neighbours, some edges rewired at random (Watts and Strogatz 1998)."""
+    """A small-world graph: a ring lattice with some edges rewired at random (Watts and Strogatz 1998)."""
 
     kind: Literal["watts_strogatz"] = "watts_strogatz"
     neighbours: Annotated[int, Ge(2)] = 8
-    """Nearest neighbours on the ring, even."""
+    """The number of nearest neighbors on the ring; must be even."""
     rewire: Probability = 0.1
-    """Chance that an edge gets a random new end."""
+    """The probability that an edge is rewired."""
 
     def problems(self) -> Problems:
-        """The ring has as many neighbours on either side."""
+        """Check that `neighbours` is even."""
         if self.neighbours % 2:
             yield "neighbours", f"must be even, got {self.neighbours}"
 
     def problems_in(self, world: World) -> Problems:
-        """There are enough clients."""
+        """Check that there are more clients than neighbors."""
         if self.neighbours >= world.num_clients:
             yield "neighbours", f"must be below the {world.num_clients} clients, got {self.neighbours}"
 
@@ -201,14 +201,14 @@ class WattsStrogatz(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class BarabasiAlbert(Topology):
-    """Scale-free: clients join one by one and prefer those with many neighbours (Barabasi and Albert 1999)."""
+    """A scale-free graph, grown by preferential attachment (Barabasi and Albert 1999)."""
 
     kind: Literal["barabasi_albert"] = "barabasi_albert"
     edges: Count = 4
-    """Edges of each newcomer."""
+    """The number of edges that each new client adds."""
 
     def problems_in(self, world: World) -> Problems:
-        """There are enough clients."""
+        """Check that there are more clients than edges per client."""
         if self.edges >= world.num_clients:
             yield "edges", f"must be below the {world.num_clients} clients, got {self.edges}"
 
@@ -225,14 +225,14 @@ class StochasticBlock(Topology):
 
     kind: Literal["stochastic_block"] = "stochastic_block"
     blocks: Count = 2
-    """Communities, of sizes as equal as possible; clients are dealt to them in order."""
+    """The number of communities. Clients are assigned to them in order, in nearly equal numbers."""
     inside: Probability = 0.5
-    """Chance of an edge inside a block."""
+    """The probability of an edge inside a block."""
     between: Probability = 0.05
-    """Chance of an edge between two blocks."""
+    """The probability of an edge between two blocks."""
 
     def problems_in(self, world: World) -> Problems:
-        """No block is empty."""
+        """Check that no block is empty."""
         if self.blocks > world.num_clients:
             yield "blocks", f"must be at most the {world.num_clients} clients, got {self.blocks}"
 
@@ -247,21 +247,21 @@ class StochasticBlock(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class Edges(Topology):
-    """Exactly the edges that are given, in the scenario or in a file."""
+    """An explicit list of edges, given in the scenario or in a file."""
 
     kind: Literal["edges"] = "edges"
     pairs: tuple[tuple[Annotated[int, Ge(0)], Annotated[int, Ge(0)]], ...] | None = None
     """The edges, e.g. [[0, 1], [1, 2]]; client ids from 0."""
     path: InputPath | None = None
-    """A text file with two client ids a line, apart by blanks, comma or semicolon; # for remarks. No weights."""
+    """A file with two client ids per line, separated by spaces, a comma or a semicolon; # starts a comment."""
 
     def problems(self) -> Problems:
-        """One of the two is given."""
+        """Check that exactly one of `pairs` and `path` is given."""
         if (self.pairs is None) == (self.path is None):
             yield "", "give the edges as `pairs`, or as the `path` of a file"
 
     def problems_in(self, world: World) -> Problems:
-        """The edges join clients that exist."""
+        """Check that every edge joins two different, existing clients."""
         try:
             pairs = self._read(world)
         except ScenarioError as error:
@@ -284,7 +284,10 @@ class Edges(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class OnePeerExponential(Topology):
-    """Each round everybody hears one client 1, 2, 4, ... places away: 2^k agree in k rounds (Ying et al. 2021)."""
+    """In each round, every client receives from the one 1, 2, 4, ... places away (Ying et al. 2021).
+
+    With 2^k clients, the models reach exact consensus in k rounds.
+    """
 
     changes: ClassVar[bool] = True
     sparse: ClassVar[bool] = True
@@ -301,7 +304,7 @@ class OnePeerExponential(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class RandomMatching(Topology):
-    """Each round clients meet in random pairs; one stays alone when their number is odd."""
+    """In each round, clients are paired at random. If their number is odd, one client has no partner."""
 
     changes: ClassVar[bool] = True
     sparse: ClassVar[bool] = True
