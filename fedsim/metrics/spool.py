@@ -17,6 +17,7 @@ from pathlib import Path
 from fedsim.metrics.event_json import from_json, to_json
 from fedsim.metrics.events import Event
 from fedsim.system.files import sync_folder
+from fedsim.system.filesystems import has_shared_locks
 from fedsim.system.portable import lock
 
 log = logging.getLogger(__name__)
@@ -97,6 +98,9 @@ class Spool:
     def _open(self, *, create: bool) -> int:
         if self._file is not None:
             return self._file
+        # Without locks, the lock file of the run folder is the only sign that the spool's owner may still be writing.
+        if not self._store and not has_shared_locks(self.path.parent) and self.path.with_name(".lock").exists():
+            raise BlockingIOError("the run that owns this spool may still be running")
         new = create and not self.path.exists()
         file = os.open(self.path, os.O_RDWR | (os.O_CREAT if create else 0), 0o644)
         try:

@@ -1,0 +1,94 @@
+"""Detect network file systems, and whether file locks work on them."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import tempfile
+from functools import lru_cache
+from pathlib import Path
+from typing import NamedTuple
+
+from fedsim.system import portable
+
+NETWORK_TYPES = frozenset(
+    {
+        *("nfs", "nfs4", "cifs", "smb3", "smbfs", "afs", "afpfs", "webdav"),
+        *("lustre", "gpfs", "beegfs", "panfs", "wekafs", "ceph", "glusterfs", "pvfs2", "dvs", "ocfs2", "gfs2"),
+        *("9p", "virtiofs", "vboxsf"),  # folders that a virtual machine shares with its host
+    }
+)
+LOCAL_FUSE_TYPES = frozenset({"fuseblk", "fuse.fuse-overlayfs"})
+LOCAL_LOCK_OPTIONS = frozenset({"localflock", "nolock", "nobrl", "local_lock=all", "local_lock=posix"})
+"""Mount options of Lustre, NFS and SMB with which a lock succeeds but is invisible to other machines."""
+_UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL})
+
+
+class Mount(NamedTuple):
+    """A mounted file system: its mount point, its type and its mount options."""
+
+    point: str
+    type: str
+    options: frozenset[str] = frozenset()
+
+    @property
+    def is_network(self) -> bool:
+        """Whether other machines may use the same files. FUSE counts, because sshfs and many others are built on it.
+
+        >>> Mount("/home", "nfs4").is_network, Mount("/a", "fuse.sshfs").is_network, Mount("/", "ext4").is_network
+        (True, True, False)
+        """
+        return self.type in NETWORK_TYPES or (self.type.startswith("fuse") and self.type not in LOCAL_FUSE_TYPES)
+
+
+def mount_of(path: Path) -> Mount:
+    """Return the file system that holds `path`, after following symbolic links. The path need not exist."""
+    real = Path(os.path.realpath(path))
+    above = [mount for mount in _list_mounts() if real.is_relative_to(mount.point)]
+    # Of two mounts on one folder the later one is visible: NFS over autofs, for example.
+    return max(reversed(above), key=lambda mount: len(mount.point), default=Mount("/", "unknown"))
+
+
+@lru_cache(maxsize=64)
+def has_shared_locks(folder: Path) -> bool:
+    """Return whether a lock on a file in `folder` excludes every other process, on all machines."""
+    if mount_of(folder).options & LOCAL_LOCK_OPTIONS:
+        return False
+    try:
+        with tempfile.TemporaryFile(dir=folder) as probe:
+            try:
+                os.lockf(probe.fileno(), os.F_TLOCK, 0)
+            except OSError as error:
+                return error.errno not in _UNSUPPORTED
+    except OSError:  # a read-only or full folder says nothing about locks
+        pass
+    return True
+
+
+def _list_mounts() -> list[Mount]:
+    try:
+        lines = (portable.PROC / "self" / "mounts").read_text(errors="surrogateescape").splitlines()
+    except OSError:
+        return _list_mounts_with_psutil()
+    rows = (line.split(" ") for line in lines)
+    return [Mount(_unescape(row[1]), row[2], frozenset(row[3].split(","))) for row in rows if len(row) > 3]
+
+
+def _list_mounts_with_psutil() -> list[Mount]:
+    try:
+        import psutil
+
+        mounts = psutil.disk_partitions(all=True)
+    except (ImportError, OSError):
+        return []
+    return [Mount(mount.mountpoint, mount.fstype, frozenset(mount.opts.split(","))) for mount in mounts]
+
+
+def _unescape(field: str) -> str:
+    r"""Decode the octal escapes in the kernel's table of mounts.
+
+    >>> _unescape(r"/mnt/lab\040share")
+    '/mnt/lab share'
+    """
+    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), field)
