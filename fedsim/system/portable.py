@@ -1,14 +1,15 @@
-"""What only some systems have, with what stands in its place. Linux has all of it, and is what is tested.
+"""Operating system features that not every platform has, each with a fallback. Only Linux is tested.
 
-macOS has POSIX without /proc: psutil answers there, which is a dependency on such systems alone. Windows is refused
-when the program starts. Two more things are Linux's own, and stand where they are used with their way out: memory
-shared by file number (`engine.nodes.shared_memory`, else arrays go through pipes), and the end of a child with its
-parent (`engine.processes.worker`, else it ends at its next sign of life).
+macOS is POSIX without /proc. There, psutil is installed as a dependency and provides the same information. Windows is
+rejected at start-up. Two other Linux-only features have their fallbacks where they are used: memory shared by file
+descriptor (`backends.shared_memory`; otherwise arrays go through pipes), and ending a child process with its parent
+(`backends.processes.worker`; otherwise the child ends at its next heartbeat).
 """
 
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 import platform
 import shutil
@@ -18,6 +19,8 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
+
+from fedsim.system import cgroup
 
 try:
     import fcntl
@@ -40,7 +43,7 @@ def lock(file: int) -> None:
 
 
 def most_files(usual: int) -> int:
-    """Return how many files this process may have open; `usual` where there is no limit, or none to be asked for."""
+    """Return the limit on open files, or `usual` if there is no limit or it cannot be queried."""
     if not HAS_LOCKS:
         return usual
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -48,13 +51,13 @@ def most_files(usual: int) -> int:
 
 
 def writes_files() -> bool:
-    """Return whether this process has a file open for writing besides its standard streams, or cannot tell."""
+    """Return whether a regular file other than the standard streams is open for writing. True if unknown."""
     try:
         numbers = {int(name) for name in os.listdir("/dev/fd")} - {0, 1, 2}
     except OSError:
         return True
     for number in numbers:
-        with suppress(OSError):  # the listing's own, closed by now
+        with suppress(OSError):  # the descriptor that `listdir` used is closed by now
             writable = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR)
             if writable and stat.S_ISREG(os.fstat(number).st_mode):
                 return True
@@ -62,7 +65,7 @@ def writes_files() -> bool:
 
 
 def own_peak() -> int:
-    """Return the most bytes of memory that this process has had, 0 where nobody counts them."""
+    """Return the peak resident memory of this process in bytes, or 0 if the platform does not report it."""
     if not HAS_LOCKS:
         return 0
     scale = 1 if sys.platform == "darwin" else 1024  # macOS counts bytes, others KiB
@@ -70,45 +73,52 @@ def own_peak() -> int:
 
 
 def free_ram() -> int:
-    """Return the bytes of memory that can be had without swapping; without /proc, all that the machine has."""
+    """Return the bytes that this process can allocate without swapping or exceeding its cgroup's memory limit.
+
+    Without /proc, return the machine's total memory.
+    """
     try:
         lines = (PROC / "meminfo").read_text(encoding="ascii").splitlines()
     except OSError:
         return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") if hasattr(os, "sysconf") else sys.maxsize
-    return next(int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:"))
+    available = next(int(line.split()[1]) * 1024 for line in lines if line.startswith("MemAvailable:"))
+    below_limit = cgroup.free_memory(PROC)
+    return available if below_limit is None else min(available, below_limit)
 
 
 def free_shared() -> int:
-    """Return the bytes that processes may share as files in memory; where there are none, the free memory."""
+    """Return the bytes available for shared memory files, which also count against the memory limit."""
     place = Path("/dev/shm")
-    return shutil.disk_usage(place).free if place.is_dir() else free_ram()
+    return min(shutil.disk_usage(place).free, free_ram()) if place.is_dir() else free_ram()
 
 
 @cache
 def keep_freed_memory() -> None:
-    """Let this process keep memory that it frees, up to 256 MiB, for what it allocates next.
+    """Make the allocator keep up to 256 MiB of freed memory for reuse. Has no effect without glibc.
 
-    glibc gives large arrays back to the system at once, and each training step then has its pages made and zeroed
-    anew: a third of the time of a small convolutional network. Nothing happens where there is no glibc.
+    By default, glibc returns large arrays to the system at once, so every training step gets new, zeroed pages. That
+    takes a third of the training time of a small convolutional network.
     """
     if not sys.platform.startswith("linux"):
         return
     try:
         mallopt = ctypes.CDLL(None).mallopt
-    except (OSError, AttributeError):  # another library of C
+    except (OSError, AttributeError):  # a C library other than glibc
         return
     for option in (-1, -3):  # M_TRIM_THRESHOLD and M_MMAP_THRESHOLD, see mallopt(3)
         mallopt(option, 256 * 1024 * 1024)
 
 
 def cores_here() -> int:
-    """Return how many cores this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    """Return how many cores this process may use: its CPU affinity, limited by its cgroup's quota (rounded up)."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    quota = cgroup.cpu_limit(PROC)
+    return cores if quota is None else min(cores, math.ceil(quota))
 
 
 @cache
 def processor() -> str:
-    """Return the processor's name as the system tells it."""
+    """Return the processor's model name."""
     try:
         with open(PROC / "cpuinfo", encoding="utf-8") as lines:
             names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
@@ -118,7 +128,7 @@ def processor() -> str:
 
 
 def kills_for_memory() -> int:
-    """Return how many processes the system has ended for memory, on this machine or in this container; 0 elsewhere."""
+    """Return a counter that rises whenever the out-of-memory killer ends a process. Always 0 outside Linux."""
     count = 0
     for place in (PROC / "vmstat", Path("/sys/fs/cgroup/memory.events")):
         try:
@@ -130,9 +140,9 @@ def kills_for_memory() -> int:
 
 
 def has_children() -> bool:
-    """Return whether this process has started one that is still there, or cannot tell."""
+    """Return whether this process has a child process. True if unknown."""
     try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # looks, and leaves who has ended to its owner
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)  # WNOWAIT leaves the exit status in place
     except ChildProcessError:
         return False
     except AttributeError:  # macOS before Python 3.13
@@ -141,7 +151,7 @@ def has_children() -> bool:
 
 
 def parents() -> dict[int, int]:
-    """Return the parent of every living process that can be seen."""
+    """Return the parent process ID of every visible process."""
     if _has_proc():
         return {int(name): _parent(name) for name in os.listdir(PROC) if name.isdigit()}
     ps = _psutil()
@@ -150,17 +160,17 @@ def parents() -> dict[int, int]:
 
 def _parent(process: str) -> int:
     try:
-        # pid (name) state ppid ...: the name may hold anything, also brackets
+        # The format is "pid (name) state ppid ...", and the name may contain parentheses.
         with open(f"{PROC}/{process}/stat", "rb") as file:
             return int(file.read().rpartition(b")")[2].split()[1])
     except (OSError, IndexError, ValueError):
-        return 0  # it ended while we looked
+        return 0  # the process has just ended
 
 
 def peak_of(process: int) -> int:
-    """Return the most bytes of memory that a process has had, 0 for one that has ended.
+    """Return the peak resident memory of a process in bytes, or 0 if it has ended.
 
-    Without /proc that is known of this process alone; of others it is what they have now.
+    Without /proc, only this process's peak is known. For other processes, the current size is returned.
     """
     if _has_proc():
         try:
@@ -175,7 +185,7 @@ def peak_of(process: int) -> int:
 
 
 def command_of(process: int) -> str:
-    """Return the words that a process was started with, or calls itself; nothing for one that has ended."""
+    """Return the command line or title of a process, or an empty string if it has ended."""
     if _has_proc():
         try:
             return (PROC / str(process) / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
@@ -191,13 +201,13 @@ def _has_proc() -> bool:
 def _psutil() -> Any:
     try:
         import psutil
-    except ImportError:  # pip brings it where it is needed
+    except ImportError:  # a dependency only on systems without /proc
         return None
     return psutil
 
 
 def _asked(process: int, what: str) -> Any:
-    """Return what psutil knows of a process; None for one that has ended, or is somebody else's."""
+    """Call the psutil method `what` on a process. Return None if it has ended or access is denied."""
     ps = _psutil()
     if ps is None:
         return None

@@ -1,0 +1,75 @@
+"""CPU and memory limits that Linux control groups (cgroups) put on this process.
+
+Docker and Kubernetes set limits on the group at the root of the container's view. Slurm and systemd set them on an
+ancestor of the process's own group, which `joblib.cpu_count` and Ray do not read. These functions therefore take the
+tightest limit along the whole path, in cgroup versions 1 and 2. Their argument `proc` is the mount point of procfs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+UNLIMITED = 2**60
+"""Version 1 writes "no memory limit" as a number above this."""
+MEMORY_FILES = (("memory.max", "memory.current", ""), ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"))
+"""For versions 2 and 1: the file with the limit, the file with the usage, and the prefix of keys in `memory.stat`."""
+
+
+def cpu_limit(proc: Path) -> float | None:
+    """Return the CPU quota in cores, or None if there is no quota."""
+    limits = []
+    for group in _groups(proc, "cpu"):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            with suppress(OSError, ValueError):  # the other version, or the quota "max"
+                quota, period = (int(word) for name in names for word in (group / name).read_text().split())
+                if quota > 0 and period > 0:
+                    limits.append(quota / period)
+    return min(limits, default=None)
+
+
+def free_memory(proc: Path) -> int | None:
+    """Return the bytes that can still be allocated below the memory limit, or None if there is no limit."""
+    free = []
+    for group in _groups(proc, "memory"):
+        for limit_file, usage_file, prefix in MEMORY_FILES:
+            with suppress(OSError, ValueError):  # the other version, or the limit "max"
+                limit = int((group / limit_file).read_text())
+                if limit < UNLIMITED:
+                    used = int((group / usage_file).read_text()) - _page_cache(group, prefix)
+                    free.append(max(0, limit - max(0, used)))
+    return min(free, default=None)
+
+
+def _page_cache(group: Path, prefix: str) -> int:
+    """Return the bytes of cached files. They count as used, but the kernel drops them before it kills a process."""
+    try:
+        stat = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
+    except OSError:
+        return 0
+    return sum(int(stat.get(prefix + key, 0)) for key in ("active_file", "inactive_file"))
+
+
+def _groups(proc: Path, controller: str) -> Iterator[Path]:
+    """Yield the folders of this process's group and of its visible ancestors, for the controller `cpu` or `memory`."""
+    try:
+        memberships = (proc / "self" / "cgroup").read_text(errors="replace").splitlines()
+        mounts = (proc / "self" / "mountinfo").read_text(errors="replace").splitlines()
+    except OSError:
+        return
+    # Each line is "number:controllers:path". Version 2 has one line, with an empty list of controllers.
+    paths = {name: line.split(":", 2)[2] for line in memberships for name in line.split(":")[1].split(",")}
+    for line in mounts:
+        mount, _, file_system = line.partition(" - ")
+        kind, *_, options = file_system.split(" ")
+        if kind == "cgroup2":
+            own = paths.get("")
+        elif kind == "cgroup" and controller in options.split(","):
+            own = paths.get(controller)
+        else:
+            continue
+        root, mount_point = mount.split(" ")[3:5]
+        if own is not None and Path(own).is_relative_to(root):
+            inside = Path(own).relative_to(root)
+            yield from (Path(mount_point, level) for level in (inside, *inside.parents))
