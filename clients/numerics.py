@@ -1,4 +1,4 @@
-"""The numerical ground that bits stand on: one thread, one instruction set, and a record of the machine."""
+"""The numerical settings that make results bitwise reproducible, and a record of the machine."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import logging
 import os
 import platform
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
@@ -20,6 +22,11 @@ BRANCHES = {1: "off", 2: "AUTO", 3: "COMPATIBLE", 8: "SSE4_2", 10: "AVX2", 12: "
 
 log = logging.getLogger(__name__)
 
+_deterministic = True
+"""Whether the GPU runs of this process are limited to deterministic kernels."""
+_gpu_runs: list[tuple[bool, ...]] = []
+"""One entry for each open `restoring_gpu_settings` block: the settings from before the first of them."""
+
 
 def pin(device: str = "cpu") -> dict[str, str | int]:
     """Fix what changes the bits of a matrix product, and return the machine's fingerprint. Call before any training.
@@ -29,7 +36,8 @@ def pin(device: str = "cpu") -> dict[str, str | int]:
       good; `import fedsim` sets it already. Where something was computed before that, the branch that holds is returned
       and a warning says so.
     - One thread for torch and for numpy's products: sums would otherwise depend on the number of cores.
-    - On a GPU: deterministic algorithms only, a fixed cuBLAS workspace, full float32 products (no TF32).
+    - On a GPU: deterministic algorithms only, a fixed cuBLAS workspace, full float32 products (no TF32), unless
+      `configure_gpu` has allowed nondeterministic kernels.
 
     Operands must also lie at the same alignment each time: kernels copy what they are given into torch's own
     allocations, which are aligned to 64 bytes.
@@ -48,7 +56,7 @@ def pin(device: str = "cpu") -> dict[str, str | int]:
     # long vectors only: short ones have one thread anyway
     _libraries(len(sys.modules)).limit(limits=1, user_api="blas")
     if torch.device(device).type == "cuda":
-        _pin_gpu(torch)
+        configure_gpu(deterministic=_deterministic)
     return {
         "torch": torch.__version__,
         "machine": platform.machine(),
@@ -88,10 +96,50 @@ def _libraries(modules: int) -> ThreadpoolController:
     return ThreadpoolController()
 
 
-def _pin_gpu(torch: Any) -> None:
-    torch.use_deterministic_algorithms(True)
-    # deterministic mode would fill every new tensor with NaN; the kernels write before they read
-    torch.utils.deterministic.fill_uninitialized_memory = False
-    torch.backends.cudnn.benchmark = False
-    torch.backends.cudnn.allow_tf32 = False
-    torch.backends.cuda.matmul.allow_tf32 = False
+def configure_gpu(*, deterministic: bool) -> None:
+    """Allow only deterministic GPU kernels in this process, or also the others, TF32 and cuDNN's autotuner."""
+    fast = not deterministic
+    # Deterministic mode would fill every new tensor with NaN, which is wasted: the kernels write before they read.
+    _set_gpu_settings((deterministic, deterministic, False, False, fast, fast, fast))
+
+
+@contextmanager
+def restoring_gpu_settings() -> Iterator[None]:
+    """Restore PyTorch's GPU settings after a run in the caller's process. The runs of a study may overlap."""
+    _gpu_runs.append(_gpu_runs[0] if _gpu_runs else _get_gpu_settings())
+    try:
+        yield
+    finally:
+        before = _gpu_runs.pop()
+        if not _gpu_runs:
+            _set_gpu_settings(before)
+
+
+def _get_gpu_settings() -> tuple[bool, ...]:
+    import torch
+
+    return (
+        _deterministic,
+        torch.are_deterministic_algorithms_enabled(),
+        torch.is_deterministic_algorithms_warn_only_enabled(),
+        *(getattr(owner, name) for owner, name in _gpu_flags(torch)),
+    )
+
+
+def _set_gpu_settings(settings: tuple[bool, ...]) -> None:
+    global _deterministic
+    import torch
+
+    _deterministic, algorithms, warn_only, *flags = settings
+    torch.use_deterministic_algorithms(algorithms, warn_only=warn_only)
+    for (owner, name), value in zip(_gpu_flags(torch), flags, strict=True):
+        setattr(owner, name, value)
+
+
+def _gpu_flags(torch: Any) -> list[tuple[Any, str]]:
+    return [
+        (torch.utils.deterministic, "fill_uninitialized_memory"),
+        (torch.backends.cudnn, "benchmark"),
+        (torch.backends.cudnn, "allow_tf32"),
+        (torch.backends.cuda.matmul, "allow_tf32"),
+    ]

@@ -13,6 +13,7 @@ from flwr.serverapp import Grid
 from flwr.supercore.run import Run
 from flwr.supercore.task_identity import TaskIdentity
 
+from fedsim.clients import gpu
 from fedsim.core import Reply, Task
 from fedsim.core.errors import HostLostError as HostLostError
 from fedsim.core.sums import DELTA, Vector
@@ -92,6 +93,8 @@ class NodeGrid(FixedGrid):
         super().__init__(num_nodes)
         self.notice: Notice = notice or unheard
         self.chosen = ""
+        self.device = "cpu"
+        """Where the hosts compute: `cpu` or `cuda`."""
         self.emptied = False
         """Whether a host is gone with what its clients keep, and the nodes have not been restored since."""
         self.footprint: Mapping[int, int] = {}
@@ -156,8 +159,12 @@ class NodeGrid(FixedGrid):
         """Return what the summary says about where the work was done."""
 
     def place(self) -> dict[str, Any]:
-        """Return the same, and why there where the scenario left it open."""
-        return {**self.describe(), **({"chosen": self.chosen} if self.chosen else {})}
+        """Return `describe()` with the device and, for `engine.kind: auto`, the reason for the choice."""
+        return {**self.describe(), "device": self.device, **({"chosen": self.chosen} if self.chosen else {})}
+
+    def device_name(self) -> str:
+        """Return `cpu`, or the model names of the hosts' GPUs."""
+        return gpu.name() if self.device == "cuda" else "cpu"
 
     @abstractmethod
     def close(self) -> None:

@@ -47,6 +47,9 @@ class HostPlan:
 
     `memories` are the names of what clients keep, `memory` the number format; None when they keep nothing. `halves` are
     what they do beside plain training, `uplink` how they send.
+
+    On a GPU, `gpu_share` is the fraction of its memory that one host may plan to use, and `deterministic` is
+    `engine.deterministic`. `gpus` gives the CUDA_VISIBLE_DEVICES of each worker process; Ray assigns GPUs itself.
     """
 
     model: Any
@@ -62,6 +65,9 @@ class HostPlan:
     task: LearningTask | None = None
     foreign: Opens | None = None
     uplink: UplinkPlan | None = None
+    deterministic: bool = True
+    gpu_share: float = 1.0
+    gpus: tuple[str, ...] = ()
 
 
 class Host:

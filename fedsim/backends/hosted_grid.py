@@ -387,6 +387,13 @@ class HostedGrid(NodeGrid):
             "training": self.hosts.training,
         }
 
+    def device_name(self) -> str:
+        """Return `cpu`, or the model names of the hosts' GPUs."""
+        if self.device == "cpu":
+            return "cpu"
+        calls = [self.hosts.call(host, "gpu_name") for host in range(len(self.nodes_of))]
+        return ", ".join(sorted({self.hosts.kept(call, host, "name its GPU") for host, call in enumerate(calls)}))
+
     def close(self) -> None:
         """End the hosts."""
         self.hosts.close()

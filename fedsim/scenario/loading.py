@@ -21,7 +21,7 @@ from fedsim.scenario.checks.consistency import cross_problems
 from fedsim.scenario.messages import did_you_mean, printable, show
 from fedsim.scenario.raw import Overrides, Raw, laid_over, problem_at, read_mapping, read_scenario, reread, starts_at
 from fedsim.scenario.scenario import OF_A_STUDY, Origin, Scenario, Variant
-from fedsim.scenario.sections import Processes, Ray
+from fedsim.scenario.sections import Processes, Ray, requested_device
 from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, exactly, nearest, spelled_out, unfolded
 from fedsim.scenario.types import homes, keys_of
 
@@ -204,10 +204,10 @@ def _resolved(scenario: Scenario) -> Scenario:
     if count is None:
         return scenario
     engine = replace(scenario.engine, nodes=scenario.nodes_for(count))
-    return replace(
-        scenario,
-        engine=replace(engine, hosts=scenario.hosts_for(count)) if isinstance(engine, Ray | Processes) else engine,
-    )
+    # The default number of GPU hosts depends on the machine, so it stays open until the run starts.
+    if isinstance(engine, Ray | Processes) and requested_device(engine) == "cpu":
+        engine = replace(engine, hosts=scenario.hosts_for(count))
+    return replace(scenario, engine=engine)
 
 
 def _sweep_problems(

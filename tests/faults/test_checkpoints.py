@@ -233,7 +233,7 @@ def test_other_software_is_told_of_and_refused_when_asked(dead: Path, tmp_path: 
     for manifest in folder.glob("checkpoints/*/manifest.json"):
         content = json.loads(manifest.read_text())
         edit("versions", {**content["versions"], "torch": "1.0", "threads": "2"})(manifest)
-    with pytest.raises(ScenarioError, match="threads was 2, is 1; the bits may differ, and --strict was said"):
+    with pytest.raises(ScenarioError, match=r"threads was 2, is 1.*--strict"):
         resume(folder, strict=True)
     run = resume(folder)
     texts = [notice["text"] for notice in notices(run) if notice["kind"] == "checkpoint"]

@@ -22,6 +22,7 @@ from fedsim.backends.host import PULSE_S
 from fedsim.backends.host_factory import create_host
 from fedsim.backends.processes.transport import Packed, Packer
 from fedsim.backends.shared_memory import Reader
+from fedsim.clients import gpu
 from fedsim.core import FedsimError
 from fedsim.core.errors import HostLostError
 
@@ -43,6 +44,10 @@ class Worker:
         """Return how this host trains."""
         training: str = self.host.trainer.describe()
         return training
+
+    def gpu_name(self) -> str:
+        """Return the model name of this host's GPU."""
+        return gpu.name()
 
     def handle_all(self, calls: Sequence[Any], published: Sequence[Packed]) -> tuple[list[Any], float, list[Packed]]:
         """Answer a round's calls. Publications stay in shared memory, and the driver gets only their location."""
@@ -101,6 +106,7 @@ def serve(connection: Connection, pulse: int) -> None:
 
 def _picklable(error: BaseException) -> Any:
     """Return an error of ours as it is, and any other as text with its last lines."""
+    error = gpu.explain(error) or error
     if isinstance(error, FedsimError):
         return error
     return f"{error!r}\n{''.join(traceback.format_exception(error)[-3:])}"

@@ -12,7 +12,7 @@ from flwr.app import RecordDict
 
 from fedsim.backends import records
 from fedsim.backends.host import HostPlan
-from fedsim.clients import numerics
+from fedsim.clients import gpu, numerics
 from fedsim.clients.custom.kernel import Opens
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.node import PeerPlan
@@ -43,6 +43,7 @@ from fedsim.metrics import Fact
 from fedsim.participation.clock import Clock
 from fedsim.participation.environment import Environment, local_steps
 from fedsim.scenario import Scenario
+from fedsim.scenario.sections import is_deterministic, requested_device
 from fedsim.server.coordinator import Coordinator
 from fedsim.server.gossip import GossipStrategy
 from fedsim.server.probe import Prober
@@ -231,13 +232,22 @@ class Experiment:
             common=rule.initialisation == "common" and not getattr(self.scenario.model, "per_node", False),
         )
 
-    def host_plan(self, device: str = "cpu", memory_folder: Any = None) -> HostPlan:
-        """Return what hosts must know."""
+    @cached_property
+    def device(self) -> str:
+        """The device, `cpu` or `cuda`, of hosts on this machine. On a cluster, `NodeGrid.device` resolves `auto`."""
+        device = requested_device(self.scenario.engine)
+        if device == "auto":
+            return "cuda" if gpu.visible() else "cpu"
+        return device
+
+    def host_plan(self, device: str | None = None, memory_folder: Any = None) -> HostPlan:
+        """Return the plan for the hosts; `device` defaults to `self.device`."""
         return HostPlan(
             model=self.scenario.model,
             work=self.scenario.client,
             seed=self.scenario.seed,
-            device=device,
+            device=device or self.device,
+            deterministic=is_deterministic(self.scenario.engine),
             memory=self.scenario.memory.dtype if self.memories else None,
             memory_folder=memory_folder,
             memories=self.memories,

@@ -1,4 +1,4 @@
-"""`engine: {kind: auto}`: one process or several, whatever ends sooner; no choice changes a bit."""
+"""Choose the engine for `engine: {kind: auto}`: one process or several, whichever finishes sooner."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from dataclasses import replace
 
 import numpy as np
 
+from fedsim.clients import gpu
 from fedsim.engine.experiment import Experiment
 from fedsim.scenario import Auto, Processes, Ray, Serial
+from fedsim.scenario.sections import as_serial
 from fedsim.system.portable import cores_here
 
 START_S = 3.0
@@ -26,26 +28,31 @@ FLOPS = 5e9
 
 
 def choose(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ray, str]:
-    """Return the engine of a run that leaves it open, and why, in words with what it would be otherwise."""
-    nodes, cores = experiment.num_nodes, cores_here()
+    """Return the engine to use and a line that explains the choice."""
+    nodes = experiment.num_nodes
     if asked.on_ray is not None:
-        there = replace(asked.on_ray, nodes=nodes)
+        ray = replace(asked.on_ray, nodes=nodes)
         if asked.address is None:
-            return there, "ray on this machine, as GPUs are asked for; without them it is serial or processes"
-        return there, f"ray at {asked.address}, as there is an address; without one it is this machine"
-    hosts = min(nodes, asked.hosts if isinstance(asked.hosts, int) else cores)
-    serial, several = Serial(nodes=nodes), Processes(nodes=nodes, hosts=hosts)
+            return ray, "ray on this machine, because engine.gpus_per_host is set"
+        return ray, f"ray at {asked.address}, as there is an address; without one it is this machine"
+    on_gpu = experiment.device == "cuda"
+    unit, units = ("GPU", len(gpu.visible())) if on_gpu else ("core", cores_here())
+    hosts = min(nodes, asked.hosts if isinstance(asked.hosts, int) else units)
+    serial = replace(as_serial(asked), nodes=nodes)
+    several = Processes(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)
     if experiment.scenario.client.timeout_s is not None and not in_main_thread():
         return several, f"processes x {hosts}: client.timeout_s can only interrupt a main thread, and this is none"
     if hosts == 1:
-        only = "core" if cores == 1 else "node" if nodes == 1 else "host"
+        only = unit if units == 1 else "node" if nodes == 1 else "host"
         return serial, f"serial: there is one {only}; with more of them it may be processes"
+    if on_gpu:
+        return several, f"processes x {hosts} on {min(hosts, units)} of {units} GPUs; {{kind: serial}} is one process"
     work = training_s(experiment)
     saved = work * (1 - 1 / hosts) - START_S - ROUND_S * experiment.scenario.rounds
     about = f"about {work:.0f} s of training on one core" if work >= 1 else "less than a second of training"
     if saved > 0:
-        return several, f"processes x {hosts}: {about}; {{kind: serial}} is one process, {{kind: ray}} a cluster or GPU"
-    return serial, f"serial: {about}; {{kind: processes}} would start {hosts} hosts, {{kind: ray}} is a cluster or GPU"
+        return several, f"processes x {hosts}: {about}; {{kind: serial}} is one process, {{kind: ray}} a cluster"
+    return serial, f"serial: {about}; {{kind: processes}} would start {hosts} hosts, {{kind: ray}} is a cluster"
 
 
 def training_s(experiment: Experiment) -> float:

@@ -15,6 +15,7 @@ from fedsim.metrics import RunStarted
 from fedsim.metrics.summary import peak_rss_bytes
 from fedsim.scenario.messages import printable
 from fedsim.scenario.plugins import unhashed
+from fedsim.scenario.sections import is_deterministic
 from fedsim.system.versions import versions
 
 if TYPE_CHECKING:
@@ -47,9 +48,9 @@ def started(experiment: Experiment, run: str, hash: str, folder: Path, store: st
     )
 
 
-def machine() -> dict[str, str]:
-    """Return all that bits may depend on besides the scenario: software, processor, threads."""
-    return {**versions(), **{name: str(value) for name, value in numerics.pin().items()}}
+def machine(device: str = "cpu") -> dict[str, str]:
+    """Return what results may depend on besides the scenario: software, processor, threads and the hosts' `device`."""
+    return {**versions(), **{name: str(value) for name, value in numerics.pin().items()}, "device": device}
 
 
 def timing(seconds: Mapping[str, Iterable[float]], startup_s: float) -> dict[str, float]:
@@ -96,8 +97,8 @@ def summary_of(session: Session, status: str, why: str | None) -> dict[str, Any]
         "probe": loop.found["probe"] if loop else {},
         "timing": timing(loop.seconds if loop else {}, session.startup_s),
         "peak_rss_bytes": session.peak or peak_rss_bytes(),
-        "engine": session.place,
-        "machine": numerics.pin(),
+        "engine": {**session.place, "deterministic": is_deterministic(scenario.engine)},
+        "machine": {**numerics.pin(), "device": session.device},
         "versions": versions(),
         "store": session.store,
         "folder": os.path.abspath(session.bound_for or session.folder.path),

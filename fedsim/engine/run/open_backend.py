@@ -1,24 +1,27 @@
-"""Where a run takes place: the grid that the scenario asks for, opened and closed."""
+"""Open and close the back end that a scenario asks for."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.backends.grid import NodeGrid
+from fedsim.backends.grid import NodeGrid, Notice, unheard
+from fedsim.clients import gpu, numerics
 from fedsim.core import PeerRule
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.rounds import Rounds
 from fedsim.engine.run.auto_engine import choose
 from fedsim.engine.run.capacity import check_memory, footprint
+from fedsim.engine.run.gpu_hosts import place_locally, place_on_ray, report_idle_gpus, require_device, suggest_gpu
 from fedsim.participation.environment import Environment
 from fedsim.plugins.extension_point import Foreign
 from fedsim.scenario import Auto, Flower, Processes, Ray, Serial
-from fedsim.scenario.sections import DEFAULT_HOSTS
+from fedsim.scenario.sections import DEFAULT_HOSTS, requested_device
 from fedsim.server.coordinator import Coordinator
 from fedsim.server.strategy import RuleStrategy
 from fedsim.system.portable import cores_here
@@ -47,12 +50,14 @@ def open_grid(
     `flower` is the grid of a Flower app that this run is part of, `zygote` the parent of host processes, started ahead.
     `notice` is told what is being waited for, and of hosts that are lost.
     """
+    require_device(experiment.scenario.engine)
+    suggest_gpu(experiment, notice or unheard)
     need = check_memory(experiment, folder)
     engine, why = experiment.scenario.engine, ""
     if isinstance(engine, Auto):
         engine, why = choose(experiment, engine)
         log.info("engine: %s", why)
-    with _open(experiment, engine, folder, ray, notice, flower, zygote) as grid:
+    with _open(experiment, engine, folder, ray, notice or unheard, flower, zygote) as grid:
         grid.chosen, grid.footprint = why, footprint(experiment, need)
         yield grid
 
@@ -63,7 +68,7 @@ def _open(
     engine: Serial | Processes | Ray | Flower,
     folder: Path,
     ray: RaySession | None,
-    notice: Callable[..., None] | None,
+    notice: Notice,
     flower: FlowerGrid | None,
     zygote: Zygote | None,
 ) -> Iterator[NodeGrid]:
@@ -71,91 +76,112 @@ def _open(
     if experiment.memories and experiment.scenario.memory.tier == "disk":
         memory_folder = folder.absolute() / "memory"  # hosts may have another working folder
         memory_folder.mkdir(exist_ok=True)
+    opened: AbstractContextManager[NodeGrid]
     if isinstance(engine, Serial):
-        from fedsim.backends.serial import SerialGrid
-        from fedsim.engine.gossip.serial_grid import PeerSerialGrid
-
-        plan = experiment.host_plan(memory_folder=memory_folder)
-        yield (SerialGrid if plan.peers is None else PeerSerialGrid)(plan, experiment.data, experiment.num_nodes)
-        return
-    if isinstance(engine, Processes):
-        with _open_processes(experiment, engine, memory_folder, zygote, notice) as processes:
-            yield processes
-        return
-    if engine.kind == "flower":
+        opened = _open_serial(experiment, memory_folder)
+    elif isinstance(engine, Processes):
+        opened = _open_processes(experiment, engine, memory_folder, zygote, notice)
+    elif isinstance(engine, Ray):
+        opened = _open_ray(experiment, engine, memory_folder, folder, ray, notice)
+    else:
         from fedsim.engine.run.flower_simulation import open_flower
 
-        with open_flower(experiment, folder, flower, notice) as behind:
-            yield behind
-        return
-    assert isinstance(engine, Ray), f"no grid for engine {engine.kind}"
-    from fedsim.backends.ray.session import session
+        opened = open_flower(experiment, folder, flower, notice)
+    with opened as grid:
+        yield grid
 
-    asked = engine.hosts or min(DEFAULT_HOSTS, experiment.num_nodes)
-    plan = experiment.host_plan("cuda" if engine.gpus_per_host > 0 else "cpu", memory_folder)
-    cores = 1 if asked == "auto" else min(asked, experiment.num_nodes)
-    with nullcontext(ray) if ray is not None else session(engine.address, cores, folder / "ray.log", notice):
-        from fedsim.backends.ray.cluster import count_hosts
-        from fedsim.backends.ray.grid import RayGrid
-        from fedsim.engine.gossip.ray_grid import RayPeerGrid
 
-        grid = (RayGrid if plan.peers is None else RayPeerGrid)(
-            plan,
-            experiment.data,
-            experiment.node_costs(),
-            count_hosts(
-                asked,
-                experiment.num_nodes - sum(len(kind.nodes) for kind in engine.classes),
-                engine.gpus_per_host,
-                engine.resources,
-                classes=engine.classes,
-                capacity_s=engine.capacity_timeout_s,
-                notice=notice,
-            ),
-            gpus_per_host=engine.gpus_per_host,
-            resources=engine.resources,
-            classes=engine.classes,
-            capacity_s=engine.capacity_timeout_s,
-            notice=notice,
-            stateful=experiment.keeps or plan.peers is not None,
-            predict=experiment.cost,
-        )
-        try:
-            yield grid
-        finally:
-            grid.close()
+@contextmanager
+def _open_serial(experiment: Experiment, memory_folder: Path | None) -> Iterator[NodeGrid]:
+    from fedsim.backends.serial import SerialGrid
+
+    plan = experiment.host_plan(memory_folder=memory_folder)
+    with numerics.restoring_gpu_settings() if plan.device == "cuda" else nullcontext():
+        grid = SerialGrid(plan, experiment.data, experiment.num_nodes)
+        grid.device = plan.device
+        yield grid
 
 
 @contextmanager
 def _open_processes(
-    experiment: Experiment,
-    engine: Processes,
-    memory_folder: Path | None,
-    zygote: Zygote | None,
-    notice: Callable[..., None] | None,
+    experiment: Experiment, engine: Processes, memory_folder: Path | None, zygote: Zygote | None, notice: Notice
 ) -> Iterator[NodeGrid]:
     from fedsim.backends.processes.fork_server import Zygote
     from fedsim.backends.processes.grid import ProcessGrid
-    from fedsim.engine.gossip.process_grid import PeerProcessGrid
 
-    plan = experiment.host_plan(memory_folder=memory_folder)
+    plan, nodes = experiment.host_plan(memory_folder=memory_folder), experiment.num_nodes
     asked = engine.hosts or DEFAULT_HOSTS
+    hosts = min(nodes, cores_here() if asked == "auto" else asked)
+    if plan.device == "cuda":
+        placement, gpus = place_locally(engine, nodes), gpu.visible()
+        report_idle_gpus(placement, nodes, notice)
+        hosts = placement.hosts
+        plan = replace(plan, gpu_share=placement.share, gpus=tuple(gpus[host % len(gpus)] for host in range(hosts)))
     with nullcontext(zygote) if zygote is not None else Zygote() as parent:
-        grid = (ProcessGrid if plan.peers is None else PeerProcessGrid)(
+        grid = ProcessGrid(
             plan,
             experiment.data,
             experiment.node_costs(),
-            min(experiment.num_nodes, cores_here() if asked == "auto" else asked),
+            hosts,
             parent,
             cost=experiment.trainer.cost if experiment.separable else None,
             notice=notice,
             stateful=experiment.keeps or plan.peers is not None,
             predict=experiment.cost,
         )
-        try:
+        grid.device = plan.device
+        with closing(grid):
             yield grid
-        finally:
-            grid.close()
+
+
+@contextmanager
+def _open_ray(
+    experiment: Experiment,
+    engine: Ray,
+    memory_folder: Path | None,
+    folder: Path,
+    ray: RaySession | None,
+    notice: Notice,
+) -> Iterator[NodeGrid]:
+    from fedsim.backends.ray.session import session
+
+    local = engine.address == "local"
+    on_gpu = (experiment.device if local else requested_device(engine)) != "cpu"
+    nodes = experiment.num_nodes - sum(len(kind.nodes) for kind in engine.classes)
+    asked = engine.hosts or min(DEFAULT_HOSTS, experiment.num_nodes)
+    cores = 1 if asked == "auto" else min(asked, experiment.num_nodes)
+    if on_gpu and local:
+        cores = place_locally(engine, nodes).hosts  # also rejects hosts that do not fit, before Ray starts
+    with nullcontext(ray) if ray is not None else session(engine.address, cores, folder / "ray.log", notice):
+        from fedsim.backends.ray.cluster import count_hosts
+        from fedsim.backends.ray.grid import RayGrid
+
+        placement = place_on_ray(engine, nodes, notice) if on_gpu else None
+        plan = experiment.host_plan("cpu" if placement is None else "cuda", memory_folder)
+        timeout_s = engine.capacity_timeout_s
+        if placement is None:
+            hosts = count_hosts(
+                asked, nodes, 0.0, engine.resources, classes=engine.classes, capacity_s=timeout_s, notice=notice
+            )
+        else:
+            report_idle_gpus(placement, experiment.num_nodes, notice)
+            hosts, plan = placement.hosts, replace(plan, gpu_share=placement.share)
+        grid = RayGrid(
+            plan,
+            experiment.data,
+            experiment.node_costs(),
+            hosts,
+            gpus_per_host=0.0 if placement is None else placement.reserved,
+            resources=engine.resources,
+            classes=engine.classes,
+            capacity_s=timeout_s,
+            notice=notice,
+            stateful=experiment.keeps or plan.peers is not None,
+            predict=experiment.cost,
+        )
+        grid.device = plan.device
+        with closing(grid):
+            yield grid
 
 
 def open_loop(experiment: Experiment, environment: Environment, overlap: Executor | None, **common: Any) -> Rounds:
@@ -194,4 +220,6 @@ def in_blocks(experiment: Experiment, strategy: Coordinator, grid: NodeGrid) -> 
         return grid
     from fedsim.server.round_blocks import AheadGrid
 
-    return AheadGrid(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
+    ahead = AheadGrid(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
+    ahead.device = grid.device
+    return ahead

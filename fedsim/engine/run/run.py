@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.processes.prestart import started_ahead
-from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
+from fedsim.core import FedsimError, NoCheckpointError
 from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import Input, place_of
 from fedsim.engine.checkpoint.local import found_in, newest
@@ -21,6 +21,7 @@ from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.rounds import nowhere
 from fedsim.engine.run.checksums import rows_altered
 from fedsim.engine.run.folder import LOCK, ROUNDS, PreviousRun, create, read_past, refuse_others, reopen
+from fedsim.engine.run.gpu_hosts import require_device
 from fedsim.engine.run.plugin_files import keep_traceback
 from fedsim.engine.run.previous_result import FINISHED, let_go, tell_again
 from fedsim.engine.run.session import Session
@@ -163,6 +164,7 @@ def begun(
     **options: Any,
 ) -> Iterator[Session]:
     """Open a run that begins at round 1, in a folder that is held meanwhile; who drives it is left to the caller."""
+    require_device(scenario.engine)
     experiment = build(scenario, data, inputs)
     checkpoints_of(scenario, Path(), "")  # a URL that nobody can open is refused before a folder is made
     default = f"{slug(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
@@ -234,6 +236,7 @@ def continued(
             let_go(folder.path)  # a process that was killed once all was written
             yield Run(past.run, folder.path.absolute(), store, summary)
             return
+        require_device(scenario.engine)
         with accepted():
             experiment = build(scenario, data, past.inputs)
         session = Session(
@@ -243,6 +246,7 @@ def continued(
             signals or listener(),
             fresh=False,
             hash=past.hash,
+            strict=strict,
             **options,
         )
         if isinstance(session.checkpoints, Path):
@@ -270,10 +274,7 @@ def continued(
             )
         if past.unhashed:
             session.warn(f"{', '.join(past.unhashed)}: not hashed when the run began, so nobody knows if it changed")
-        for line in session.elsewhere():
-            if strict:
-                raise ScenarioError(f"{folder.path}: {line}; the bits may differ, and --strict was said")
-            session.warn(f"{line}; the bits may differ")
+        session.check_machine()
         yield session
     except FedsimError as error:
         keep_traceback(folder, error, options.get("bound_for"))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from fedsim.backends.grid import HostLostError
 from fedsim.backends.hosted_grid import HostedGrid
+from fedsim.clients import gpu
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
 from fedsim.core.config.inputs import changes, renewed
 from fedsim.core.contracts import Parameters
@@ -44,6 +45,7 @@ from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import hash_so_far
 from fedsim.scenario import dump, scenario_hash
 from fedsim.scenario.plugins import blamed, unhashed
+from fedsim.scenario.sections import requested_device
 from fedsim.store.completeness import lacking, rounds_of
 from fedsim.store.sink import Database, Later
 from fedsim.system.files import atomic_write
@@ -72,6 +74,7 @@ class Session:
     `until` ends the session after a round, without touching the scenario.
     `hash` is the scenario's, where an earlier version hashed it in another way.
     `bound_for` is the folder in which the run will lie on another machine: what it tells waits in its spool till then.
+    `strict` rejects software or hardware other than that which wrote the checkpoint, where the default is to warn.
     """
 
     def __init__(
@@ -92,6 +95,7 @@ class Session:
         hash: str | None = None,
         heard: Callbacks | None = None,
         bound_for: Path | None = None,
+        strict: bool = False,
     ) -> None:
         self.began = time.perf_counter()
         self.experiment = experiment
@@ -109,6 +113,9 @@ class Session:
         self.until = until
         self.heard = heard or Callbacks()
         self.bound_for = bound_for
+        self.strict = strict
+        self.device: str = requested_device(self.scenario.engine)
+        """The requested device; once the hosts have started, `cpu` or the model names of their GPUs."""
         self.store = store_in(folder.path, self.scenario.metrics.store, bound_for and bound_for.absolute().parent)
         rows = (Database if bound_for is None else Later)(self.store, folder.path / SPOOL)
         self.recorder = Recorder([rows, *sinks, *self.scenario.metrics.open(folder.path)])
@@ -149,7 +156,8 @@ class Session:
             self._notice(f"{one}: is unhashed: it has no source, so nobody can tell if it changes", kind="unhashed")
         with self.signals.caught(), ExitStack() as ending:
             try:
-                with self.signals.caught():  # again: it makes `Stopped` of a plain `KeyboardInterrupt`
+                # Again, because it turns a plain `KeyboardInterrupt` into `Stopped`.
+                with self.signals.caught(), gpu.explained():
                     status = yield from self._train(ending)
             except Stopped as stop:
                 status, error = "interrupted", stop
@@ -173,6 +181,9 @@ class Session:
             grid = stack.enter_context(
                 open_grid(self.experiment, self.folder.path, self.ray, self._notice, self.flower, self.zygote)
             )
+            requested, self.device = self.device, grid.device_name()
+            if requested != "cpu":
+                self._check_machine(["device"])
             reported = appearing(*self.experiment.facts())
             self.csv = csv = RoundsCsv(self.folder.path / ROUNDS, columns(reported))
             stack.callback(csv.close)
@@ -296,7 +307,7 @@ class Session:
             run=self.run_id,
             round=round,
             scenario_hash=self.hash,
-            versions=machine(),
+            versions=machine(self.device),
             keep=self.scenario.checkpoint.keep if self.scenario.checkpoint else 1,
             at=lambda step: self.at(step, round),
         )
@@ -330,13 +341,24 @@ class Session:
         """Tell something about this run's past."""
         self._notice(text, kind="checkpoint")
 
-    def elsewhere(self) -> Iterator[str]:
-        """Yield what software and machine are now that they were not when the checkpoint was written."""
-        before = self.saved.manifest.versions if self.saved else {}
-        now = machine()
-        for name in sorted({*before, *now} if before else ()):
+    def check_machine(self) -> None:
+        """Compare software and hardware with the checkpoint's. GPUs are compared once the hosts have started.
+
+        Raises
+        ------
+        ScenarioError : something differs, and the session is `strict`.
+        """
+        names = {*(self.saved.manifest.versions if self.saved else ()), *machine()}
+        self._check_machine(sorted(names if self.device == "cpu" else names - {"device"}))
+
+    def _check_machine(self, names: Sequence[str]) -> None:
+        before, now = self.saved.manifest.versions if self.saved else {}, machine(self.device)
+        for name in names if before else ():
             if before.get(name) != now.get(name):
-                yield f"{name} was {before.get(name, 'unknown')}, is {now.get(name, 'unknown')}"
+                text = f"{name} was {before.get(name, 'unknown')}, is {now.get(name, 'unknown')}; the bits may differ"
+                if self.strict:
+                    raise ScenarioError(f"{self.folder.path}: {text}; leave out --strict to resume anyway")
+                self.warn(text)
 
     def _leave(self, summary: dict[str, Any], status: str) -> dict[str, Any]:
         """Leave parameters and summary; what went further before, and another's folder, stay as they were."""

@@ -1,0 +1,131 @@
+"""The GPUs of this machine: whether CUDA is usable, and what to tell the user when a GPU operation fails."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+import torch
+
+from fedsim.core import CapacityError, FedsimError, ScenarioError
+
+
+class NondeterministicError(ScenarioError):
+    """An operation has no deterministic GPU kernel, and `engine.deterministic` is true."""
+
+
+FATAL = (CapacityError, NondeterministicError)
+"""The errors that stop a run whatever `on_client_error` says, because no client is at fault."""
+
+
+def why_unusable() -> str | None:
+    """Return why this process cannot use CUDA and what to do about it, or None if it can."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")  # PyTorch reports a driver that is too old as a warning
+        if torch.cuda.is_available():
+            return None
+    listed = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if listed in ("", "-1"):
+        return f"CUDA_VISIBLE_DEVICES is {listed!r}, which hides every GPU; unset it"
+    if torch.version.cuda is None:
+        return f"PyTorch {torch.__version__} was built without CUDA; install a CUDA build from pytorch.org"
+    cause = _first_line(caught[0].message) if caught else "PyTorch finds no NVIDIA GPU or no driver"
+    selected = "" if listed is None else f" and that CUDA_VISIBLE_DEVICES={listed} names a GPU"
+    return f"{cause}; check that `nvidia-smi` shows a driver for CUDA {torch.version.cuda}{selected}"
+
+
+def require() -> None:
+    """Raise CapacityError, with the cause, if this process cannot use CUDA."""
+    cause = why_unusable()
+    if cause is not None:
+        raise CapacityError(f"engine.device: cuda is not available: {cause}. To train on the CPU, use `--device cpu`")
+
+
+def present() -> bool:
+    """Return whether this machine has a GPU. Unlike `visible`, this does not initialize CUDA."""
+    return torch.cuda.device_count() > 0
+
+
+def visible() -> list[str]:
+    """Return the usable GPUs of this machine, each as the value of CUDA_VISIBLE_DEVICES that selects it."""
+    count = 0 if why_unusable() else torch.cuda.device_count()
+    listed = os.environ.get("CUDA_VISIBLE_DEVICES")
+    return [str(index) for index in range(count)] if listed is None else listed.replace(" ", "").split(",")[:count]
+
+
+def name() -> str:
+    """Return the model name of the GPU that this process uses."""
+    return torch.cuda.get_device_name()
+
+
+def total_bytes() -> int:
+    """Return the memory size of the GPU that this process uses."""
+    return int(torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory)
+
+
+def explain(error: BaseException, doing: str = "") -> FedsimError | None:
+    """Return a clear error if `error`, or an error that caused it, is a known GPU failure; otherwise return None.
+
+    `doing` says what ran, such as "while loading the model".
+    """
+    cause: BaseException | None = error
+    seen: set[int] = set()
+    while cause is not None and id(cause) not in seen:
+        seen.add(id(cause))
+        if isinstance(cause, FATAL):
+            return None
+        text = _first_line(cause)
+        if isinstance(cause, torch.OutOfMemoryError) or (isinstance(cause, RuntimeError) and _is_out_of_memory(text)):
+            return CapacityError(
+                f"out of memory on cuda{doing and ' '}{doing} ({text.partition('. GPU')[0]}); lower client.lane_bytes "
+                "or client.batch_size, use fewer engine.hosts on each GPU, or use a smaller model"
+            )
+        if isinstance(cause, RuntimeError) and "does not have a deterministic implementation" in text:
+            return NondeterministicError(
+                f"engine.deterministic: {text.partition(' does not have')[0]} has no deterministic GPU kernel; set "
+                "`engine.deterministic: false` to allow it (results then differ between runs), or replace the operation"
+            )
+        if isinstance(cause, RuntimeError) and "no kernel image is available" in text:
+            return CapacityError(
+                f"engine.device: PyTorch {torch.__version__} has no kernels for {name()}, only for "
+                f"{', '.join(torch.cuda.get_arch_list())}; install a build of PyTorch that supports this GPU"
+            )
+        cause = cause.__cause__ or (cause.__context__ if cause.__suppress_context__ else None)
+    return None
+
+
+@contextmanager
+def explained(doing: str = "") -> Iterator[None]:
+    """Replace a known GPU failure inside the block with the error that `explain` returns."""
+    try:
+        yield
+    except Exception as error:
+        clear = explain(error, doing)
+        if clear is None:
+            raise
+        raise clear from error
+
+
+@contextmanager
+def hidden() -> Iterator[None]:
+    """Make PyTorch report no GPU inside the block, so that user code that looks for one stays on the CPU.
+
+    Setting CUDA_VISIBLE_DEVICES would not do: CUDA reads it once, and a later run in this process may want the GPU.
+    """
+    with ExitStack() as stack:
+        for module in (torch.cuda, torch.accelerator):
+            for function, answer in (("is_available", lambda: False), ("device_count", lambda: 0)):
+                stack.callback(setattr, module, function, getattr(module, function))
+                setattr(module, function, answer)
+        yield
+
+
+def _is_out_of_memory(text: str) -> bool:
+    """Recognize allocations that fail outside PyTorch's allocator: of a CUDA context, or inside cuBLAS or cuDNN."""
+    return "CUDA error: out of memory" in text or "_STATUS_ALLOC_FAILED" in text
+
+
+def _first_line(error: object) -> str:
+    return str(error).strip().partition("\n")[0]

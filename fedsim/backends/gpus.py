@@ -1,0 +1,94 @@
+"""Decide how many hosts a GPU run has, and how much of a GPU each host gets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import floor, inf
+
+Machine = Mapping[str, float]
+"""The resources of one machine, as Ray names them: `{"CPU": 32, "GPU": 4}`."""
+
+_EPSILON = 1e-9  # 0.3 / 0.1 is slightly below 3
+
+
+@dataclass(frozen=True)
+class Placement:
+    """The hosts of a GPU run.
+
+    Attributes
+    ----------
+    hosts : the number of hosts, not counting those of `engine.classes`.
+    reserved : the GPUs that each host reserves from Ray.
+    share : the fraction of one GPU's memory that each host may plan to use.
+    idle : the number of GPUs that get no host.
+    """
+
+    hosts: int
+    reserved: float
+    share: float
+    idle: int
+
+
+def capacity(machines: Sequence[Machine], gpus_per_host: float, resources: Mapping[str, float] | None = None) -> int:
+    """Return how many hosts fit. A host cannot span two machines, and a fraction cannot span two GPUs.
+
+    >>> capacity([{"GPU": 2}], 0.6), capacity([{"GPU": 3}, {"GPU": 3}], 2), capacity([{"GPU": 4, "CPU": 2}], 1)
+    (2, 2, 2)
+    """
+    total = 0
+    for machine in machines:
+        gpus = floor(machine.get("GPU", 0))
+        limits = [gpus * floor(1 / gpus_per_host + _EPSILON) if gpus_per_host < 1 else gpus // gpus_per_host]
+        limits += [machine.get("CPU", inf), *(machine.get(key, 0) / each for key, each in (resources or {}).items())]
+        total += floor(min(limits) + _EPSILON)
+    return total
+
+
+def place(
+    machines: Sequence[Machine],
+    nodes: int,
+    hosts: int | None = None,
+    gpus_per_host: float = 0.0,
+    *,
+    resources: Mapping[str, float] | None = None,
+    class_hosts: int = 0,
+    spread: bool = True,
+) -> Placement:
+    """Place the hosts of a run on the GPUs of some machines.
+
+    Parameters
+    ----------
+    machines : the resources of each machine.
+    nodes : the nodes to run; there is at most one host for each.
+    hosts : the number of hosts, or None for as many as fit.
+    gpus_per_host : what each host needs, or 0 to divide the GPUs among the hosts.
+    resources : other resources that each host needs.
+    class_hosts : further hosts, those of `engine.classes`, that need the same part of a GPU.
+    spread : whether a host may reserve more than `gpus_per_host`. Ray fills one GPU with fractions before it uses the
+        next, so hosts only spread over all GPUs if they reserve as much as there is room for.
+
+    Examples
+    --------
+    >>> place([{"GPU": 1}], nodes=4, gpus_per_host=1)
+    Placement(hosts=1, reserved=1, share=1.0, idle=0)
+    >>> place([{"GPU": 2}], nodes=4, hosts=2, gpus_per_host=0.5)
+    Placement(hosts=2, reserved=1.0, share=0.5, idle=0)
+    >>> place([{"GPU": 8}], nodes=4)
+    Placement(hosts=4, reserved=1.0, share=1.0, idle=4)
+    """
+    if hosts is None:
+        each = gpus_per_host or 1
+        hosts = max(1, min(capacity(machines, each, resources), capacity(machines, each) - class_hosts))
+    hosts = min(hosts, nodes)
+    total = hosts + class_hosts
+    reserved = gpus_per_host
+    if not gpus_per_host or (spread and gpus_per_host < 1):
+        for sharing in range(1, total + 1):
+            fraction = floor(10_000 / sharing) / 10_000  # Ray counts in units of 0.0001
+            if capacity(machines, fraction) >= total and capacity(machines, fraction, resources) >= hosts:
+                break
+        reserved = max(gpus_per_host, fraction)
+    gpus = sum(floor(machine.get("GPU", 0)) for machine in machines)
+    used = total * int(reserved) if reserved >= 1 else -(-total // floor(1 / reserved + _EPSILON))
+    return Placement(hosts, reserved, min(1.0, gpus_per_host or reserved), max(0, gpus - used))

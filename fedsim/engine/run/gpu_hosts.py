@@ -1,0 +1,108 @@
+"""Resolve `engine.device` on this machine or on a Ray cluster, and place the hosts of a GPU run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from fedsim.backends.gpus import Machine, Placement, capacity, place
+from fedsim.backends.grid import Notice
+from fedsim.clients import gpu
+from fedsim.core import CapacityError
+from fedsim.engine.experiment import Experiment
+from fedsim.engine.run.auto_engine import training_s
+from fedsim.scenario import Auto, Flower, Processes, Ray
+from fedsim.scenario.sections import Engine, requested_device
+
+WORTH_A_GPU_S = 120.0
+"""fedsim suggests a GPU when it predicts at least this much training time on one core."""
+
+
+def require_device(engine: Engine) -> None:
+    """Raise CapacityError if an engine needs a GPU on this machine and CUDA is not usable here."""
+    on_cluster = isinstance(engine, Auto | Ray) and engine.address not in (None, "local")
+    if requested_device(engine) == "cuda" and not on_cluster:
+        gpu.require()
+
+
+def suggest_gpu(experiment: Experiment, notice: Notice) -> None:
+    """Say how to use a visible GPU if a long run does not choose a device."""
+    scenario, engine = experiment.scenario, experiment.scenario.engine
+    if isinstance(engine, Flower) or engine.device is not None or requested_device(engine) != "cpu":
+        return
+    # Quadratics are solved in closed form on the CPU.
+    if scenario.model.trained_by != "quadratic" and gpu.present() and training_s(experiment) >= WORTH_A_GPU_S:
+        notice("a GPU is visible, but this run uses the CPU; add `--device cuda` to train on the GPU", kind="device")
+
+
+def place_locally(engine: Processes | Ray, nodes: int) -> Placement:
+    """Place the hosts of a run on this machine's GPUs.
+
+    Raises
+    ------
+    CapacityError : the hosts need more GPUs than this machine has.
+    """
+    machine = {"GPU": len(gpu.visible())}
+    hosts = engine.hosts if isinstance(engine.hosts, int) else None
+    placement = place([machine], nodes, hosts, engine.gpus_per_host if isinstance(engine, Ray) else 0.0)
+    _reject_too_many(placement, [machine])
+    return placement
+
+
+def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> Placement | None:
+    """Place the hosts of a run on the GPUs of the open Ray session; return None if `device: auto` finds none.
+
+    A cluster gets `engine.capacity_timeout_s` seconds to add a machine with a GPU.
+
+    Raises
+    ------
+    CapacityError : the hosts do not fit.
+    """
+    from fedsim.backends.ray.cluster import count_hosts
+
+    local = engine.address == "local"
+    if not any(machine.get("GPU") for machine in _machines()):
+        if engine.device == "auto" and not local:
+            return None
+        if local:
+            raise CapacityError("engine.device: PyTorch finds a GPU, but Ray does not; use `engine.kind: processes`")
+    if not local and not (isinstance(engine.hosts, int) and engine.gpus_per_host):
+        each = engine.gpus_per_host or 1.0
+        count_hosts("auto", max(1, nodes), each, engine.resources, capacity_s=engine.capacity_timeout_s, notice=notice)
+    hosts, machines = engine.hosts if isinstance(engine.hosts, int) else None, _machines()
+    placement = place(
+        machines,
+        nodes,
+        hosts,
+        engine.gpus_per_host,
+        resources=engine.resources,
+        class_hosts=sum(kind.hosts for kind in engine.classes),
+        spread=local or hosts is None,  # on a shared cluster, given numbers may leave room for other runs on purpose
+    )
+    if local:
+        _reject_too_many(placement, machines)
+    return placement
+
+
+def report_idle_gpus(placement: Placement, nodes: int, notice: Notice) -> None:
+    """Say so if GPUs stay idle because the run has too few nodes."""
+    if placement.idle and placement.hosts == nodes and (more := placement.idle // max(1, int(placement.reserved))):
+        idle = "1 GPU stays" if placement.idle == 1 else f"{placement.idle} GPUs stay"
+        text = f"{idle} idle, because each host needs a node and engine.nodes is {nodes}"
+        notice(f"{text}; set `engine.nodes: {nodes + more}` to use every GPU", kind="device")
+
+
+def _reject_too_many(placement: Placement, machines: list[Machine]) -> None:
+    fitting, gpus = capacity(machines, placement.reserved), sum(machine.get("GPU", 0) for machine in machines)
+    if fitting < placement.hosts:
+        raise CapacityError(
+            f"engine.gpus_per_host: {placement.hosts} x {placement.reserved:g} GPUs do not fit on the {gpus:g} of this "
+            "machine; leave out engine.hosts and engine.gpus_per_host, and fedsim starts as many hosts as fit"
+        )
+
+
+def _machines() -> list[Machine]:
+    import ray
+
+    nodes: Callable[[], list[dict[str, Any]]] = ray.nodes
+    return [node["Resources"] for node in nodes() if node["Alive"]]
