@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -18,8 +19,9 @@ from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.choice import KernelChoice, fit, plan
 from fedsim.clients.kernels.feed import Source, fresh, source
 from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.module_check import look
+from fedsim.clients.kernels.module_check import Found, look
 from fedsim.clients.kernels.quadratic import QuadraticKernel
+from fedsim.clients.kernels.reference import KernelCheck
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stack import StackStepper
 from fedsim.clients.kernels.stream import Cutter
@@ -36,7 +38,10 @@ from fedsim.models.modules.buffers import resting
 from fedsim.models.modules.building import build, layout, values
 from fedsim.models.modules.fisher import information
 from fedsim.models.modules.flops import forward_flops
+from fedsim.models.modules.frozen import frozen_sha256
+from fedsim.models.modules.sharing import move
 from fedsim.privacy.clipping import shorten
+from fedsim.system.memory_limit import allocation_failed, out_of_memory
 from fedsim.task import Loss, usual_loss
 
 _GROUP_BYTES = 1 << 22
@@ -85,6 +90,11 @@ class Trainer:
                 "client.clip_update: the model's buffers travel too, unclipped; use model.buffers: local"
             )
         self._own = values(module, config.buffer_mode) if config.keeps_values else None
+        self.frozen_sha256 = frozen_sha256(module, self.layout) if config.brought else None
+        """The hash of the tensors that a custom module holds but does not train; None if there are none."""
+        custom = config.brought or self._loss.brought
+        if custom or foreign is not None:
+            move(module, self._device)
         self._whole: Trainer | None = None
         self._examples: Source | None = None
         self._informing: torch.nn.Module | None = None
@@ -99,15 +109,15 @@ class Trainer:
             self.plan = KernelChoice("foreign", 1, foreign.describe())
             self._kernel = ForeignKernel(foreign.open(whole, data, work, seed))
         else:
-            found = (
-                look(config, module, *self._sample(), self._loss, self._outputs)
-                if config.brought or self._loss.brought
-                else None
-            )
+            sample = self._sample() if custom else None
+            found = None if sample is None else look(config, module, *sample, self._loss, self._outputs)
             self.plan = plan(
                 config, work, module, data.input_shape, device, self._loss, tokens=targets.integers, found=found
             )
-            self._kernel = self._make(module, () if found is None else found.resting)
+            make = partial(self._make, module, found)
+            if sample is not None and self.plan.kernel != "quadratic":
+                self.plan = KernelCheck(module, self._loss, self._held, *sample, seed, make).confirm(self.plan)
+            self._kernel = make(self.plan, data, work)
         alone = self.plan.kernel == "sequential"
         # one by one clients have the same bits in any group, so that it may follow memory alone
         self.group = fit(_GROUP_BYTES, 4 * self.layout.size) if alone else self.plan.lane
@@ -126,17 +136,21 @@ class Trainer:
         found = source(self._data, self._device).rows(np.array([client]), positions[None])
         return found[0][0], found[1][0]
 
-    def _make(self, module: torch.nn.Module, few: tuple[torch.nn.Module, ...] = ()) -> Kernel:
-        if isinstance(self._data, QuadraticData):
-            return QuadraticKernel(self._data, self._work, self._seed)
-        common = (self.layout, self._data, self._work, self._seed, self._device)
-        if self.plan.kernel == "sequential":
+    def _make(
+        self, module: torch.nn.Module, found: Found | None, choice: KernelChoice, data: ClientData, work: LocalWork
+    ) -> Kernel:
+        """Build the chosen kernel. `found` is the result of the trial of a custom model or loss."""
+        if isinstance(data, QuadraticData):
+            return QuadraticKernel(data, work, self._seed)
+        common = (self.layout, data, work, self._seed, self._device)
+        few, unused = ((), frozenset[int]()) if found is None else (found.resting, found.unused)
+        if choice.kernel == "sequential":
             return SequentialKernel(
-                module, self._loss, *common, held=self._held, own=self._config.brought or self._loss.brought, few=few
+                module, self._loss, *common, held=self._held, own=found is not None, few=few, backward=choice.backward
             )
-        if self.plan.kernel == "stack":
+        if choice.kernel == "stack":
             return LaneKernel(StackStepper(self.layout, self._loss), *common)
-        return LaneKernel(VmapStepper(module.to(self._device), self._loss), *common)
+        return LaneKernel(VmapStepper(module.to(self._device), self._loss, unused), *common)
 
     def describe(self) -> str:
         """Return how clients train, in one line for the log and the summary."""
@@ -293,6 +307,10 @@ class Trainer:
                 )
             except torch.OutOfMemoryError as error:
                 raise CapacityError(self._too_long(min(self.plan.lane, len(clients)))) from error
+            except (MemoryError, RuntimeError) as error:
+                if allocation_failed(error):  # This is not the client's fault, so `on_client_error` does not apply.
+                    raise CapacityError(out_of_memory()) from error
+                raise
             if beside.start is not None:
                 # in place; `+=` would also set the field, which is frozen
                 result.deltas.__iadd__(beside.start - common[..., : self.layout.size])

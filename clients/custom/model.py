@@ -96,12 +96,15 @@ class Loaded:
         return self._moving
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
-        """Return copies of all tensors that the module's `state_dict` holds, by name and in their shapes."""
-        found = {
-            name: value.detach().cpu() for name, value in self.module.state_dict().items() if torch.is_tensor(value)
-        }
+        """Return copies of the dense tensors in the module's `state_dict`, by name."""
+        found = {name: value.detach().cpu() for name, value in self._dense_state().items()}
         # numpy has no bfloat16
         return {n: (v.float() if v.dtype == torch.bfloat16 else v).numpy().copy() for n, v in found.items()}
+
+    def _dense_state(self) -> dict[str, Tensor]:
+        """Return the `state_dict` without sparse constants, which NumPy cannot represent."""
+        state = self.module.state_dict()
+        return {name: one for name, one in state.items() if torch.is_tensor(one) and one.layout == torch.strided}
 
     def take(self, named: Mapping[str, Any], where: str, what: str) -> Parameters:
         """Put what somebody made of the `state_dict` into the module; return its parameters (d,).
@@ -110,7 +113,7 @@ class Loaded:
         ------
         ForeignError : a tensor is missing, or has another shape. It begins with `where`, and says `what` lacks it.
         """
-        mine = self.module.state_dict()
+        mine = self._dense_state()
         for name, value in mine.items():
             shape, wanted = np.shape(named[name]) if name in named else None, tuple(value.shape)
             if shape != wanted:

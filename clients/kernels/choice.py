@@ -1,6 +1,6 @@
-"""Which kernel trains, and how many clients share a lane: a formula of model, batch size and device type.
+"""Choose the kernel and the lane size from the model, the batch size and the device type.
 
-Never a timing and never the free memory: lanes decide the shapes of products and so the last bits of a result.
+The choice never depends on timings or on free memory, because the lane size affects the last bits of the results.
 """
 
 from __future__ import annotations
@@ -18,18 +18,22 @@ from fedsim.models.modules.building import trained
 from fedsim.task import Loss
 
 LANE_BYTES = {"cpu": 8 << 20, "cuda": 8 << 30}
-"""What a lane of `auto` may occupy where `client.lane_bytes` is not given: about a core's cache, a part of a GPU."""
+"""The default of `client.lane_bytes`: about one core's cache on a CPU, and part of the memory on a GPU."""
 LONGEST = 4096
-"""Clients in a lane of `auto` at most: beyond, nothing is gained."""
+"""The most clients in a lane under `lane: auto`. Larger lanes are not faster."""
 
 
 @dataclass(frozen=True)
 class KernelChoice:
-    """How the clients of a run train: the kernel's name, how many clients share a lane, and why."""
+    """The kernel's name, the number of clients in a lane, and the reason for the choice.
+
+    `backward` makes the sequential kernel compute gradients with `loss.backward()`.
+    """
 
     kernel: str
     lane: int
     reason: str
+    backward: bool = False
 
 
 def plan(
@@ -43,20 +47,19 @@ def plan(
     tokens: bool = False,
     found: Found | None = None,
 ) -> KernelChoice:
-    """Choose kernel and lane; `found` is what the trial of a module of somebody's own came to.
+    """Choose the kernel and the lane size. `found` is the result of the trial of a custom model or loss.
 
-    `lane: 1` is the plain loop (`sequential`). A longer lane trains by the kernel that the model names: stacks of
-    linear layers by batched products (`stack`) where the loss has a derivative written by hand, everything else by
-    torch.func (`vmap`). `auto` takes as many clients as
-    fit into `lane_bytes`, counting for each twice its parameters and what the backward pass keeps of one batch; but
-    convolutions on a CPU train one by one, as they gain nothing from company. Quadratics always train together.
-    A module of somebody's own trains by the kernel that was found to carry it.
+    - Quadratic problems always use the `quadratic` kernel, and `lane: 1` otherwise selects `sequential`.
+    - Linear layers with ReLU use `stack` if the loss has a hand-written derivative. Other models use `vmap`.
+    - A custom model uses the kernel that its trial found.
+    - `lane: auto` takes as many clients as fit into `lane_bytes`. Each client needs twice the size of the parameters,
+      plus the activations of one batch. On a CPU, `auto` trains convolutional models one client at a time.
     """
     kind = torch.device(device).type
     room = work.lane_bytes or LANE_BYTES[kind]
     size = sum(parameter.numel() for parameter in trained(module))
     if config.trained_by == "quadratic":
-        fitting = fit(room, 2 * 8 * size)  # float64 on quadratics
+        fitting = fit(room, 2 * 8 * size)  # The quadratic kernel computes in float64.
         return KernelChoice("quadratic", fitting if work.lane == "auto" else work.lane, "closed form")
     if work.lane == 1:
         return KernelChoice("sequential", 1, "client.lane is 1")
@@ -64,12 +67,12 @@ def plan(
         return KernelChoice("sequential", 1, found.reason)
     name, told = config.trained_by if found is None else found.kernel, ""
     if name == "stack" and not loss.stacked:
-        name, told = "vmap", f"; linear layers by vmap: {loss.kind} has no derivative by hand"
+        name, told = "vmap", f"; linear layers by vmap: {loss.kind} has no hand-written derivative"
     if work.lane != "auto":
         return KernelChoice(name, work.lane, f"client.lane is {work.lane}{told}")
     if kind == "cpu" and (config.convolves or (config.brought and convolves(module))):
-        return KernelChoice("sequential", 1, "convolutions on a CPU gain nothing from a longer lane")
-    # parameters and deltas, float32
+        return KernelChoice("sequential", 1, "convolutions on a CPU are not faster in batches of clients")
+    # Each client holds its parameters and its update in float32.
     each = 2 * 4 * size + work.batch_size * kept_bytes(module, input_shape, tokens=tokens)
     return KernelChoice(name, fit(room, each), f"{each} bytes a client, {room} bytes a lane on {kind}{told}")
 
@@ -80,18 +83,20 @@ def convolves(module: nn.Module) -> bool:
 
 
 def fit(room: int, each: int) -> int:
-    """Return how many pieces of `each` bytes go into `room`, at least 1 and at most `LONGEST`."""
+    """Return how many items of `each` bytes fit into `room` bytes, at least 1 and at most `LONGEST`."""
     return max(1, min(LONGEST, room // each))
 
 
 def kept_bytes(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bool = False) -> int:
-    """Return the bytes that autograd keeps of one example for the backward pass, by passing one through the module."""
-    # autograd keeps parameters too, and those are counted apart
+    """Return the bytes that autograd saves for the backward pass of one example, measured with a forward pass."""
+    # Autograd also saves the parameters, which the caller counts separately.
     seen = {parameter.untyped_storage().data_ptr() for parameter in module.parameters()}
     total = 0
 
     def count(tensor: Tensor) -> Tensor:
         nonlocal total
+        if tensor.layout != torch.strided:  # A sparse constant has no single storage, and all clients share it.
+            return tensor
         storage = tensor.untyped_storage()
         if storage.data_ptr() not in seen:
             seen.add(storage.data_ptr())
@@ -101,5 +106,5 @@ def kept_bytes(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bool 
     with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
         kind, place = torch.int64 if tokens else torch.float32, next(module.parameters()).device
         result = module(torch.zeros((1, *input_shape), dtype=kind, device=place))
-    del result  # it held what was counted, so that no address came up twice
+    del result  # The output kept the saved tensors alive, so that no address was reused.
     return total

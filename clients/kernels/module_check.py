@@ -1,13 +1,12 @@
-"""Tries a module of somebody's own on a few examples: whether it can be trained, and many clients of it at once.
+"""Run a custom module on a few examples, to validate it and to find the fastest kernel that can train it.
 
-A lane trains its clients as one batch by torch.func, with rows that only fill up. That is the same as one after the
-other only where a module draws nothing, moves no buffer and keeps the examples of a batch apart.
+A batched kernel pads the clients' batches and gives each client a separate copy of every parameter. That equals
+training the clients one at a time only if the forward pass draws no random numbers, changes no tensor of the module and
+treats each example separately, and if no parameters share memory.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
@@ -21,84 +20,118 @@ from fedsim.models.modules.buffers import Held, running
 from fedsim.models.modules.building import trained
 from fedsim.models.modules.chain import is_chain
 from fedsim.models.modules.output_check import called, refuse_counting, remembered, standing, usable
+from fedsim.models.modules.sharing import overlapping
+from fedsim.models.modules.trial import perturb, preserved
 from fedsim.plugins.errors import told
 from fedsim.plugins.object_state import differing
 from fedsim.plugins.randomness import UnseededError, no_unseeded
+from fedsim.system.memory_limit import allocation_failed
 from fedsim.task import Loss
 
 _KEY = 1
 _CLOSE = 1e-3
-"""Gradients further apart than this share of the largest are different gradients."""
+"""Two gradients differ if their distance exceeds this fraction of the largest entry."""
 
 
 @dataclass(frozen=True)
 class Found:
-    """The kernel that can train a module, and why no faster one can.
+    """The result of the trial.
 
-    `resting` are normalisations that use their running statistics where a batch is a single example, which has none.
+    Attributes
+    ----------
+    kernel : the fastest kernel that can train the module.
+    reason : why no faster kernel can.
+    resting : the normalization layers that must use their running statistics for a batch of one example.
+    unused : the indices of the trainable parameters that get no gradient; only for the `vmap` kernel.
     """
 
     kernel: str
     reason: str = ""
     resting: tuple[nn.Module, ...] = ()
+    unused: frozenset[int] = frozenset()
 
 
 def look(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int) -> Found:
-    """Try a module, where it is, with some examples x (B, *input_shape) and y (B, ...); it is left as it was.
+    """Try a module on examples x (B, *input_shape) and y (B, ...) on its device. Its tensors are unchanged afterwards.
 
     Raises
     ------
-    ScenarioError : it cannot take the examples, answers in another shape, or seeds global generators.
+    ScenarioError : the module fails on the examples, returns the wrong shape, seeds the global random generator, or
+        keeps state outside its parameters and buffers.
     """
     held = Held(module, config.buffer_mode)
     before, whose, still = held.read(), called(config, module), standing(module)
-    with generators.kept(x.device):
+    unbatchable = _why_not_batchable(module)
+    with generators.kept(x.device), preserved(module):
         generators.turn(_KEY, x.device)
-        try:
-            output = _answer(whose, module, x, y, loss, outputs)
-            drew, moved = generators.drawn_since(_KEY, x.device), held.moved(before)
-            if generators.reseeded(_KEY):
-                raise ScenarioError(
-                    f"model: {whose} seeds torch's global generator in its forward pass; leave that out: its "
-                    "draws are keyed by seed, round, client and step"
-                )
-            if not output.requires_grad:
-                raise ScenarioError(f"model: {whose}: its answer has no gradient (detached, or under no_grad)")
-            held.load(before)
-            if written := differing(standing(module), still):
-                raise ScenarioError(
-                    f"model: {whose} writes into {' and '.join(written)}, and on another host nobody would see it; "
-                    "what moves without a gradient is a buffer (register_buffer), written without `.data`"
-                )
-            _refuse_what_counts(whose, module, x, y, loss)
-            held.load(before)
-            if moved:
-                few = tuple(running(module))
-                few = () if not few or _takes_one(module, x) else few
-                return Found("sequential", f"its buffers move while it trains ({', '.join(moved[:3])})", few)
-            if drew:
-                return Found("sequential", "it draws random numbers while it trains, keyed by client and step")
-            with _off_zero(trained(module)):
-                return Found("stack") if loss.stacked and is_chain(module, x) else _in_lanes(module, x, y, loss)
-        finally:
-            held.load(before)
+        versions = _versions(module)
+        output = _answer(whose, module, x, y, loss, outputs)
+        drew, moved = generators.drawn_since(_KEY, x.device), held.moved(before)
+        edited = [name for name, version in _versions(module).items() if versions.get(name) != version]
+        if generators.reseeded(_KEY):
+            raise ScenarioError(
+                f"model: {whose} seeds torch's global generator in its forward pass; remove that call, because "
+                "fedsim seeds the generator for each round, client and step"
+            )
+        if not output.requires_grad:
+            raise ScenarioError(f"model: {whose}: the output does not require grad; remove `detach()` or `no_grad()`")
+        held.load(before)
+        if written := differing(standing(module), still):
+            raise ScenarioError(
+                f"model: {whose} writes into {' and '.join(written)}, and other hosts would not see the change; "
+                "store such state in a buffer (register_buffer), and update the buffer without `.data`"
+            )
+        _reject_hidden_state(whose, module, x, y, loss)
+        held.load(before)
+        if moved:
+            few = tuple(running(module))
+            few = () if not few or _takes_one(module, x) else few
+            return Found("sequential", f"its buffers change during training ({', '.join(moved[:3])})", few)
+        if drew:
+            return Found("sequential", "it draws random numbers during training")
+        if edited:
+            return Found("sequential", f"its forward pass modifies {edited[0]}")
+        if unbatchable:
+            return Found("sequential", unbatchable)
+        perturb(trained(module))
+        return Found("stack") if loss.stacked and is_chain(module, x) else _in_lanes(module, x, y, loss)
 
 
-def _refuse_what_counts(whose: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> None:
-    """Refuse what every batch changes; what is filled in once, or the same again for the same batch, may be."""
+def summarize(error: Exception) -> str:
+    """Return the type of an error and the start of its message, in one line."""
+    return " ".join(f"{type(error).__name__}: {error}".split("\n")[0].split())[:160]
+
+
+def _why_not_batchable(module: nn.Module) -> str | None:
+    """Return what in the module's structure rules out the batched kernels, or None."""
+    if groups := overlapping(module):
+        return f"{' and '.join(name for name, _ in groups[0][:3])} share memory"
+    if isinstance(module, torch.jit.ScriptModule):
+        return "torch.func does not support TorchScript modules"
+    return None
+
+
+def _versions(module: nn.Module) -> dict[str, tuple[int, int]]:
+    """Return the address and the count of in-place writes of each trainable parameter."""
+    return {name: (one.data_ptr(), one._version) for name, one in module.named_parameters() if one.requires_grad}
+
+
+def _reject_hidden_state(whose: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> None:
+    """Reject attributes that change when the same batch is repeated. A cache that is filled once is allowed."""
     theirs, own = remembered(module), loss.remembered()
     generators.turn(_KEY, x.device)
     with torch.no_grad():
         loss.of(module(x), y)
     if counts := " and ".join(differing(theirs, remembered(module))):
         raise ScenarioError(
-            f"model: {whose} changes {counts} with every batch; what lasts is a buffer (register_buffer), "
-            "for on another host nobody would see it"
+            f"model: {whose} changes {counts} with every batch, and other hosts would not see the change; "
+            "store such state in a buffer (register_buffer)"
         )
     refuse_counting(loss, own)
 
 
 def _answer(whose: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int) -> Tensor:
+    """Return the module's output, after checking that it fits the targets and the loss."""
     try:
         with no_unseeded():
             output = usable(module(x), whose)
@@ -107,63 +140,50 @@ def _answer(whose: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, out
     except UnseededError as error:
         raise ScenarioError(f"model: {whose}: {told(error)}") from error
     except Exception as error:
+        if isinstance(error, torch.OutOfMemoryError) or allocation_failed(error):
+            raise
         raise ScenarioError(f"model: {whose} cannot take a batch of shape {tuple(x.shape)}: {told(error)}") from error
     shape = f"model: {whose} returns shape {tuple(output.shape)} for {len(x)} examples"
     if y.dim() == 1 and y.dtype == torch.int64 and output.shape != (len(x), outputs):
-        cure = "; a loss that learns whole numbers as numbers says answers = 'numbers'" if loss.answers == "any" else ""
+        cure = "; for regression on integers, set answers = 'numbers' in the loss" if loss.answers == "any" else ""
         raise ScenarioError(f"{shape}; it must be (examples, classes) = {(len(x), outputs)}{cure}")
     try:
         each = loss.of(output, y)
     except Exception as error:
-        raise ScenarioError(f"{shape}, which {loss.kind} cannot hold against targets {tuple(y.shape)}") from error
+        raise ScenarioError(f"{shape}, which {loss.kind} cannot compare with targets {tuple(y.shape)}") from error
     if each.shape != (len(x),):
-        raise ScenarioError(f"{shape}; {loss.kind} then gives {tuple(each.shape)}, and must give one number an example")
+        raise ScenarioError(f"{shape}; {loss.kind} returns {tuple(each.shape)}, but must return one number per example")
     return output
 
 
 def _takes_one(module: nn.Module, x: Tensor) -> bool:
-    """Return whether a single example makes a batch: of it PyTorch refuses to take statistics."""
+    """Return whether the module can train on one example. Batch normalization cannot compute statistics from it."""
     try:
         module(x[:1])
-    except ValueError:
+    except (ValueError, torch.jit.Error):
         return False
     return True
 
 
-@contextmanager
-def _off_zero(weights: Sequence[Tensor]) -> Iterator[None]:
-    """Move weights a little inside this block: layers that start at zero would hide what happens before them."""
-    kept = [weight.detach().clone() for weight in weights]
-    generator = torch.Generator().manual_seed(0)
-    with torch.no_grad():
-        for weight in weights:
-            weight.add_(torch.empty(weight.shape).uniform_(-0.1, 0.1, generator=generator).to(weight.device))
-    try:
-        yield
-    finally:
-        with torch.no_grad():
-            for weight, value in zip(weights, kept, strict=True):
-                weight.copy_(value)
-
-
 def _in_lanes(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> Found:
-    """Hold the gradient of two clients by torch.func against that of each alone, the second one's batch filled up."""
+    """Compare the gradients of two clients under `vmap` with those from autograd. The second batch is padded."""
     weights, short = trained(module), max(1, len(x) // 2)
     try:
         scale = torch.zeros((2, len(x)), device=x.device)
-        scale[0], scale[1, :short] = 1.0 / len(x), 1.0 / short  # the second client's other rows only fill up
+        scale[0], scale[1, :short] = 1.0 / len(x), 1.0 / short  # The other rows are padding.
         stacked = {n: w.detach().expand(2, *w.shape) for n, w in module.named_parameters() if w.requires_grad}
         stepper = VmapStepper(module, loss)
         together, _ = stepper.gradient(stacked, torch.stack([x, x]), torch.stack([y, y]), scale)
+        unused = []
         for client, count in enumerate((len(x), short)):
-            mean = loss.mean(module(x[:count]), y[:count])
-            alone = torch.autograd.grad(mean, weights, allow_unused=True, materialize_grads=True)
-            for (name, _), wanted in zip(stacked.items(), alone, strict=True):
+            alone = torch.autograd.grad(loss.mean(module(x[:count]), y[:count]), weights, allow_unused=True)
+            unused.append(frozenset(k for k, gradient in enumerate(alone) if gradient is None))
+            for name, gradient in zip(stacked, alone, strict=True):
                 got = together[name][client]
+                wanted = torch.zeros_like(got) if gradient is None else gradient
                 if not torch.allclose(got, wanted, rtol=0.0, atol=_CLOSE * float(wanted.abs().max()) + 1e-7):
-                    why = "the examples of a batch act on each other, and lanes fill batches up"
+                    why = "the examples of a batch affect each other, so batches cannot be padded"
                     return Found("sequential", why if client else f"torch.func gives {name} another gradient")
     except Exception as error:
-        first = " ".join(f"{type(error).__name__}: {error}".split("\n")[0].split())[:160]
-        return Found("sequential", f"torch.func cannot map it over clients: {first}")
-    return Found("vmap")
+        return Found("sequential", f"torch.func cannot map it over clients: {summarize(error)}")
+    return Found("vmap", unused=unused[0] & unused[1])

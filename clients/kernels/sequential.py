@@ -1,7 +1,8 @@
-"""The plain loop: one client after the other, an nn.Module and autograd. The reference that the lanes are held to."""
+"""The `sequential` kernel: trains one client at a time with an `nn.Module` and autograd."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 
@@ -15,7 +16,7 @@ from fedsim.clients.batches import Batches, draw
 from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.base import AT_ONCE, LaneResult
 from fedsim.clients.kernels.feed import Buffer, fresh, shared, source
-from fedsim.clients.kernels.stacked import Stacked, completed, parted
+from fedsim.clients.kernels.stacked import Stacked, completed, parted, writable
 from fedsim.clients.kernels.update import Update
 from fedsim.core import ClientData, Layout, LocalWork, rng
 from fedsim.core.client_hooks import PLAIN, Given
@@ -27,11 +28,21 @@ from fedsim.optimizers.pacing import Pacing
 from fedsim.task import Loss
 
 
-class SequentialKernel:
-    """Trains clients one by one; any model, any device.
+def step_key(seed: int, round: int, client: int, step: int) -> int:
+    """Return the seed for the random draws that a custom module makes in one local step."""
+    return rng.digest(seed, "draws", round, client, step)
 
-    `held` are the module's buffers. `own` says that the module is somebody's own: every draw of its own in a step is
-    keyed by (seed, round, client, step). `few` are its parts that are in eval mode where a batch is a single example.
+
+class SequentialKernel:
+    """Trains clients one at a time. It supports any model and any device.
+
+    Parameters
+    ----------
+    held : the module's buffers.
+    own : whether the module or the loss is user code. Its random draws are then seeded with `step_key`.
+    few : the layers to put into evaluation mode for a batch of one example.
+    backward : compute gradients with `loss.backward()` instead of `torch.autograd.grad`. Reentrant checkpointing and
+        hooks that edit `.grad` need this.
     """
 
     name = "sequential"
@@ -49,12 +60,13 @@ class SequentialKernel:
         *,
         own: bool = False,
         few: tuple[nn.Module, ...] = (),
+        backward: bool = False,
     ) -> None:
         self._module = module.to(device)
         self._weights = trained(self._module)
-        # views (1, ...): what moves this stack moves the module
-        self._alone = tuple(weight.detach().unsqueeze(0) for weight in self._weights)
-        self._held, self._own, self._few = held, own, few
+        self._memory = [weight.detach() for weight in self._weights]
+        self._views = self._current_views()
+        self._held, self._own, self._few, self._backward = held, own, few, backward
         self._loss, self._layout = loss, layout
         self._source, self._work, self._seed, self._device = source(data, device), work, seed, device
         self._deltas = Buffer(layout.size, device)
@@ -76,7 +88,7 @@ class SequentialKernel:
         deltas, slots = self._deltas.rows(len(clients)), self._slots.rows(len(clients))
         done = self._fill(slots, kept)
         losses = torch.zeros(len(clients), dtype=torch.float64, device=self._device)
-        # no product reads the start, so that it may lie where it is
+        # No matrix product reads the starting weights, so they need no aligned copy.
         starts = [] if params.ndim > 1 else self._cut(shared(params[:size], self._device))
         buffers = None if self._held is None else torch.empty((len(clients), self._held.size), device=self._device)
         with generators.kept(self._device) if self._own else nullcontext():
@@ -100,7 +112,7 @@ class SequentialKernel:
         return LaneResult(
             clients=clients,
             deltas=deltas.cpu().numpy(),
-            losses=losses.cpu().numpy() / np.maximum(steps, 1),  # who took no step has a loss of 0
+            losses=losses.cpu().numpy() / np.maximum(steps, 1),  # A client without steps reports 0.
             steps=steps,
             examples=batches.examples,
             kept=completed(self._optimizer, slots.cpu().numpy(), steps, kept),
@@ -108,7 +120,7 @@ class SequentialKernel:
         )
 
     def _fill(self, slots: Tensor, kept: npt.NDArray[np.float32] | None) -> Tensor | None:
-        """Put what clients kept into the rows of `slots`, or zeros; return the steps that they had done, if any."""
+        """Fill `slots` with the stored optimizer states or with zeros, and return the stored step counts, if any."""
         if kept is None or not self._optimizer.slots:
             slots.zero_()
             return None
@@ -116,14 +128,20 @@ class SequentialKernel:
         slots.copy_(fresh(vectors.reshape(len(vectors), -1), self._device))
         return None if done is None else torch.from_numpy(done).to(self._device)
 
+    def _current_views(self) -> tuple[Tensor, ...]:
+        """Return views (1, ...) of the memory that the module's parameters use now."""
+        return tuple(weight.detach().unsqueeze(0) for weight in self._weights)
+
     def _stack(self, starts: list[Tensor], slots: Tensor, done: Tensor | None) -> Stacked:
-        """Put a client at its start, and return its parameters as a stack of one."""
+        """Load a client's starting weights into the module, and return them as a stack of one client."""
         with torch.no_grad():
-            for weight, start in zip(self._weights, starts, strict=True):
+            for weight, memory, start in zip(self._weights, self._memory, starts, strict=True):
+                if self._own:  # The previous client must not decide where a parameter is stored, or with which strides.
+                    weight.data = memory
                 weight.copy_(start)
         vectors = [self._cut(row) for row in slots.view(-1, self._layout.size)] if len(slots) else []
         return Stacked(
-            self._alone,
+            self._views,
             tuple(start.unsqueeze(0) for start in starts),
             tuple(tuple(vector[k].unsqueeze(0) for vector in vectors) for k in range(len(starts))),
             done,
@@ -132,28 +150,40 @@ class SequentialKernel:
     def _train_one(
         self, stacked: Stacked, clients: Ids, batches: Batches, place: int, update: Update, round: int
     ) -> Tensor:
-        """Train the client at `place`, whose parameters the module holds; return the sum of its steps' losses."""
+        """Train the client in row `place`, whose weights are loaded, and return the sum of its steps' losses."""
         total = torch.zeros((), dtype=torch.float64, device=self._device)
         augment = Augment(self._work.augment, self._seed, round) if self._work.augment else None
         examples = feed.alone(self._source, clients[place : place + 1], batches, place, augment)
         for number, (x, y) in enumerate(examples, 1):
             if self._own:
-                generators.turn(rng.digest(self._seed, "draws", round, int(clients[place]), number), self._device)
+                generators.turn(step_key(self._seed, round, int(clients[place]), number), self._device)
             with resting(self._few if len(x) == 1 else ()):
-                loss, gradients = self._gradient(x, y)
+                loss, found = self._gradient(x, y)
+            if self._own:
+                # The forward pass may give a parameter new memory: `weight.data = ...`, `flatten_parameters()`.
+                stacked = replace(stacked, weights=self._current_views())
             with torch.no_grad():
                 total += loss
-                stacked.apply(update.at(number), [gradient.unsqueeze(0) for gradient in gradients])
+                unused = {k for k, gradient in enumerate(found) if gradient is None}
+                gradients = [
+                    torch.zeros_like(weight) if gradient is None else gradient.unsqueeze(0)
+                    for weight, gradient in zip(stacked.weights, found, strict=True)
+                ]
+                stacked.apply(update.at(number), writable(gradients) if self._own else gradients, unused)
         return total
 
-    def _gradient(self, x: Tensor, y: Tensor) -> tuple[Tensor, list[Tensor]]:
-        """Return the mean loss of a batch, and its gradient."""
+    def _gradient(self, x: Tensor, y: Tensor) -> tuple[Tensor, Sequence[Tensor | None]]:
+        """Return the mean loss of a batch and its gradients. A parameter that the loss does not use gets None."""
+        if self._own:  # A custom module gets the whole batch at once, because its examples may interact.
+            loss = self._loss.mean(self._module(x), y)
+            if not self._backward:
+                return loss.detach().float(), torch.autograd.grad(loss, self._weights, allow_unused=True)
+            self._module.zero_grad()
+            loss.backward()  # type: ignore[no-untyped-call]
+            return loss.detach().float(), [weight.grad for weight in self._weights]
         total, whole = torch.zeros((), device=self._device), None
-        # to a module of somebody's own a batch may be more than its examples
-        size = len(x) if self._own else AT_ONCE
-        for part, targets in zip(torch.split(x, size), torch.split(y, size), strict=True):
+        for part, targets in zip(torch.split(x, AT_ONCE), torch.split(y, AT_ONCE), strict=True):
             loss = self._loss.mean(self._module(part), targets) * (len(part) / len(x))
-            # a parameter without use has gradient 0
             found = torch.autograd.grad(loss, self._weights, allow_unused=True, materialize_grads=True)
             total += loss.detach()
             whole = [*found] if whole is None else [one.add_(other) for one, other in zip(whole, found, strict=True)]

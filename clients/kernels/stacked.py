@@ -1,9 +1,10 @@
-"""The parameters of many clients as one stack, and what a gradient does to them; one client is a stack of one."""
+"""The parameters of a lane's clients, stacked along a leading axis, and the optimizer step that updates them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from collections import Counter
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import numpy.typing as npt
@@ -21,12 +22,13 @@ class Stacked:
 
     Attributes
     ----------
-    weights : moved in place by each step.
-    starts : where the round began; (1, *shapes[k]) when all clients began at the same place.
-    slots : what the optimiser keeps, moved in place: entry k holds its tensors, none for plain SGD.
-    done : (A,) float64, the steps that each client's optimiser did in earlier rounds; None when it begins anew.
-    shift : added to every gradient, before it is clipped; empty for nothing.
-    pacing : how each client's rate follows its gradients; None where all have the round's.
+    weights : updated in place by each step.
+    starts : the weights at the start of the round; (1, *shapes[k]) when all clients start from the same model.
+    slots : the optimizer's state, updated in place. Entry k holds the tensors of parameter k, none for plain SGD.
+    done : (A,) float64, the optimizer steps that each client took in earlier rounds; None for a new optimizer.
+    shift : added to every gradient before clipping; empty if there is no correction.
+    pacing : adapts each client's learning rate to its gradients; None if all clients use the round's rate.
+    skipped : for each parameter index, the steps of this round in which the parameter had no gradient.
     """
 
     weights: tuple[Tensor, ...]
@@ -35,6 +37,7 @@ class Stacked:
     done: Tensor | None = None
     shift: tuple[Tensor, ...] = ()
     pacing: Pacing | None = None
+    skipped: Counter[int] = field(default_factory=Counter)
 
     def first(self, count: int) -> Stacked:
         """Return views of the first `count` clients."""
@@ -45,21 +48,27 @@ class Stacked:
             None if self.done is None else self.done[:count],
             tuple(shift[:count] for shift in self.shift),
             self.pacing,
+            self.skipped,
         )
 
-    def apply(self, update: Update, gradients: Sequence[Tensor]) -> None:
-        """Take one step in place, as `update` says; the gradients (A, *shapes[k]) are used up."""
+    def apply(self, update: Update, gradients: Sequence[Tensor], unused: Collection[int] = ()) -> None:
+        """Take one step in place. The gradients (A, *shapes[k]) are overwritten.
+
+        `unused` holds the indices of the parameters that the loss does not depend on; their gradients are zero. As in
+        `torch.optim`, the step skips these parameters: no weight decay, no momentum, and no change to the optimizer's
+        state. A proximal term or a shift has a gradient for every parameter, so then only weight decay is skipped.
+        """
         if update.plain and not self.shift:
             for weight, gradient in zip(self.weights, gradients, strict=True):
                 weight.add_(gradient, alpha=-update.rate)
             return
         if self.pacing is not None:
-            # first, as `apply` uses the gradients up; then the common step, which is stretched for each client
+            # Read the gradients before `apply` overwrites them, then rescale the common step for each client.
             factor, before = self.pacing.follow(gradients), [weight.clone() for weight in self.weights]
-            replace(self, pacing=None).apply(update, gradients)
+            replace(self, pacing=None).apply(update, gradients, unused)
             stretch(before, self.weights, factor)
             return
-        work, optimizer = update.work, update.optimizer
+        work = update.work
         if self.shift:
             for gradient, shift in zip(gradients, self.shift, strict=True):
                 gradient.add_(shift)
@@ -68,19 +77,43 @@ class Stacked:
                 self._pull(work.proximal_mu, gradients)
             gradients = clipped(gradients, work.clip_norm)
         for k, (weight, gradient) in enumerate(zip(self.weights, gradients, strict=True)):
-            if work.weight_decay and not optimizer.decoupled:
+            optimizer = update.optimizer
+            if k in unused:
+                if not (work.proximal_mu or self.shift):
+                    self.skipped[k] += 1
+                    continue
+                optimizer = replace(optimizer, weight_decay=0.0)
+            elif work.weight_decay and not optimizer.decoupled:
                 gradient.add_(weight, alpha=work.weight_decay)
             if work.proximal_mu and work.clip_norm is None:
                 gradient.add_(torch.sub(weight, self.starts[k]), alpha=work.proximal_mu)
-            optimizer.step(weight, gradient, self.slots[k], update.rate, self._count(update.number, weight))
+            count = self._count(update.number - self.skipped[k] if optimizer.counts else update.number, weight)
+            optimizer.step(weight, gradient, self.slots[k], update.rate, count)
 
     def _pull(self, mu: float, gradients: Sequence[Tensor]) -> None:
         for weight, start, gradient in zip(self.weights, self.starts, gradients, strict=True):
             gradient.add_(torch.sub(weight, start), alpha=mu)
 
     def _count(self, number: int, weight: Tensor) -> float | Tensor:
-        """Return which step of the optimiser this is: a number, or (A, 1, ...) where clients came with some done."""
+        """Return the optimizer's step count: a number, or (A, 1, ...) if clients bring counts from earlier rounds."""
         return number if self.done is None else (self.done + number).view(-1, *[1] * (weight.ndim - 1))
+
+
+def writable(gradients: Sequence[Tensor]) -> list[Tensor]:
+    """Return gradients that can be changed in place, and copy those that cannot.
+
+    Autograd returns the same tensor for both terms of `a + b`, and an expanded scalar for `a.sum()`.
+    """
+    seen: set[int] = set()
+    found = []
+    for gradient in gradients:
+        copy = False
+        if gradient.layout == torch.strided:
+            address = gradient.untyped_storage().data_ptr()
+            copy = address in seen or 0 in gradient.stride()
+            seen.add(address)
+        found.append(gradient.clone() if copy else gradient)
+    return found
 
 
 def clipped(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
@@ -98,7 +131,7 @@ def clipped(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
 def parted(
     kept: npt.NDArray[np.float32], size: int, slots: int
 ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float64] | None]:
-    """Take apart what clients kept, (C, slots * size) or one column more: (C, slots, size), and the steps done (C,)."""
+    """Split stored optimizer states into slots (C, slots, size) and, if they have them, step counts (C,)."""
     vectors = kept[:, : slots * size].reshape(len(kept), slots, size)
     return vectors, kept[:, -1].astype(np.float64) if kept.shape[1] > slots * size else None
 
@@ -109,7 +142,7 @@ def completed(
     steps: npt.NDArray[np.int64],
     before: npt.NDArray[np.float32] | None,
 ) -> npt.NDArray[np.float32] | None:
-    """Return what clients keep: their slots (C, slots * d) after a round, and all their steps where these count."""
+    """Return the optimizer states to store: the slots (C, slots * d), then the step count if the optimizer uses it."""
     if not optimizer.slots or not optimizer.counts:
         return slots if optimizer.slots else None
     done = steps if before is None else before[:, -1] + steps

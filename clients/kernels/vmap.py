@@ -1,35 +1,42 @@
-"""Any model, many clients at once: the gradient of one client by torch.func, mapped over the lane."""
+"""The `vmap` kernel: `torch.func` maps one client's gradient over all clients of a lane."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call, grad_and_value, vmap
+from torch.func import grad_and_value, vmap
 
 from fedsim.clients.kernels.base import AT_ONCE
 from fedsim.clients.kernels.feed import Step
-from fedsim.clients.kernels.stacked import Stacked
+from fedsim.clients.kernels.stacked import Stacked, writable
 from fedsim.clients.kernels.update import Update
+from fedsim.models.modules.sharing import call_with
 from fedsim.task import Loss
 
 
 class VmapStepper:
-    """One local step of stacked clients of any model whose buffers stand still."""
+    """Takes one local step for stacked clients. The module's buffers must be constant.
+
+    `unused` holds the indices of the trainable parameters that get no gradient. `torch.func` returns zeros for them.
+    """
 
     name = "vmap"
 
-    def __init__(self, module: nn.Module, loss: Loss) -> None:
+    def __init__(self, module: nn.Module, loss: Loss, unused: Collection[int] = ()) -> None:
         self._names = [name for name, value in module.named_parameters() if value.requires_grad]
+        self._unused = unused
 
         def weighted(parameters: dict[str, Tensor], x: Tensor, y: Tensor, scale: Tensor) -> Tensor:
-            return loss.weighted(functional_call(module, parameters, (x,)), y, scale)
+            return loss.weighted(call_with(module, parameters, x), y, scale)
 
         self.gradient = vmap(grad_and_value(weighted))
 
     def step(self, stacked: Stacked, batch: Step, update: Update) -> Tensor:
         """Take one step; see `Stepper.step`."""
         parameters = dict(zip(self._names, stacked.weights, strict=True))
-        # scale is (1, B) where clients are alike, and vmap wants a row for each
+        # `scale` is (1, B) when all batches have the same size, but vmap needs one row for each client.
         whole = batch.x, batch.y, batch.scale.expand(len(batch.x), -1)
         first, *others = zip(*(torch.split(one, AT_ONCE, dim=1) for one in whole), strict=True)
         gradients, losses = self.gradient(parameters, *first)
@@ -37,6 +44,7 @@ class VmapStepper:
             more, further = self.gradient(parameters, *part)
             gradients = {name: gradient + more[name] for name, gradient in gradients.items()}
             losses = losses + further
-        stacked.apply(update, tuple(gradients[name] for name in self._names))
+        ordered = [gradients[name] for name in self._names]
+        stacked.apply(update, ordered if update.plain and not stacked.shift else writable(ordered), self._unused)
         mean: Tensor = losses
         return mean

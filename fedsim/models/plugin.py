@@ -1,7 +1,7 @@
-"""Models that are not ours: any callable that returns a `torch.nn.Module`, or in Python such a module itself.
+"""Custom models: any callable that returns a `torch.nn.Module`, or, from Python, a module instance.
 
-It gets `input_shape`, `num_classes` and `num_outputs` where its signature names them, and the other keys of `model:` by
-name.
+The callable receives `input_shape`, `num_classes` and `num_outputs` if its signature names them. The other keys of
+`model:` become keyword arguments.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ if TYPE_CHECKING:
     from torch import nn
 
 SHAPES = ("input_shape", "num_classes", "num_outputs")
-"""What the run itself gives to a model."""
+"""The arguments that fedsim supplies to a custom model."""
 
 
 def config(door: Door, thing: Thing) -> type:
-    """Return a user's callable as the config class `model: {name: ...}`."""
+    """Build the config class for `model: {name: ...}` from a user's callable or module."""
     if not callable(thing.target):
         raise refuse(door, thing)
     ready = _is_module(thing.target)
@@ -31,7 +31,14 @@ def config(door: Door, thing: Thing) -> type:
     def module(self: Any, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         from torch import nn
 
+        from fedsim.models.modules.sharing import overlapping
+
         if ready:
+            if groups := overlapping(thing.target):
+                raise ForeignError(
+                    f"{thing.text}: {' and '.join(name for name, _ in groups[0])} share memory, and a copy of the "
+                    "module would not; pass the class or a function that builds the module, instead of an instance"
+                )
             copy: nn.Module = deepcopy(thing.target)
             return copy
         shapes = {"input_shape": input_shape, "num_classes": num_classes, "num_outputs": num_classes}
@@ -51,10 +58,10 @@ def _options(config: Foreign) -> dict[str, Any]:
 
 
 def _is_module(target: Any) -> bool:
-    """Return whether a target is a module already: each run trains a copy, from the values that it has."""
-    # by name: torch may not be loaded
+    """Return whether a target is a module instance. Each run trains a copy, which starts from the current values."""
+    # Compare by name, because torch may not be imported yet.
     return any(cls.__module__ == "torch.nn.modules.module" for cls in type(target).__mro__)
 
 
 DOOR = Door("fedsim.models", "a model: a class or function that returns a torch.nn.Module", config)
-"""How a reference stands under `model: {name: ...}`."""
+"""The extension point for `model: {name: ...}`."""

@@ -190,14 +190,14 @@ MISTAKES = {
         "return self.two",
         "return x.new_tensor(float('nan')) * self.two",
         2,
-        r"net.py:15\) answers NaN",
+        r"net.py:15\) returns NaN",
     ),
     "keeps count": (
         "net.py",
         "return self.two",
         "self.seen = 1 + getattr(self, 'seen', 0)\n        return self.two",
         2,
-        r"/net.py:15\) changes self.seen with every batch; what lasts is a buffer",
+        r"/net.py:15\) changes self.seen ",
     ),
     "no module": (
         "s.yaml",

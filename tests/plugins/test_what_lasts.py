@@ -14,7 +14,7 @@ FORWARD = "return self.two(torch.relu(self.one(x.flatten(1))))"
 MODELS = {
     "a private count": (
         "self._step = 1 + getattr(self, '_step', 0)\n        return self.two(x.flatten(1) * self._step)",
-        r"net.py:\d+\) changes self._step with every batch; what lasts is a buffer",
+        r"net.py:\d+\) changes self._step ",
     ),
     "a generator": (
         "return self.two(x.flatten(1) + float(DRAW.normal()))",

@@ -1,27 +1,37 @@
-"""A module's buffers as a part of the model: one flat float32 vector (b,) beside the parameters.
+"""A module's buffers as part of the model: one flat float32 vector (b,) that follows the parameters.
 
-What is float32 or narrower is held as it is. Integers, booleans and float64 are held as their distance from where they
-started, so that a table of constants stays exact whatever its size; a count that was averaged is rounded where a module
-takes it in. Buffers that are no part of the model (`frozen`, or registered as not persistent) go back to their starting
-values before every client, so that nothing of one client is left for the next.
+Buffers in float32 or a narrower float type are stored as they are. Integer, boolean and float64 buffers are stored as
+the difference from their initial value, so that constants stay exact. An averaged integer is rounded when it is loaded.
+
+Some buffers are not part of the model, and are reset to their initial values before each client trains:
+
+- all buffers under `model.buffers: frozen`;
+- buffers registered with `persistent=False`;
+- constants that cannot be averaged: sparse tensors, and tensors with infinite or NaN entries, such as causal masks.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from fedsim.core import Buffers, ScenarioError
+from fedsim.models.modules.attributes import Beside
+from fedsim.models.modules.trial import preserved, same
 
 AS_IT_IS = (torch.float32, torch.float16, torch.bfloat16)
+"""The types whose values are stored directly, and not as a difference."""
+_WIDE_INTEGERS = (torch.int64, torch.uint64)
+_CONSTANTS = "_fedsim_constant_buffers"
+"""The attribute in which `mark_constants` lists a layer's constant buffers."""
 
 
 def buffers_of(module: nn.Module, mode: str) -> Buffers:
-    """Return the buffers that are part of the model under `average`, `local` or `frozen`."""
+    """Return the layout of the buffers that are part of the model under `average`, `local` or `frozen`."""
     found = [(name, tensor) for name, _, _, tensor in _owned(module, mode)]
     return Buffers(
         tuple(name for name, _ in found),
@@ -31,22 +41,59 @@ def buffers_of(module: nn.Module, mode: str) -> Buffers:
     )
 
 
+def mark_constants(module: nn.Module, mode: str, x: Tensor) -> None:
+    """Exclude constant sparse and non-finite buffers from the model. The module is in training mode.
+
+    A forward pass on the batch `x` shows which of these buffers are constant. A running minimum that starts at
+    infinity changes in that pass, so it remains part of the model.
+
+    Raises
+    ------
+    ScenarioError : the forward pass changes a sparse buffer.
+    """
+    candidates = [
+        (name, owner, key, tensor.detach().clone())
+        for name, owner, key, tensor in _owned(module, mode)
+        if tensor.layout != torch.strided or (tensor.is_floating_point() and not tensor.isfinite().all())
+    ]
+    if not candidates:
+        return
+    attributes = Beside(module)
+    with preserved(module), torch.no_grad():
+        with suppress(Exception):  # The trial on real examples reports a forward pass that fails.
+            module(x)
+        changed = [(now := owner._buffers[key]) is None or not same(now, first) for _, owner, key, first in candidates]
+    attributes.put_back()
+    for (name, owner, key, first), changes in zip(candidates, changed, strict=True):
+        if not changes:
+            vars(owner)[_CONSTANTS] = (*vars(owner).get(_CONSTANTS, ()), key)
+        elif first.layout != torch.strided:
+            raise ScenarioError(
+                f"model.buffers: the forward pass changes the sparse buffer {name}, and sparse buffers cannot be "
+                "averaged; use a dense tensor"
+            )
+
+
 def into_training(module: nn.Module, mode: str) -> None:
-    """Put a module into train mode; under `frozen` normalisation with running statistics only uses them."""
+    """Put a module into training mode. Under `frozen`, normalization layers keep using their running statistics."""
     module.train()
     for part in running(module) if mode == "frozen" else ():
         part.eval()
 
 
 def running(module: nn.Module) -> list[nn.Module]:
-    """Return the normalisations that have running statistics and, in train mode, move them."""
-    parts = (part for part in module.modules() if isinstance(part, _NormBase) and part.track_running_stats)
-    return [part for part in parts if part.training]
+    """Return the normalization layers that are in training mode and update running statistics."""
+    return [part for part in module.modules() if part.training and _tracks_statistics(part)]
+
+
+def _tracks_statistics(part: nn.Module) -> bool:
+    # TorchScript replaces the class of a layer, but keeps its attributes.
+    return isinstance(part, _NormBase | torch.jit.ScriptModule) and bool(getattr(part, "track_running_stats", False))
 
 
 @contextmanager
 def resting(parts: Sequence[nn.Module]) -> Iterator[None]:
-    """Put parts of a module into eval mode inside this block, and back into the modes they were in behind it."""
+    """Put layers into evaluation mode for the duration of the block."""
     before = [(module, module.training) for part in parts for module in part.modules()]
     for part in parts:
         part.eval()
@@ -58,40 +105,39 @@ def resting(parts: Sequence[nn.Module]) -> Iterator[None]:
 
 
 class Held:
-    """The buffers of one module, read and written as one vector. The module is on its device by now."""
+    """Reads and writes the buffers of one module as one vector. The module must already be on its device."""
 
     def __init__(self, module: nn.Module, mode: str) -> None:
         self._kept = [(owner, key, tensor, tensor.clone()) for _, owner, key, tensor in _owned(module, mode)]
         mine = {id(tensor) for _, _, tensor, _ in self._kept}
         others = ((owner, key, tensor) for _, owner, key, tensor in _all(module) if id(tensor) not in mine)
-        # torch counts writes in place: cheaper to look at than the values, which may be large tables
+        # PyTorch counts in-place writes in `_version`, which is cheaper to compare than a large table of values.
         self._others = [(owner, key, tensor, tensor.clone(), tensor._version) for owner, key, tensor in others]
         self.size = sum(tensor.numel() for _, _, tensor, _ in self._kept)
 
     @classmethod
     def of(cls, module: nn.Module, mode: str) -> Held | None:
-        """Return the buffers of a module, None where it has none of any kind."""
+        """Return the buffers of a module, or None if it has no buffers at all."""
         return cls(module, mode) if any(True for _ in module.buffers()) else None
 
     def read(self) -> Tensor:
-        """Return the buffers as they are, (b,) float32."""
+        """Return the current buffers, (b,) float32."""
         parts = []
         for owner, key, _, first in self._kept:
             now = owner._buffers[key]
             if now is None or now.shape != first.shape:
                 raise ValueError(f"the module has replaced its buffer {key} by one of another shape")
-            now = now.detach()
-            parts.append((now if now.dtype in AS_IT_IS else now.double() - first.double()).reshape(-1).float())
+            parts.append(_encode(now.detach(), first).reshape(-1))
         return torch.cat(parts) if parts else torch.zeros(0)
 
     def moved(self, before: Tensor) -> list[str]:
-        """Return the buffers that are no longer what they were at `before` (b,), or at the start."""
+        """Return the names of the buffers that differ from `before` (b,), or from their initial values."""
         parts = torch.split(before, [first.numel() for _, _, _, first in self._kept])
         found = [
             key
             for (owner, key, _, first), part in zip(self._kept, parts, strict=True)
             if (now := owner._buffers[key]) is None
-            or not torch.equal(now.detach(), _taken(part.view(first.shape), first))
+            or not torch.equal(now.detach(), _decode(part.view(first.shape), first))
         ]
         return found + [
             key
@@ -100,12 +146,12 @@ class Held:
         ]
 
     def load(self, vector: Tensor) -> None:
-        """Set the buffers to a vector (b,); all others go back to where they started."""
+        """Set the model's buffers from a vector (b,), and reset all other buffers to their initial values."""
         parts = torch.split(vector, [first.numel() for _, _, _, first in self._kept])
         with torch.no_grad():
             for (owner, key, tensor, first), part in zip(self._kept, parts, strict=True):
-                owner._buffers[key] = tensor  # a module may have put another tensor in its place
-                tensor.copy_(_taken(part.view(first.shape), first))
+                owner._buffers[key] = tensor  # The module may have replaced the tensor.
+                tensor.copy_(_decode(part.view(first.shape), first))
             for place, (owner, key, tensor, first, version) in enumerate(self._others):
                 if owner._buffers[key] is not tensor or tensor._version != version:
                     owner._buffers[key] = tensor
@@ -113,22 +159,37 @@ class Held:
                     self._others[place] = (owner, key, tensor, first, tensor._version)
 
 
-def _taken(part: Tensor, first: Tensor) -> Tensor:
-    """Return a part of the vector as the buffer that it stands for."""
+def _encode(now: Tensor, first: Tensor) -> Tensor:
+    """Return the float32 entries that represent a buffer whose initial value is `first`."""
+    if now.dtype in AS_IT_IS:
+        return now.float()
+    if now.dtype == first.dtype and now.dtype in _WIDE_INTEGERS:  # float64 is exact only up to 2^53.
+        return (now.view(torch.int64) - first.view(torch.int64)).float()
+    return (now.double() - first.double()).float()
+
+
+def _decode(part: Tensor, first: Tensor) -> Tensor:
+    """Return the buffer that float32 entries represent; the inverse of `_encode`."""
     if first.dtype in AS_IT_IS:
         return part.to(first.dtype)
+    if first.dtype in _WIDE_INTEGERS:
+        # Only the lowest bit goes through float64, so that a tie still rounds to the even integer.
+        odd = first.view(torch.int64) & 1
+        return (first.view(torch.int64) - odd + (odd + part.double()).round().long()).view(first.dtype)
     value = first.double() + part.double()
     return (value if first.dtype.is_floating_point else value.round()).to(first.dtype)
 
 
 def _owned(module: nn.Module, mode: str) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
-    """Yield (name, owner, key, tensor) of the buffers that are part of the model."""
+    """Yield (name, owner, key, tensor) for each buffer that is part of the model."""
     if mode == "frozen":
         return
     for name, owner, key, tensor in _all(module):
-        if key not in owner._non_persistent_buffers_set:
+        if key not in owner._non_persistent_buffers_set and key not in vars(owner).get(_CONSTANTS, ()):
             if tensor.is_complex():
-                raise ScenarioError(f"model.buffers: {name} is complex, which has no mean here; `frozen` takes it")
+                raise ScenarioError(
+                    f"model.buffers: the buffer {name} is complex and cannot be averaged; use `buffers: frozen`"
+                )
             yield name, owner, key, tensor
 
 

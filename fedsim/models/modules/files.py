@@ -1,6 +1,8 @@
-"""Starting values out of a safetensors file."""
+"""Load initial weights from a safetensors file."""
 
 from __future__ import annotations
+
+from collections.abc import Collection
 
 import torch
 from safetensors import SafetensorError
@@ -12,23 +14,27 @@ from fedsim.models.starting import Weights
 
 
 def load_file(module: nn.Module, weights: Weights) -> None:
-    """Set every parameter and every buffer that a module saves to what the file holds.
+    """Set every parameter and every persistent buffer of a module to its value in the file.
 
     Raises
     ------
-    ScenarioError : the file is none, or its names or shapes are not those of the module; all at once, by name.
+    ScenarioError : the file is not in safetensors format, or its names or shapes differ from the module's. The error
+        lists every difference.
     """
     place = f"model.init.file: {weights.file}"
     assert weights.content is not None, "the driver reads the file"
     try:
-        found = load(weights.content)
+        saved = load(weights.content)
     except SafetensorError as error:
-        raise ScenarioError(f"{place} is no safetensors file: {error}") from error
+        raise ScenarioError(f"{place} is not a safetensors file: {error}") from error
     wanted = module.state_dict(keep_vars=True)
-    needed = {id(value): name for name, value in reversed(wanted.items())}  # tied tensors are saved once
+    names = match_names(saved, wanted)
+    found = {names[name]: value for name, value in saved.items()}
+    # A tied tensor needs only one of its names. The format cannot store sparse tensors.
+    needed = {id(value): name for name, value in reversed(wanted.items()) if value.layout == torch.strided}
     present = {id(wanted[name]) for name in found if name in wanted}
     lines = [f"lacks {name}" for key, name in reversed(needed.items()) if key not in present]
-    lines += [f"holds {name}, which the model has not" for name in found if name not in wanted]
+    lines += [f"holds {name}, which the model does not have" for name in found if name not in wanted]
     lines += [
         f"holds {name} of shape {tuple(value.shape)}, the model's is {tuple(wanted[name].shape)}"
         for name, value in found.items()
@@ -38,4 +44,35 @@ def load_file(module: nn.Module, weights: Weights) -> None:
         raise ScenarioError("\n".join(f"{place} {line}" for line in lines))
     with torch.no_grad():
         for name, value in found.items():
-            wanted[name].copy_(value)
+            if wanted[name].layout == torch.strided:
+                wanted[name].copy_(value)
+            else:
+                wanted[name].copy_(value.to_sparse(layout=wanted[name].layout))
+
+
+def match_names(saved: Collection[str], wanted: Collection[str]) -> dict[str, str]:
+    """Map each name in a file to the module's name for the same tensor. A name without a match maps to itself.
+
+    `DataParallel` and `DistributedDataParallel` add `module.` to the names of the module that they wrap, and
+    `torch.compile` adds `_orig_mod.`. Either side may have been wrapped, as a whole or in parts. An exact match takes
+    precedence, and an ambiguous match is not used.
+
+    >>> match_names(["module._orig_mod.fc.weight", "module.extra"], ["fc.weight"])
+    {'module._orig_mod.fc.weight': 'fc.weight', 'module.extra': 'module.extra'}
+    """
+    for prefix in ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module."):
+        if all(name.startswith(prefix) and name.removeprefix(prefix) in wanted for name in saved):
+            return {name: name.removeprefix(prefix) for name in saved}
+    theirs, ours = _by_unwrapped_name(saved), _by_unwrapped_name(wanted)
+    matches = {name: ours[bare] for bare, name in theirs.items() if bare in ours and name not in wanted}
+    return {name: matches.get(name, name) for name in saved}
+
+
+def _by_unwrapped_name(names: Collection[str]) -> dict[str, str]:
+    """Map names without the wrappers' parts to the full names, and leave out the ambiguous ones."""
+    groups: dict[str, list[str]] = {}
+    for name in names:
+        *path, key = name.split(".")
+        bare = ".".join([*(part for part in path if part not in ("module", "_orig_mod")), key])
+        groups.setdefault(bare, []).append(name)
+    return {bare: group[0] for bare, group in groups.items() if len(group) == 1}

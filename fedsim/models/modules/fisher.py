@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import torch
 from torch import Tensor, nn
-from torch.func import functional_call, jacrev, vmap
+from torch.func import jacrev, vmap
 
+from fedsim.models.modules.sharing import call_with
 from fedsim.task import Loss
 
 ROOM = 1 << 22
@@ -20,7 +21,7 @@ def information(module: nn.Module, loss: Loss, weights: dict[str, Tensor], x: Te
     """
 
     def scores(parameters: dict[str, Tensor], one: Tensor) -> Tensor:
-        found = loss.scores(functional_call(module, parameters, (one.unsqueeze(0),)))
+        found = loss.scores(call_with(module, parameters, one.unsqueeze(0)))
         assert found is not None, "checked before a run begins"
         return found.reshape(-1)
 

@@ -1,10 +1,11 @@
-"""What a module of somebody's own answers to a few examples: whether it can be used, and what it remembers."""
+"""Checks on a custom module: whether its output is usable, and whether it keeps hidden state."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from torch import Tensor, nn
+from torch.jit import ScriptModule
 
 from fedsim.core import ScenarioError
 from fedsim.models.config import Model
@@ -16,30 +17,32 @@ from fedsim.task import Loss
 
 
 def called(config: Model, module: nn.Module) -> str:
-    """Return a model's name; of somebody's own also FILE:LINE of what answers, or of what made the module."""
+    """Return a model's name for messages. For a custom model, add the FILE:LINE of its `forward` or its factory."""
     if not isinstance(config, Foreign):
         return config.name
+    if isinstance(module, ScriptModule):  # Its `forward` is compiled, and is not an attribute of the class.
+        return f"{config.name} ({config.thing.place})"
     forward = type(module).forward
     theirs = not forward.__module__.startswith("torch.")
     return f"{config.name} ({(theirs and defined(forward)) or config.thing.place})"
 
 
 def usable(output: Any, whose: str) -> Tensor:
-    """Return an answer that a loss can be taken of.
+    """Return the output of a newly built model, after checking that a loss can be computed from it.
 
     Raises
     ------
-    ScenarioError : it is no tensor, or holds NaN although the model has only just started.
+    ScenarioError : the output is not a tensor, or contains NaN.
     """
     if not isinstance(output, Tensor):
         raise ScenarioError(f"model: {whose} returns {type(output).__name__} from its forward pass, not a tensor")
     if output.isnan().any():
-        raise ScenarioError(f"model: {whose} answers NaN to the first examples, with the values that it starts with")
+        raise ScenarioError(f"model: {whose} returns NaN for the first examples with its initial weights")
     return output
 
 
 def remembered(module: nn.Module) -> dict[str, bytes]:
-    """Return digests of what a module keeps beside parameters and buffers, and of its files' variables, by name."""
+    """Return digests, by name, of a module's plain attributes and of the global variables of its source files."""
     known = {id(tensor) for tensor in (*module.parameters(), *module.buffers())}
     found: dict[str, bytes] = {}
     for place, part in module.named_modules():
@@ -51,19 +54,19 @@ def remembered(module: nn.Module) -> dict[str, bytes]:
 
 
 def standing(module: nn.Module) -> dict[str, bytes]:
-    """Return digests of a module's tensors beside those that train, by name."""
+    """Return digests, by name, of a module's frozen parameters and buffers."""
     still = {name: value for name, value in module.named_parameters() if not value.requires_grad}
     return lasting(still | dict(module.named_buffers()))
 
 
 def refuse_counting(loss: Loss, before: dict[str, bytes]) -> None:
-    """Refuse a loss that no longer remembers what it did `before` a batch.
+    """Reject a loss whose state differs from the digests taken `before` a batch.
 
     Raises
     ------
-    ScenarioError : with what has changed.
+    ScenarioError : names the state that changed.
     """
     if counts := " and ".join(differing(before, loss.remembered())):
         raise ScenarioError(
-            f"task.loss: {loss.kind} changes {counts} with every batch; on another host nobody would see it"
+            f"task.loss: {loss.kind} changes {counts} with every batch, and other hosts would not see the change"
         )

@@ -1,0 +1,182 @@
+"""Check the chosen kernel against a plain `torch.optim` loop before training, and fall back if they disagree.
+
+The check runs for custom models and custom losses. It trains on one batch of real examples with SGD and weight decay,
+whatever optimizer the scenario names: the kernels differ in how they call the module, and not in the optimizer's
+arithmetic. Adam would also magnify the rounding errors of gradients near zero.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from math import isfinite
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim.sgd import sgd
+
+from fedsim.clients.kernels.base import Kernel
+from fedsim.clients.kernels.choice import KernelChoice
+from fedsim.clients.kernels.module_check import summarize
+from fedsim.clients.kernels.sequential import step_key
+from fedsim.core import ClientData, LocalWork
+from fedsim.data import Partitioned
+from fedsim.models.modules import generators
+from fedsim.models.modules.buffers import Held
+from fedsim.models.modules.building import trained
+from fedsim.models.modules.trial import perturb, preserved
+from fedsim.system.memory_limit import allocation_failed
+from fedsim.task import Loss
+
+log = logging.getLogger(__name__)
+
+_ROUND = 1
+_STEP = 0.05
+"""The length of the first step, as a fraction of the norm of the weights."""
+_SHRINK = 0.002
+"""The fraction by which weight decay shrinks the weights in each step."""
+_TOLERANCE = 1e-2
+"""The relative error that is allowed in each tensor's update. Rounding can flip a ReLU, so this is not tight."""
+_ROUNDING = 1e-5
+"""The absolute error that is allowed, as a fraction of the norms of the tensor and of the whole update."""
+
+
+@dataclass(frozen=True)
+class KernelCheck:
+    """Compares kernels with the reference loop. The module is unchanged afterwards.
+
+    Attributes
+    ----------
+    module, loss : the model on its device, and the training loss.
+    held : the module's buffers, or None if it has none.
+    x, y : one batch of examples on the module's device.
+    seed : the seed with which `make` builds kernels.
+    make : builds the chosen kernel for some data and training settings.
+    """
+
+    module: nn.Module
+    loss: Loss
+    held: Held | None
+    x: Tensor
+    y: Tensor
+    seed: int
+    make: Callable[[KernelChoice, ClientData, LocalWork], Kernel]
+
+    def confirm(self, choice: KernelChoice) -> KernelChoice:
+        """Return `choice` if its kernel agrees with the reference loop, and otherwise the first fallback that does."""
+        problem = self.disagreement(choice)
+        if problem is None:
+            return choice
+        for fallback in _fallbacks(choice, problem):
+            if self.disagreement(fallback) is None:
+                return fallback
+        log.warning(
+            "no kernel agrees with a plain torch.optim loop on one batch (%s). The model or the loss may depend on "
+            "state outside the module's parameters and buffers, so results may not be reproducible.",
+            problem,
+        )
+        return next(_fallbacks(choice, problem))
+
+    def disagreement(self, choice: KernelChoice) -> str | None:
+        """Return how a kernel differs from the reference loop, or None if it agrees."""
+        # A batched kernel gets a second client with a padded batch. It also gets a second step, which shows whether
+        # the forward pass sees the first step through another view of the weights.
+        batched = choice.kernel != "sequential"
+        counts, steps = ([len(self.x), max(1, len(self.x) // 2)], 2) if batched else ([len(self.x)], 1)
+        weights = trained(self.module)
+        with generators.kept(self.x.device), preserved(self.module):
+            perturb(weights)
+            lr = self._learning_rate()
+            if lr is None:
+                return None
+            work = LocalWork(batch_size=len(self.x), local_steps=steps, lr=lr, weight_decay=_SHRINK / lr)
+            expected = [self._reference(work, client, count) for client, count in enumerate(counts)]
+            if not all(update.isfinite().all() for update in expected):
+                return None
+            try:
+                actual = self._train(choice, work, counts)
+            except Exception as error:
+                if isinstance(error, torch.OutOfMemoryError) or allocation_failed(error):
+                    raise
+                return f"the {choice.kernel} kernel fails on this model: {summarize(error)}"
+            name = next(filter(None, map(self._first_difference, actual, expected)), None)
+        return None if name is None else f"the {choice.kernel} kernel and torch.optim update {name} differently"
+
+    def _learning_rate(self) -> float | None:
+        """Return a rate that suits the scale of the model, or None if the gradient is zero or not finite."""
+        weights = trained(self.module)
+        with preserved(self.module):
+            size = _norm(weights)
+            self._backward(0, 1, len(self.x))
+            slope = _norm([weight.grad.to_dense() for weight in weights if weight.grad is not None])
+        return _STEP * size / slope if isfinite(slope) and slope > 0 else None
+
+    def _backward(self, client: int, step: int, count: int) -> None:
+        self.module.zero_grad()
+        generators.turn(step_key(self.seed, _ROUND, client, step), self.x.device)
+        self.loss.mean(self.module(self.x[:count].clone()), self.y[:count].clone()).backward()  # type: ignore[no-untyped-call]
+
+    def _reference(self, work: LocalWork, client: int, count: int) -> Tensor:
+        """Return the update (d,) that a plain training loop makes on the first `count` examples."""
+        weights = trained(self.module)
+        with preserved(self.module):
+            start = _flat(weights)
+            for step in range(1, (work.local_steps or 1) + 1):
+                self._backward(client, step, count)
+                used: list[Tensor] = [weight for weight in weights if weight.grad is not None]
+                # This is the body of torch.optim.SGD.step. The class itself imports torch._dynamo, which would add
+                # seconds to the start of every process.
+                with torch.no_grad():
+                    sgd(
+                        used,
+                        [weight.grad.to_dense() for weight in used if weight.grad is not None],
+                        [None] * len(used),
+                        foreach=False,
+                        lr=work.lr,
+                        weight_decay=work.weight_decay,
+                        momentum=0.0,
+                        dampening=0.0,
+                        nesterov=False,
+                        maximize=False,
+                    )
+            return _flat(weights) - start
+
+    def _train(self, choice: KernelChoice, work: LocalWork, counts: list[int]) -> Tensor:
+        """Return the updates (C, d) that a kernel makes for clients that hold the first `counts` examples."""
+        order = np.concatenate([np.arange(count) for count in counts])
+        data = Partitioned(self.x.cpu().numpy(), self.y.cpu().numpy(), order, np.cumsum([0, *counts]), 0, None)
+        params = _flat(trained(self.module))
+        if self.held is not None and choice.kernel == "sequential":
+            params = torch.cat([params, self.held.read().cpu()])
+        with preserved(self.module):
+            result = self.make(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)
+            return torch.from_numpy(np.asarray(result.deltas))
+
+    def _first_difference(self, actual: Tensor, expected: Tensor) -> str | None:
+        """Return the name of the first parameter whose two updates differ by more than rounding."""
+        named = [(name, weight) for name, weight in self.module.named_parameters() if weight.requires_grad]
+        sizes, whole = [weight.numel() for _, weight in named], _norm([expected])
+        parts = zip(named, torch.split(actual, sizes), torch.split(expected, sizes), strict=True)
+        for (name, weight), got, wanted in parts:
+            allowed = _TOLERANCE * _norm([wanted]) + _ROUNDING * (_norm([weight]) + whole)
+            if not _norm([got - wanted]) <= allowed:  # NaN is a difference too.
+                return name
+        return None
+
+
+def _fallbacks(choice: KernelChoice, reason: str) -> Iterator[KernelChoice]:
+    """Yield the slower and more general kernels, in the order in which to try them."""
+    sequential = KernelChoice("sequential", 1, reason)
+    if choice.kernel != "sequential":
+        yield sequential
+    yield replace(sequential, reason=f"{reason}; using loss.backward()", backward=True)
+
+
+def _flat(tensors: list[nn.Parameter]) -> Tensor:
+    return torch.cat([tensor.detach().reshape(-1) for tensor in tensors]).cpu()
+
+
+def _norm(tensors: list[Tensor] | list[nn.Parameter]) -> float:
+    return float(sum(float(torch.linalg.vector_norm(tensor.detach())) ** 2 for tensor in tensors) ** 0.5)

@@ -1,0 +1,77 @@
+"""Tied weights: layers registered under several names, and tensors that are views of the same memory."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call
+
+
+def call_with(module: nn.Module, parameters: Mapping[str, Tensor], x: Tensor) -> Any:
+    """Return `module(x)` computed with other parameter values, named as in `named_parameters()`.
+
+    `torch.func.functional_call` alone swaps the parameters of a layer once for each name of the layer, and then
+    restores the wrong ones. This function names each slot once, so the module is unchanged afterwards.
+    """
+    replacements = {id(value): parameters[name] for name, value in module.named_parameters() if name in parameters}
+    slots = {
+        f"{path}.{key}" if path else key: replacements[id(value)]
+        for path, layer in module.named_modules()
+        for key, value in layer._parameters.items()
+        if id(value) in replacements
+    }
+    return functional_call(module, slots, (x,), tie_weights=False)
+
+
+def overlapping(module: nn.Module) -> list[list[tuple[str, Tensor]]]:
+    """Return the groups of (name, tensor) in which a trainable parameter shares memory with another tensor.
+
+    One `Parameter` object that is used in two places is one tensor, and does not count. Disjoint slices of one flat
+    vector do not count either.
+
+    >>> module = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 3))
+    >>> module[1].weight = nn.Parameter(module[0].weight.T)
+    >>> [[name for name, _ in group] for group in overlapping(module)]
+    [['0.weight', '1.weight']]
+    """
+    by_storage: dict[int, list[tuple[str, Tensor]]] = defaultdict(list)
+    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
+        if tensor.layout == torch.strided and tensor.numel():
+            by_storage[tensor.untyped_storage().data_ptr()].append((name, tensor))
+    return [
+        group
+        for group in by_storage.values()
+        if len(group) > 1 and any(tensor.requires_grad for _, tensor in group) and _overlap([t for _, t in group])
+    ]
+
+
+def _overlap(tensors: list[Tensor]) -> bool:
+    """Return whether any byte of their common storage belongs to two of the tensors."""
+    used = torch.zeros(tensors[0].untyped_storage().nbytes(), dtype=torch.bool)
+    for tensor in tensors:
+        width = tensor.element_size()
+        strides = [*(stride * width for stride in tensor.stride()), 1]
+        own = used.as_strided((*tensor.shape, width), strides, tensor.storage_offset() * width)
+        if own.any():
+            return True
+        own.fill_(True)
+    return False
+
+
+def move(module: nn.Module, device: torch.device) -> nn.Module:
+    """Move a module to a device. Unlike with `module.to`, tensors that share memory still share it afterwards."""
+    groups = [[(name, tensor.detach()) for name, tensor in group] for group in overlapping(module)]
+    module.to(device)
+    moved = dict((*module.named_parameters(), *module.named_buffers()))
+    for group in groups:
+        first_name, first = group[0]
+        if moved[first_name].device == first.device:
+            continue
+        memory = torch.empty(0, dtype=torch.uint8, device=first.device).set_(first.untyped_storage()).to(device)
+        for name, old in group:
+            moved[name].data = memory.view(old.dtype).as_strided(old.shape, old.stride(), old.storage_offset())
+    return module

@@ -1,0 +1,56 @@
+"""Undo the side effects of a trial forward pass on a module's tensors."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor, nn
+
+
+@contextmanager
+def preserved(module: nn.Module) -> Iterator[None]:
+    """Restore the trainable parameters and the buffers of a module at the end of the block.
+
+    A forward pass may change a tensor in place, assign to `weight.data`, or replace a buffer. All three are undone.
+    """
+    weights = [
+        (weight, weight.detach(), weight.detach().clone()) for weight in module.parameters() if weight.requires_grad
+    ]
+    buffers = [
+        (layer, key, tensor, tensor.detach().clone())
+        for layer in module.modules()
+        for key, tensor in layer._buffers.items()
+        if tensor is not None
+    ]
+    try:
+        yield
+    finally:
+        with torch.no_grad():
+            for layer, key, tensor, value in buffers:
+                layer._buffers[key] = tensor
+                if tensor.shape == value.shape and not same(tensor, value):
+                    tensor.copy_(value)
+            for weight, memory, value in weights:
+                weight.data = memory
+                weight.copy_(value)
+                weight.grad = None
+
+
+def same(one: Tensor, other: Tensor) -> bool:
+    """Return whether two tensors, dense or sparse, hold the same values. NaN equals NaN."""
+    if (one.shape, one.dtype, one.layout) != (other.shape, other.dtype, other.layout):
+        return False
+    if one.layout != torch.strided:
+        one, other = one.to_sparse_coo().coalesce(), other.to_sparse_coo().coalesce()
+        return same(one.indices(), other.indices()) and same(one.values(), other.values())
+    return bool(((one == other) | ((one != one) & (other != other))).all())
+
+
+def perturb(weights: Sequence[Tensor]) -> None:
+    """Add a little fixed noise to weights. A layer that starts at zero would hide the gradients of earlier layers."""
+    generator = torch.Generator().manual_seed(0)
+    with torch.no_grad():
+        for weight in weights:
+            weight.add_(torch.empty(weight.shape).uniform_(-0.1, 0.1, generator=generator).to(weight.device))

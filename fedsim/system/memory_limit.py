@@ -1,0 +1,64 @@
+"""How much memory this process may use, and how to recognize a failed allocation."""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+CGROUP = Path("/sys/fs/cgroup")
+MEMBERSHIP = Path("/proc/self/cgroup")
+
+
+def memory_limit() -> tuple[int, str]:
+    """Return the tightest limit on the memory of this process in bytes, and the name of that limit."""
+    return min(_limits())
+
+
+def _limits() -> Iterator[tuple[int, str]]:
+    yield os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), "the memory of this machine"
+    for kind, name in ((resource.RLIMIT_AS, "ulimit -v"), (resource.RLIMIT_DATA, "ulimit -d")):
+        soft, _ = resource.getrlimit(kind)
+        if soft != resource.RLIM_INFINITY:
+            yield soft, f"the limit set by `{name}`"
+    for file in _cgroup_files():
+        with suppress(OSError, ValueError):  # The file is missing, or holds "max".
+            yield int(file.read_text(encoding="ascii")), "the limit of the container or job"
+
+
+def _cgroup_files() -> Iterator[Path]:
+    """Yield the files that may hold a memory limit of this process's control group or of a parent group."""
+    try:
+        lines = MEMBERSHIP.read_text(encoding="utf-8").splitlines()
+    except OSError:
+        return
+    for line in lines:
+        _, controllers, path = line.split(":", 2)
+        group = Path(path.lstrip("/"))
+        for folder in (group, *group.parents):
+            if not controllers:  # cgroup version 2
+                yield CGROUP / folder / "memory.max"
+            elif "memory" in controllers.split(","):
+                yield CGROUP / "memory" / folder / "memory.limit_in_bytes"
+
+
+def allocation_failed(error: BaseException) -> bool:
+    """Return whether an error means that Python, NumPy or PyTorch could not allocate main memory.
+
+    >>> allocation_failed(MemoryError()), allocation_failed(RuntimeError("shapes do not match"))
+    (True, False)
+    """
+    # PyTorch's CPU allocator raises a plain RuntimeError.
+    signs = ("DefaultCPUAllocator", "std::bad_alloc")
+    return isinstance(error, MemoryError) or (isinstance(error, RuntimeError) and any(s in str(error) for s in signs))
+
+
+def out_of_memory() -> str:
+    """Return the message for a failed allocation."""
+    limit, name = memory_limit()
+    return (
+        f"out of memory: this process may use at most {limit:,} bytes ({name}); "
+        "use a smaller model, client.batch_size or client.lane, or provide more memory"
+    )
