@@ -1,7 +1,7 @@
-"""The tables of the store, and their version.
+"""The tables of the store and their schema version.
 
-Keys are what makes recording idempotent: a metric is keyed by (run, metric, round), in this order because it is read
-as a series. Version 1 is the first; a later one migrates older stores and refuses newer ones.
+The primary keys make writes idempotent. A metric's key is (run, metric, round), in this order because metrics are read
+as series. A later schema version must migrate older stores; fedsim rejects a store with a newer version.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ runs = Table(
     Column("schedule_hash", Text, nullable=False),
     Column("versions", Text, nullable=False),  # JSON
     Column("folder", Text, nullable=False),
-    Column("status", String(20), nullable=False),  # running, or how it ended
-    Column("round", BigInteger, nullable=False),  # the last one done
+    Column("status", String(20), nullable=False),  # "running", or the final status
+    Column("round", BigInteger, nullable=False),  # the last completed round
     Column("started", Float(53), nullable=False),  # Unix seconds
     Column("updated", Float(53), nullable=False),
     Column("ended", Float(53)),
@@ -57,7 +57,7 @@ metrics = Table(
     Column("run", String(64), primary_key=True),
     Column("metric", Text, primary_key=True),
     Column("round", BigInteger, primary_key=True, autoincrement=False),
-    Column("value", Float(53)),  # null is NaN: SQLite knows no other
+    Column("value", Float(53)),  # NULL means NaN, which SQLite cannot store
     sqlite_with_rowid=False,
 )
 
@@ -78,8 +78,8 @@ notices = Table(
     Column("run", String(64), primary_key=True),
     Column("round", BigInteger, primary_key=True, autoincrement=False),
     Column("kind", String(64), primary_key=True),
-    Column("client", BigInteger, primary_key=True, autoincrement=False),  # -1: about no client
-    Column("host", String(200), primary_key=True),  # '': about no host
+    Column("client", BigInteger, primary_key=True, autoincrement=False),  # -1: no client
+    Column("host", String(200), primary_key=True),  # '': no host
     Column("attempt", BigInteger, primary_key=True, autoincrement=False),
     Column("text", Text, nullable=False),
     Column("wall_time", Float(53), nullable=False),
@@ -90,9 +90,9 @@ senders = Table(
     "fedsim_senders",
     metadata,
     Column("run", String(64), primary_key=True),
-    Column("sender", String(16), nullable=False),  # of a token's SHA-256; no row: a process of this machine wrote it
+    Column("sender", String(16), nullable=False),  # start of the token's SHA-256; local runs have no row
 )
-"""Whose token sent a run's first event to a service. Stores of version 1 without this table gain it when opened."""
+"""The token that started each run on a service. Added to older stores when they are opened for writing."""
 
 tags = Table(
     "fedsim_tags",
@@ -102,18 +102,18 @@ tags = Table(
     Column("note", Text, nullable=False),  # '': none
     Column("time", Float(53), nullable=False),  # Unix seconds
 )
-"""What people call runs. Stores of version 1 without this table gain it when opened for writing."""
+"""The tags of runs. Added to older stores when they are opened for writing."""
 
 
 class StoreError(Exception):
-    """A store that cannot be used, in plain words."""
+    """The database cannot be used as a store. The message gives the reason."""
 
 
 def prepare(connection: Connection) -> None:
-    """Make the tables of an empty database, or check the version of one that has them. Safe for many at once.
+    """Create the tables in an empty database, or check the version of an existing store. Safe to call concurrently.
 
-    The connection is in a transaction that already excludes other writers (SQLite), or takes a lock here (PostgreSQL).
-    Raises StoreError for a store of a newer version, and for a database that holds somebody else's tables.
+    With SQLite, the caller's transaction already excludes other writers. With PostgreSQL, this function takes a lock.
+    Raises StoreError if the store has a newer version, or if another program's table has the name of a fedsim table.
     """
     if connection.dialect.name == "postgresql":
         connection.execute(text("SELECT pg_advisory_xact_lock(7306920)"))
@@ -121,7 +121,7 @@ def prepare(connection: Connection) -> None:
     if version.name not in found:
         clash = sorted(found & set(metadata.tables))
         if clash:
-            raise StoreError(f"this database has a table {clash[0]} that is not fedsim's; give another store")
+            raise StoreError(f"this database has a table {clash[0]} that is not fedsim's; use another store")
         metadata.create_all(connection, checkfirst=False)
         connection.execute(version.insert().values(version=VERSION))
         return
@@ -139,8 +139,8 @@ def check(connection: Connection) -> None:
 
 
 def inserting(dialect: str, table: Table) -> Any:
-    """Return an insert that can say what is done on a conflict, in the words of a database."""
-    if dialect == "postgresql":  # either takes long to import, and a program needs one
+    """Return the dialect's own INSERT statement, which supports ON CONFLICT."""
+    if dialect == "postgresql":  # imported here because each dialect is slow to import
         from sqlalchemy.dialects import postgresql
 
         return postgresql.insert(table)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 import tempfile
@@ -22,7 +21,6 @@ NETWORK_TYPES = frozenset(
 LOCAL_FUSE_TYPES = frozenset({"fuseblk", "fuse.fuse-overlayfs"})
 LOCAL_LOCK_OPTIONS = frozenset({"localflock", "nolock", "nobrl", "local_lock=all", "local_lock=posix"})
 """Mount options of Lustre, NFS and SMB with which a lock succeeds but is invisible to other machines."""
-_UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL})
 
 
 class Mount(NamedTuple):
@@ -60,7 +58,7 @@ def has_shared_locks(folder: Path) -> bool:
             try:
                 os.lockf(probe.fileno(), os.F_TLOCK, 0)
             except OSError as error:
-                return error.errno not in _UNSUPPORTED
+                return error.errno not in portable.LOCKS_UNSUPPORTED
     except OSError:  # a read-only or full folder says nothing about locks
         pass
     return True

@@ -9,6 +9,8 @@ descriptor (`backends.shared_memory`; otherwise arrays go through pipes), and en
 from __future__ import annotations
 
 import ctypes
+import errno
+import logging
 import math
 import os
 import platform
@@ -31,15 +33,31 @@ else:
     HAS_LOCKS = True
 
 PROC = Path("/proc")
+LOCKS_UNSUPPORTED = frozenset({errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL})
+"""The errors with which a file system reports that it has no locks."""
 
 
 def lock(file: int) -> None:
-    """Take an open file for this process until it is closed or the process ends, however it ends.
+    """Lock an open file for this process, until the file is closed or the process ends.
 
-    Without such locks nothing is taken, and nobody refused. Raises BlockingIOError when another process has it.
+    On a file system without locks (Lustre without the option `flock`, NFS without a lock daemon), log one warning and
+    continue without the lock. Raises BlockingIOError if another process holds the lock.
     """
-    if HAS_LOCKS:
+    if not HAS_LOCKS:
+        return
+    try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        if error.errno not in LOCKS_UNSUPPORTED:
+            raise
+        _warn_without_locks(error.strerror)
+
+
+@cache
+def _warn_without_locks(reason: str | None) -> None:
+    logging.getLogger(__name__).warning(
+        "this file system has no locks (%s); make sure that only one process writes to each run folder", reason
+    )
 
 
 def most_files(usual: int) -> int:
