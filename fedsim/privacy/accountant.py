@@ -1,19 +1,28 @@
-"""What a sequence of sampled Gaussian sums has spent of privacy: Renyi divergences, added up and turned into epsilon.
+"""Privacy accounting for the subsampled Gaussian mechanism, with Renyi differential privacy (RDP).
 
-Of one round, with q the share of clients sampled and s the noise's deviation over the most that two neighbouring runs'
-sums can differ by, for whole orders a:
+Let q be the sampling rate, and s the noise's standard deviation divided by the sensitivity of the sum. Without sampling
+the RDP of one round at order a is r(a) = a / (2 s^2). With sampling it is the smaller of r(a) and the following bound.
 
-    poisson      (1/(a-1)) log sum_k C(a,k) (1-q)^(a-k) q^k exp((k^2 - k) / (2 s^2))
-                 a client added or taken away; Mironov, Talwar, Zhang, arXiv 1908.10530, section 3.3
-    fixed size   (1/(a-1)) log (1 + q^2 C(a,2) min(4 (e^r(2) - 1), 2 e^r(2))
-                                  + sum_{j=3..a} q^j C(a,j) min(2 e^((j-1) r(j)), 4 sqrt(B(j-) B(j+))))
-                 with r(j) = j / (2 s^2), j- and j+ the even numbers around j,
-                 B(l) = sum_i (-1)^i C(l,i) e^((i-1) r(i)), and never more than r(a): one client in place of another;
-                 Wang, Balle, Kasiviswanathan, AISTATS 2019 (arXiv 1808.00087), theorem 27; here for j > 64 the first
-                 term of the second min alone, which is a bound too
+Poisson sampling, where neighboring datasets differ by adding or removing one client (Mironov, Talwar and Zhang, arXiv
+1908.10530, section 3):
 
-Rounds add up; epsilon at delta is the least over a of rdp + log(1 - 1/a) - log(a delta) / (a - 1) (Canonne, Kamath,
-Steinke, NeurIPS 2020, proposition 12).
+    (1/(a-1)) log E[((1-q) + q exp((2z - 1) / (2 s^2)))^a],      z ~ N(0, s^2)
+
+Integer orders use the binomial expansion, sum_k C(a,k) (1-q)^(a-k) q^k exp((k^2 - k) / (2 s^2)). Fractional orders use
+numerical integration.
+
+Sampling a fixed number without replacement, where neighboring datasets differ by replacing one client (Wang, Balle and
+Kasiviswanathan, AISTATS 2019, arXiv 1808.00087, theorem 27):
+
+    (1/(a-1)) log (1 + q^2 C(a,2) min(4 (e^r(2) - 1), 2 e^r(2))
+                     + sum_{j=3..a} q^j C(a,j) min(2 e^((j-1) r(j)), 4 sqrt(B(j-) B(j+))))
+
+Here j- and j+ are the even numbers around j, and B(l) = sum_i (-1)^i C(l,i) e^((i-1) r(i)). For j > 64 only the first
+argument of the second min is used, which is also an upper bound. Fractional orders interpolate (a-1) RDP linearly
+between integers, which is an upper bound because that function is convex.
+
+RDP adds up over rounds. Epsilon is the minimum over a of RDP + log(1 - 1/a) - log(a delta) / (a - 1) (Canonne, Kamath
+and Steinke, NeurIPS 2020, proposition 12).
 """
 
 from __future__ import annotations
@@ -29,20 +38,31 @@ from scipy.special import gammaln, logsumexp
 from fedsim.core.sums import Vector
 
 Sampling = Literal["poisson", "fixed size"]
-ORDERS: tuple[int, ...] = (*range(2, 65), 80, 96, 128, 192, 256, 512, 1024)
+ORDERS: tuple[float, ...] = (
+    *(tenths / 10 for tenths in range(11, 110)),
+    *range(11, 65),
+    80,
+    96,
+    128,
+    192,
+    256,
+    512,
+    1024,
+)
+"""The RDP orders that are tried. With little noise the best order is between 1 and 2."""
 TIGHT = 64
-"""Up to which j the tighter terms are formed."""
+"""The largest j for which the tighter term of the fixed-size bound is computed."""
 
 
 @lru_cache(maxsize=16)
 def _one_round(sampling: Sampling, share: float, ratio: float) -> tuple[float, ...]:
-    """Return the divergence of one round at each of `ORDERS`."""
-    plain = [order / (2 * ratio**2) for order in ORDERS]
-    if share == 1.0:  # everybody, every time: no chance hides anybody
-        return tuple(plain)
-    each = _poisson if sampling == "poisson" else _fixed
-    # both bounds hold: the lower one is taken
-    return tuple(min(each(order, share, ratio), most) for order, most in zip(ORDERS, plain, strict=True))
+    """Return the RDP of one round at each of `ORDERS`."""
+    unsampled = [order / (2 * ratio**2) for order in ORDERS]
+    if share == 1.0:  # no amplification by sampling
+        return tuple(unsampled)
+    bound = _poisson if sampling == "poisson" else _fixed
+    # Both bounds are valid, so use the smaller one.
+    return tuple(min(bound(order, share, ratio), most) for order, most in zip(ORDERS, unsampled, strict=True))
 
 
 def _choose(order: int, k: Vector) -> Vector:
@@ -51,27 +71,48 @@ def _choose(order: int, k: Vector) -> Vector:
     return found
 
 
-def _poisson(order: int, share: float, ratio: float) -> float:
-    k = np.arange(order + 1, dtype=np.float64)
-    terms = _choose(order, k) + (order - k) * np.log1p(-share) + k * log(share) + (k * k - k) / (2 * ratio**2)
-    return float(logsumexp(terms)) / (order - 1)  # in logarithms, as the terms themselves overflow
+def _poisson(order: float, share: float, ratio: float) -> float:
+    """Return the RDP of one round under Poisson sampling. Terms are added in log space, because they overflow."""
+    if order == int(order):
+        k = np.arange(order + 1, dtype=np.float64)
+        terms = _choose(int(order), k) + (order - k) * log1p(-share) + k * log(share) + (k * k - k) / (2 * ratio**2)
+        return float(logsumexp(terms)) / (order - 1)
+    # Trapezoid rule in u = z / s. The integrand has its peaks between 0 and a / s and is analytic in a strip of half
+    # width pi s, so the error at this spacing is far below float64 rounding.
+    spacing = min(ratio, 1.0) / 4
+    u = np.arange(-40.0, order / ratio + 40.0, spacing)
+    density = -(u**2) / 2
+    likelihood = np.logaddexp(log1p(-share), log(share) + u / ratio - 1 / (2 * ratio**2))
+    return max(0.0, float(logsumexp(density + order * likelihood) - logsumexp(density))) / (order - 1)
 
 
-def _fixed(order: int, share: float, ratio: float) -> float:
+def _fixed(order: float, share: float, ratio: float) -> float:
+    """Return the RDP of one round when a fixed number of clients is sampled without replacement."""
+    below, fraction = int(order), order - int(order)
+    moment = _fixed_log_moment(below, share, ratio)
+    if fraction:
+        moment = (1 - fraction) * moment + fraction * _fixed_log_moment(below + 1, share, ratio)
+    return moment / (order - 1)
+
+
+def _fixed_log_moment(order: int, share: float, ratio: float) -> float:
+    """Return (a-1) RDP at an integer order a."""
+    if order == 1:
+        return 0.0
     j = np.arange(2, order + 1, dtype=np.float64)
     terms = _choose(order, j) + j * log(share) + j * (j - 1) / (2 * ratio**2) + log(2)
     alternating = _alternating(ratio)
-    for place, one in enumerate(range(3, min(order, TIGHT) + 1), start=1):  # terms[0] is that of j = 2
+    for place, one in enumerate(range(3, min(order, TIGHT) + 1), start=1):  # terms[0] belongs to j = 2
         other = log(4) + (alternating[one // 2] + alternating[(one + 1) // 2]) / 2
         terms[place] -= max(0.0, log(2) + one * (one - 1) / (2 * ratio**2) - other)
     if (second := 1 / ratio**2) < log(2):  # 4 (e^r - 1) is below 2 e^r
         terms[0] += log(2) + np.log(np.expm1(second)) - second
-    return float(logsumexp(np.append(terms, 0.0))) / (order - 1)  # log 1, the first term of the bound
+    return float(logsumexp(np.append(terms, 0.0)))  # 0.0 is log 1, the first term of the bound
 
 
 @lru_cache(maxsize=16)
 def _alternating(ratio: float) -> tuple[float, ...]:
-    """Return log B(0), log B(2), ... log B(`TIGHT`): in 1000 digits, for the terms cancel almost wholly."""
+    """Return log B(0), log B(2), ... log B(`TIGHT`). The terms nearly cancel, so they need 1000 digits."""
     with localcontext() as context:
         context.prec = 1000
         moments = [(Decimal(i * (i - 1)) / (2 * Decimal(ratio) ** 2)).exp() for i in range(TIGHT + 1)]
@@ -84,8 +125,18 @@ def _alternating(ratio: float) -> tuple[float, ...]:
 
 
 def epsilon(sampling: Sampling, share: float, ratio: float, rounds: int, delta: float) -> float:
-    """Return epsilon at `delta` of so many rounds.
+    """Return an upper bound on epsilon after a number of rounds.
 
+    Parameters
+    ----------
+    sampling : how the clients of a round are sampled.
+    share : the sampling rate q, in (0, 1].
+    ratio : the standard deviation of the noise divided by the sensitivity of the sum.
+    rounds : the number of rounds.
+    delta : the delta of (epsilon, delta) differential privacy.
+
+    Examples
+    --------
     >>> epsilon("poisson", 0.1, 1.0, 0, 1e-5)
     0.0
     >>> round(epsilon("poisson", 1.0, 2.0, 1, 1e-5), 3) < round(epsilon("poisson", 1.0, 1.0, 1, 1e-5), 3)

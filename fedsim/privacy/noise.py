@@ -1,7 +1,8 @@
-"""Gaussian noise of the server on the sum that a rule asked for, before the rule makes a step of it.
+"""Gaussian noise that the server adds to the sum of clipped updates, before the rule computes its update.
 
-With s = `strategy.server_noise` and C = `client.clip_update` its deviation is s C max_i c_i, c_i being the coefficient
-of delta_i in the sum: McMahan et al., "Learning differentially private recurrent language models", ICLR 2018, alg. 1.
+With s = `strategy.server_noise`, C = `client.clip_update` and c_i the coefficient of delta_i in the sum, the standard
+deviation is s C max_i c_i (McMahan et al., "Learning differentially private recurrent language models", ICLR 2018,
+Algorithm 1).
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from fedsim.core.sums import Sums
 
 @dataclass(frozen=True)
 class SumNoise:
-    """N(0, deviation^2 I) on a round's one sum (McMahan et al. 2018, alg. 1); a function of (seed, round) alone.
+    """Add N(0, deviation^2 I) to the sum of a round. The noise depends only on the seed and the round.
 
     >>> import numpy as np
     >>> once, again = (SumNoise(1, 2.0).added({"update": np.zeros(3)}, 5)["update"] for _ in range(2))
@@ -24,10 +25,10 @@ class SumNoise:
 
     seed: int
     deviation: float
-    """Of every entry, in the units of the sum: parameters times the coefficient of a client."""
+    """Standard deviation of each entry, in the units of the sum: a parameter times a client's coefficient."""
 
     def added(self, sums: Sums, round: int) -> Sums:
-        """Return the sum with the round's noise, drawn and added in float64."""
-        ((name, total),) = sums.items()  # FedAvg asks for one sum, and nobody else may have noise
+        """Return the sum plus the round's noise, drawn and added in float64."""
+        ((name, total),) = sums.items()  # only FedAvg supports noise, and it requests one sum
         draws = rng.stream(self.seed, "server noise", round).standard_normal(len(total))
         return {name: total + self.deviation * draws}

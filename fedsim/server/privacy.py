@@ -1,40 +1,44 @@
-"""How much noise the server of a scenario adds, and what epsilon that comes to."""
+"""Compute the scale of a scenario's server noise and the resulting epsilon."""
 
 from __future__ import annotations
 
 import numpy as np
 
 from fedsim.core import Cohort, Population
-from fedsim.participation.processes.bernoulli import Bernoulli
+from fedsim.participation.processes.uniform import Uniform
 from fedsim.privacy.noise import SumNoise
 from fedsim.scenario import Scenario
+from fedsim.scenario.checks.strategy.noise import unmet_assumptions
 from fedsim.strategies.fedavg import FedAvg
 
 
 def noise(scenario: Scenario, population: Population) -> SumNoise | None:
-    """Return N(0, (sigma c C)^2 I) with c the largest coefficient of any client; None where the scenario has none."""
+    """Return the noise N(0, (sigma c C)^2 I), c being the largest client coefficient, or None without noise."""
     rule, bound = scenario.strategy, scenario.client.clip_update
     if not isinstance(rule, FedAvg) or not rule.server_noise:
         return None
-    assert bound is not None, "validation refuses noise without a bound"
+    assert bound is not None, "validation rejects noise without a bound"
     return SumNoise(scenario.seed, rule.server_noise * largest(rule, population) * bound)
 
 
 def spent(scenario: Scenario, population: Population, rounds: int) -> dict[str, float]:
-    """Return `dp_epsilon` after so many rounds, where the scenario states a delta.
+    """Return `dp_epsilon` after a number of rounds, or an empty dict if the scenario sets no `dp_delta`.
 
-    One client more or less moves the sum by what the noise is measured by, one in place of another by twice that.
+    Under Bernoulli and full participation, neighboring datasets differ by adding or removing one client. Under uniform
+    participation they differ by replacing one client, which doubles the sensitivity.
     """
     rule = scenario.strategy
     if not isinstance(rule, FedAvg) or rule.dp_delta is None:
         return {}
-    from fedsim.privacy.accountant import epsilon  # loads scipy, which no other run waits for
+    if any(unmet_assumptions(rule, scenario.participation, scenario.client, scenario.model)):
+        return {}  # a stored run that an earlier release accepted: it resumes, but no valid epsilon is known
+    from fedsim.privacy.accountant import epsilon  # imports scipy, which other runs do not need
 
-    assert population.probabilities is not None, "validation admits processes that know them"
-    share, sigma = float(population.probabilities[0]), rule.server_noise  # all have the same, or are refused
-    if isinstance(scenario.participation, Bernoulli):
-        return {"dp_epsilon": epsilon("poisson", share, sigma, rounds, rule.dp_delta)}
-    return {"dp_epsilon": epsilon("fixed size", share, sigma / 2, rounds, rule.dp_delta)}
+    assert population.probabilities is not None, "validation only accepts processes with known probabilities"
+    share, sigma = float(population.probabilities[0]), rule.server_noise  # validation ensures equal probabilities
+    if isinstance(scenario.participation, Uniform):
+        return {"dp_epsilon": epsilon("fixed size", share, sigma / 2, rounds, rule.dp_delta)}
+    return {"dp_epsilon": epsilon("poisson", share, sigma, rounds, rule.dp_delta)}
 
 
 def largest(rule: FedAvg, population: Population) -> float:

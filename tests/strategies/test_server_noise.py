@@ -13,6 +13,7 @@ from scipy.stats import norm
 
 import fedsim
 from fedsim.core import Cohort, Population, ScenarioError
+from fedsim.core.config.accepted import accepted
 from fedsim.engine.run.run import resume
 from fedsim.privacy.accountant import epsilon
 from fedsim.scenario import from_dict, scenario_hash
@@ -151,7 +152,7 @@ def test_a_rule_derived_from_fedavg_has_no_noise(tmp_path: Path) -> None:
     text = "from fedsim.strategies.fedavg import FedAvg\n\n\nclass Twice(FedAvg):\n    pass\n"
     (tmp_path / "twice.py").write_text(text)
     strategy = {"name": f"{tmp_path / 'twice.py'}:Twice", "server_noise": 1.0}
-    with pytest.raises(ScenarioError, match=r"strategy\.server_noise: is measured by FedAvg's own sum"):
+    with pytest.raises(ScenarioError, match=r"strategy\.server_noise: "):
         from_dict({**WORLD, "strategy": strategy})
 
 
@@ -165,12 +166,12 @@ def test_no_noise_is_no_part_of_a_run() -> None:
     ("changes", "message"),
     [
         ({"client": {"lr": 0.1}}, r"strategy\.server_noise: is a multiple of client\.clip_update"),
-        ({"uplink": {"codec": "topk", "k": 0.1}}, r"what is decoded of an uplink may be longer"),
+        ({"uplink": {"codec": "topk", "k": 0.1}}, r"strategy\.server_noise: .*uplink"),
         ({"strategy": {"name": "gossip", "server_noise": 1.0}}, r"strategy\.server_noise: .*option of fedavg"),
         ({"strategy": {"name": "mifa", "server_noise": 1.0}}, r"strategy\.server_noise: .*option of fedavg"),
         (
             {"strategy": {"name": "fedavg", "server_noise": 1.0, "correction": {"name": "scaffold"}}},
-            r"a correction has clients start elsewhere or send more",
+            r"strategy\.server_noise: .*correction",
         ),
         (
             {
@@ -181,7 +182,7 @@ def test_no_noise_is_no_part_of_a_run() -> None:
                     "probabilities": "estimated",
                 }
             },
-            r"an estimate does not bound",
+            r"strategy\.server_noise: .*estimated",
         ),
         (
             {"client": {"lr": 0.1}, "strategy": {"name": "fedavg"}, "compare": [WORLD["strategy"]]},
@@ -203,16 +204,19 @@ PRIVATE = {"name": "fedavg", "normalise": "population", "server_noise": 4.0, "dp
 @pytest.mark.parametrize(
     ("sampling", "share", "ratio", "rounds", "delta", "expected"),
     [
-        # what dp-accounting 0.6.0's RdpAccountant gives at the same orders
-        ("poisson", 0.1, 1.0, 100, 1e-5, 7.972921510380539),
-        ("poisson", 0.5, 4.0, 40, 1e-3, 2.7805054809052265),
-        ("poisson", 0.01, 0.8, 1000, 1e-6, 4.300886494496127),
-        ("poisson", 1.0, 3.0, 10, 1e-5, 5.0305061145976),
+        # Opacus 1.6.0's RDPAccountant, at its default orders
+        ("poisson", 0.1, 1.0, 100, 1e-5, 7.899255002434629),
+        ("poisson", 0.5, 4.0, 40, 1e-3, 2.7780107760742845),
+        ("poisson", 0.01, 0.8, 1000, 1e-6, 4.293340801773579),
+        ("poisson", 1.0, 3.0, 10, 1e-5, 5.023949750348651),
+        ("poisson", 0.01, 0.3, 100, 1e-5, 32.06155659609995),
+        ("poisson", 0.001, 0.2, 50, 1e-5, 34.91308785536547),
+        # dp-accounting 0.6.0's RdpAccountant, at fedsim's orders
         ("fixed size", 0.1, 2.0, 100, 1e-5, 5.3790096960759),
         ("fixed size", 0.2, 4.0, 40, 1e-3, 2.1497176276332546),
         ("fixed size", 0.01, 1.0, 1000, 1e-6, 4.0212080917779724),
         ("fixed size", 0.5, 0.7, 3, 1e-5, 12.062533184789238),
-        ("fixed size", 1.0, 3.0, 10, 1e-5, 5.0305061145976),
+        ("fixed size", 1.0, 3.0, 10, 1e-5, 5.023949750348651),
     ],
 )
 def test_epsilon_is_that_of_the_reference(
@@ -245,28 +249,81 @@ def test_epsilon_is_told_at_each_evaluation(
 
 
 @pytest.mark.parametrize(
-    ("changes", "message"),
+    ("changes", "key"),
     [
-        (
-            {"strategy": {**PRIVATE, "server_noise": 0.0}},
-            r"strategy\.dp_delta: epsilon is told of server_noise from 0\.1",
-        ),
-        ({"strategy": {**PRIVATE, "normalise": "participants"}}, r"divides by how many came"),
+        ({"strategy": {**PRIVATE, "server_noise": 0.0}}, "strategy"),
+        ({"strategy": {**PRIVATE, "normalise": "participants"}}, "strategy"),
         (
             {"strategy": {**PRIVATE, "normalise": "participants", "weights": "examples"}, "participation": FIXED},
-            r"divided by the weight of who came",
+            "strategy",
         ),
-        ({"participation": {"kind": "full"}}, r"epsilon is known for .*; got full"),
-        ({"participation": {"kind": "bernoulli", "probabilities": [0.5] * 7 + [0.4]}}, r"here they differ"),
-        ({"participation": {**COINS, "select": {"size": 2}}}, r"neither modulated nor selected from"),
-        ({"on_client_error": "drop"}, r"where all who are sampled deliver"),
-        (
-            {"strategy": {"name": "fedavg"}, "compare": [PRIVATE], "participation": {"kind": "full"}},
-            r"compare\.0\.dp_delta: epsilon is known",
-        ),
+        (EMPTY, "strategy"),
+        ({"participation": {"kind": "bernoulli", "probabilities": [0.5] * 7 + [0.4]}}, "strategy"),
+        ({"participation": {**COINS, "select": {"size": 2}}}, "strategy"),
+        ({"on_client_error": "drop"}, "strategy"),
+        ({"participation": FIXED, "client": {**WORLD["client"], "carry_batches": True}}, "strategy"),
+        ({"strategy": {"name": "fedavg"}, "compare": [PRIVATE], **EMPTY}, "compare.0"),
     ],
 )
-def test_epsilon_that_is_not_known_is_refused(changes: dict[str, Any], message: str) -> None:
-    with pytest.raises(ScenarioError, match=message):
+def test_settings_without_a_valid_epsilon_are_rejected(changes: dict[str, Any], key: str) -> None:
+    with pytest.raises(ScenarioError) as caught:
         from_dict({**WORLD, "strategy": PRIVATE, **changes})
-    from_dict({**WORLD, "strategy": PRIVATE})
+    assert {problem.key for problem in caught.value.problems} == {f"{key}.dp_delta"}
+    assert caught.value.exit_code == 2
+
+
+def test_carried_batches_are_accepted_under_poisson_sampling() -> None:
+    scenario = from_dict({**WORLD, "strategy": PRIVATE, "client": {**WORLD["client"], "carry_batches": True}})
+    assert scenario.client.carry_batches
+
+
+def test_full_participation_is_the_gaussian_mechanism(tmp_path: Path) -> None:
+    strategy = {**PRIVATE, "normalise": "participants", "weights": "examples"}
+    run = fedsim.run({**WORLD, "strategy": strategy, "participation": {"kind": "full"}}, out=tmp_path / "run")
+    assert run.final["dp_epsilon"] == pytest.approx(epsilon("poisson", 1.0, 4.0, 4, 1e-3))
+
+
+SUBCLASSES = """
+from fedsim.participation.processes.bernoulli import Bernoulli
+from fedsim.participation.processes.uniform import Uniform
+
+
+class MyUniform(Uniform):
+    pass
+
+
+class MyBernoulli(Bernoulli):
+    pass
+"""
+
+
+@pytest.mark.parametrize(("name", "options"), [("MyUniform", FIXED), ("MyBernoulli", COINS)])
+def test_a_subclass_of_a_sampler_is_not_accounted(name: str, options: dict[str, Any], tmp_path: Path) -> None:
+    (tmp_path / "samplers.py").write_text(SUBCLASSES)
+    scenario = {**WORLD, "participation": {**options, "kind": f"{tmp_path / 'samplers.py'}:{name}"}}
+    from_dict(scenario)
+    with pytest.raises(ScenarioError, match=r"strategy\.dp_delta: "):
+        from_dict({**scenario, "strategy": PRIVATE})
+
+
+NORMALIZED = """
+from torch import nn
+
+
+class Net(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Flatten(), nn.BatchNorm1d(64), nn.Linear(64, 10))
+"""
+
+
+def test_local_buffers_are_rejected_and_a_stored_run_resumes_without_epsilon(tmp_path: Path) -> None:
+    (tmp_path / "net.py").write_text(NORMALIZED)
+    model = {"name": f"{tmp_path / 'net.py'}:Net", "buffers": "local"}
+    scenario = {**WORLD, "strategy": PRIVATE, "model": model, "rounds": 2}
+    with pytest.raises(ScenarioError, match=r"strategy\.dp_delta: .*model\.buffers"):
+        from_dict(scenario)
+    with accepted():
+        fedsim.run(scenario, out=tmp_path / "stored")
+    resumed = resume(tmp_path / "stored", rounds=4)
+    assert resumed.summary["rounds"] == 4
+    assert "dp_epsilon" not in resumed.final

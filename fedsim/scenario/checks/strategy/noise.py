@@ -1,4 +1,4 @@
-"""What clipping at the clients, and noise of the server, ask of the other sections."""
+"""Check that update clipping, server noise and privacy accounting are compatible with the rest of a scenario."""
 
 from __future__ import annotations
 
@@ -6,78 +6,109 @@ from collections.abc import Iterator
 from typing import Any
 
 from fedsim.participation.processes.bernoulli import Bernoulli
+from fedsim.participation.processes.full import Full
 from fedsim.participation.processes.uniform import Uniform
+from fedsim.plugins.extension_point import Foreign
 from fedsim.scenario.checks.triggers import Found, about
 from fedsim.strategies.fedavg import FedAvg
 
-KEY, DELTA = "server_noise", "dp_delta"
+NOISE, DELTA = ("strategy", "server_noise"), ("strategy", "dp_delta")
 
 
 @about("client.clip_update")
-def updates_that_are_clipped_are_sent_to_a_server(client: Any, strategy: Any) -> Found:
-    """Between peers there are models, and no updates."""
+def clipping_has_a_server(client: Any, strategy: Any) -> Found:
+    """Reject update clipping in gossip, where clients exchange models."""
     if strategy.name == "gossip":
-        yield ("client", "clip_update"), "clips what a client sends to a server, and in gossip clients send models"
+        yield ("client", "clip_update"), "clips updates sent to a server, but gossip clients send models; remove it"
 
 
 @about("strategy.server_noise", each=True)
-def one_client_moves_the_sum_by_what_is_known(strategy: Any) -> Found:
-    """Noise is measured by how far one client can move the sum, which is known before the run."""
+def sensitivity_is_known(strategy: Any) -> Found:
+    """Reject strategies for which one client's influence on the sum is not known before the run."""
     if type(strategy) is not FedAvg:
-        text = "is measured by FedAvg's own sum, and a class derived from it may ask for another"
-        yield ("strategy", KEY), text
+        yield NOISE, "is calibrated to the sum of the built-in fedavg and is not available in a subclass"
     if strategy.correction is not None:
-        text = "client.clip_update bounds deltas, and a correction has clients start elsewhere or send more"
-        yield ("strategy", KEY), f"{text}; leave one out"
+        text = "cannot be combined with a correction, whose extra vectors and starting points are not clipped"
+        yield NOISE, f"{text}; remove one of them"
     if strategy.normalise == "inverse_probability" and strategy.probabilities == "estimated":
-        text = "is measured by the largest a_i / p_i, which an estimate does not bound; list the p_i"
-        yield ("strategy", KEY), text
-
-
-@about("strategy.dp_delta", each=True)
-def epsilon_can_be_told(strategy: Any) -> Found:
-    """The accountant knows a range of noise, on a sum that is not divided by who came."""
-    if not 0.1 <= strategy.server_noise <= 1e6:
-        yield ("strategy", DELTA), f"epsilon is told of server_noise from 0.1 to 1e6; got {strategy.server_noise:g}"
-    if strategy.normalise == "participants" and strategy.weights != "uniform":
-        text = "the sum is divided by the weight of who came, which has no noise; use weights: uniform"
-        yield ("strategy", DELTA), text
+        yield NOISE, "is calibrated to the largest a_i / p_i, which is unbounded with estimated p_i; list the p_i"
 
 
 @about("strategy.server_noise", each=True)
 def noise_has_a_scale(strategy: Any, client: Any) -> Found:
-    """Noise is measured by the bound on what one client can send."""
+    """Require the clipping norm, which sets the scale of the noise."""
     if client.clip_update is None:
-        text = "is a multiple of client.clip_update, the bound on what one client can do; give that too"
-        yield ("strategy", KEY), text
+        yield NOISE, "is a multiple of client.clip_update, the clipping norm; set client.clip_update too"
 
 
 @about("strategy.server_noise", each=True)
-def noise_goes_on_clipped_deltas(strategy: Any, uplink: Any) -> Found:
-    """What a codec gives back may be longer than the bound."""
+def updates_are_not_compressed(strategy: Any, uplink: Any) -> Found:
+    """Reject compression, because a decoded update can be longer than the clipping norm."""
     if uplink is not None:
-        text = "is measured by client.clip_update, and what is decoded of an uplink may be longer; leave one out"
-        yield ("strategy", KEY), text
+        text = "cannot be combined with uplink, because a decoded update can be longer than client.clip_update"
+        yield NOISE, f"{text}; remove one of them"
 
 
 @about("strategy.dp_delta", each=True)
-def epsilon_is_known(strategy: Any, participation: Any, devices: Any, faults: Any, on_client_error: Any) -> Found:
-    """Epsilon is known where cohorts are samples: of a fixed size, or by coins of one probability."""
-    yield from ((("strategy", DELTA), text) for text in _unaccounted(strategy, participation))
+def noise_can_be_accounted(strategy: Any) -> Found:
+    """Require a noise multiplier in the range that the accountant supports."""
+    if not 0.1 <= strategy.server_noise <= 1e6:
+        yield DELTA, f"needs server_noise between 0.1 and 1e6, got {strategy.server_noise:g}"
+
+
+@about("strategy.dp_delta", each=True)
+def every_sampled_client_replies(strategy: Any, devices: Any, faults: Any, on_client_error: Any) -> Found:
+    """Reject settings in which the participants differ from the sampled clients."""
     if devices is not None or faults is not None or on_client_error == "drop":
-        text = "is accounted for where all who are sampled deliver: leave out devices, faults and on_client_error: drop"
-        yield ("strategy", DELTA), text
+        yield DELTA, "assumes that every sampled client replies; remove devices, faults and on_client_error: drop"
 
 
-def _unaccounted(strategy: Any, participation: Any) -> Iterator[str]:
-    known = "epsilon is known for participation of the kinds uniform, and bernoulli with one probability for all"
-    if isinstance(participation, Bernoulli):
+@about("strategy.dp_delta", each=True)
+def accounting_applies(strategy: Any, participation: Any, client: Any, model: Any) -> Found:
+    """Reject settings for which the reported epsilon would not be a valid bound."""
+    yield from ((DELTA, text) for text in unmet_assumptions(strategy, participation, client, model))
+
+
+def unmet_assumptions(strategy: Any, participation: Any, client: Any, model: Any) -> Iterator[str]:
+    """Yield a message for each assumption of the privacy accountant that these sections violate."""
+    yield from _sampling_problems(strategy, participation)
+    if getattr(model, "buffers", None) == "local":
+        yield (
+            "cannot be combined with model.buffers: local, because the global model would hold the clients' buffers "
+            "(such as BatchNorm statistics) without clipping or noise; use buffers: frozen"
+        )
+    if type(participation) is Uniform and (key := _client_state(client)):
+        # With a fixed cohort size, one client's participation displaces another's. A client that remembers its
+        # rounds can therefore reveal earlier samples, and amplification needs them secret. Under Poisson sampling
+        # the other clients' draws are independent, and the bound holds for each history of the protected client.
+        yield (
+            f"cannot be combined with client.{key} under uniform participation: state that clients keep between rounds "
+            "can reveal who was sampled earlier; use bernoulli or full participation"
+        )
+
+
+def _client_state(client: Any) -> str | None:
+    """Return the key under `client:` that lets clients keep state between rounds, or None."""
+    if client.carry_batches:
+        return "carry_batches"
+    if client.app is not None:
+        return "app"
+    return "work" if isinstance(client.work, Foreign) else None
+
+
+def _sampling_problems(strategy: Any, participation: Any) -> Iterator[str]:
+    supported = "needs participation of kind full, uniform, or bernoulli with one probability for all clients"
+    by_participants = strategy.normalise == "participants"
+    kind = type(participation)  # not isinstance: a subclass can sample in any way
+    if kind not in (Full, Uniform, Bernoulli):
+        yield f"{supported}; got {participation.kind}"
+    elif kind is Bernoulli:
         p = participation.probabilities
         if not (isinstance(p, float | int) or (isinstance(p, tuple | list) and len(set(p)) == 1)):
-            yield f"{known}; here they differ"
-        elif strategy.normalise == "participants":
-            yield "normalise: participants divides by how many came, which has no noise; use population"
-    elif not isinstance(participation, Uniform):
-        yield f"{known}; got {participation.kind}"
+            yield f"{supported}; here the probabilities differ"
+        elif by_participants:
+            yield "needs normalise: population here; participants divides by the cohort size, which has no noise"
+    elif kind is Uniform and by_participants and strategy.weights != "uniform":
+        yield "needs weights: uniform here; the sum is divided by the participants' total weight, which has no noise"
     if participation.modified:
-        yield f"{known}, neither modulated nor selected from"
+        yield "cannot be combined with participation.modulate or participation.select; remove them"
