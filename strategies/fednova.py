@@ -1,33 +1,46 @@
-r"""FedNova: average what each client did per local step, times the steps of an average client.
+r"""FedNova: normalize each client's update by its amount of local work before averaging.
 
 Wang et al., "Tackling the objective inconsistency problem in heterogeneous federated optimization", NeurIPS 2020, arXiv
-2007.07481, Algorithm 1 with plain SGD. With tau_i the local steps of client i, A = sum_S a_i and tau the most steps
-that any client takes:
+2007.07481, Algorithm 1. With A = sum_S a_i:
 
-    v = [sum_S a_i (tau / tau_i) delta_i] / A  *  [sum_S a_i tau_i / tau] / A
+    v = tau_eff sum_S (a_i / A) delta_i / n_i,      tau_eff = sum_S (a_i / A) e_i
 
-which is the paper's tau_eff sum_S (a_i/A) (delta_i/tau_i), tau_eff = sum_S (a_i/A) tau_i, written so that equal steps
-give FedAvg/participants bit for bit. Clients that do more steps get no more weight for it.
+The normalizer n_i is the total weight of the local gradients in delta_i (the paper's ||a_i||_1). It depends on the
+client's number of local steps tau_i and on the local solver, with r = `client.momentum` and mu = `client.proximal_mu`:
 
-State: nothing but the clients' steps, O(N). Empty cohort: nothing arrives, nothing moves. Departures from the paper:
-the cohort is the world's doing; local momentum is not taken out of the deltas (||a_i||_1 = tau_i is that of plain SGD).
-Steps are those of the scenario, `local_steps` or `local_epochs` over a client's batches; a population that does not
-know them has equal ones, and over a Flower app, which takes its own, fednova is refused.
+    local solver     n_i                                                  e_i
+    plain SGD        tau_i                                                tau_i
+    momentum         (tau_i - r (1 - r^tau_i) / (1 - r)) / (1 - r)        n_i
+    proximal term    (1 - (1 - lr mu)^tau_i) / (lr mu)                    tau_i
+
+These three cases match the authors' code (JYWa/FedNova, 47b4e09). In general, n_i is the distance that the solver moves
+under a constant gradient of 1, divided by lr, and e_i is the same distance without the proximal term. That also covers
+Nesterov momentum, per-step learning rate schedules, and momentum together with a proximal term. Without a proximal
+term, equal step counts give results that are bitwise identical to FedAvg with `normalise: participants`.
+
+State: none. Empty round: the model does not change.
+
+Departures from the paper: the participation process selects the clients. For momentum together with a proximal term,
+the authors' code chains its two recurrences and uses e_i = tau_i. Adaptive client optimizers and custom training use
+n_i = e_i = tau_i. Weight decay, gradient clipping and corrections do not enter n_i. FedNova is not available with
+`client.app`, because a Flower app chooses its own number of steps.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import ClassVar, Literal
 
 import numpy as np
 
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
+from fedsim.core.local_work import LocalWork
 
 
 @dataclass(frozen=True, kw_only=True)
 class FedNova(Rule):
-    """Average what each client did per local step, times the steps of an average client (Wang et al. 2020).
+    """FedNova: average updates that are normalized by each client's amount of local work (Wang et al. 2020).
 
     >>> rule, population = FedNova(), Population(np.ones(2, np.int64), np.full(2, 0.5), steps=np.array([1, 4]))
     >>> state = rule.start(np.zeros(1, np.float32), population)
@@ -42,26 +55,55 @@ class FedNova(Rule):
     name: Literal["fednova"] = "fednova"
 
     def start(self, params: Parameters, population: Population) -> Population:
-        """Return the population; nothing else is remembered."""
+        """Return the population, which is the whole state."""
         return population
 
-    def _relative(self, state: Population) -> Vector:
-        """Return tau_i / tau (N,)."""
-        if state.steps is None:
-            return np.ones(state.num_clients)
-        # exactly 1 where steps are equal, so that FedAvg's bits stay
-        relative: Vector = state.steps / state.steps.max()
-        return relative
-
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for sum a_i (tau / tau_i) delta_i."""
-        return {"update": LinearSum((state.weights / self._relative(state))[cohort.clients])}
+        """Request sum_S a_i delta_i / n_i, up to a common factor."""
+        normalizers, _ = _relative_work(state, cohort)
+        return {"update": LinearSum(state.weights[cohort.clients] / normalizers)}
 
     def step(self, state: Population, cohort: Cohort, sums: Sums) -> tuple[Population, Vector | None]:
-        """Multiply by the steps of an average client, then normalise over those who came."""
+        """Multiply by tau_eff and divide by the participants' total weight."""
         if len(cohort) == 0:
             return state, None
         weights = state.weights[cohort.clients]
         total = weights.sum()
-        ratio = float((weights * self._relative(state)[cohort.clients]).sum() / total)  # tau_eff / tau
-        return state, ratio * sums["update"] / total
+        _, effective = _relative_work(state, cohort)
+        tau_eff = float((weights * effective).sum() / total)
+        return state, tau_eff * sums["update"] / total
+
+
+def _relative_work(population: Population, cohort: Cohort) -> tuple[Vector, Vector]:
+    """Return n_i and e_i (|S|,), both divided by the n_i of the client with the most steps.
+
+    The common divisor cancels in the update. It makes the factors exactly 1 for equal step counts.
+    """
+    if population.steps is None:
+        return np.ones(len(cohort)), np.ones(len(cohort))
+    most, work = int(population.steps.max()), population.work
+    if work is not None and work.ours and work.optimizer == "sgd":
+        normalizers, effective = _distances(work, 1 if work.constant_rate else cohort.round, most)
+    else:
+        normalizers = effective = np.arange(most + 1, dtype=np.float64)
+    steps = population.steps[cohort.clients]
+    return normalizers[steps] / normalizers[most], effective[steps] / normalizers[most]
+
+
+@lru_cache(maxsize=32)
+def _distances(work: LocalWork, round: int, most: int) -> tuple[Vector, Vector]:
+    """Return n and e after 0, 1, ..., `most` steps of SGD in a round."""
+    rates = [work.rate(round, step) for step in range(1, most + 1)]
+    unit = max(rates, default=0.0)  # distances are in units of the largest learning rate
+
+    def distances(mu: float) -> Vector:
+        moved, velocity = np.zeros(most + 1), 0.0
+        for done, rate in enumerate(rates):
+            gradient = 1.0 - mu * unit * float(moved[done])
+            velocity = work.momentum * velocity + gradient
+            direction = gradient + work.momentum * velocity if work.nesterov else velocity
+            moved[done + 1] = moved[done] + (rate / unit if unit else 0.0) * direction
+        # There is no positive distance to divide by if the learning rate is 0 or the proximal term is unstable.
+        return np.where(moved > 0, moved, np.arange(most + 1))
+
+    return distances(work.proximal_mu), distances(0.0)

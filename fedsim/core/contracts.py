@@ -21,6 +21,7 @@ from fedsim.core.config.catalogue import room
 from fedsim.core.config.plain import LATER
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.correction import Correction
+from fedsim.core.local_work import LocalWork
 from fedsim.core.schedule import AnySchedule
 from fedsim.core.server_optimizer import ServerOptimizer
 from fedsim.core.sums import Asked, Dot, LinearSum, Sums, Vector
@@ -48,6 +49,7 @@ class Population(Constant):
     steps : (N,) local steps K_i that each client takes in a round, or None when the run does not know them.
     seed : the run's seed, for a rule that draws; what it draws must be a function of it and of the round.
     coins : True when clients come independently of each other and of earlier rounds; False also when that is not known.
+    work : the scenario's `client:` section, or None when the run does not know how clients train.
     """
 
     num_examples: npt.NDArray[np.int64]
@@ -56,6 +58,7 @@ class Population(Constant):
     steps: Ids | None = None
     seed: int = 0
     coins: bool = False
+    work: LocalWork | None = None
 
     @property
     def num_clients(self) -> int:
