@@ -67,6 +67,7 @@ class Stacked:
             factor, before = self.pacing.follow(gradients), [weight.clone() for weight in self.weights]
             replace(self, pacing=None).apply(update, gradients, unused)
             stretch(before, self.weights, factor)
+            self.pacing.observe(before, self.weights)
             return
         work = update.work
         if self.shift:

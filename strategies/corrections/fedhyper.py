@@ -1,25 +1,34 @@
-r"""FedHyper at the clients: the rate that they start a round with (SL), and the rate of each of their steps (CL).
+r"""FedHyper: adapt the clients' learning rate by hypergradient descent, per round (SL) or per local step (CL).
 
 Wang et al., "FedHyper: a universal and robust learning rate scheduler for federated learning with hypergradient
-descent", ICLR 2024, arXiv 2310.03156. With v_t the rule's update of round t and B = `bound`, in round t every client's
-learning rate is b_t times that of `client`, where
+descent", ICLR 2024, arXiv 2310.03156. Let v_t be the rule's update in round t, v_0 = 0, and B = `bound`.
+
+With `form: sl`, the learning rate of every client in round t is multiplied by
 
     b_t = clip(b_{t-1} + <v_{t-1}, v_{t-2}>, 1/B, B),      b_1 = b_2 = 1
 
-That is SL. Under CL a client's step k in round t, whose gradient is g_k, is s_k times as long as `client` says,
+With `form: cl`, the learning rate of local step k is multiplied by s_k, starting from s_1 = 1. There are two step
+rules. `step_rule: additive`, the default, is fedsim's own variant. It uses the gradients g_k and e = `epsilon` (0.2):
 
-    s_k = clip(s_{k-1} + <g_k, g_{k-1}> (1 - e sign <g_k, v_{t-1}>), 1/B, B),      v_0 = 0
+    s_k = clip(s_{k-1} + <g_k, g_{k-1}> (1 - e sign <g_k, v_{t-1}>), 1/B, B)
 
-with e = `epsilon`, and s_1 = b_t under SL too, else 1. A gradient is subtracted and an update is added, so that the two
-agree where their product is negative; steps grow most then.
+`step_rule: authors` follows the authors' code (ATP-1010/FedHyper, d6a57c5). It uses the parameter change u_k of step k
+and e = `epsilon` (0.1), and ignores `bound`:
 
-The recurrences were reconstructed and are held to numeric tests; they were not read off the paper's equations. Inner
-products are not normalised. b is a factor, so that `client.schedule` goes on beside it. The paper's FedHyper-G, a
-rate of the server, is `server_optimizer: {kind: fedhyper}`; all may stand together, v is the update before it.
+    s_{k+1} = clip(s_k min(1.1, 1 + <u_k, u_{k-1}> + e <u_k, v_{t-1}> / |S|), 0.1, 10)      for k >= 2
 
-State: b and v_{t-1}, float64, (d,). Clients keep nothing; one number goes down under SL, and v_{t-1} under CL unless
-e = 0. Empty cohort, or an update that moves nothing: b stays, and the next inner product is with the last update there
-was.
+As in that code, s_2 = 1, and v_{t-1} takes the place of u_1. `form: both` combines SL and CL: the additive rule starts
+from s_1 = b_t, and the authors' rule multiplies b_t. All factors apply on top of `client.schedule`, with any client
+optimizer. The paper's FedHyper-G is `server_optimizer: {kind: fedhyper}`. It can be combined with SL and CL, and v_t is
+the update before it.
+
+State: b and v_{t-1}, float64, (d,). Clients store nothing. The server sends one number for SL, and v_{t-1} for CL
+(except under the additive rule with e = 0). Empty round, or a round without an update: b does not change, and the next
+inner product uses the most recent update.
+
+Departures from the authors' code: that code does not update s after the first batch of any epoch, and fedsim skips only
+the first step of the round. For SL, it sums the inner products without clipping, and then clips the learning rate
+itself to [0.001, 0.1]. fedsim's recurrences were not checked against the equations in the paper.
 """
 
 from __future__ import annotations
@@ -36,11 +45,14 @@ from fedsim.core.config.plain import LATER
 from fedsim.core.contracts import Cohort, Parameters, Population
 from fedsim.core.correction import Correction, Setting
 from fedsim.core.sums import Sums, Vector
+from fedsim.optimizers.pacing import AuthorsPace
+
+AUTHORS_BOUND = 10.0
 
 
 @dataclass(frozen=True)
 class StartingRate:
-    """The factor b, and the update (d,) before; zeros before the first, so that b stays 1."""
+    """The factor b and the previous update (d,). The update starts as zeros, so b stays 1 at first."""
 
     rate: float
     last: Vector
@@ -48,7 +60,7 @@ class StartingRate:
 
 @dataclass(frozen=True, kw_only=True)
 class FedHyper(Correction):
-    """Clients start at a rate that grows while updates agree, and shrinks when they turn (Wang et al. 2024).
+    """FedHyper: raise the clients' learning rate while successive updates agree (Wang et al. 2024).
 
     >>> rule, nobody = FedHyper(bound=3.0), Population(np.ones(1, np.int64), np.ones(1))
     >>> state, cohort = rule.start(np.zeros(1, np.float32), nobody), Cohort(1, np.array([0]))
@@ -60,56 +72,66 @@ class FedHyper(Correction):
 
     name: Literal["fedhyper"] = "fedhyper"
     bound: Annotated[float, Ge(1)] = 3.0
-    """The factor stays between 1/bound and bound; 1 changes nothing."""
+    """The learning rate factor stays between 1/bound and bound. The authors' step rule always uses 10."""
     form: Literal["sl", "cl", "both"] = field(default="sl", metadata=LATER)
-    """What follows the agreement: the rate that clients start with, that of each of their steps, or both."""
+    """Adapt the learning rate once per round (sl), after each local step (cl), or both."""
     epsilon: Annotated[float, Ge(0), Le(1)] | None = field(default=None, metadata=LATER)
-    """How much the server's last update has to say about the steps; the default is 0.2, and with 0 it does not go
-    down."""
+    """Weight of the server's last update in the step rule. The default is 0.2 for additive and 0.1 for authors."""
+    step_rule: Literal["additive", "authors"] = field(default="additive", metadata=LATER)
+    """The per-step scheduler: fedsim's additive variant, or the multiplicative rule of the authors' code."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield what is given for steps whose rate follows nothing."""
-        if self.form == "sl" and self.epsilon is not None:
-            yield "epsilon", "is about the rate of each step; write form: cl, or both"
+        """Reject options of the per-step scheduler if that scheduler is off."""
+        for key, given in (("epsilon", self.epsilon is not None), ("step_rule", self.step_rule != "additive")):
+            if given and self.form == "sl":
+                yield key, "only applies to the per-step scheduler; set form: cl or form: both"
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
-        """Yield what is wrong with memories that would have to know the factor."""
+        """Reject stored updates that are rescaled by the learning rate, because the rescaling ignores the factor."""
         if setting.rule.remembers and (setting.memory.of or setting.rule.memory_of) == "gradient":
             text = (
-                "memories of gradients follow client.schedule alone, and fedhyper moves the rate beside it; give update"
+                "gradient rescales stored updates by client.schedule only, but fedhyper also changes the learning rate"
             )
-            yield "memory.of", text
+            yield "memory.of", f"{text}; set memory.of: update"
 
     @property
     def idle(self) -> bool:
-        """Whether clients only start at another rate."""
-        return self.form == "sl"  # a rate in the order does it; a pace would cost kernels their plain step
+        """Whether the client-side hooks can be skipped."""
+        return self.form == "sl"  # the order carries the factor, so kernels can keep their fast plain step
 
     def begin(self, lane: Before) -> Given:
-        """Have each step's rate follow the gradients."""
-        return Given(pace=Pace(self.bound, self._epsilon, lane.shared.get("last")))
+        """Turn on the per-step scheduler."""
+        if self.step_rule == "additive":
+            return Given(pace=Pace(self.bound, self._epsilon, lane.shared.get("last")))
+        size = float(lane.numbers["cohort size"].max(initial=1.0))  # the same for every client
+        return Given(pace=AuthorsPace(AUTHORS_BOUND, self._epsilon / size, lane.shared["last"]))
 
     @property
     def _epsilon(self) -> float:
-        return 0.2 if self.epsilon is None else self.epsilon
+        if self.epsilon is not None:
+            return self.epsilon
+        return 0.2 if self.step_rule == "additive" else 0.1
 
     def start(self, params: Parameters, population: Population) -> StartingRate:
-        """Start at factor 1."""
+        """Start with a factor of 1."""
         return StartingRate(1.0, np.zeros(len(params)))
 
     def order(self, state: StartingRate, cohort: Cohort) -> Order:
-        """Have rates multiplied by b; send v_{t-1} where steps look at it."""
-        looked_at = self.form != "sl" and self._epsilon > 0
-        return Order({"last": state.last} if looked_at else {}, rate=state.rate)
+        """Send the factor b, and v_{t-1} if the step rule uses it."""
+        if self.step_rule == "authors":
+            sizes = np.full(len(cohort), float(len(cohort)))
+            return Order({"last": state.last}, {"cohort size": sizes}, rate=state.rate)
+        needed = self.form != "sl" and self._epsilon > 0
+        return Order({"last": state.last} if needed else {}, rate=state.rate)
 
     def step(
         self, state: StartingRate, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[StartingRate, Vector | None]:
-        """Move b by the inner product with the update before; the update stays."""
+        """Add the inner product with the previous update to b. Return the update unchanged."""
         if len(cohort) == 0 or update is None:
             return state, update
         if self.form == "cl":
-            return StartingRate(state.rate, update), update  # steps look at v_{t-1} alone
+            return StartingRate(state.rate, update), update  # CL only needs v_{t-1}
         agreement = np.sum(update * state.last)  # not @, whose bits depend on the number of threads
         rate = float(np.clip(state.rate + agreement, 1 / self.bound, self.bound))
         return StartingRate(rate, update), update

@@ -89,6 +89,35 @@ def test_the_rate_of_each_step_follows_the_clients_gradients(form: str, epsilon:
     assert seen[0] == pytest.approx(0.9 * 0.81 * 0.74439, rel=1e-6)
 
 
+@pytest.mark.parametrize(("center", "lr"), [(4.0, 0.1), (40.0, 0.002), (4.0, 0.7)])
+def test_the_authors_rule_matches_a_torch_loop(center: float, lr: float, tmp_path: Path) -> None:
+    """The cases reach the growth limit of 1.1, stay below it, and reach the lower bound of 0.1."""
+    x, update, wanted = 1.0, 0.0, []
+    for _ in range(3):
+        ends = []
+        for target, curvature in ((0.0, 1.0), (center, 3.0)):
+            w = torch.tensor(x, dtype=torch.float64, requires_grad=True)
+            optimizer, factor, previous = torch.optim.SGD([w], lr=lr, momentum=0.5), 1.0, update
+            for number in range(6):
+                start, w.grad = w.item(), curvature * (w.detach() - target)
+                optimizer.param_groups[0]["lr"] = lr * factor
+                optimizer.step()
+                if number:
+                    step = w.item() - start
+                    growth = min(1.1, 1 + step * previous + 0.1 * step * update / 2)
+                    factor, previous = min(10.0, max(0.1, factor * growth)), step
+            ends.append(w.item())
+        x, update = sum(ends) / 2, sum(ends) / 2 - x
+        wanted.append(x)
+    text = f"""
+name: two
+data: {{dataset: quadratic, centers: [[0.0], [{center}]], curvature: [1.0, 3.0]}}
+model: {{name: point, init: [1.0]}}
+client: {{local_steps: 6, lr: {lr}, momentum: 0.5}}
+strategy: {{name: fedavg, correction: {{name: fedhyper, form: cl, step_rule: authors}}}}"""
+    assert points(text, 3, tmp_path) == pytest.approx(wanted, rel=1e-5)
+
+
 def test_orthogonal_gradients_leave_the_rate_of_a_step_and_both_bounds_hold() -> None:
     def rates(*gradients: list[float], last: Any = None) -> list[float]:
         pacing = Pacing(Pace(3.0, 0.2, last), 1.0)
@@ -109,9 +138,11 @@ def test_the_last_update_goes_down_only_where_steps_look_at_it() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [{}, {"optimizer": "adam"}, {"momentum": 0.5, "weight_decay": 0.01}])
-def test_kernels_agree_on_the_rate_of_each_step(optimizer: dict[str, Any], tmp_path: Path) -> None:
+@pytest.mark.parametrize("step_rule", ["additive", "authors"])
+def test_kernels_agree_on_the_rate_of_each_step(step_rule: str, optimizer: dict[str, Any], tmp_path: Path) -> None:
     """One after the other, and in a lane whose clients have unlike numbers of steps."""
-    both = {"strategy": {"name": "fedavg", "correction": {"name": "fedhyper", "form": "both"}}, "rounds": 3}
+    correction = {"name": "fedhyper", "form": "both", "step_rule": step_rule}
+    both = {"strategy": {"name": "fedavg", "correction": correction}, "rounds": 3}
     both["data"] = {"dataset": "digits", "clients": 7, "partition": {"kind": "dirichlet", "alpha": 0.5}}
     models = []
     for lane in (1, 7):
@@ -149,6 +180,6 @@ def test_hosts_and_a_break_leave_the_bits(tmp_path: Path) -> None:
 
 def test_memories_of_gradients_do_not_know_the_factor() -> None:
     strategy = {"name": "mifa", "correction": {"name": "fedhyper"}}
-    with pytest.raises(ScenarioError, match=r"memory.of: memories of gradients follow client.schedule alone"):
+    with pytest.raises(ScenarioError, match=r"memory\.of: "):
         from_dict(WORLD | {"strategy": strategy})
     from_dict(WORLD | {"strategy": strategy, "memory": {"of": "update"}})
