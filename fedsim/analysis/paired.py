@@ -12,13 +12,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from math import ceil, nan, sqrt
+from math import ceil, comb, nan, sqrt
 
 import numpy as np
 import numpy.typing as npt
 
 Values = Sequence[float] | npt.NDArray[np.float64]
 LEVEL = 0.95
+EXACT_RUNS = 40
+"""The log-rank test enumerates all permutations for up to this many runs in both groups together."""
 
 
 @dataclass(frozen=True)
@@ -179,14 +181,14 @@ def rounds_difference(found: Sequence[Reached], baseline: Sequence[Reached], tim
 
 
 def log_rank(found: Sequence[Reached], baseline: Sequence[Reached]) -> float:
-    """Return the two-sided p-value of the log-rank test (Mantel 1966) that both reach the target equally soon.
+    """Return the two-sided permutation p-value of the log-rank test that both groups reach the target equally soon.
 
-    It counts a seed that never got there as followed until its last round, and no longer. NaN where there is nothing
-    to compare: fewer than two seeds, a target that nobody reached, or no round in which both were followed.
+    A run that never reached the target is censored at its last round. The result is NaN if there is nothing to compare:
+    fewer than two seeds, no run that reached the target, or no round in which both groups were observed.
 
     >>> late = Reached(10, censored=True)
-    >>> round(log_rank([Reached(10), Reached(10)], [late, late]), 4)   # z = 1 / sqrt(1/3)
-    0.0833
+    >>> round(log_rank([Reached(10)] * 3, [late] * 3), 4)   # 2 of the 20 ways to split six runs are this extreme
+    0.1
     >>> log_rank([late, late], [late, late])
     nan
     """
@@ -194,7 +196,7 @@ def log_rank(found: Sequence[Reached], baseline: Sequence[Reached]) -> float:
 
 
 def log_rank_z(found: Sequence[Reached], baseline: Sequence[Reached]) -> tuple[float, float]:
-    """Return the statistic of the log-rank test, above 0 where `found` reaches the target sooner, and its p-value.
+    """Return the log-rank statistic z (Mantel 1966) and its permutation p-value. z > 0 means `found` is sooner.
 
     >>> late = Reached(10, censored=True)
     >>> [round(log_rank_z(*both)[0], 3) for both in (([Reached(10)] * 2, [late] * 2), ([late] * 2, [Reached(10)] * 2))]
@@ -211,9 +213,52 @@ def log_rank_z(found: Sequence[Reached], baseline: Sequence[Reached]) -> tuple[f
     with np.errstate(invalid="ignore"):  # there may be no variance
         test = logrank(ours, theirs)
     if test.pvalue == test.pvalue:
-        return float(test.statistic), float(test.pvalue)
+        return float(test.statistic), _permutation_p(_log_rank_scores([*found, *baseline]), len(found))
     rounds, others = ({one.round for one in those if not one.censored} for those in (found, baseline))
     return (0.0, 1.0) if rounds == others else (nan, nan)
+
+
+def _log_rank_scores(runs: Sequence[Reached]) -> npt.NDArray[np.float64]:
+    """Return each run's observed minus expected number of events. Their sum over a group is the log-rank numerator."""
+    rounds, reached = np.array([one.round for one in runs]), np.array([not one.censored for one in runs])
+    at_risk = rounds[:, None] >= rounds[reached]  # (runs, events)
+    scores: npt.NDArray[np.float64] = reached - (at_risk / at_risk.sum(axis=0)).sum(axis=1)
+    return scores
+
+
+def _permutation_p(scores: npt.NDArray[np.float64], size: int) -> float:
+    """Return the share of subsets of `size` scores whose sum is at least as far from 0 as that of the first `size`.
+
+    The normal approximation is overconfident with few seeds. This count is exact for up to `EXACT_RUNS` runs, and a
+    seeded Monte Carlo estimate beyond. It ignores the pairing by seed, which is conservative if runs of the same seed
+    are positively correlated.
+    """
+    extreme = abs(float(scores[:size].sum())) - 1e-9  # ties must count despite rounding
+    if extreme <= 0:
+        return 1.0
+    if len(scores) > EXACT_RUNS:
+        generator = np.random.default_rng(0)
+        sums = np.concatenate(
+            [generator.permuted(np.tile(scores, (1000, 1)), axis=1)[:, :size].sum(axis=1) for _ in range(100)]
+        )
+        return (1 + int(np.count_nonzero(np.abs(sums) >= extreme))) / (1 + len(sums))
+    # Meet in the middle: enumerate the subsets of each half, and count the extreme pairs by binary search.
+    left, right = _subset_sums(scores[: len(scores) // 2]), _subset_sums(scores[len(scores) // 2 :])
+    count = 0
+    for taken, sums in enumerate(left):
+        if 0 <= size - taken < len(right):
+            others = np.sort(right[size - taken])
+            count += int((len(others) - np.searchsorted(others, extreme - sums)).sum())
+            count += int(np.searchsorted(others, -extreme - sums, side="right").sum())
+    return count / comb(len(scores), size)
+
+
+def _subset_sums(scores: npt.NDArray[np.float64]) -> list[npt.NDArray[np.float64]]:
+    """Return the sums of all subsets, grouped by the subset's size."""
+    sums, sizes = np.zeros(1), np.zeros(1, np.int8)
+    for score in scores:
+        sums, sizes = np.concatenate([sums, sums + score]), np.concatenate([sizes, sizes + 1])
+    return [sums[sizes == size] for size in range(len(scores) + 1)]
 
 
 def median_reached(found: Sequence[Reached]) -> Reached:

@@ -66,7 +66,8 @@ def test_rounds_to_the_target_are_paired_where_all_got_there() -> None:
 def test_runs_that_never_got_there_are_judged_by_the_log_rank_test() -> None:
     fast, never = [Reached(50)] * 4, [Reached(100, censored=True)] * 4
     holds = judge_rounds(claim(metric=ROUNDS, below="b"), fast, never)
-    assert (holds.verdict, holds.note) == ("holds", "4 runs never reached the target; log-rank test, p = 0.0082")
+    assert (holds.verdict, holds.note.endswith("p = 0.029")) == ("holds", True)  # 2 of 70 splits
+    assert judge_rounds(claim(metric=ROUNDS, below="b"), fast[:3], never[:3]).verdict == "undecided"  # p = 0.1
     assert holds.as_json()["seeds"] == 4
     assert judge_rounds(claim(metric=ROUNDS, above="b"), fast, never).verdict == "fails"
     assert judge_rounds(claim(metric=ROUNDS, above="b"), never, fast).verdict == "holds"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from math import erfc, isnan, nan, sqrt
+from itertools import combinations
+from math import isnan, nan, sqrt
 
 import numpy as np
 import pytest
+from scipy.stats import fisher_exact
 
 from fedsim.analysis.bands import band
 from fedsim.analysis.paired import (
@@ -13,6 +15,7 @@ from fedsim.analysis.paired import (
     Reached,
     holm,
     log_rank,
+    log_rank_z,
     median_reached,
     paired_difference,
     rounds_difference,
@@ -126,8 +129,33 @@ def test_the_log_rank_test_is_that_of_paper_and_pencil() -> None:
     # at risk 4, 3, 2, 1, of which ours 2, 1, 1, 0, and one reaches it each time: ours less expected is
     # 2 - (1/2 + 1/3 + 1/2), and the variance 1/4 + 2/9 + 1/4
     z = (2 - 4 / 3) / (13 / 18) ** 0.5
-    found = log_rank([Reached(10), Reached(30)], [Reached(20), Reached(40)])
-    assert found == pytest.approx(erfc(z / 2**0.5))
+    # The scores are 3/4, -1/12 against 5/12, -13/12; four of the six pairs sum to at least 2/3 in magnitude.
+    assert log_rank_z([Reached(10), Reached(30)], [Reached(20), Reached(40)]) == pytest.approx((z, 4 / 6))
+
+
+@pytest.mark.parametrize(("ours", "theirs"), [(3, 3), (5, 5), (4, 7)])
+def test_the_log_rank_p_value_counts_all_permutations(ours: int, theirs: int) -> None:
+    rounds = np.random.default_rng(theirs).integers(1, 7, ours + theirs)
+    runs = [Reached(min(int(one), 4), censored=bool(one > 4)) for one in rounds]
+
+    def excess(group: tuple[int, ...]) -> float:
+        """Return the group's observed minus expected events."""
+        total = 0.0
+        for round in range(1, 5):
+            at_risk = {k for k, run in enumerate(runs) if run.round >= round}
+            events = {k for k in at_risk if runs[k] == Reached(round)}
+            total += len(events & {*group}) - len(events) * len(at_risk & {*group}) / max(len(at_risk), 1)
+        return abs(total)
+
+    every = [excess(group) for group in combinations(range(len(runs)), ours)]
+    assert log_rank(runs[:ours], runs[ours:]) == pytest.approx(np.mean(np.array(every) >= every[0] - 1e-9))
+
+
+@pytest.mark.parametrize(("seeds", "tolerance"), [(20, 1e-12), (25, 0.005)])
+def test_the_log_rank_p_value_with_one_event_time_is_fishers_exact_test(seeds: int, tolerance: float) -> None:
+    ours, theirs = ([Reached(10, censored=seed >= count) for seed in range(seeds)] for count in (14, 8))
+    expected = fisher_exact([[14, seeds - 14], [8, seeds - 8]]).pvalue
+    assert log_rank(ours, theirs) == pytest.approx(expected, abs=tolerance)
 
 
 def test_all_at_the_target_in_the_same_round_are_equally_soon() -> None:

@@ -76,8 +76,8 @@ def _judged(claim: Claim, found: Difference, seeds: int) -> Judged:
 def judge_rounds(claim: Claim, ours: Sequence[Reached], theirs: Sequence[Reached]) -> Judged:
     """Return the verdict on a claim about rounds to the target.
 
-    Where every run got there it is the paired test of all claims. Else no difference can be formed, and a claim without
-    a margin is judged by the log-rank test, which counts a run as followed until its last round.
+    If every run reached the target, the paired t-test decides. Otherwise there is no mean difference, and a claim
+    without a margin is decided by the permutation log-rank test, which needs at least four seeds to reach p < 0.05.
     """
     if not any(one.censored for one in (*ours, *theirs)):
         return _judged(claim, rounds_difference(ours, theirs, claim.times), len(ours))
