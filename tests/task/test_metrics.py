@@ -51,6 +51,16 @@ EXPECTED: dict[str, tuple[str, Any, Any, Callable[..., Any]]] = {
     ),
     "f1 of answers": ("f1", LOGITS, ANSWERS, lambda o, y: sklearn.f1_score(y, o > 0, average="macro")),
     "f1 of one answer": ("f1", LOGITS[:, 0], ANSWERS[:, 0], lambda o, y: sklearn.f1_score(y, o > 0)),
+    "f1_macro": ("f1_macro", SCORES, LABELS, lambda o, y: sklearn.f1_score(y, o.argmax(1), average="macro")),
+    "f1_macro of answers": ("f1_macro", LOGITS, ANSWERS, lambda o, y: sklearn.f1_score(y, o > 0, average="macro")),
+    "f1_macro of one answer": (
+        "f1_macro",
+        LOGITS[:, :1],
+        ANSWERS[:, :1],
+        lambda o, y: sklearn.f1_score(y, o > 0, average="macro"),
+    ),
+    "f1_binary": ("f1_binary", LOGITS[:, :2], ANSWERS[:, 0], lambda o, y: sklearn.f1_score(y, o.argmax(1))),
+    "f1_binary of one answer": ("f1_binary", LOGITS[:, 0], ANSWERS[:, 0], lambda o, y: sklearn.f1_score(y, o > 0)),
     "auroc": (
         "auroc",
         SCORES[:, :5],
@@ -90,6 +100,12 @@ def test_a_metric_is_that_of_the_libraries_however_batches_are_cut(case: str) ->
     assert measured(named(name), output, y, (40, 41, 77)) == pytest.approx(wanted, rel=2e-6)
 
 
+@pytest.mark.parametrize(("output", "y"), [(SCORES, LABELS), (LOGITS, ANSWERS), (LOGITS[:, :2], ANSWERS[:, :2])])
+def test_binary_f1_rejects_other_tasks(output: Any, y: Any) -> None:
+    with pytest.raises(ScenarioError, match=r"task\.metrics: "):
+        measured(named("f1_binary"), output, y)
+
+
 def test_squared_deviations_far_from_zero_do_not_cancel() -> None:
     y = (np.arange(64) % 2 + 1e6).astype(np.float32)
     output = (y + 0.25).astype(np.float32)
@@ -119,6 +135,8 @@ def test_direction_and_bounds_come_with_the_metric(kind: str) -> None:
 
 
 def _example(metric: TaskMetric) -> tuple[Any, Any]:
+    if metric.name == "f1_binary":
+        return LOGITS[:, 0], ANSWERS[:, 0]
     return (GIVEN, WANTED) if "numbers" in metric.of else (SCORES, LABELS)
 
 

@@ -18,7 +18,7 @@ def catalogue() -> Mapping[str, type[Any]]:
     """Return the metrics by the word that chooses them in `task: {metrics: [...]}`.
 
     >>> sorted(catalogue())
-    ['accuracy', 'auroc', 'f1', 'mae', 'mse', 'perplexity', 'r2', 'top_k']
+    ['accuracy', 'auroc', 'f1', 'f1_binary', 'f1_macro', 'mae', 'mse', 'perplexity', 'r2', 'top_k']
     """
     return discover(__name__, __path__, "kind")
 

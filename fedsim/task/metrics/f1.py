@@ -1,4 +1,4 @@
-"""Macro F1."""
+"""The F1 score, in the form that fits the model's output."""
 
 from __future__ import annotations
 
@@ -16,20 +16,24 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class F1(TaskMetric):
-    """Macro F1: the mean over the labels of 2 TP / (2 TP + FP + FN).
+    """F1 = 2 TP / (2 TP + FP + FN): macro F1 for class scores, but positive-class F1 for a single `bce` output.
 
-    Of classes, those that neither occur nor are ever named are left out of the mean. Of several yes or no, each is a
-    label, and one that neither occurs nor is named counts 0.
+    With class scores (`cross_entropy`) it is the mean over the classes, also when there are two. Classes that never
+    occur and are never predicted are left out. With binary outputs (`bce`) it is the mean over the outputs of each
+    output's positive-class F1, and an output without true or predicted positives counts as 0. To compare the two losses
+    on a binary task, use `f1_binary` or `f1_macro`, which mean the same under both.
     """
 
     kind: Literal["f1"] = "f1"
-    meaning: ClassVar[str] = "macro F1 of the global model on the held-out split: the mean over the labels"
+    meaning: ClassVar[str] = (
+        "F1 of the global model on the held-out split: macro F1, but positive-class F1 for a single `bce` output"
+    )
     better: ClassVar[Literal["higher", "lower"]] = "higher"
     most: ClassVar[float] = 1.0
     of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return of each label how often it is named and right, named, and there, and whether labels are classes."""
+        """Return each label's true positives, predicted positives and actual positives, and 1 for class scores."""
         import torch
 
         found = labelled(output, y)
@@ -45,3 +49,13 @@ class F1(TaskMetric):
         right, named, there, classes = whole
         each = 2 * right / np.maximum(named + there, 1)
         return float(each[(named + there > 0) | (classes == 0)].mean())
+
+
+def count_by_class(output: Tensor, y: Tensor) -> Measured:
+    """Return the counts of `F1.measure`, but treat a single binary output as two classes."""
+    import torch
+
+    if not scores(output, y) and y.numel() == len(y):
+        positive = output.reshape(-1) > 0
+        output, y = torch.stack([~positive, positive], dim=1).float(), (y.reshape(-1) > 0).long()
+    return F1().measure(output, y)

@@ -1,0 +1,41 @@
+"""Positive-class F1, with the same meaning under every loss."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar, Literal
+
+from fedsim.core import ScenarioError
+from fedsim.task.loss import Answer
+from fedsim.task.metric import Measured, TaskMetric
+from fedsim.task.metrics.f1 import count_by_class
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+
+@dataclass(frozen=True, kw_only=True)
+class F1Binary(TaskMetric):
+    """F1 of class 1 in a task with two classes, like scikit-learn's `average="binary"`.
+
+    The score is 0 if there are no true or predicted positives.
+    """
+
+    kind: Literal["f1_binary"] = "f1_binary"
+    meaning: ClassVar[str] = "F1 of the positive class of the global model on the held-out split"
+    better: ClassVar[Literal["higher", "lower"]] = "higher"
+    most: ClassVar[float] = 1.0
+    of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
+
+    def measure(self, output: Tensor, y: Tensor) -> Measured:
+        """Return the counts of class 1. Raise ScenarioError unless the task has exactly two classes."""
+        *counts, by_class = count_by_class(output, y)
+        if not by_class or len(counts[0]) != 2:
+            got = f"{len(counts[0])} {'classes' if by_class else 'binary outputs'}"
+            raise ScenarioError(f"task.metrics: f1_binary needs two classes, but the model has {got}; use f1_macro")
+        return tuple(count[1:] for count in counts)
+
+    def value(self, whole: Measured) -> float:
+        """Return 2 TP / (2 TP + FP + FN)."""
+        correct, predicted, actual = (float(count[0]) for count in whole)
+        return 2 * correct / max(predicted + actual, 1.0)

@@ -1,0 +1,36 @@
+"""Macro F1, with the same meaning under every loss."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar, Literal
+
+from fedsim.task.loss import Answer
+from fedsim.task.metric import Measured, TaskMetric
+from fedsim.task.metrics.f1 import F1, count_by_class
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+
+@dataclass(frozen=True, kw_only=True)
+class F1Macro(TaskMetric):
+    """Macro F1: the unweighted mean of the F1 scores of all classes, like scikit-learn's `average="macro"`.
+
+    A single `bce` output counts as two classes. With several `bce` outputs (multi-label classification) it is the mean
+    of the outputs' positive-class F1 scores.
+    """
+
+    kind: Literal["f1_macro"] = "f1_macro"
+    meaning: ClassVar[str] = "macro F1 of the global model on the held-out split: the mean over the classes"
+    better: ClassVar[Literal["higher", "lower"]] = "higher"
+    most: ClassVar[float] = 1.0
+    of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
+
+    def measure(self, output: Tensor, y: Tensor) -> Measured:
+        """Return the counts of each class; see `F1.measure`."""
+        return count_by_class(output, y)
+
+    def value(self, whole: Measured) -> float:
+        """Return the mean over the classes."""
+        return F1().value(whole)
