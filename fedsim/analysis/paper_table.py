@@ -38,7 +38,7 @@ class Notation:
 
 
 def tex(text: str) -> str:
-    r"""Return text with every character that LaTeX gives a meaning written out.
+    r"""Escape text for a LaTeX table cell.
 
     >>> print(tex("fedavg:normalise=inverse_probability & 95 %"))
     fedavg:normalise=inverse\_probability \& 95 \%
@@ -47,7 +47,9 @@ def tex(text: str) -> str:
     found |= {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}", '"': r"\textquotedbl{}"}
     found |= {"²": r"\textsuperscript{2}"}
     found |= {letter: f"\\{letter}" for letter in "&%$#_{}"}
-    return "".join(found.get(letter, letter) for letter in " ".join(text.split()))
+    escaped = "".join(found.get(letter, letter) for letter in " ".join(text.split()))
+    # A leading [ or * would be read as an argument of the preceding line break or rule.
+    return "{}" + escaped if escaped.startswith(("[", "*")) else escaped
 
 
 def markdown(text: str) -> str:

@@ -132,7 +132,10 @@ def test_the_csv_has_the_numbers_unrounded(tmp_path: Path) -> None:
 
 @pytest.mark.slow  # and only where pdflatex is: ./check leaves it out elsewhere, and says so
 def test_the_latex_table_compiles_with_pdflatex(tmp_path: Path) -> None:
-    found = compared(tmp_path, {**CLEAR, r"a\b^~<%>#{}$|": [1e-7, 2e-7, 3e-7]})
+    found = compared(
+        tmp_path, {**CLEAR, r"a\b^~<%>#{}$|": [1e-7, 2e-7, 3e-7], "[12] tuned": [0.1] * 3, "*tuned": [0.2] * 3}
+    )
+    assert not re.search(r"\\\\\s*[\[*]", as_tex(found))  # LaTeX would swallow a * without an error
     preamble, end = r"\documentclass{article}\usepackage{booktabs}\begin{document}", r"\end{document}"
     text = f"{preamble}\n{as_tex(found)}{end}\n"
     (tmp_path / "paper.tex").write_text(text)
