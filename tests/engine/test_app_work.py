@@ -151,6 +151,21 @@ def test_a_client_of_the_older_kind_trains_as_one_of_today(tmp_path: Path) -> No
         fedsim.run(about, client={"app": "./older"}, out=tmp_path / "wrong")
 
 
+def test_an_app_may_reply_with_a_list_of_arrays(folder: Path) -> None:
+    options = {"rounds": 1, "probe": None, "checkpoint": None}
+    named = run(folder, folder / "named", **options).summary["params_sha256"]
+    edited(
+        folder,
+        "client_app.py",
+        "ArrayRecord(model.state_dict())",
+        "ArrayRecord([v.numpy() for v in model.state_dict().values()])",
+    )
+    assert run(folder, folder / "listed", **options).summary["params_sha256"] == named
+    edited(folder, "client_app.py", ".values()]", ".values()][1:]")
+    with pytest.raises(ClientError, match=r"state_dict\(\)"):
+        run(folder, folder / "short", **options)
+
+
 def test_an_app_that_was_edited_is_loaded_anew(folder: Path) -> None:
     options = {"rounds": 1, "probe": None, "checkpoint": None}
     before = run(folder, folder / "before", **options).summary["params_sha256"]

@@ -7,7 +7,7 @@ the client's state, kept where the client lives.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -110,7 +110,7 @@ class _Ready:
         told = reply.content
         if self._older:
             told = legacy_client.answered(told, [*arrays], EXAMPLES, self._where)
-        return self._taken(told, start, _packed(after.state))
+        return self._taken(told, [*arrays], start, _packed(after.state))
 
     def _context(self, client: int, state: bytes | None) -> Context:
         return Context(
@@ -132,8 +132,8 @@ class _Ready:
         file, line = lines[own[-1]].strip().removeprefix('File "').split('", line ')
         return f"{file}:{line.partition(',')[0]}: {text}"
 
-    def _taken(self, content: RecordDict, start: Parameters, state: bytes) -> ForeignResult:
-        """Check a reply."""
+    def _taken(self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes) -> ForeignResult:
+        """Validate a reply and convert it to a result. `names` are the keys of the arrays that the app received."""
         found = list(content.array_records.values())
         told = list(content.metric_records.values())
         if len(found) != 1:
@@ -143,6 +143,12 @@ class _Ready:
         if not isinstance(examples, int | float) or not examples >= 0:
             raise ForeignError(f"{self._where}: the reply's metrics should hold {EXAMPLES!r}, got {examples}")
         arrays = {name: array.numpy() for name, array in found[0].items()}
+        # ArrayRecord(list) uses the keys "0", "1", ...; such arrays are in the order in which they were sent.
+        if set(arrays) == {str(place) for place in range(len(arrays))} and set(arrays) != set(names):
+            if len(arrays) != len(names):
+                wanted = f"the model's state_dict() has {len(names)}: {', '.join(names)}"
+                raise ForeignError(f"{self._where}: the reply holds a list of {len(arrays)} arrays, but {wanted}")
+            arrays = {name: arrays[str(place)] for place, name in enumerate(names)}
         moved = self._model.take(arrays, self._where, "of the arrays in the reply,")
         delta = self._model.finite(moved - start[: self._model.layout.size], self._where)
         return ForeignResult(delta, self._model.buffers(), 1, int(examples), numbers(metrics, self._where), state)
