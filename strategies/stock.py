@@ -1,17 +1,18 @@
-"""The strategies that ship with Flower, unchanged: FedAdam, FedYogi, FedProx, Krum, Bulyan, FedMedian, QFedAvg, ...
+"""Run one of Flower's built-in strategies unchanged: FedAdam, FedYogi, FedProx, Krum, Bulyan, FedMedian, QFedAvg, ...
 
-Stock strategies speak Flower's own message kind (`arrays` and `config` out, `arrays` and `num-examples` back), one
-client per node: give `engine.nodes` as many nodes as there are clients. Participation enters by which nodes the
-strategy can see in a round; a round with fewer than it wants is empty. Whatever a stock strategy draws at random it
-draws from generators seeded for that round.
+Stock strategies use Flower's standard messages: the server sends `arrays` and `config`, and a client returns `arrays`
+and `num-examples`. They need one client per node, so set `engine.nodes` to the number of clients. If only the data
+determines that number, as in a natural partition without `clients`, leave `engine.nodes` out. The participation process
+decides which nodes the strategy sees in a round. A round with fewer nodes than the strategy requires is empty. The
+strategy's random draws come from generators that are seeded for each round.
 
-16 of the 18 run. What they ask of clients is done: FedProx's `proximal_mu` enters the local objective as
-`client.proximal_mu` does, and the wrappers for differential privacy that clip at the clients have their updates
-clipped there, by Flower's own function. A wrapper holds another strategy, `inner`, FedAvg by default. FedXgbBagging
-and FedXgbCyclic are refused: they put together trees of XGBoost.
+fedsim runs 16 of Flower's 18 strategies, including their client-side parts. FedProx's `proximal_mu` enters the local
+objective like `client.proximal_mu`. The differential privacy wrappers with client-side clipping use Flower's own
+clipping function. A wrapper holds another strategy, `inner`, which is FedAvg by default. FedXgbBagging and FedXgbCyclic
+are rejected, because they aggregate XGBoost trees.
 
-They hold every client's model on the server and their state inside themselves: a run with one cannot be continued
-from a checkpoint, only repeated (with the same bits), which is what `fedsim resume` does after an interruption.
+A stock strategy receives every client's model on the server and keeps its state internally, so it cannot be
+checkpointed. After an interruption, `fedsim resume` repeats the run from the start, with bitwise identical results.
 """
 
 from __future__ import annotations
@@ -26,6 +27,19 @@ from fedsim.core.config.plain import LATER
 
 Option = bool | int | float | str
 
+USUAL_NAMES = {
+    "krum": "Krum",
+    "multikrum": "MultiKrum",
+    "bulyan": "Bulyan",
+    "median": "FedMedian",
+    "fedmedian": "FedMedian",
+    "trimmedmean": "FedTrimmedAvg",
+    "fedtrimmedavg": "FedTrimmedAvg",
+    "qfedavg": "QFedAvg",
+    "qffl": "QFedAvg",
+}
+"""The Flower classes of methods that are only available through `stock`, by their usual names."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Inner:
@@ -39,7 +53,7 @@ class Inner:
 
 @dataclass(frozen=True, kw_only=True)
 class Stock(Strategy):
-    """A strategy that ships with Flower, unchanged; one client per node (`flower: FedAdam`, `Krum`, ...).
+    """One of Flower's built-in strategies, unchanged, with one client per node (`flower: FedAdam`, `Krum`, ...).
 
     >>> list(Stock(flower="fed adam").problems())[0][0]
     'flower'
@@ -53,27 +67,33 @@ class Stock(Strategy):
     options: Mapping[str, Option] = field(default_factory=dict)
     """Keyword arguments of that class, e.g. {eta: 0.1}."""
     inner: Inner | None = field(default=None, metadata=LATER)
-    """The strategy inside a wrapper (the four DifferentialPrivacy...); FedAvg where nothing is given."""
+    """The strategy inside a wrapper (one of the four DifferentialPrivacy classes). The default is FedAvg."""
+
+    @staticmethod
+    def suggest(name: str) -> str | None:
+        """Return how to select a Flower strategy that a user asked for by its usual name, or None."""
+        flower = USUAL_NAMES.get(re.sub(r"[-_ ]", "", name.lower()))
+        return flower and f"use Flower's implementation: {{name: stock, flower: {flower}}}"
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for what Flower refuses, and for weights, which are the stock strategy's affair."""
+        """Yield (key, message) for options that Flower rejects, and for `weights`, which a stock strategy ignores."""
         if not re.fullmatch(r"[A-Z]\w*", self.flower):
             yield "flower", f"must be the name of a class in flwr.serverapp.strategy, got '{self.flower}'"
         else:
-            from fedsim.strategies.flower import shipped  # Flower is looked at only where a scenario asks for it
+            from fedsim.strategies.flower import shipped  # import Flower only if a scenario needs it
 
             yield from shipped.problems(self)
         if self.weights != "uniform":
-            yield "weights", "a stock strategy weighs clients itself; leave it out"
+            yield "weights", "a stock strategy weights the clients itself; remove this key"
 
     @property
     def inside(self) -> Inner:
-        """The strategy inside, where this one is a wrapper."""
+        """The wrapped strategy, if this one is a wrapper."""
         return self.inner or Inner()
 
     @property
     def proximal_mu(self) -> float | None:
-        """What FedProx, alone or inside a wrapper, tells clients to add to their objective; None without FedProx."""
+        """The mu that FedProx, alone or inside a wrapper, sends to the clients. None for other strategies."""
         for part in (self, self.inner):
             if part is not None and part.flower == "FedProx":
                 return float(part.options.get("proximal_mu", 0.0))

@@ -193,11 +193,17 @@ def _choose(node: Keys, allowed: Shape, path: Path, key: Place, report: Findings
         return _foreign(given, allowed.door, keys, tag.place, (*path, allowed.key), report)
     if not isinstance(given, str) or given not in allowed.members:
         words = [*allowed.members, *(allowed.door.words() if allowed.door is not None else ())]
-        hint = did_you_mean(given, words) if isinstance(given, str) else ""
+        hint = (_suggestion(given, allowed) or did_you_mean(given, words)) if isinstance(given, str) else ""
         message = f"must be one of {', '.join(words)}; got {show(plain(tag))}{hint}"
         report.add(tag.place, (*path, allowed.key), message)
         return None
     return allowed.members[given]
+
+
+def _suggestion(name: str, allowed: Shape) -> str:
+    """Return a hint from a choice that offers the requested method under another name, or an empty string."""
+    hints = (cls.suggest(name) for cls in (allowed.members or {}).values() if hasattr(cls, "suggest"))
+    return next((f"; {hint}" for hint in hints if hint), "")
 
 
 def _with_meant(node: Keys, allowed: Shape) -> Keys | None:
@@ -207,7 +213,7 @@ def _with_meant(node: Keys, allowed: Shape) -> Keys | None:
     if tag is None or not isinstance(given, str) or (allowed.door is not None and allowed.door.opens(given)):
         return None
     meant = closest(given, allowed.members or ())
-    if meant is None:
+    if meant is None or _suggestion(given, allowed):
         return None
     return Keys({**node.entries, str(allowed.key): Entry(tag.key, Scalar(meant, tag.node.place))}, node.place)
 

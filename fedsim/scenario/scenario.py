@@ -148,7 +148,12 @@ class Scenario:
         return (self.memory.of or self.strategy.memory_of) == "gradient" and not self.client.constant_rate
 
     def nodes_for(self, num_clients: int) -> int:
-        """Return the number of nodes: as given, else min(4, N)."""
+        """Return the number of nodes: `engine.nodes` if given, else min(4, N).
+
+        A stock strategy needs one node per client. It gets N nodes by default if only the data determines N.
+        """
+        if self.strategy.name == "stock" and self.num_clients is None:
+            return self.engine.nodes or num_clients
         return self.engine.nodes or min(DEFAULT_NODES, num_clients)
 
     def hosts_for(self, num_clients: int) -> int | Literal["auto"]:

@@ -21,6 +21,7 @@ from fedsim.scenario.tree import plain
 from fedsim.scenario.types import keys_of
 from fedsim.strategies import catalogue
 from fedsim.strategies.plugin import DOOR
+from fedsim.strategies.stock import Stock
 
 Block = str | Mapping[str, Any] | Rule
 Blocks = Block | Iterable[Block]
@@ -119,7 +120,8 @@ def _refuse_unknown(name: str, options: Iterable[str]) -> None:
     """Raise ScenarioError for a word that is no strategy, where keys of the scenario beside it would make it a name."""
     beside = any(key.partition(".")[0] in keys_of(Scenario) for key in options)
     if beside and name not in catalogue() and not DOOR.opens(name):
-        raise ScenarioError(f"--strategies: {name!r} is no strategy{did_you_mean(name, catalogue())}")
+        hint = f"; {stock}" if (stock := Stock.suggest(name)) else did_you_mean(name, catalogue())
+        raise ScenarioError(f"--strategies: {name!r} is no strategy{hint}")
 
 
 def _override(strategies: Blocks) -> str | tuple[str, Any]:

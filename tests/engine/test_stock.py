@@ -100,3 +100,15 @@ def test_who_fails_is_left_out_as_under_our_own_strategies(tmp_path: Path) -> No
     stock = counts({"name": "stock", "flower": "FedAvg"})
     assert stock == counts({"name": "fedavg"})
     assert sum(stock[1]) > 0
+
+
+def test_a_natural_partition_without_clients_gets_one_node_per_client(tmp_path: Path) -> None:
+    x = np.random.default_rng(0).normal(size=(120, 4)).astype(np.float32)
+    np.savez(tmp_path / "data.npz", x=x, y=(x[:, 0] > 0).astype(np.int64), client=np.arange(120) % 6)
+    data = {"dataset": "npz", "path": str(tmp_path / "data.npz"), "partition": {"kind": "natural"}}
+    scenario = WORLD | {"data": data, "strategy": ADAM, "engine": {"kind": "serial"}}
+    implicit = fedsim.run(scenario, out=tmp_path / "implicit")
+    explicit = fedsim.run(scenario, out=tmp_path / "explicit", data__clients=6, engine__nodes=6)
+    assert implicit.summary["params_sha256"] == explicit.summary["params_sha256"]
+    with pytest.raises(ScenarioError, match=r"engine\.nodes: .*6"):
+        fedsim.run(scenario, out=tmp_path / "wrong", engine__nodes=3)

@@ -129,6 +129,9 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
     scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
     process, clock = environment(scenario.participation, scenario.devices, world)
     strategy = scenario.strategy
+    if strategy.name == "stock" and (nodes := scenario.nodes_for(data.num_clients)) != data.num_clients:
+        text = f"a stock Flower strategy needs one client per node: write nodes: {data.num_clients}, got {nodes}"
+        raise ScenarioError(f"engine.nodes: {text}")
     # who is too slow is absent, too, and nobody knows how often
     known = None if clock is not None and clock.selects else process.probabilities
     if known is not None and scenario.faults is not None:
@@ -137,7 +140,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
     by_coins = coins(scenario.participation) and (clock is None or not clock.selects)
     # an app takes as many as it likes
     steps = None if scenario.client.app is not None else local_steps(scenario.client, data)
-    population = Population(data.num_examples, weights, known, steps, scenario.seed, by_coins)
+    population = Population(data.num_examples, weights, known, steps, scenario.seed, by_coins, scenario.client)
     divides = (strategy.rule or strategy).needs_probabilities()
     if divides and population.probabilities is None:
         raise ScenarioError(
