@@ -1,1 +1,1 @@
-"""Words that stand for a rule and a correction under it, one a file: `{name: scaffold}` is fedavg with `scaffold`."""
+"""Usual names for FedAvg with one addition, such as `fedprox`, `fedadam` and `scaffold`. Each has its own module."""

@@ -1,4 +1,4 @@
-"""FedAvg under a correction, as one word: `{name: scaffold}` is `{name: fedavg, correction: {name: scaffold}}`."""
+"""Base class for FedAvg with a correction: `{name: scaffold}` means `{name: fedavg, correction: {name: scaffold}}`."""
 
 from __future__ import annotations
 
@@ -7,37 +7,18 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from fedsim.core import Correction
-from fedsim.core.contracts import Cohort, Parameters, Population, Rule, Sums, Vector
-from fedsim.core.sums import LinearSum
-from fedsim.strategies.fedavg import FedAvg
-from fedsim.strategies.inverse import Inverse
+from fedsim.strategies.shorthands.base import Shorthand
 
 
 @dataclass(frozen=True, kw_only=True)
-class CorrectedFedAvg(Rule):
-    """FedAvg over the participants, with a correction that the word brings along."""
+class CorrectedFedAvg(Shorthand):
+    """FedAvg over the participants, with a built-in correction."""
 
     @abstractmethod
     def corrected_by(self) -> Correction:
-        """Return the correction, with the options that stand beside the word."""
+        """Return the correction, built from this strategy's options."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """There is one correction."""
+        """Reject a second correction."""
         if self.correction is not None:
-            yield "correction", "this strategy is fedavg with a correction already; write it under another one"
-
-    @property
-    def _fedavg(self) -> FedAvg:
-        return FedAvg(weights=self.weights)  # its mathematics alone: server options stay with this rule
-
-    def start(self, params: Parameters, population: Population) -> Inverse:
-        """Start as fedavg does."""
-        return self._fedavg.start(params, population)
-
-    def ask(self, state: Inverse, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for sum a_i delta_i."""
-        return self._fedavg.ask(state, cohort)
-
-    def step(self, state: Inverse, cohort: Cohort, sums: Sums) -> tuple[Inverse, Vector | None]:
-        """Divide by the weight of those who came."""
-        return self._fedavg.step(state, cohort, sums)
+            yield "correction", "this strategy is already fedavg with a correction; use name: fedavg to choose another"

@@ -1,0 +1,43 @@
+"""Base classes of the shorthand strategies, which are FedAvg with one addition."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
+from fedsim.strategies.fedavg import FedAvg
+from fedsim.strategies.inverse import Inverse
+
+
+@dataclass(frozen=True, kw_only=True)
+class Shorthand(Rule):
+    """A strategy that aggregates exactly like FedAvg with `normalise: participants`."""
+
+    @property
+    def _fedavg(self) -> FedAvg:
+        return FedAvg(weights=self.weights)  # only the aggregation; the server options stay with this rule
+
+    def start(self, params: Parameters, population: Population) -> Inverse:
+        """Return FedAvg's initial state."""
+        return self._fedavg.start(params, population)
+
+    def ask(self, state: Inverse, cohort: Cohort) -> dict[str, LinearSum]:
+        """Request sum_S a_i delta_i."""
+        return self._fedavg.ask(state, cohort)
+
+    def step(self, state: Inverse, cohort: Cohort, sums: Sums) -> tuple[Inverse, Vector | None]:
+        """Divide by the participants' total weight."""
+        return self._fedavg.step(state, cohort, sums)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedOpt(Shorthand):
+    """FedAvg with a fixed kind of server optimizer, which a subclass gives as the default of `server_optimizer`."""
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Reject a server optimizer that contradicts the strategy's name."""
+        default = type(self).server_optimizer
+        if not isinstance(self.server_optimizer, type(default)):
+            kind = getattr(default, "kind", None)
+            yield "server_optimizer", f"must be of kind {kind} in this strategy; use name: fedavg for any other"
