@@ -7,12 +7,13 @@ from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.errors import ScenarioError
+from fedsim.core.errors import CapacityError, ScenarioError
 from fedsim.plugins.errors import failed, place_of_error
 from fedsim.plugins.extension_point import Foreign
 from fedsim.plugins.object_hash import inside_of
 from fedsim.plugins.reference import Thing
 from fedsim.scenario.scenario import Scenario
+from fedsim.system.memory_limit import allocation_failed, out_of_memory
 
 Objects = tuple[tuple[str, int, str], ...]
 """Of objects without a source: where each stands, which it is, and what it holds."""
@@ -112,7 +113,11 @@ def told_of(strategy: object) -> str:
 
 
 def blamed(scenario: Scenario, error: Exception) -> Exception:
-    """Return what foreign code raised as an error that names the user's own line; a mistake of ours as it is."""
+    """Return the error to report: a failed allocation, an error at the user's own line, or else `error` itself."""
+    if allocation_failed(error):
+        too_large = CapacityError(out_of_memory())
+        too_large.__cause__ = error
+        return too_large
     place, things = place_of_error(error), foreign(scenario)
     if not things or not place:
         return error

@@ -29,6 +29,16 @@ def cpu_limit(proc: Path) -> float | None:
     return min(limits, default=None)
 
 
+def memory_limit(proc: Path) -> int | None:
+    """Return the memory limit in bytes, or None if there is no limit."""
+    limits = []
+    for group in _groups(proc, "memory"):
+        for limit_file, _, _ in MEMORY_FILES:
+            with suppress(OSError, ValueError):  # the other version, or the limit "max"
+                limits.append(int((group / limit_file).read_text()))
+    return min((limit for limit in limits if limit < UNLIMITED), default=None)
+
+
 def free_memory(proc: Path) -> int | None:
     """Return the bytes that can still be allocated below the memory limit, or None if there is no limit."""
     free = []

@@ -5,11 +5,8 @@ from __future__ import annotations
 import os
 import resource
 from collections.abc import Iterator
-from contextlib import suppress
-from pathlib import Path
 
-CGROUP = Path("/sys/fs/cgroup")
-MEMBERSHIP = Path("/proc/self/cgroup")
+from fedsim.system import cgroup, portable
 
 
 def memory_limit() -> tuple[int, str]:
@@ -23,25 +20,8 @@ def _limits() -> Iterator[tuple[int, str]]:
         soft, _ = resource.getrlimit(kind)
         if soft != resource.RLIM_INFINITY:
             yield soft, f"the limit set by `{name}`"
-    for file in _cgroup_files():
-        with suppress(OSError, ValueError):  # The file is missing, or holds "max".
-            yield int(file.read_text(encoding="ascii")), "the limit of the container or job"
-
-
-def _cgroup_files() -> Iterator[Path]:
-    """Yield the files that may hold a memory limit of this process's control group or of a parent group."""
-    try:
-        lines = MEMBERSHIP.read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return
-    for line in lines:
-        _, controllers, path = line.split(":", 2)
-        group = Path(path.lstrip("/"))
-        for folder in (group, *group.parents):
-            if not controllers:  # cgroup version 2
-                yield CGROUP / folder / "memory.max"
-            elif "memory" in controllers.split(","):
-                yield CGROUP / "memory" / folder / "memory.limit_in_bytes"
+    if (limit := cgroup.memory_limit(portable.PROC)) is not None:
+        yield limit, "the limit of the container or job"
 
 
 def allocation_failed(error: BaseException) -> bool:

@@ -19,7 +19,7 @@ from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import Held, buffers_of, into_training, mark_constants
 from fedsim.models.modules.files import load_file
 from fedsim.plugins.errors import told
-from fedsim.system.memory_limit import allocation_failed, memory_limit
+from fedsim.system.memory_limit import allocation_failed, memory_limit, out_of_memory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -99,10 +99,10 @@ def _valued(config: Model, input_shape: tuple[int, ...], num_classes: int, key: 
             made = isinstance(module, nn.Module)
             if made:
                 _materialize(module, torch.zeros((1, *input_shape), dtype=kind))
-        except FedsimError:
-            raise
         except Exception as error:
-            if allocation_failed(error):
+            if allocation_failed(error.__cause__ or error):
+                raise CapacityError(f"model: {config.name}: {out_of_memory()}") from error
+            if isinstance(error, FedsimError):
                 raise
             raise ScenarioError(f"model: {config.name}: {told(error)}") from error
         if not made:
