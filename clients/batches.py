@@ -74,10 +74,12 @@ class Batches:
     ----------
     positions : (C, K, B) places inside each client's examples; beyond a batch's size they repeat its last place.
     cuts : how many examples each batch has.
+    round : the round for which the batches were drawn.
     """
 
     positions: Integers
     cuts: Cuts
+    round: int = 0
 
     @property
     def steps(self) -> Integers:
@@ -98,7 +100,8 @@ class Batches:
 
     def at(self, order: Integers) -> Batches:
         """Return the batches of the clients in another order."""
-        return Batches(self.positions[order], self.cuts if self.cuts.alike else Cuts.made(self.cuts.sizes[order]))
+        cuts = self.cuts if self.cuts.alike else Cuts.made(self.cuts.sizes[order])
+        return Batches(self.positions[order], cuts, self.round)
 
 
 def processed(work: LocalWork, counts: Integers) -> Integers:
@@ -129,13 +132,13 @@ def draw(
     starts, sizes, inside, first = _cuts(work, counts, carried if work.carry_batches else np.zeros_like(counts))
     whole = counts <= work.batch_size
     if whole.all():
-        return Batches(inside, Cuts.made(sizes))
+        return Batches(inside, Cuts.made(sizes), round)
     key = rng.digest(seed, "batches.carried") if work.carry_batches else rng.digest(seed, "batches", round)
     stream, heads = _streams(key, clients, counts, (starts + sizes).max(axis=1), ~whole, first)
     positions = stream[starts[:, :, None] + inside + heads[:, None, None]]  # (C, K, B)
     if whole.any():
         positions = np.where(whole[:, None, None], inside, positions)  # theirs were read from the front of the stream
-    return Batches(positions, Cuts.made(sizes))
+    return Batches(positions, Cuts.made(sizes), round)
 
 
 def _draw_alike(work: LocalWork, seed: int, round: int, clients: Integers, counts: Integers) -> Batches:
@@ -144,11 +147,11 @@ def _draw_alike(work: LocalWork, seed: int, round: int, clients: Integers, count
     places, cuts, length = _row(work, count)
     # a batch that holds everything needs no shuffling
     if count <= work.batch_size:
-        return Batches(np.broadcast_to(places, (len(clients), *places.shape)), cuts)
+        return Batches(np.broadcast_to(places, (len(clients), *places.shape)), cuts, round)
     key = rng.digest(seed, "batches", round)
     epochs = [rng.permutations(key, clients, counts, epoch) for epoch in range(-(-length // count))]
     stream = epochs[0] if len(epochs) == 1 else np.concatenate(epochs, axis=1)
-    return Batches(stream.take(places, axis=1), cuts)
+    return Batches(stream.take(places, axis=1), cuts, round)
 
 
 @lru_cache(maxsize=64)

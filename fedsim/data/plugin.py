@@ -22,10 +22,12 @@ from fedsim.data.partitioned import Partitioned, apart, held_apart
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
+from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.arrays import Layout, channels_first, deal
 from fedsim.data.reading.conversion import ARRAYS, GivenArrays, given
 from fedsim.data.reading.frames import CLIENT, Columns
 from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.seeded_rows import SeededRows
 from fedsim.plugins.content_hash import is_array, is_dataset, is_frame
 from fedsim.plugins.errors import RefusedError, blamed
 from fedsim.plugins.extension_point import Door, Foreign, made, options_of, refuse
@@ -100,7 +102,7 @@ def dealt(config: ForeignData, thing: Thing, found: Any, seed: int) -> ClientDat
         if lacking:
             text = f"is client data without {' and '.join(lacking)}; fedsim.core.ClientData says what they are"
             raise ScenarioError(f"data.dataset: {_source(thing)}: {text}")
-        return _own_clients(config, thing, found)
+        return _seeded(_own_clients(config, thing, found), thing, seed)
     one = _given(config, thing, found)
     try:
         pooled = _dealt(config, _source(thing), one, seed)
@@ -109,6 +111,16 @@ def dealt(config: ForeignData, thing: Thing, found: Any, seed: int) -> ClientDat
             raise ScenarioError(f"data.dataset: {str(error).removeprefix('data.path: ')}") from error
         raise
     return normalised(pooled, config.normalise)
+
+
+def _seeded(data: ClientData, thing: Thing, seed: int) -> ClientData:
+    """Return client data whose random draws in `rows()` are reproducible. The built-in classes already are."""
+    if isinstance(data, Partitioned | QuadraticData):
+        return data
+    seeded = SeededRows(data, seed)
+    if not is_accepted():
+        seeded.check_repeatable(_source(thing))
+    return seeded
 
 
 def _marks(config: ForeignData, source: str, arrays: dict[str, Any]) -> Any | None:

@@ -1,0 +1,114 @@
+"""Make the random draws inside a custom `ClientData.rows()` reproducible.
+
+fedsim gathers examples in groups whose size depends on the lane and the engine. If `rows()` draws from the global
+generators of Python, NumPy or PyTorch, fedsim calls it again in fixed units and seeds the generators for each unit:
+
+- for training, one batch of one client, seeded by (seed, round, client, step);
+- for anything else, such as per-client evaluation, one example, seeded by (seed, client, position).
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.core import ClientData, Examples, ScenarioError, rng
+from fedsim.plugins.errors import told
+from fedsim.plugins.randomness import UnseededError, keyed, no_unseeded
+
+Integers = npt.NDArray[np.int64]
+_CHECKED = 16
+"""How many clients `check_repeatable` tries."""
+
+
+class SeededRows:
+    """Wraps custom client data and seeds its `rows()`. All other attributes are those of the wrapped object."""
+
+    def __init__(self, data: ClientData, seed: int, part: str = "train") -> None:
+        self._data, self._key = data, rng.digest(seed, f"rows.{part}")
+        # These may be properties that draw random numbers, so they are read once, while the data are loaded.
+        self.test = getattr(data, "test", None)
+        own = getattr(data, "own_test", None) if part == "train" else None
+        self.own_test = None if own is None else SeededRows(own, seed, "test")
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "_data" or name.startswith("__"):  # Pickle looks for attributes before the object has any.
+            raise AttributeError(name)
+        return getattr(self._data, name)
+
+    def rows(self, clients: Integers, positions: Integers) -> Examples:
+        """Return examples as `ClientData.rows` does. Each example always gets the same random draws."""
+        examples, drew = self._gather(clients, positions)
+        if not drew:
+            return examples
+        x, y = np.array(examples.x), np.array(examples.y)
+        for (row, column), position in np.ndenumerate(positions):
+            with keyed(self._key, 1, int(clients[row]), int(position)):
+                one = self._data.rows(clients[row : row + 1], np.array([[position]]))
+            x[row, column], y[row, column] = one.x[0, 0], one.y[0, 0]
+        return Examples(x, y)
+
+    def batches(self, clients: Integers, positions: Integers, sizes: Integers, round: int, first: int) -> Examples:
+        """Return training batches, x (C, K * B, ...). Each batch gets random draws of its own.
+
+        `positions` (C, K, B) and `sizes` (C, K) describe the steps `first`, `first` + 1, ... of the clients (C,).
+        """
+        examples, drew = self._gather(clients, positions.reshape(len(clients), -1))
+        if not drew:
+            return examples
+        x, y, width = np.array(examples.x), np.array(examples.y), positions.shape[2]
+        for row, step in np.argwhere(sizes).tolist():
+            size = sizes[row, step]
+            with keyed(self._key, 2, round, int(clients[row]), first + step):
+                batch = self._data.rows(clients[row : row + 1], positions[row, step, :size][None])
+            padded, columns = np.minimum(np.arange(width), size - 1), slice(step * width, (step + 1) * width)
+            x[row, columns], y[row, columns] = batch.x[0, padded], batch.y[0, padded]
+        return Examples(x, y)
+
+    def _gather(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
+        """Call `rows()` once, and return the examples and whether it used a global generator."""
+        with keyed(self._key, 0):
+            before = _generator_states()
+            examples = self._data.rows(clients, positions)
+            return examples, _generator_states() != before
+
+    def check_repeatable(self, source: str) -> None:
+        """Reject data whose `rows()` uses randomness that fedsim cannot seed. `source` names the data in the error.
+
+        Raises
+        ------
+        ScenarioError : two identical calls return different examples, or `rows()` creates an unseeded generator.
+        """
+        remedy = "draw from the global generators (np.random, random, torch), which fedsim seeds for each batch"
+        counts = np.asarray(self._data.num_examples)
+        clients = np.unique(np.linspace(0, len(counts) - 1, _CHECKED).astype(np.int64))
+        clients = clients[counts[clients] > 0]
+        positions = np.zeros((len(clients), 1), np.int64)
+        try:
+            with no_unseeded():
+                # The first call may import torch, whose generator cannot be seeded before that.
+                _, one, other = (_content(self._gather(clients, positions)[0]) for _ in range(3))
+        except UnseededError as error:
+            raise ScenarioError(f"data.dataset: {source}: {told(error)}; in rows(), {remedy}") from error
+        except Exception:  # Training reports this error for the client that causes it.
+            return
+        if one != other:
+            raise ScenarioError(
+                f"data.dataset: {source}: rows() returns different examples for the same request, so the run could "
+                f"not be reproduced or resumed; do not keep a generator or a counter in the data, but {remedy}"
+            )
+
+
+def _content(examples: Examples) -> tuple[bytes, bytes]:
+    return np.asarray(examples.x).tobytes(), np.asarray(examples.y).tobytes()
+
+
+def _generator_states() -> tuple[Any, ...]:
+    legacy: Any = np.random.get_state()  # noqa: NPY002
+    generator = getattr(sys.modules.get("torch"), "default_generator", None)
+    torch_state = None if generator is None else generator.get_state().numpy().tobytes()
+    return random.getstate(), legacy[1].tobytes(), legacy[2:], torch_state
