@@ -1,36 +1,34 @@
-"""What the global model is worth to each client: on the client's own examples, as it is or after local epochs."""
+"""Per-client evaluation: the global model on each client's own examples, before and after local fine-tuning."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.evaluation import BATCH, Evaluator
-from fedsim.clients.training import Trainer
+from fedsim.clients.evaluation import BATCH, Chunks, Evaluator, Runner
 from fedsim.core import ClientData, Examples, LocalWork, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
-from fedsim.models import Model
 from fedsim.task import TaskMetric
-from fedsim.task.loss import Loss
+from fedsim.task.metric import Measured
 
 DECILES = 10
-"""Into how many groups clients are put by how likely they are there."""
+"""The number of groups into which clients are sorted by their participation probability."""
+PERSONAL_CHUNK = 16
+"""The least number of clients in a chunk of personal evaluation."""
 
 
 def own_part(data: ClientData) -> Any | None:
-    """Return each client's own test part, None where data have none; data of somebody's own may have `own_test`.
-
-    It has `num_examples` and `rows` as client data do.
-    """
+    """Return the clients' own test examples (`own_test`, with `num_examples` and `rows`), or None without any."""
     return getattr(data, "own_test", None)
 
 
 def judged_clients(counts: npt.NDArray[np.int64], wanted: int | None, seed: int) -> Ids:
-    """Return the clients that are judged, ascending: all who hold examples, or `wanted` of them drawn by key."""
+    """Return the clients to evaluate in ascending order: all that have examples, or a seeded sample of `wanted`."""
     able = np.flatnonzero(counts).astype(np.int64)
     if wanted is None or wanted >= len(able):
         return able
@@ -39,68 +37,86 @@ def judged_clients(counts: npt.NDArray[np.int64], wanted: int | None, seed: int)
 
 @dataclass(frozen=True)
 class ClientEvaluator:
-    """Judges models on the examples of `clients` (M,): on their own test parts, else on what they train on.
+    """Evaluates a model for each of `clients` (M,): on its own test examples if it has any, else on its training data.
 
-    `personal` is the local work after which a client is judged again, None for none. Draws nothing that training
-    draws, and changes nothing.
+    `metric` is the task's first metric. `personal` is the local training for personal evaluation, if any. In both
+    methods, `run` computes the chunks; by default they run in this process.
     """
 
     evaluator: Evaluator
-    data: ClientData
     metric: TaskMetric
     clients: Ids
-    model: Model
-    loss: Loss
-    seed: int
     personal: LocalWork | None = None
-    _trainers: list[Trainer] = field(default_factory=list, repr=False)
 
-    def evaluate(self, params: Parameters) -> Vector:
-        """Return the metric of one model (d + b,) for each client (M,)."""
-        found = self.evaluator.by_owner(params, self.metric, self._batches(self.clients))
-        return np.array([found[client] for client in self.clients.tolist()])
+    @property
+    def num_examples(self) -> int:
+        """The number of examples that one evaluation goes through."""
+        return int(_evaluated_data(self.evaluator).num_examples[self.clients].sum())
 
-    def personalised(self, params: Parameters, round: int) -> Vector:
-        """Return the metric of each client's own model (M,): the local work from the global model (d + b,), alone.
+    def evaluate(self, params: Parameters, run: Runner | None = None) -> Vector:
+        """Return the metric of a model (d + b,) for each client, (M,). A chunk is a batch of examples."""
+        job = partial(_evaluate_batches, params=params, clients=self.clients)
+        return self._values((run or self.evaluator.run)(job, -(-self.num_examples // BATCH)))
 
-        Batches and other draws have keys of their own; the rate is that of the round, of round 1 before it.
+    def personalized(self, params: Parameters, round: int, run: Runner | None = None) -> Vector:
+        """Fine-tune a model (d + b,) on each client, and return the metric of each client's own model, (M,).
+
+        The learning rate is that of `round`, or of round 1 before training starts. A chunk is a group of clients.
         """
-        trainer, found = self.trainer, list[float]()
-        size = trainer.layout.size
-        for lane in trainer.lanes(params, self.clients, max(1, round)):
+        assert self.personal is not None, "personal evaluation needs evaluate.personal_epochs"
+        # A chunk is a whole number of lanes, because the last bits of an update can depend on the rest of its lane.
+        lane = self.evaluator.personal_trainer(self.personal).group
+        size = lane * -(-PERSONAL_CHUNK // lane)
+        groups = np.split(self.clients, range(size, len(self.clients), size))
+        job = partial(_personalize_groups, params=params, groups=groups, work=self.personal, round=max(1, round))
+        return self._values((run or self.evaluator.run)(job, len(groups)))
+
+    def _values(self, parts: Iterable[tuple[int, Measured]]) -> Vector:
+        """Add up each client's measurements in order, and return its metric."""
+        whole: dict[int, Measured] = {}
+        for client, part in parts:
+            whole[client] = self.metric.add(whole[client], part) if client in whole else part
+        return np.array([self.metric.value(whole[client]) for client in self.clients.tolist()])
+
+
+def _evaluate_batches(evaluator: Evaluator, chunks: range, params: Parameters, clients: Ids) -> Chunks:
+    return evaluator.by_owner(params, _batches(_evaluated_data(evaluator), clients, chunks))
+
+
+def _personalize_groups(
+    evaluator: Evaluator, chunks: range, params: Parameters, groups: list[Ids], work: LocalWork, round: int
+) -> Chunks:
+    trainer, data, found = evaluator.personal_trainer(work), _evaluated_data(evaluator), []
+    params, size = evaluator.arrays.cached("model", params), trainer.layout.size
+    for number in chunks:
+        for lane in trainer.lanes(params, groups[number], round):
             for place, client in enumerate(lane.clients):
                 own = params.copy()
                 own[:size] += lane.deltas[place]
                 if lane.buffers is not None:
                     own[size:] = lane.buffers[place]
-                found += self.evaluator.by_owner(own, self.metric, self._batches(np.array([client]))).values()
-        return np.array(found)
+                found += evaluator.by_owner(own, _batches(data, np.array([client])), check=False).results
+    return Chunks(found)  # Generators and buffers are reset for each client, so the chunks are independent.
 
-    @property
-    def trainer(self) -> Trainer:
-        """What trains for `personalised`; made once."""
-        assert self.personal is not None, "asked for only where there is local work"
-        if not self._trainers:
-            seed = rng.digest(self.seed, "evaluate.personal") >> 65  # 63 bits, as a scenario's own seed has
-            self._trainers.append(Trainer(self.model, self.personal, self.data, seed, loss=self.loss))
-        return self._trainers[0]
 
-    def _batches(self, clients: Ids) -> Iterator[tuple[Examples, Ids]]:
-        """Yield the examples of clients, one client after the other, with their owners."""
-        judged = own_part(self.data) or self.data
-        counts = judged.num_examples[clients]
-        owners = np.repeat(clients, counts)
-        # 0, 1, ... for each client anew
-        places = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
-        for first in range(0, len(owners), BATCH):
-            whose = owners[first : first + BATCH]
-            yield _gathered(judged, whose, places[first : first + BATCH]), whose
+def _evaluated_data(evaluator: Evaluator) -> Any:
+    return own_part(evaluator.data) or evaluator.data
+
+
+def _batches(data: Any, clients: Ids, chunks: range | None = None) -> Iterator[tuple[Examples, Ids]]:
+    """Cut the clients' examples into batches, and yield those numbered in `chunks` (or all) with their owners."""
+    counts = data.num_examples[clients]
+    owners = np.repeat(clients, counts)
+    places = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)  # 0, 1, ... for each client
+    for number in range(-(-len(owners) // BATCH)) if chunks is None else chunks:
+        batch = slice(number * BATCH, (number + 1) * BATCH)
+        yield _gathered(data, owners[batch], places[batch]), owners[batch]
 
 
 def _gathered(data: Any, whose: Ids, places: Ids) -> Examples:
-    """Return examples by client and place, (B,) each, a client's places being consecutive.
+    """Return examples by client and position, (B,) each. The positions of a client are consecutive.
 
-    Asked for client by client where few rows beyond a client's last are made in vain, else one by one.
+    They are fetched as one padded row per client, unless most of that would be padding.
     """
     clients, heads, counts = np.unique(whose, return_index=True, return_counts=True)
     width = int(counts.max())
@@ -113,15 +129,15 @@ def _gathered(data: Any, whose: Ids, places: Ids) -> Examples:
 
 
 def personal_work(work: LocalWork, epochs: int) -> LocalWork:
-    """Return the client's own local work, so many epochs long, with batches drawn afresh and nothing clipped."""
+    """Return the run's local training with `epochs` epochs, without carried batches and without update clipping."""
     return replace(work, local_steps=None, local_epochs=epochs, carry_batches=False, clip_update=None)
 
 
 def spread(name: str, values: Vector, better: str | None) -> dict[str, float]:
-    """Return how a metric is spread over clients (M,); who has no value (NaN) is left out.
+    """Summarize the distribution of a metric over clients (M,), ignoring NaN.
 
-    `sd` has denominator M, quantiles are interpolated, `worst_decile` is the mean over the worst tenth of the clients,
-    rounded up: those with the highest values where lower is better.
+    `sd` has denominator M, and quantiles are interpolated. `worst_decile` is the mean over the worst tenth of the
+    clients, rounded up; if lower is better, these have the highest values.
 
     >>> found = spread("client_accuracy", np.arange(20) / 20, "higher")
     >>> [f"{found['client_accuracy_' + key]:.3f}" for key in ("mean", "q10", "q50", "q90", "worst_decile")]
@@ -138,9 +154,9 @@ def spread(name: str, values: Vector, better: str | None) -> dict[str, float]:
 
 
 def by_presence(name: str, values: Vector, probabilities: Vector) -> dict[str, float]:
-    """Return the mean of a metric over each tenth of clients (M,), `p1` those who are there least.
+    """Return the mean of a metric (M,) for each decile of participation probability; `p1` is the lowest.
 
-    Clients of one probability are taken by id, so that tenths are of one size, to within one client.
+    Ties are broken by client id, so that the sizes of the deciles differ by at most one.
 
     >>> found = by_presence("client_accuracy", np.arange(10) / 10, np.arange(10, 0, -1) / 10)
     >>> found["client_accuracy_p1"], found["client_accuracy_p10"]

@@ -1,4 +1,4 @@
-"""Training that may fail, client by client: who delivers, lane by lane; who does not, and why."""
+"""Trains clients lane by lane, checks their updates, and isolates the clients that fail."""
 
 from __future__ import annotations
 
@@ -16,27 +16,29 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.clients import gpu
 from fedsim.clients.custom.kernel import Carried
 from fedsim.clients.deadline import ClientTimeoutError, deadline
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
-from fedsim.core import CapacityError, Failure
+from fedsim.core import Failure
 from fedsim.core.client_hooks import Given
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.plugins.errors import ForeignError, place_of_error
 from fedsim.plugins.errors import told as one_line
 
 Faults = Callable[[int, Ids], Mapping[Any, npt.NDArray[np.bool_]]]
-"""Injected events of a round: kind -> who is struck; crash and message_loss deliver nothing, nan a poisoned delta."""
+"""Returns the injected faults of a round as a mask by kind. `crash` and `message_loss` lose the update; `nan` corrupts
+it."""
 
 
 TOLD, TELLING = "told.", "telling."
-"""Statistics of what clients of foreign work tell: the sum over those who do, and how many these are."""
+"""Prefixes of the statistics for a metric of custom training: its sum, and the number of clients that report it."""
 
 
 @dataclass(frozen=True)
 class Delivered:
-    """What a round of training came to beside its lanes: who failed, sums over those who did not, and the time."""
+    """The failures of a round, the statistics of the clients that delivered, and the time spent training."""
 
     failures: tuple[Failure, ...]
     statistics: dict[str, float]
@@ -47,9 +49,9 @@ class Delivered:
 class Delivery:
     """One round of training for some clients.
 
-    A client that raises, takes longer than `timeout_s` or delivers something not finite is named among the failures
-    and comes in no lane; those `struck` are there from the start and are not trained. `given` tells what a lane's
-    clients train with beside the model.
+    A client that raises an error, takes longer than `timeout_s` or delivers values that are not finite is reported as
+    a failure and removed from its lane. The clients in `struck` have already failed and are not trained. For `kept`,
+    `foreign`, `given` and `buffers`, see `Trainer.lanes`.
     """
 
     trainer: Trainer
@@ -69,34 +71,34 @@ class Delivery:
 
     @cached_property
     def alive(self) -> Ids:
-        """The clients that are trained: those whom nothing strikes before they deliver."""
+        """The clients that are trained: those that have not failed already or by an injected fault."""
         self._failures += self.struck
         gone = [failure.client for failure in self.struck]
         alive = np.setdiff1d(self.clients, gone) if gone else self.clients
         if self.faults is not None and len(alive):
-            alive, self._poisoned = self._strike(self.faults, alive)
+            alive, self._poisoned = self._inject(self.faults, alive)
         return alive
 
     def run(self, take: Callable[[LaneResult], None], lanes: Iterator[LaneResult] | None = None) -> Delivered:
-        """Train; hand on every lane that comes through as it comes, clients ascending.
+        """Train the clients, and call `take` with each checked lane in ascending order of clients.
 
-        `lanes` are those of `alive`, where they are trained together with others.
+        Pass `lanes` if the clients in `alive` are trained elsewhere, together with those of other nodes.
         """
         trained, train_s = self._trained(self.alive, lanes), 0.0
         while True:
-            began = perf_counter()  # lanes train inside `next`; what `take` does is not counted
+            began = perf_counter()  # Lanes train inside `next`, so this leaves out the time of `take`.
             lane = next(trained, None)
             train_s += perf_counter() - began
             if lane is None:
                 break
-            good = self._gate(lane, self._poisoned)
+            good = self._check(lane, self._poisoned)
             if len(good.clients):
                 take(good)
         self._failures.sort(key=lambda failure: failure.client)
         return Delivered(tuple(self._failures), dict(self._statistics), train_s)
 
-    def _strike(self, faults: Faults, clients: Ids) -> tuple[Ids, Ids]:
-        """Take out those whom an injected fault strikes before they deliver; return the rest and the poisoned."""
+    def _inject(self, faults: Faults, clients: Ids) -> tuple[Ids, Ids]:
+        """Record the injected faults. Return the clients that still train, and those whose update becomes NaN."""
         struck = faults(self.round, clients)
         alive = np.ones(len(clients), bool)
         for kind in ("crash", "message_loss"):
@@ -106,16 +108,18 @@ class Delivery:
         return clients[alive], clients[alive & struck["nan"]]
 
     def _trained(self, clients: Ids, ready: Iterator[LaneResult] | None) -> Iterator[LaneResult]:
-        """Train lane by lane. When one raises or takes too long, its clients are tried one by one, so that the culprit
-        is named; then the others train on as if it had never been invited.
-        """  # noqa: D205
+        """Train lane by lane.
+
+        If a lane raises an error or times out, its clients are tried one at a time to find those that fail. The others
+        then train as if these had not been selected.
+        """
         pending = [clients]
         while pending:
             group = pending.pop(0)
             done = 0
             try:
                 lanes = self._lanes_of(group) if ready is None else ready
-                ready = None  # a generator that has raised is over: lanes are made anew
+                ready = None  # A generator that has raised cannot continue, so a retry trains new lanes.
                 while True:
                     with nullcontext() if self.timeout_s is None else deadline(self._limit(len(group) - done)):
                         lane = next(lanes, None)
@@ -123,44 +127,41 @@ class Delivery:
                         break
                     yield lane
                     done += len(lane.clients)
-            except CapacityError:
-                # no client is to blame where memory is short
-                raise
             except Exception as error:
-                rest = group[done:]  # the lanes before have been handed on
-                if self.foreign is not None:  # its work trains one by one: the first of those left is to blame
+                _raise_if_fatal(error)
+                rest = group[done:]  # The earlier lanes have been yielded.
+                if self.foreign is not None:  # Custom training runs one client at a time, so the next one failed.
                     self._failures.append(_failure(int(rest[0]), error))
                     pending = [rest[1:], *pending]
                     continue
                 if len(rest) == 1:
                     self._failures.append(_failure(int(rest[0]), error))
                     continue
-                # a trial changes nothing: what clients draw is keyed
+                # A trial has no side effects, because all randomness is keyed.
                 sound = [client for client in rest if self._trains(client)]
                 again = np.array(sound, np.int64)
-                # when each can train alone and all together cannot, they train one by one
+                # If the clients only fail together, they train one at a time.
                 pending = [*([again] if len(sound) < len(rest) else np.split(rest, len(rest))), *pending]
 
     def _limit(self, left: int) -> float:
         """Return how long the next lane may take."""
-        assert self.timeout_s is not None, "asked only where there is a limit for a client"
-        return self.timeout_s * max(1, min(left, self.trainer.group))  # a lane has the time of all its clients
+        assert self.timeout_s is not None, "only called with client.timeout_s"
+        return self.timeout_s * max(1, min(left, self.trainer.group))  # A lane gets the time of all its clients.
 
     def _trains(self, client: int) -> bool:
-        """Train one client for nothing; return whether it can, and note the failure when it cannot."""
+        """Train one client as a trial. Return whether it succeeds, and record the failure if not."""
         try:
             with deadline(self.timeout_s):
                 for _ in self._lanes_of(np.array([client], np.int64)):
                     continue
-        except CapacityError:
-            raise
         except Exception as error:
+            _raise_if_fatal(error)
             self._failures.append(_failure(client, error))
             return False
         return True
 
     def _lanes_of(self, group: Ids) -> Iterator[LaneResult]:
-        """Train a group from the common start, or from its clients' own starts, optimisers and buffers as they were."""
+        """Train some of the clients, each with its own starting point, optimizer state and buffers if it has any."""
         beside: dict[str, Any] = {"given": self.given, "foreign": self.foreign}
         beside = {name: one for name, one in beside.items() if one is not None}
         if self.params.ndim == 1 and self.kept is None and self.buffers is None:
@@ -172,8 +173,8 @@ class Delivery:
         kept = None if self.kept is None else self.kept[places]
         return self.trainer.lanes(starts, group, self.round, kept, **beside)
 
-    def _gate(self, lane: LaneResult, poisoned: Ids | None) -> LaneResult:
-        """Let through only finite deltas of the right length, and count what came through."""
+    def _check(self, lane: LaneResult, poisoned: Ids | None) -> LaneResult:
+        """Keep only the finite updates of the right length, and add them to the statistics."""
         deltas, size = lane.deltas, self.trainer.layout.size
         if deltas.shape != (len(lane.clients), size):
             text = f"delta of shape {deltas.shape[1:]}, expected ({size},)"
@@ -181,8 +182,9 @@ class Delivery:
             return lane.at(np.zeros(0, np.int64))
         if poisoned is not None:
             deltas[np.isin(lane.clients, poisoned)] = np.nan
-        # float64 holds the square of any float32, so that a sum is finite exactly where its delta is
-        squares = np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64)
+        # float64 holds the square of any float32, so a squared norm is finite if and only if the update is.
+        # From a GPU only these C numbers are downloaded.
+        squares = np.asarray(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64))
         square = float(squares.sum())
         if lane.buffers is not None or not isfinite(square):
             lane, squares = self._finite(lane, squares)
@@ -200,7 +202,7 @@ class Delivery:
         return lane
 
     def _finite(self, lane: LaneResult, squares: Vector) -> tuple[LaneResult, Vector]:
-        """Return the clients whose deltas and buffers are finite; the others have failed."""
+        """Return the part of a lane whose updates and buffers are finite, and record the others as failures."""
         finite = np.isfinite(squares)
         if lane.buffers is not None:
             finite &= np.isfinite(lane.buffers).all(axis=1)
@@ -210,12 +212,12 @@ class Delivery:
             moved = lane.deltas[place]
             if lane.buffers is not None:
                 moved = np.concatenate([moved, lane.buffers[place]])
-            self._failures.append(Failure(int(lane.clients[place]), "non-finite", self._where(moved)))
+            self._failures.append(Failure(int(lane.clients[place]), "non-finite", self._locate(np.asarray(moved))))
         kept = np.flatnonzero(finite)
         return lane.at(kept), squares[kept]
 
-    def _where(self, delta: npt.NDArray[np.float32]) -> str:
-        """Say which tensor of a delta is not finite, where first, and how many entries."""
+    def _locate(self, delta: npt.NDArray[np.float32]) -> str:
+        """Describe how many entries of an update are not finite, and where the first one is."""
         layout = self.trainer.layout
         names, offsets = layout.names + layout.buffers.names, (0, *accumulate(layout.sizes + layout.buffers.sizes))
         bad = np.flatnonzero(~np.isfinite(delta))
@@ -225,8 +227,16 @@ class Delivery:
         return f"{len(bad)} of {len(delta)} entries not finite, the first in {names[tensor]} at {inside}"
 
 
+def _raise_if_fatal(error: Exception) -> None:
+    """Raise an error that is not the fault of a client, such as running out of GPU memory."""
+    if isinstance(error, gpu.FATAL):
+        raise error
+    if clear := gpu.explain(error, "while training"):
+        raise clear from error
+
+
 def _failure(client: int, error: Exception) -> Failure:
-    """Return the failure of a client that raised: in one line with the user's own file and line, then the traceback."""
+    """Describe a client's error: one line with the user's file and line number, followed by the traceback."""
     if isinstance(error, ClientTimeoutError):
         return Failure(int(client), "timeout", str(error))
     trace = "".join(traceback.format_exception(error)).strip()

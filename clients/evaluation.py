@@ -1,18 +1,29 @@
-"""How good a global model is: on the held-out examples, or by the objective itself where that is known."""
+"""Evaluation of a model: on the test set, or by the exact objective of a quadratic problem.
+
+An evaluation is a `Job` that consists of a fixed sequence of chunks, such as the batches of the test set. Chunks can
+run on any host. Their results are combined in order, so the outcome does not depend on the number of hosts.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from copy import copy
+from dataclasses import dataclass
+from functools import partial, reduce
 from itertools import pairwise
+from typing import Any
 
 import numpy as np
 import torch
+from torch import Tensor
 
-from fedsim.clients.kernels.feed import fresh
+from fedsim.clients import gpu
+from fedsim.clients.device import ArrayDevice
+from fedsim.clients.kernels.feed import fresh, shared
 from fedsim.clients.numerics import pin
-from fedsim.core import ClientData, Examples, ScenarioError, Targets, rng
+from fedsim.clients.training import Trainer
+from fedsim.core import ClientData, Examples, FedsimError, LocalWork, ScenarioError, Targets, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.data import QuadraticData
 from fedsim.models import Model
@@ -20,61 +31,90 @@ from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import Held
 from fedsim.models.modules.building import build, layout, trained
 from fedsim.models.modules.output_check import called, refuse_counting, usable
+from fedsim.plugins.errors import failed, place_of_error
 from fedsim.plugins.randomness import no_unseeded
 from fedsim.task import LearningTask
-from fedsim.task.metric import Measured, TaskMetric
+from fedsim.task.metric import Measured
 
 BATCH = 512
-"""Examples evaluated at a time; a constant, as it can move the last bit of the loss."""
+"""The number of examples in an evaluation batch. It is a constant because it affects the last bit of the loss."""
 _KEY = 1
 
 
-class Evaluator:
-    """Evaluates parameters of one model; draws nothing and changes nothing.
+@dataclass(frozen=True)
+class Chunks:
+    """The results of some consecutive chunks of a job.
 
-    With a held-out split: `loss`, the mean over its examples, and the metrics of the task. On quadratics: `loss`
-    sum_i a_i f_i(w) and `distance` ||w - w*||, w* being the optimum for the objective weights a_i.
+    `independent` is False if a chunk could have affected the next: the model drew random numbers or changed its
+    buffers. Such a job gives its proper result only if all chunks run in one call.
+    """
+
+    results: list[Any]
+    independent: bool = True
+
+
+Job = Callable[["Evaluator", range], Chunks]
+"""Computes some chunks of an evaluation with the evaluator of the process that runs it. It must be picklable."""
+Runner = Callable[[Job, int], list[Any]]
+"""Runs a job with a given number of chunks, here or on hosts, and returns the results in order."""
+
+
+class Evaluator:
+    """Evaluates parameters of one model, without side effects on training.
+
+    With a test set it reports `loss`, the mean over the examples, and the task's metrics. On a quadratic problem it
+    reports `loss` = sum_i a_i f_i(w) and `distance` = ||w - w*||, where w* is the optimum for the `weights` a_i.
+
+    Parameters
+    ----------
+    device : the device's name, or the host's `ArrayDevice`, so that training and evaluation share the model's upload.
 
     Raises
     ------
-    ScenarioError : the data holds out no examples.
+    ScenarioError : the data has no test set.
     """
 
     def __init__(
         self,
         config: Model,
         data: ClientData,
-        weights: Vector,
-        device: str = "cpu",
+        weights: Vector | None = None,
+        device: str | ArrayDevice = "cpu",
         task: LearningTask | None = None,
         seed: int = 0,
     ) -> None:
-        pin(device)
-        self._device = torch.device(device)
-        self._quadratic = Objective(data, weights) if isinstance(data, QuadraticData) else None
-        if self._quadratic is not None:
+        self.arrays = ArrayDevice(device) if isinstance(device, str) else device
+        self._device = self.arrays.device
+        pin(str(self._device))
+        self.data, self._config, self._seed = data, config, seed
+        self._quadratic = None
+        if isinstance(data, QuadraticData):
+            assert weights is not None, "the objective of a quadratic problem depends on the clients' weights"
+            self._quadratic = Objective(data, weights)
             return
         if data.test is None or not len(data.test):
             raise ScenarioError("data: no examples are held out, so the global model cannot be evaluated")
         self._test = data.test
         targets = Targets.of(data)
-        learnt = (task or LearningTask()).filled(targets)
-        assert learnt.loss is not None
-        self._loss, self._metrics = learnt.loss, learnt.metrics or ()
+        filled = (task or LearningTask()).filled(targets)
+        assert filled.loss is not None
+        self._loss, self._metrics = filled.loss, filled.metrics or ()
         module = build(config, data.input_shape, self._loss.outputs(targets), seed, tokens=targets.integers)
         self._module, self._name = module.to(self._device).eval(), called(config, module)
-        self._layout, self._seed = layout(self._module, config.buffer_mode), seed
-        self._own = config.brought or self._loss.brought  # which may draw
+        self._layout = layout(self._module, config.buffer_mode)
+        self._custom = config.brought or self._loss.brought  # Only user code can draw random numbers in eval mode.
         self._held = Held.of(self._module, config.buffer_mode) if config.brought else None
+        self._resident: dict[int, tuple[Tensor, Tensor]] = {}
+        self._personal: tuple[LocalWork, Trainer] | None = None
 
     def try_out(self) -> None:
-        """Refuse a model whose outputs the loss cannot compare with the targets, by two test examples that differ.
+        """Check on two test examples that the loss can compare the model's outputs with the targets.
 
         Raises
         ------
-        ScenarioError : with what the loss says.
+        ScenarioError : it cannot, or the loss of one example depends on the other.
         """
-        # with equal targets it would not show that a loss mixes up the examples
+        # The targets must differ, or a loss that mixes up the examples would go unnoticed.
         others = (self._test.y != self._test.y[0]).reshape(len(self._test), -1).any(1)
         two = [0, int(others.argmax()) or min(1, len(self._test) - 1)]
         x, y = (fresh(array[two], self._device) for array in (self._test.x, self._test.y))
@@ -104,68 +144,123 @@ class Evaluator:
                 f"shape {tuple(output.shape)} broadcast over targets of shape {tuple(y.shape)}?"
             )
 
-    def evaluate(self, params: Parameters) -> dict[str, float]:
-        """Return the metrics of a model (d + b,), its module in eval mode."""
+    def evaluate(self, params: Parameters, run: Runner | None = None) -> dict[str, float]:
+        """Return the metrics of a model (d + b,) in eval mode. `run` computes the batches; by default `self.run`."""
         if self._quadratic is not None:
             return self._quadratic.evaluate(params)
-        with self._holding(params):
-            # added up on the device, so that no batch waits for it
-            loss = torch.zeros((), dtype=torch.float64, device=self._device)
-            whole: list[Measured] = []
-            for first in range(0, len(self._test), BATCH):
-                y = fresh(self._test.y[first : first + BATCH], self._device)
-                output = self._module(fresh(self._test.x[first : first + BATCH], self._device))
-                loss += self._loss.of(output, y).double().sum()
-                read = self._loss.read(output, y)
-                batch = [metric.measure(*read) for metric in self._metrics]
-                whole = [m.add(a, b) for m, a, b in zip(self._metrics, whole, batch, strict=True)] if whole else batch
-        found = {metric.name: metric.value(sums) for metric, sums in zip(self._metrics, whole, strict=True)}
-        return {"loss": loss.item() / len(self._test), **found}
+        batches = (run or self.run)(partial(Evaluator._test_batches, params=params), -(-len(self._test) // BATCH))
+        total = 0.0
+        for loss, _ in batches:  # The built-in `sum` rounds differently in different versions of Python.
+            total += loss
+        found = {"loss": total / len(self._test)}
+        for place, metric in enumerate(self._metrics):
+            found[metric.name] = metric.value(reduce(metric.add, (measured[place] for _, measured in batches)))
+        return found
+
+    def run(self, job: Job, count: int) -> list[Any]:
+        """Run all chunks of a job in this process; see `Runner`."""
+        return job(self, range(count)).results
+
+    def run_on_host(self, job: Job, chunks: range) -> Chunks:
+        """Run some chunks of a job, and convert errors to those that the driver can report.
+
+        Raises
+        ------
+        CapacityError, ScenarioError : the GPU is out of memory, or an operation has no deterministic kernel.
+        ForeignError : user code raised an error.
+        """
+        try:
+            with gpu.explained("while evaluating"):
+                return job(self, chunks)
+        except FedsimError:
+            raise
+        except Exception as error:
+            if not place_of_error(error):
+                raise
+            raise failed("evaluation", error) from error
 
     def among(self, weights: Vector) -> Evaluator:
-        """Return what judges a model of some clients, by the weights (N,) of all: of quadratics, by their objective."""
+        """Return the evaluator for a cluster with the client `weights` (N,). Only quadratic objectives use them."""
         if self._quadratic is None:
             return self
-        other = copy(self)  # shallow: the data stay shared
+        other = copy(self)  # A shallow copy shares the data.
         other._quadratic = Objective(self._quadratic.data, weights)
         return other
 
-    def by_owner(
-        self, params: Parameters, metric: TaskMetric, batches: Iterable[tuple[Examples, Ids]]
-    ) -> dict[int, float]:
-        """Return one metric of a model (d + b,) for each owner of examples, in one pass over all of them.
+    def by_owner(self, params: Parameters, batches: Iterable[tuple[Examples, Ids]], *, check: bool = True) -> Chunks:
+        """Measure the task's first metric on batches of examples (B,), each given with the clients (B,) that own them.
 
-        `batches` are examples (B,) beside their owners (B,); what an owner's parts come to is added up.
+        The results are pairs of a client and its measurement; a client that spans batches appears more than once.
+        `check=False` skips the test of whether the batches were independent.
         """
-        whole: dict[int, Measured] = {}
-        with self._holding(params):
+        found: list[tuple[int, Measured]] = []
+        with self._holding(params) as independent:
             for examples, owners in batches:
                 y = fresh(examples.y, self._device)
                 output = self._module(fresh(examples.x, self._device))
                 cuts = [0, *(np.flatnonzero(np.diff(owners)) + 1).tolist(), len(owners)]
                 for first, last in pairwise(cuts):
-                    part = metric.measure(*self._loss.read(output[first:last], y[first:last]))
-                    owner = int(owners[first])
-                    # an owner may go on in the next batch
-                    whole[owner] = metric.add(whole[owner], part) if owner in whole else part
-        return {owner: metric.value(sums) for owner, sums in whole.items()}
+                    read = self._loss.read(output[first:last], y[first:last])
+                    found.append((int(owners[first]), self._metrics[0].measure(*read)))
+            return Chunks(found, check and independent())
+
+    def personal_trainer(self, work: LocalWork) -> Trainer:
+        """Return the trainer that fine-tunes the model for personal evaluation. Its seed differs from the run's."""
+        if self._personal is None or self._personal[0] != work:
+            seed = rng.digest(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
+            self._personal = work, Trainer(self._config, work, self.data, seed, str(self._device), self._loss)
+        return self._personal[1]
+
+    def _test_batches(self, chunks: range, params: Parameters) -> Chunks:
+        """Return the summed loss and the metrics' measurements for each of some test batches; see `Job`."""
+        losses, measured = [], []
+        with self._holding(params) as independent:
+            for number in chunks:
+                x, y = self._test_batch(number)
+                output = self._module(x)
+                losses.append(self._loss.of(output, y).double().sum())
+                read = self._loss.read(output, y)
+                measured.append([metric.measure(*read) for metric in self._metrics])
+            return Chunks([*zip(torch.stack(losses).tolist(), measured, strict=True)], independent())
+
+    def _test_batch(self, number: int) -> tuple[Tensor, Tensor]:
+        """Return a batch of the test set in new tensors. It stays on a GPU for later evaluations if there is room."""
+        if number not in self._resident:
+            x, y = (array[number * BATCH : (number + 1) * BATCH] for array in (self._test.x, self._test.y))
+            batch = fresh(x, self._device), fresh(y, self._device)
+            if not self.arrays.has_room(0):  # The batch is already allocated.
+                return batch
+            self._resident[number] = batch
+        features, targets = self._resident[number]
+        return features.clone(), targets.clone()  # A custom model may modify its input.
 
     @contextmanager
-    def _holding(self, params: Parameters) -> Iterator[None]:
-        """Have the module hold a model (d + b,) for a while, without gradients, its draws keyed and nobody else's."""
-        with torch.no_grad(), generators.kept(self._device) if self._own else nullcontext():
-            if self._own:
-                generators.turn(rng.digest(self._seed, "draws"), self._device)
+    def _holding(self, params: Parameters) -> Iterator[Callable[[], bool]]:
+        """Load a model (d + b,) into the module, turn off gradients, and key the global random generators.
+
+        Yields a function that returns whether generators and buffers are still as they were at the start.
+        """
+        key = rng.digest(self._seed, "draws")
+        with torch.no_grad(), generators.kept(self._device) if self._custom else nullcontext():
+            if self._custom:
+                generators.turn(key, self._device)
+            flat = shared(self.arrays.cached("model", params), self._device)
+            *parts, buffers = flat.split([*self._layout.sizes, len(flat) - self._layout.size])
             if self._held is not None:
-                self._held.load(fresh(params[self._layout.size :], self._device))
-            parts = self._layout.views(np.ascontiguousarray(params))
-            for weight, part in zip(trained(self._module), parts.values(), strict=True):
-                weight.copy_(fresh(part, self._device))
-            yield
+                self._held.load(buffers)
+            for weight, part in zip(trained(self._module), parts, strict=True):
+                weight.copy_(part.view(weight.shape))
+
+            def unchanged() -> bool:
+                if self._custom and generators.drawn_since(key, self._device):
+                    return False
+                return self._held is None or not self._held.moved(buffers)
+
+            yield unchanged
 
 
 def reported(found: Mapping[str, float]) -> dict[str, float]:
-    """Return what an evaluation found by the names under which a run reports it.
+    """Rename the results of an evaluation to the metric names that a run reports.
 
     >>> reported({"loss": 0.5, "r2": 0.9}), reported({"loss": 0.5, "distance": 2.0})
     ({'test_loss': 0.5, 'test_r2': 0.9}, {'test_loss': 0.5, 'distance': 2.0})

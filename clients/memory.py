@@ -1,7 +1,10 @@
-"""Client memories h_i of one node: the last delta of every client seen, kept where the clients live.
+"""The stored vectors of one node's clients, such as each client's last update h_i.
 
-A round's writes go to free rows first and stay *pending*: a message for a later round commits them, a second message
-for the same round discards them and reads the old memories. So a repeated call cannot count twice.
+Writes are transactional. They go to free rows and stay *pending* until a task for a later round commits them. A second
+task for the same round discards them and reads the old rows, so a repeated call cannot count twice.
+
+Rows are allocated in blocks. A block lies on the host's GPU while there is room, and otherwise in RAM or in a
+memory-mapped file. Rows are always read onto the host's device, so where a block lies does not change any result.
 """
 
 from __future__ import annotations
@@ -9,35 +12,36 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from mmap import MAP_PRIVATE, mmap
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.clients.device import CPU, Array, ArrayDevice
 from fedsim.clients.formats import Format, Ids, MemoryType, Rows
 
 BLOCK_BYTES, BLOCK_ROWS = 16 * 2**20, 4096
-"""Memories grow by blocks of this size, or of this many rows where rows are small."""
+"""A block has this many bytes, or this many rows if rows are small."""
 Slots = list[int]
 Places = dict[int, int]
-"""Which slot holds the row of which client."""
+"""Maps a client to the slot that holds its row."""
 
 
 def _ascending(places: Places) -> tuple[Ids, Slots]:
-    """Return the clients that have a row, ascending, and their slots."""
+    """Return the clients that have a row, in ascending order, and their slots."""
     clients = sorted(places)
     return np.array(clients, np.int64), [places[client] for client in clients]
 
 
 class Memory:
-    """The memories of one node's clients; only clients that have been seen take space.
+    """One stored vector for each client of a node. Only clients that have taken part use space.
 
     Parameters
     ----------
-    size : number of parameters d.
-    dtype : float32, bfloat16 at half the space, or int8 at a quarter.
-    path : a file to map instead of anonymous memory (`tier: disk`); None keeps rows in memory.
-    seed, name : what the rounding of int8 is drawn for, beside round, client and coordinate.
+    size : the length d of a vector.
+    dtype : float32, bfloat16 (half the space) or int8 (a quarter).
+    path : a file to map for rows that are not on a GPU (`tier: disk`); None keeps them in RAM.
+    seed, name : key the stochastic rounding of int8, together with round, client and coordinate.
+    device : the device on which rows are returned, and kept while they fit.
     """
 
     def __init__(
@@ -48,13 +52,15 @@ class Memory:
         *,
         seed: int = 0,
         name: str = "delta",
+        device: ArrayDevice = CPU,
     ) -> None:
         self.size = size
         self.path = path
+        self._device = device
         self._format = Format(dtype, size, seed, name)
-        self._exact = dtype == "float32"
         self._rows_per_block = min(BLOCK_ROWS, max(1, BLOCK_BYTES // max(1, self._format.row_bytes)))
-        self._blocks: list[npt.NDArray[Any]] = []
+        self._blocks: list[Array] = []
+        self._host_blocks = 0
         self._free: list[int] = []
         self._known: Places = {}
         self._pending: Places = {}
@@ -62,16 +68,25 @@ class Memory:
 
     @property
     def num_clients(self) -> int:
-        """Clients seen in committed rounds."""
+        """The number of clients with a committed row."""
         return len(self._known)
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all rows, pending and free ones included."""
-        return len(self._blocks) * self._rows_per_block * self._format.row_bytes
+        """The bytes of all rows, including pending and free ones."""
+        return len(self._blocks) * self._block_bytes
+
+    @property
+    def gpu_nbytes(self) -> int:
+        """The part of `nbytes` that lies on a GPU."""
+        return (len(self._blocks) - self._host_blocks) * self._block_bytes
+
+    @property
+    def _block_bytes(self) -> int:
+        return self._rows_per_block * self._format.row_bytes
 
     def open(self, round: int) -> None:
-        """Start writing `round`: commit what an earlier round left, discard what this round left before."""
+        """Start writing `round`: commit the writes of an earlier round, or discard those of an earlier attempt."""
         if round == self._round:
             self._free += self._pending.values()
             self._pending = {}
@@ -80,136 +95,137 @@ class Memory:
             self._round = round
 
     def commit(self) -> None:
-        """Make the pending writes the memories."""
+        """Make the pending writes permanent."""
         self._free += [self._known[client] for client in self._pending if client in self._known]
         self._known |= self._pending
         self._pending = {}
 
     def stored(self, clients: Ids, deltas: Rows) -> Rows:
-        """Return the clients' deltas as the memory will hold them."""
-        return deltas if self._exact else self._format.rounded(deltas, clients, self._round)
+        """Return the clients' vectors (k, d) as they will be read back, that is, rounded to the number format."""
+        return self._format.rounded(deltas, clients, self._round)
 
     def read(self, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
-        """Return the places (into `clients`) of those with a memory, and their rows (k, d), as committed."""
+        """Return the positions in `clients` of those that have a committed row, and a copy of these rows (k, d)."""
         slots = {place: self._known[client] for place, client in enumerate(clients.tolist()) if client in self._known}
-        rows = self._rows([*slots.values()])
-        return np.array([*slots], np.int64), rows if self._exact else self._format.decode(rows)
+        return np.array([*slots], np.int64), self._format.decode(self._device.put(self._rows([*slots.values()])))
 
     def write(self, clients: Ids, deltas: Rows) -> None:
-        """Note the clients' deltas (k, d) as pending for the open round."""
-        places = self._keep(clients, deltas if self._exact else self._format.encode(deltas, clients, self._round))
+        """Store the clients' vectors (k, d) as pending writes of the open round."""
+        places = self._keep(clients, self._format.encode(deltas, clients, self._round))
         self._free += [self._pending[client] for client in places if client in self._pending]
         self._pending |= places
 
-    def _keep(self, clients: Ids, stored: npt.NDArray[Any]) -> Places:
-        """Put clients' rows into free slots, and return where they are."""
+    def _keep(self, clients: Ids, stored: Array) -> Places:
+        """Copy encoded rows into free slots, and return the slot of each client."""
         while len(self._free) < len(stored):
             self._grow()
         first = len(self._free) - len(stored)
         slots = self._free[first:][::-1]
         del self._free[first:]
-        if len(self._blocks) == 1:  # one call moves them all
+        if len(self._blocks) == 1:  # One call copies all rows.
             self._blocks[0][slots] = stored
         else:
             for slot, row in zip(slots, stored, strict=True):
-                self._row(slot)[:] = row
+                self._blocks[slot // self._rows_per_block][slot % self._rows_per_block] = row
         return dict(zip(clients.tolist(), slots, strict=True))
 
-    def _rows(self, slots: Slots) -> npt.NDArray[Any]:
-        """Return a copy of the rows in some slots."""
-        if len(self._blocks) == 1:  # one call moves them all
-            short: npt.NDArray[Any] = self._blocks[0][slots]
-            return short
-        rows = np.empty((len(slots), self._format.width), self._format.kind)
-        for place, slot in enumerate(slots):
-            rows[place] = self._row(slot)
-        return rows
+    def _rows(self, slots: Slots) -> Array:
+        """Return a copy of the encoded rows in some slots."""
+        if not slots:
+            return np.empty((0, self._format.width), self._format.kind)
+        if len(self._blocks) == 1:  # One call copies all rows.
+            rows: Array = self._blocks[0][slots]
+            return rows
+        return np.stack([self._row(slot) for slot in slots])
 
     def settle(self, round: int) -> None:
-        """Leave the memories as they were after `round`: commit its writes, or discard those of a later one."""
+        """Bring the rows to their state after `round`: commit its writes, or discard those of a later round."""
         if self._round > round:
-            # opened a second time, the later round loses its writes
-            self.open(self._round)
+            self.open(self._round)  # Opening a round again discards its writes.
             self._round = round
         else:
             self.commit()
 
-    def items(self) -> Iterator[tuple[int, npt.NDArray[Any]]]:
-        """Yield (client, stored row) in ascending order of clients; pending writes are committed first."""
+    def items(self) -> Iterator[tuple[int, Array]]:
+        """Commit the pending writes, then yield (client, encoded row) in ascending order of clients."""
         self.commit()
         for client, slot in sorted(self._known.items()):
             yield client, self._row(slot)
 
     def save(self, folder: Path, stem: str) -> None:
-        """Write the memories as two .npy files, STEM.ids.npy and STEM.rows.npy, row by row."""
+        """Write the rows to the files STEM.ids.npy and STEM.rows.npy."""
         self.commit()
         np.save(folder / f"{stem}.ids.npy", _ascending(self._known)[0])
         with (folder / f"{stem}.rows.npy").open("wb") as file:
             shape = (self.num_clients, self._format.width)
-            header = {"descr": self._format.kind.str, "fortran_order": False, "shape": shape}
-            np.lib.format.write_array_header_2_0(file, header)  # np.save would want all rows in one array
+            header = {"descr": self._format.saved_kind.str, "fortran_order": False, "shape": shape}
+            np.lib.format.write_array_header_2_0(file, header)  # np.save would need all rows in one array.
             for _, row in self.items():
                 file.write(row.tobytes())
 
     def load(self, folder: Path, stem: str, round: int) -> None:
-        """Take the memories from what `save` wrote; those held before are forgotten. `round` is done."""
+        """Replace all rows by those that `save` wrote after `round`."""
         self.clear()
         self._round = round
         rows = np.load(folder / f"{stem}.rows.npy", mmap_mode="r", allow_pickle=False)
         self._known = self._keep(np.load(folder / f"{stem}.ids.npy", allow_pickle=False), rows)
 
     def clear(self) -> None:
-        """Forget everybody."""
+        """Remove the rows of all clients."""
         self._free += [*self._known.values(), *self._pending.values()]
         self._known, self._pending, self._round = {}, {}, 0
 
-    def snapshot(self) -> dict[str, npt.NDArray[Any]]:
-        """Return all that is remembered as arrays, pending writes apart: what `take` understands."""
+    def snapshot(self) -> dict[str, Array]:
+        """Return the committed and the pending rows as NumPy arrays, for `take`."""
         (ids, slots), (pending_ids, pending_slots) = _ascending(self._known), _ascending(self._pending)
         return {
             "round": np.array([self._round], np.int64),
             "ids": ids,
-            "rows": self._rows(slots),
+            "rows": np.asarray(self._rows(slots)).view(self._format.saved_kind),
             "pending_ids": pending_ids,
-            "pending_rows": self._rows(pending_slots),
+            "pending_rows": np.asarray(self._rows(pending_slots)).view(self._format.saved_kind),
         }
 
-    def take(self, snapshot: Mapping[str, npt.NDArray[Any]]) -> None:
-        """Take the memories from a `snapshot`; those held before are forgotten."""
+    def take(self, snapshot: Mapping[str, Array]) -> None:
+        """Replace all rows by those of a `snapshot`."""
         self.clear()
         self._round = int(snapshot["round"][0])
         self._known = self._keep(snapshot["ids"], snapshot["rows"])
         self._pending = self._keep(snapshot["pending_ids"], snapshot["pending_rows"])
 
     def weighted_sum(self, weights: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
-        """Return sum_i weights_i h_i (d,) afresh, clients ascending: the audit of a running mean."""
-        total = np.zeros(self.size)
+        """Compute sum_i weights_i h_i (d,) in ascending order of clients, to audit a running mean."""
+        total = self._device.put(np.zeros(self.size))
         for client, stored in self.items():
-            if weights[client] == 0.0:
-                continue
-            total += weights[client] * self._format.decode(stored[None])[0]
-        return total
+            if weights[client] != 0.0:
+                total += weights[client] * self._format.decode(self._device.put(stored[None]))[0]
+        return np.asarray(total)
 
-    def _row(self, slot: int) -> npt.NDArray[Any]:
-        row: npt.NDArray[Any] = self._blocks[slot // self._rows_per_block][slot % self._rows_per_block]
+    def _row(self, slot: int) -> Array:
+        row: Array = self._blocks[slot // self._rows_per_block][slot % self._rows_per_block]
         return row
 
     def _grow(self) -> None:
-        """Add a block of free slots."""
+        """Add a block of free slots, on the GPU if there is room."""
         shape = (self._rows_per_block, self._format.width)
-        length = self._rows_per_block * self._format.row_bytes
-        block: npt.NDArray[Any]
-        if self.path is None and not self._blocks:
-            # numpy would ask for huge pages: 2 MB for the first row, on each node of each run of a study
-            block = np.ndarray(shape, self._format.kind, mmap(-1, max(1, length), MAP_PRIVATE))
-        elif self.path is None:
+        block = self._device.allocate(shape, self._format.kind)
+        first = len(self._blocks) * self._rows_per_block
+        self._blocks.append(self._host_block(shape) if block is None else block)
+        # Slots are taken from the end of the list. In descending order the lowest goes first, and rows are adjacent.
+        self._free[:0] = range(first + self._rows_per_block - 1, first - 1, -1)
+
+    def _host_block(self, shape: tuple[int, int]) -> Array:
+        """Allocate a block in RAM, or at the end of the mapped file."""
+        block: Array
+        if self.path is not None:
+            offset = self._host_blocks * self._block_bytes
+            with self.path.open("ab") as file:
+                file.truncate(offset + self._block_bytes)  # A sparse file: the disk fills as rows are written.
+            block = np.memmap(self.path, self._format.kind, "r+", offset, shape)
+        elif self._host_blocks:
             block = np.empty(shape, self._format.kind)
         else:
-            offset = len(self._blocks) * length
-            with self.path.open("ab") as file:
-                file.truncate(offset + length)  # a hole: the disk fills up as rows are written
-            block = np.memmap(self.path, self._format.kind, "r+", offset, shape)
-        first = len(self._blocks) * self._rows_per_block
-        self._blocks.append(block)
-        # slots are taken from the end: descending, so that the lowest goes first and rows lie side by side
-        self._free[:0] = range(first + self._rows_per_block - 1, first - 1, -1)
+            # NumPy would ask for huge pages, which costs 2 MB for the first row of each node of each run in a study.
+            block = np.ndarray(shape, self._format.kind, mmap(-1, max(1, self._block_bytes), MAP_PRIVATE))
+        self._host_blocks += 1
+        return block

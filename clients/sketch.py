@@ -1,39 +1,50 @@
-"""A fixed, seeded random projection of long vectors: norms survive on average, and rows become short enough to gather.
+"""A seeded random projection that shortens long vectors and preserves their norms in expectation.
 
-CountSketch (Charikar, Chen and Farach-Colton, "Finding frequent items in data streams", ICALP 2002): coordinate j is
-added to bucket b(j) with sign s(j). E ||S x||^2 = ||x||^2, linear in x, O(d) a row.
+This is CountSketch (Charikar, Chen and Farach-Colton, "Finding frequent items in data streams", ICALP 2002): coordinate
+j is added to bucket b(j) with sign s(j). The projection S is linear, costs O(d) per row, and E ||S x||^2 = ||x||^2.
 """
 
 from __future__ import annotations
 
+from copy import copy
+
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.clients.device import ArrayDevice
 from fedsim.core.contracts import Vector
 from fedsim.core.rng import bits, digest
 
 EXACT = 8192
-"""Vectors up to this length are kept as they are."""
+"""Vectors up to this length are not projected."""
 WIDTH = 2048
-"""Buckets for longer ones; the relative error of a squared norm is about sqrt(2 / WIDTH)."""
+"""The number of buckets for longer vectors; the relative error of a squared norm is about sqrt(2 / WIDTH)."""
 
 
 class Sketch:
-    """Projects rows (k, d) to (k, width); the identity in float64 for d <= EXACT."""
+    """Projects rows (k, d) to (k, width). For d <= EXACT it only converts them to float64."""
 
     def __init__(self, seed: int, size: int) -> None:
-        self.width = size if size <= EXACT else WIDTH
-        if size > EXACT:
-            drawn = bits(digest(seed, "sketch"), np.arange(size))
-            self._bucket = (drawn % np.uint64(WIDTH)).astype(np.int64)
-            # the highest bit; the bucket is made of the lowest
-            self._sign = np.where(drawn >> np.uint64(63), 1.0, -1.0)
         self._exact = size <= EXACT
+        self.width = size if self._exact else WIDTH
+        if not self._exact:
+            drawn = bits(digest(seed, "sketch"), np.arange(size))
+            # The lowest bits choose the bucket, and the highest bit the sign.
+            self._bucket = (drawn % np.uint64(WIDTH)).astype(np.int64)
+            self._sign = np.where(drawn >> np.uint64(63), 1.0, -1.0)
+
+    def on(self, device: ArrayDevice) -> Sketch:
+        """Return the same projection with its tables on a device, so that they are not uploaded for each row."""
+        moved = copy(self)
+        if not self._exact:
+            moved._bucket = device.cached("sketch buckets", self._bucket)
+            moved._sign = device.cached("sketch signs", self._sign)
+        return moved
 
     def apply(self, rows: npt.NDArray[np.float32]) -> Vector:
-        """Return the projected rows, float64."""
+        """Return the projected rows as a float64 NumPy array."""
         if self._exact:
-            return rows.astype(np.float64)
+            return np.asarray(rows).astype(np.float64)
         sketched = np.empty((len(rows), self.width))
         for place, row in enumerate(rows):
             sketched[place] = np.bincount(self._bucket, weights=self._sign * row, minlength=self.width)

@@ -15,6 +15,7 @@ from fedsim.clients import batches
 from fedsim.clients.augment import refuse_what_is_no_image
 from fedsim.clients.custom.kernel import Carried, ForeignKernel, Opens
 from fedsim.clients.custom.model import Loaded
+from fedsim.clients.device import as_array
 from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.choice import KernelChoice, fit, plan
 from fedsim.clients.kernels.feed import Source, fresh, source
@@ -231,7 +232,7 @@ class Trainer:
             return np.repeat(self._data.curvature[clients, None], self.layout.size, axis=1).astype(np.float32)
         if self._informing is None:
             self._informing = self._build().to(self._device).eval()
-        found = np.zeros(deltas.shape, np.float32)
+        found = np.zeros(deltas.shape, np.float32, like=deltas)
         for place in np.flatnonzero(self._counts[clients]):
             x, _ = self._all_examples(clients[place])
             local = fresh(params[: self.layout.size] + deltas[place], self._device)
@@ -239,7 +240,7 @@ class Trainer:
             shapes = zip(self.layout.names, parts, self.layout.shapes, strict=True)
             weights = {name: part.view(shape) for name, part, shape in shapes}
             total = information(self._informing, self._loss, weights, x)
-            found[place] = (total / len(x)).float().cpu().numpy()
+            found[place] = as_array((total / len(x)).float())
         return found
 
     def way(self, round: int, steps: Ids) -> Vector:

@@ -1,19 +1,20 @@
-"""How a node's clients send: every vector goes through the codec, and the server reads what came through.
+"""Compression of the vectors that a node's clients send, with optional error feedback.
 
-With C the codec, m what the client keeps for a vector, x the vector and f = lr_t/lr_i where memories are used at
-another learning rate than they were made with (else 1):
+Let C be the codec, x the vector, m the client's memory for it, and f = lr_t/lr_i if memories are rescaled to the
+current learning rate (else 1). "read" is what the server decodes:
 
     none    read C(x)
     ef14    a = x + f m;   read C(a);   m <- a - C(a)                      (m is the error, a memory of its own)
     ef21    read g = f m + C(s (x - f m)) / s;   m <- g                    (m is h_i, what was read last)
 
-What a correction has clients remember, such as SCAFFOLD's control, is a state and no step: whatever the feedback, its
-change is coded, read m + C(x - m), as under ef21. What a codec left out is then part of the next change.
+A vector that a correction stores, such as SCAFFOLD's control, is a state and not a step. With any feedback its change
+is compressed, as under ef21: the server reads m + C(x - m). The compression error is then part of the next change.
 
 The first time a client sends under ef21 it sends all of x. s = a_i/w_i is EF21-W's (Richtarik et al., ICLR 2024), 1
 without weights: coding a_i x/w_i under weights w_i is the same as this under the rule's own weights a_i. Under feedback
-an unbiased codec is divided by 1 + omega, which makes it a contraction. Each client's vector is coded by itself, with
-chance keyed by (seed, vector, round, client), so that lanes, hosts and resumed runs have the same bits.
+an unbiased codec is divided by 1 + omega, which makes it a contraction. Each client's vector is compressed separately,
+with randomness keyed by (seed, vector, round, client), so the result does not depend on lanes, hosts or resuming.
+Codecs are NumPy code and run on the host's CPU, also in a GPU run.
 """
 
 from __future__ import annotations
@@ -31,14 +32,14 @@ from fedsim.core.sums import DELTA
 from fedsim.strategies.rates import Rates, ratio
 
 ERROR = "uplink."
-"""Before the name of a vector: the memory of its error."""
+"""The prefix of the memory that holds a vector's compression error."""
 WRITTEN = "uplink round"
-"""The memory of the round in which a client sent last, where memories are used at another learning rate."""
+"""The memory that holds the last round in which a client sent, if memories are rescaled."""
 
 
 @dataclass(frozen=True)
 class UplinkPlan:
-    """What nodes must know of the uplink; `scales` are s_i (N,), `rescales` says that f is not 1."""
+    """The compression settings of a run. `scales` holds s_i (N,), and `rescales` says that f is not 1."""
 
     codec: Codec
     seed: int
@@ -47,7 +48,7 @@ class UplinkPlan:
 
     @property
     def memories(self) -> tuple[str, ...]:
-        """Return the names of what clients keep for feedback, beside what they keep anyway.
+        """Return the names of the additional memories that error feedback needs.
 
         >>> from fedsim.compression.sign import Sign
         >>> UplinkPlan(Sign(feedback="ef14"), 0).memories, UplinkPlan(Sign(), 0).memories
@@ -58,7 +59,7 @@ class UplinkPlan:
 
 @dataclass
 class Uplink:
-    """The uplink of one node in one round; `payload` and `square` count what was read: bytes, and |delta|^2."""
+    """The uplink of one node in one round. `payload` sums the bytes sent, `square` the decoded |delta|^2."""
 
     plan: UplinkPlan
     memories: Mapping[str, Memory]
@@ -67,10 +68,10 @@ class Uplink:
     payload: int = 0
     square: float = 0.0
     notes: dict[str, Rows] = field(default_factory=dict)
-    """What a lane's clients keep for feedback, by memory, until it is written."""
+    """A lane's compression errors by the name of their memory, until the node stores them."""
 
     def send(self, name: str, clients: Ids, rows: Rows, known: Rows | None = None) -> Rows:
-        """Return what the server reads of the clients' vectors of a name, (C, d) float32; `known` is what it has."""
+        """Return the clients' vectors (C, d) as the server decodes them. `known` is the server's previous copy."""
         feedback = self.plan.codec.feedback
         if known is not None and feedback != "ef21":
             if self.plan.codec.whole(rows.shape[1]):  # `known + (rows - known)` would be rounded
@@ -86,24 +87,24 @@ class Uplink:
                 read = self._changed(name, clients, rows, places, old)
             else:
                 whole = rows.copy()
-                whole[places] += old  # the error of last time is sent along
+                whole[places] += old  # Send the previous error along.
                 read = self._coded(name, clients, whole, contract=True)
                 self.notes[ERROR + name] = whole - read
-        if name == DELTA:  # as the gate of deliveries adds up what was computed
+        if name == DELTA:  # `Delivery` computes the same statistic before compression.
             self.square += float(np.einsum("ij,ij->i", read, read, dtype=np.float64).sum())
         return read
 
     def sent_scalars(self, scalars: Sequence[Rows], deltas: Rows) -> None:
-        """Count numbers that travelled in place of deltas, and the deltas that were made of them."""
+        """Count scalars that were sent instead of updates, and the updates reconstructed from them."""
         self.payload += sum(self.plan.codec.nbytes(len(one)) for one in scalars)
         self.square += float(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64).sum())
 
     def sent_whole(self, count: int, size: int) -> None:
-        """Count vectors that travel as they are."""
+        """Count vectors that are sent uncompressed."""
         self.payload += VALUE_BYTES * count * size
 
     def _changed(self, name: str, clients: Ids, rows: Rows, places: Ids, old: Rows) -> Rows:
-        """Return the old vectors and the coded change; everything of those who have none."""
+        """Return the old vectors plus the compressed change. A client without an old vector sends all of it."""
         self.sent_whole(len(clients) - len(places), rows.shape[1])
         if self.plan.codec.whole(rows.shape[1]):
             self.payload += self.plan.codec.nbytes(rows.shape[1]) * len(places)
@@ -124,10 +125,11 @@ class Uplink:
         self.payload += codec.nbytes(size) * len(clients)
         if codec.whole(size):
             return rows
+        rows = np.asarray(rows)  # This downloads them from a GPU.
         read = np.empty_like(rows)
         for place, client in enumerate(clients.tolist()):
             chance = rng.stream(seed, f"uplink {name}", self.round, client)
-            read[place] = codec.code(rows[place].copy(), chance)  # a codec may write into what it is given
+            read[place] = codec.code(rows[place].copy(), chance)  # A codec may modify its argument.
         if contract and codec.unbiased:
             read /= np.float32(1.0 + (codec.variance(size) or 0.0))
         return read

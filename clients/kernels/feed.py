@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from math import prod
 from typing import Any, Protocol
+from weakref import WeakValueDictionary
 
 import numpy as np
 import numpy.typing as npt
@@ -18,6 +19,7 @@ from torch import Tensor
 
 from fedsim.clients.augment import Augment
 from fedsim.clients.batches import Batches
+from fedsim.clients.device import DeviceArray, upload
 from fedsim.core import CapacityError, ClientData
 from fedsim.core.contracts import Ids
 from fedsim.data import Partitioned
@@ -29,17 +31,23 @@ def fresh(array: npt.NDArray[Any], device: torch.device) -> Tensor:
     """Copy a float32, int64 or uint8 array into a new torch allocation on the device.
 
     Matrix products depend on the alignment of their operands, and an array out of a message may lie anywhere (and be
-    read-only): torch's own allocations are aligned. To a GPU the copy goes through pinned memory, without waiting.
+    read-only): torch's own allocations are aligned. The array may already be on the GPU (`DeviceArray`).
     """
-    if device.type == "cpu" and array.flags.carray:
+    if isinstance(array, DeviceArray):
+        return array.tensor.to(device, copy=True, memory_format=torch.contiguous_format)
+    if device.type != "cpu":
+        return upload(array, device)
+    if array.flags.carray:
         return torch.from_numpy(array).clone()
-    host = torch.empty(array.shape, dtype=_DTYPES[array.dtype], pin_memory=device.type == "cuda")
+    host = torch.empty(array.shape, dtype=_DTYPES[array.dtype])
     np.copyto(host.numpy(), array)
-    return host.to(device, non_blocking=True)
+    return host
 
 
 def shared(array: npt.NDArray[Any], device: torch.device) -> Tensor:
-    """Return an array as a tensor to be read only: the same memory on the host, a copy on a GPU."""
+    """Return an array as a tensor that must not be modified. It is copied only if it is not on the device yet."""
+    if isinstance(array, DeviceArray):
+        return array.tensor.to(device)
     if device.type != "cpu":
         return fresh(array, device)
     if array.flags.writeable:
@@ -87,12 +95,16 @@ class Source(Protocol):
         """Return x (C, B, *input_shape) and y (C, B, *target_shape) for positions (C, B) inside each client (C,)."""
 
 
+_POOLS: WeakValueDictionary[tuple[int, torch.device], Source] = WeakValueDictionary()
+"""The pools in use, by data and device. All trainers and runs of a process share one copy of the data on a GPU."""
+
+
 def source(data: ClientData, device: torch.device) -> Source:
     """Choose: pooled examples are gathered by torch where it trains; all others by the data itself, on the host."""
     if not isinstance(data, Partitioned):
         return Gathered(data, device)
     try:
-        return Pooled(data, device)
+        return _POOLS.get((id(data), device)) or _POOLS.setdefault((id(data), device), Pooled(data, device))
     except torch.OutOfMemoryError as error:
         raise CapacityError(f"the data ({data.nbytes} bytes) does not fit on {device}") from error
 
@@ -117,6 +129,7 @@ class Pooled:
     """Gathers out of a pool on the device; on the host the pool is the data itself. Equal to `Gathered` bit for bit."""
 
     def __init__(self, data: Partitioned, device: torch.device) -> None:
+        self._data = data  # While the pool lives, no other object can get the id that `_POOLS` knows it by.
         self._x, self._y = shared(data.x, device), shared(data.y, device)
         self._order, self._offsets, self._divisor = data.order, data.offsets, data.divisor
         self._statistics, self.black = None, None
@@ -132,7 +145,7 @@ class Pooled:
         """Return the examples; see `Source.rows`."""
         starts, last = self._offsets[clients], self._offsets[clients + 1] - 1
         places = np.minimum(positions + starts[:, None], last[:, None])
-        index = torch.from_numpy(self._order[places].reshape(-1)).to(self._device)
+        index = shared(self._order[places].reshape(-1), self._device)
         x = self._x.index_select(0, index).view(*positions.shape, *self._x.shape[1:])  # (C, B, *input_shape)
         y = self._y.index_select(0, index).view(*positions.shape, *self._y.shape[1:])
         if x.dtype == torch.int64:  # tokens

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from fedsim.clients.augment import Augment
 from fedsim.clients.batches import Batches, draw
+from fedsim.clients.device import as_array
 from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.feed import Buffer, Source, fresh, shared, source
@@ -137,7 +138,7 @@ class LaneKernel:
             before, steps = parted(kept, self.layout.size, self._kept)
             vectors = self._sorted(before, order)
             if steps is not None:
-                done = torch.from_numpy(steps if order is None else steps[order]).to(self.device)
+                done = self._beside(steps, order)
         starts, weights, slots = [], [], []
         # not strict: offsets end with the total, one more than there are sizes
         for k, (first, size) in enumerate(zip(self.layout.offsets, self.layout.sizes, strict=False)):
@@ -166,14 +167,14 @@ class LaneKernel:
         return shared(rows if order is None else rows[order], self.device)
 
     def _take(self, stacked: Stacked, deltas: Tensor) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32] | None]:
-        """Return deltas (C, d) and the optimiser's slots (C, slots * d) or None, in the lane's order, on the host."""
+        """Return deltas (C, d) and the optimiser's slots (C, slots * d) or None, in the lane's order."""
         parts = torch.split(deltas, list(self.layout.sizes), dim=1)
         for part, weight, start in zip(parts, stacked.weights, stacked.starts, strict=True):
             # a parameter may have no axis; start is (1, ...) where all began at one place
             torch.sub(weight.unsqueeze(-1).flatten(1), start.unsqueeze(-1).flatten(1), out=part)
         if not self._kept:
-            return deltas.cpu().numpy(), None
+            return as_array(deltas), None
         kept = torch.cat(
             [slot.unsqueeze(-1).flatten(1) for slots in zip(*stacked.slots, strict=True) for slot in slots], dim=1
         )
-        return deltas.cpu().numpy(), kept.cpu().numpy()
+        return as_array(deltas), as_array(kept)

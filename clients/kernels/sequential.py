@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from fedsim.clients.augment import Augment
 from fedsim.clients.batches import Batches, draw
+from fedsim.clients.device import as_array
 from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.base import AT_ONCE, LaneResult
 from fedsim.clients.kernels.feed import Buffer, fresh, shared, source
@@ -111,11 +112,11 @@ class SequentialKernel:
                     buffers[place] = self._held.read()
         return LaneResult(
             clients=clients,
-            deltas=deltas.cpu().numpy(),
+            deltas=as_array(deltas),
             losses=losses.cpu().numpy() / np.maximum(steps, 1),  # A client without steps reports 0.
             steps=steps,
             examples=batches.examples,
-            kept=completed(self._optimizer, slots.cpu().numpy(), steps, kept),
+            kept=completed(self._optimizer, as_array(slots), steps, kept),
             buffers=None if buffers is None else buffers.cpu().numpy(),
         )
 
@@ -126,7 +127,7 @@ class SequentialKernel:
             return None
         vectors, done = parted(kept, self._layout.size, self._optimizer.slots)
         slots.copy_(fresh(vectors.reshape(len(vectors), -1), self._device))
-        return None if done is None else torch.from_numpy(done).to(self._device)
+        return None if done is None else shared(done, self._device)
 
     def _current_views(self) -> tuple[Tensor, ...]:
         """Return views (1, ...) of the memory that the module's parameters use now."""

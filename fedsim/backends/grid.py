@@ -174,6 +174,10 @@ class NodeGrid(FixedGrid):
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of the nodes that `arguments` names; return the results by node, ascending."""
 
+    def one_node_per_host(self) -> list[int]:
+        """Return one node of each host, to reach it with `each`. The list is empty if the hosts cannot evaluate."""
+        return []
+
     def refuse_emptied(self, method: str) -> None:
         """Raise HostLostError for all but `restore` while a host is empty: a signal would have it saved as it is."""
         if self.emptied and method != "restore":

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cache, partial
 from pathlib import Path
 from time import perf_counter
 from typing import TYPE_CHECKING, Any
@@ -17,6 +18,8 @@ from fedsim.clients import numerics
 from fedsim.clients.custom.kernel import Carried, Opens
 from fedsim.clients.custom.states import States
 from fedsim.clients.delivery import Delivery, Faults
+from fedsim.clients.device import CPU, ArrayDevice
+from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.formats import MemoryType
 from fedsim.clients.gossip.node import PeerPlan
 from fedsim.clients.kernels import LaneResult
@@ -81,6 +84,10 @@ class Host:
         self._proximal: dict[float, Trainer] = {}
         self.streams = Streams()
         self.trainer = self._made(plan.work)
+        device = ArrayDevice(plan.device)
+        # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
+        self.device = CPU if self.trainer.plan.kernel in ("foreign", "quadratic") else device
+        evaluator = cache(partial(Evaluator, plan.model, data, None, device, plan.task, plan.seed))
         self.nodes = {
             index: Node(
                 index,
@@ -91,6 +98,8 @@ class Host:
                 halves=plan.halves,
                 states=None if plan.foreign is None else States(),
                 uplink=plan.uplink,
+                device=self.device,
+                evaluator=evaluator,
             )
             for index in nodes
         }
@@ -107,7 +116,8 @@ class Host:
             return {}
         stems = {name: f"node-{node}" if name == DELTA else f"node-{node}.{name}" for name in plan.memories}
         paths = {name: plan.memory_folder and plan.memory_folder / f"{stem}.rows" for name, stem in stems.items()}
-        return {name: Memory(size, plan.memory, path, seed=plan.seed, name=name) for name, path in paths.items()}
+        create = partial(Memory, size, plan.memory, seed=plan.seed, device=self.device)
+        return {name: create(path, name=name) for name, path in paths.items()}
 
     def handle(self, node: int, content: RecordDict) -> RecordDict:
         """Answer one message: a task brings a reply, a stock instruction a client's model."""
@@ -128,8 +138,9 @@ class Host:
         states = self.nodes[client].states
         begins = None if states is None else Carried(states.open(told.round))
         trainer, limit = self._trainer(told.proximal_mu), self.plan.work.timeout_s
+        params = self.device.cached("model", told.params)
         delivery = Delivery(
-            trainer, self.plan.faults, told.params, np.array([client]), told.round, timeout_s=limit, foreign=begins
+            trainer, self.plan.faults, params, np.array([client]), told.round, timeout_s=limit, foreign=begins
         )
         delivered: list[LaneResult] = []
         failures = delivery.run(delivered.append).failures
@@ -138,10 +149,10 @@ class Host:
         (lane,) = delivered  # (1, d) deltas: a lane of this one client
         if states is not None and lane.states is not None:
             states.write(lane.clients, lane.states)
-        buffers = None if lane.buffers is None else lane.buffers[0]
+        delta, buffers = np.asarray(lane.deltas[0]), None if lane.buffers is None else np.asarray(lane.buffers[0])
         # an app has data of its own, and says how many
         examples = lane.examples[0] if isinstance(self.plan.foreign, AppWork) else self.num_examples[client]
-        return stock_messages.encode(layout, told, lane.deltas[0], int(examples), float(lane.losses[0]), buffers)
+        return stock_messages.encode(layout, told, delta, int(examples), float(lane.losses[0]), buffers)
 
     def _trainer(self, proximal_mu: float | None) -> Trainer:
         """Return the trainer for a mu that comes with the message, as FedProx sends it; None is the scenario's own."""

@@ -373,6 +373,10 @@ class HostedGrid(NodeGrid):
         self.emptied = False
         return dict(sorted(results.items()))
 
+    def one_node_per_host(self) -> list[int]:
+        """Return the first node of each host."""
+        return [nodes[0] for nodes in self.nodes_of if nodes]
+
     def hurry(self, limit_s: float) -> None:
         """Wait no longer than this for any host from here on."""
         self.hosts.limit_s = limit_s

@@ -62,6 +62,10 @@ class SerialGrid(NodeGrid):
         found: dict[int, Any] = self.host.each(method, arguments)
         return found
 
+    def one_node_per_host(self) -> list[int]:
+        """Return the first node; there is one host."""
+        return [0]
+
     def describe(self) -> dict[str, Any]:
         """Return the place and the training path."""
         return {"kind": "serial", "nodes": self.num_nodes, "training": self.host.trainer.describe()}

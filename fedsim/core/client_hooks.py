@@ -1,9 +1,12 @@
-"""The client's half of a rule: what clients do beside plain training, as pure functions on rows.
+"""Client hooks (`ClientHalf`): the part of a rule or a drift correction that runs on the clients.
 
-The server sends an `Order` beside the model: vectors for all, numbers for each, a pull towards the model. A client
-half says what a lane of C clients makes of it: `begin`, before they train, gives what is added to every gradient and
-where each starts; `remember`, after, gives what each keeps and may be asked for. Rows are (C, d), row c belongs to
-client c of the lane, and no row may look at another. Memories lie with the clients' hosts, like h_i.
+With the model, the server sends an `Order`: vectors for all clients, numbers for each, and a proximal term. The hooks
+are pure functions of a lane of C clients. `begin` runs before training, and returns a shift for every gradient and the
+starting parameters. `remember` runs after training, and returns the vectors that clients store or that enter sums.
+
+Arrays have shape (C, d). Row c belongs to client c of the lane and must not depend on any other row. The stored vectors
+stay on the clients' hosts, like h_i. Custom hooks always receive NumPy arrays. On a GPU, built-in hooks receive device
+arrays with the same interface (`fedsim.clients.device`).
 """
 
 from __future__ import annotations
@@ -16,20 +19,20 @@ import numpy as np
 import numpy.typing as npt
 
 Rows = npt.NDArray[Any]
-"""(C, d), float32 in a run; the functions keep whatever precision they are given."""
+"""(C, d), float32 in a run; hooks keep the precision of their arguments."""
 
 
 @dataclass(frozen=True)
 class Order:
-    """What goes down beside the model in a round; nothing by default.
+    """What the server sends with the model in a round; nothing by default.
 
     Attributes
     ----------
-    shared : vectors (d,) for everybody, by name; they travel as float32.
+    shared : vectors (d,) for all clients, by name. They are sent as float32.
     numbers : (|S|,) a number for each client of the cohort, by name.
-    pull : pull (w - x) is added to every gradient, x being where the client starts.
-    rate : the learning rates of the round are multiplied by it.
-    silent : nothing travels in this round; it is played for what is learnt locally and for those who look on.
+    pull : the proximal term pull * (w - x) is added to every gradient, where x is the client's starting point.
+    rate : a factor for the learning rates of the round.
+    silent : the round has no communication. Clients only train locally, and metrics are still recorded.
     """
 
     shared: Mapping[str, npt.NDArray[Any]] = field(default_factory=dict)
@@ -40,16 +43,16 @@ class Order:
 
     def __post_init__(self) -> None:
         numbers = {name: np.asarray(each, np.float64) for name, each in self.numbers.items()}
-        object.__setattr__(self, "numbers", numbers)  # as messages hold them
+        object.__setattr__(self, "numbers", numbers)  # Messages hold float64.
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
-        # by its name, so that hosts know it too, and take the short way
+        # Pickling NOTHING by name keeps its identity on hosts, which check it to skip work.
         return "NOTHING" if self is NOTHING else super().__reduce_ex__(protocol)
 
     def beside(self, other: Order) -> Order:
-        """Return both orders as one; their names differ."""
+        """Merge two orders, which must use different names."""
         twice = set(self.shared) & set(other.shared) | set(self.numbers) & set(other.numbers)
-        assert not twice, f"one name, one use: {twice}"
+        assert not twice, f"both orders use the names {twice}"
         return Order(
             {**self.shared, **other.shared},
             {**self.numbers, **other.numbers},
@@ -59,20 +62,20 @@ class Order:
         )
 
     def at(self, places: npt.NDArray[Any]) -> Order:
-        """Return the order for some places of the cohort."""
+        """Return the order for some positions of the cohort."""
         if not self.numbers:
             return self
         return replace(self, numbers={name: each[places] for name, each in self.numbers.items()})
 
     def sent(self) -> Order:
-        """Return the order as clients get it; `NOTHING` itself where nothing goes down but the model."""
+        """Return the order as clients receive it; `NOTHING` itself if it is empty."""
         if self.empty:
             return NOTHING
         return replace(self, shared={name: one.astype(np.float32, copy=False) for name, one in self.shared.items()})
 
     @property
     def empty(self) -> bool:
-        """Whether nothing goes down but the model."""
+        """Whether the server sends only the model."""
         return self == NOTHING if not (self.shared or self.numbers) else False  # `==` on arrays has no truth value
 
 
@@ -81,18 +84,18 @@ NOTHING = Order()
 
 @dataclass(frozen=True)
 class Before:
-    """What C clients of a lane know before they train.
+    """The inputs of the hooks for a lane of C clients, as of before training.
 
     Attributes
     ----------
     round : the round, from 1.
     params : (d,) the global model.
-    own : the memories of the half by name, (C, d); zeros where a client has none yet.
+    own : the hooks' memories by name, (C, d); zeros for a client that has none yet.
     seen : (C,) whether a client has memories.
-    shared, numbers : the order, as it concerns this lane: (d,) and (C,).
+    shared, numbers : this lane's part of the order, (d,) and (C,).
     rate : the learning rate of the first local step.
-    gradient : (C, d) the gradient of each client's objective at the model, over all its examples, for a half that asks
-        for `gradients`.
+    gradient : (C, d) the gradient of each client's objective at the model, over all its examples. It is only computed
+        for hooks that set `gradients`.
     """
 
     round: int
@@ -107,17 +110,17 @@ class Before:
 
 @dataclass(frozen=True)
 class Trained:
-    """What their training came to.
+    """The result of a lane's local training.
 
     Attributes
     ----------
-    delta : (C, d) local minus global.
+    delta : (C, d) local minus global parameters.
     steps : (C,) local steps K_i.
-    way : (C,) how far they go along a gradient of 1 that stays the same: the sum of their learning rates, K_i lr where
-        the rate is the same in all of them; momentum makes it longer.
-    shift : (C, d) what `begin` of the same half had gradients shifted by, where that is still at hand.
-    fisher : (C, d) the diagonal Fisher information of each client's examples at its trained model, for a half that is
-        `informed`.
+    way : (C,) the distance that these steps cover under a constant gradient of 1. It is the sum of their learning
+        rates (K_i lr at a constant rate), and more with momentum.
+    shift : (C, d) the shift that `begin` of the same object returned; None after a failure in the lane.
+    fisher : (C, d) the diagonal Fisher information of each client's examples at its trained model. It is only
+        computed for hooks that set `informed`.
     """
 
     delta: Rows
@@ -129,10 +132,10 @@ class Trained:
 
 @dataclass(frozen=True)
 class Pace:
-    """How far a client's rate follows its own gradients within a round; see `fedsim.optimizers.pacing`.
+    """How a client's learning rate adapts to its gradients within a round; see `fedsim.optimizers.pacing`.
 
-    The factor stays between 1/bound and bound. `epsilon` is what the server's last update `last` (d,) has to say; None
-    where it says nothing.
+    The factor stays between 1/bound and bound. `epsilon` is the weight of the server's last update `last` (d,), which
+    is ignored if it is None.
     """
 
     bound: float
@@ -142,16 +145,16 @@ class Pace:
 
 @dataclass(frozen=True)
 class Given:
-    """What a lane trains with beside the model: nothing by default.
+    """A lane's training inputs besides the model; none by default.
 
     Attributes
     ----------
     shift : (C, d) added to every gradient.
-    start : (C, d) where each client starts in place of the model.
-    pull : pull (w - start) is added to every gradient.
-    rate : learning rates are multiplied by it.
-    taken : (C,) the earlier rounds in which each client delivered, where batches are carried over rounds.
-    pace : how each client's rate follows its own gradients; None where it does not.
+    start : (C, d) each client's starting parameters, instead of the global model.
+    pull : the proximal term pull * (w - start) is added to every gradient.
+    rate : a factor for the learning rates.
+    taken : (C,) the number of earlier rounds in which each client delivered, if batches carry over between rounds.
+    pace : how each client's learning rate adapts to its gradients; None for no adaptation.
     """
 
     shift: Rows | None = None
@@ -166,37 +169,37 @@ PLAIN = Given()
 
 
 class ClientHalf:
-    """What a strategy, or its correction, has clients do beside plain training. By default nothing.
+    """The client hooks of a strategy or a drift correction. By default they do nothing.
 
-    An object of it travels to the hosts, so that it must be a value: a frozen dataclass of options.
+    The object is sent to the hosts, so it must be a frozen dataclass of options, without other state.
     """
 
     memories: ClassVar[tuple[str, ...]] = ()
-    """Names of what each client keeps between its rounds, (d,) each; beside `delta`, which `remembers` asks for."""
+    """The names of the vectors (d,) that each client stores between rounds. For `delta`, set `remembers` instead."""
     gradients: ClassVar[bool] = False
-    """True when it looks at each client's gradient at the model, which costs one more pass over its examples."""
+    """Whether the hooks need `Before.gradient`, which costs one more pass over each client's examples."""
     informed: ClassVar[bool] = False
-    """True when it looks at the Fisher information of trained models, which costs a pass for each class."""
+    """Whether the hooks need `Trained.fisher`, which costs one pass for each class."""
     one_model: ClassVar[str | None] = None
-    """Why it has no meaning where clients move from one server model to another; None where it has."""
+    """The reason why the hooks cannot be used when clients move between server models; None if they can."""
 
     def begin(self, lane: Before) -> Given:
-        """Return what the lane trains with."""
+        """Return the lane's training inputs."""
         return PLAIN
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Return vectors (C, d) by name: every memory anew, and others that only enter sums."""
+        """Return vectors (C, d) by name: the new value of every memory, and any that only enter sums."""
         return {}
 
     def known(self, lane: Before) -> Mapping[str, Rows]:
-        """Return what the server has of remembered vectors (C, d) before they are sent: a codec is given the change.
+        """Return the server's copy (C, d) of each stored vector before this round. A codec compresses the change.
 
-        By default that is what clients kept; another start than zeros is said here.
+        By default these are the clients' memories. Override this if a vector does not start from zero.
         """
         return lane.own
 
     @property
     def idle(self) -> bool:
-        """Whether clients have nothing to do for it."""
+        """Whether neither `begin` nor `remember` is overridden."""
         kind = type(self)
         return kind.begin is ClientHalf.begin and kind.remember is ClientHalf.remember

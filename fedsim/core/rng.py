@@ -90,6 +90,27 @@ def uniforms(key: int, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float64]:
     return (bits(key, *coordinates) >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 
+def uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
+    """Return `uniforms(key, rows[:, None], columns)`, computed where `columns` lies, which may be a GPU.
+
+    PyTorch has no arithmetic on uint64. Sums and products wrap around in the same way in int64, and a mask turns its
+    arithmetic shift into a logical one.
+
+    >>> rows, columns = np.array([0, 7]), np.arange(50)
+    >>> np.array_equal(uniform_rows(digest(1, "a"), rows, columns), uniforms(digest(1, "a"), rows[:, None], columns))
+    True
+    """
+
+    def shifted(z: npt.NDArray[np.int64], places: int) -> npt.NDArray[np.int64]:
+        return (z >> places) & ((1 << (64 - places)) - 1)
+
+    high, golden, first, second = np.array([key >> 64, _GOLDEN, _MIX_1, _MIX_2], np.uint64).view(np.int64)
+    z = bits(key, rows[:, None]).view(np.int64) + golden * (columns + high)
+    z = (z ^ shifted(z, 30)) * first
+    z = (z ^ shifted(z, 27)) * second
+    return shifted(z ^ shifted(z, 31), 11).astype(np.float64) * 2.0**-53
+
+
 def permutations(
     key: int, clients: npt.NDArray[np.int64], counts: npt.NDArray[np.int64], epoch: int | npt.NDArray[np.int64]
 ) -> npt.NDArray[np.int64]:

@@ -1,22 +1,23 @@
-"""What a rule may ask of the clients: sums over vectors that stay where they are, formed by the nodes in float64.
+"""The sums that a rule requests from the clients. Nodes compute them in float64, so no client's vector travels.
 
-First what may be asked; then which sums go out in a round, to whom, and how what comes back is added up.
+A request is a `LinearSum` or a `Dot`. Each knows its length, how a node adds a batch of clients to it, and its value
+when all vectors are at hand. `plan` decides which requests are sent, `share` splits them by node, and `reduce` adds
+the nodes' replies.
 
-Vectors have names. `delta` is what a client's training came to, and its memory is h_i, the delta it sent last. Others
-are those that the rule's or its correction's client half makes (`fedsim.core.client_hooks`), such as SCAFFOLD's
-`control`; each has a memory under the same name when the half keeps it.
+Vectors have names. `delta` is a client's update, and its memory h_i is the last update that the client sent. Client
+hooks (`fedsim.core.client_hooks`) can produce other vectors, such as SCAFFOLD's `control`, and store them under the
+same name.
 
-Beside vectors nodes report statistics, which add up as well, a commutative monoid: a statistic is a mapping from names
-to numbers; a missing name counts as zero, the empty mapping is the identity.
+Nodes also report statistics: mappings from names to numbers that are added name by name. A missing name counts as zero.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from math import fsum
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -25,27 +26,48 @@ Vector = npt.NDArray[np.float64]
 Over = Literal["cohort", "all memories"]
 DELTA = "delta"
 BUFFERS = "buffers"
-"""What moves in a module without being trained, (b,): a vector of its own length, which no rule asks for."""
+"""The vector (b,) of a module's buffers, which change without being trained. No rule requests it."""
 LOST = "lost of "
-"""Before the name of a vector that clients keep: what rounding adds to it, as the memory holds it less as it was made.
-That belongs to the simulation and travels in no message; where memories are float32 the sum does not come back."""
+"""A prefix for the name of a stored vector: its rounding error, the stored value minus the computed one.
+
+It is an artifact of the simulation and does not count as traffic. With float32 memories the sum is left out."""
 Sums = Mapping[str, Vector]
-"""The sums that came back, by the name that `ask` gave them: float64, a vector of length d for each `LinearSum`, of
-length 1 for each `Dot`."""
+"""The float64 results by the names that `ask` gave them: length d for a `LinearSum`, length 1 for a `Dot`."""
+
+_Ids = npt.NDArray[np.int64]
+_Rows = npt.NDArray[Any]
+
+
+@dataclass(frozen=True)
+class Terms:
+    """What a batch of C clients contributes to the sums of its node.
+
+    Attributes
+    ----------
+    places : for each range of a sum (see `LinearSum.over`), the positions (C,) of the clients in its coefficients.
+    vectors : the clients' vectors (C, d) of this round, by name.
+    memories : by name, the positions in the batch (k,) of the clients that have a memory, and their rows (k, d).
+    rounded : returns the vectors of a name as their memory will store them.
+    """
+
+    places: Mapping[Over, _Ids]
+    vectors: Mapping[str, _Rows]
+    memories: Mapping[str, tuple[_Ids, _Rows]]
+    rounded: Callable[[str], _Rows]
 
 
 @dataclass(frozen=True)
 class LinearSum:
-    """One vector (d,) a rule asks for: sum_i fresh_i delta_i + stale_i h_i over the cohort, ids ascending.
+    """A request for the vector sum_i fresh_i delta_i + stale_i h_i (d,) over the cohort S, in ascending order of ids.
 
     Attributes
     ----------
-    fresh, stale : (|S|,) coefficients of the clients' deltas and memories; stale None means no memory is read.
-    stored : take each delta as its memory will hold it (rounded, when memories are kept below float32), so that a
-        running mean of memories does not drift from the memories themselves.
-    of : which vector of the clients, `delta` or one that a client half names; stale counts the memory of that name.
-    over : `cohort`, or `all memories`: the sum over all N clients of what each has after the round, fresh_i delta_i
-        for those who deliver and stale_i h_i for all others (0 where a client was never seen); both are (N,) then.
+    fresh, stale : (|S|,) coefficients of the clients' updates and memories. With `stale=None` no memory is read.
+    stored : use each update as its memory will store it (rounded, if memories are coarser than float32), so that a
+        running mean of the memories does not drift away from them.
+    of : the vector to sum: `delta`, or one that a client hook produces. `stale` applies to the memory of that name.
+    over : `cohort`, or `all memories` to sum over all N clients: fresh_i delta_i for those that deliver, and
+        stale_i h_i for the others (0 for a client that never took part). Both coefficients then have shape (N,).
     """
 
     fresh: Vector
@@ -56,140 +78,201 @@ class LinearSum:
 
     @property
     def reads(self) -> bool:
-        """Whether h_i are read, the clients' memories of their deltas."""
+        """Whether the sum reads h_i, the clients' stored updates."""
         return self.stale is not None and self.of == DELTA
 
+    @property
+    def cohort_memory(self) -> str | None:
+        """The name of the memory that is read for the clients of the cohort, if any."""
+        return self.of if self.stale is not None and self.over == "cohort" else None
+
+    @property
+    def vector(self) -> str | None:
+        """The name of the vector that clients send for this request, if any."""
+        return self.of
+
+    @property
+    def coefficients(self) -> tuple[Vector, ...]:
+        """All arrays of coefficients."""
+        return (self.fresh,) if self.stale is None else (self.fresh, self.stale)
+
+    def length(self, size: int, buffers: int = 0) -> int:
+        """Return the length of the result for a model with `size` parameters and `buffers` buffer entries."""
+        return buffers if self.of == BUFFERS else size
+
+    def in_float64(self) -> LinearSum:
+        """Return the request with float64 arrays as coefficients; a rule may have given integers or a list."""
+        stale = None if self.stale is None else np.asarray(self.stale, np.float64)
+        return LinearSum(np.asarray(self.fresh, np.float64), stale, self.stored, self.of, self.over)
+
     def at(self, places: npt.NDArray[Any]) -> LinearSum:
-        """Return the part of this sum that belongs to some places of the cohort, or of all clients."""
+        """Return the part of the request that belongs to some positions of the cohort, or of all clients."""
         stale = None if self.stale is None else self.stale[places]
         return LinearSum(self.fresh[places], stale, self.stored, self.of, self.over)
 
-    def rescaled(self, factors: Vector, clients: npt.NDArray[np.int64]) -> LinearSum:
-        """Return the sum over memories of deltas that count `factors` (N,) times; `clients` (|S|,) is the cohort."""
-        if self.stale is None or self.of != DELTA:  # a rate is part of deltas alone, not of controls
+    def rescaled(self, factors: Vector, clients: _Ids) -> LinearSum:
+        """Return the request with each h_i multiplied by `factors` (N,). `clients` (|S|,) is the cohort."""
+        if self.stale is None or self.of != DELTA:  # Only updates scale with the learning rate; controls do not.
             return self
         return replace(self, stale=self.stale * (factors[clients] if self.over == "cohort" else factors))
 
     def same(self, other: Asked, *, coarse: bool) -> bool:
-        """Return whether another sum comes to the same; `coarse` memories make a `stored` delta another one."""
+        """Return whether another request has the same result. `coarse` says that memories round what they store."""
         if not isinstance(other, LinearSum) or (self.of, self.over) != (other.of, other.over):
             return False
-        if (coarse or self.of != DELTA) and self.stored != other.stored:  # float32 holds a delta as it is
+        if (coarse or self.of != DELTA) and self.stored != other.stored:  # float32 stores an update exactly.
             return False
-        if (self.stale is None) != (other.stale is None):
-            return False
-        if self.stale is not None and other.stale is not None and not np.array_equal(self.stale, other.stale):
-            return False
-        return np.array_equal(self.fresh, other.fresh)
+        mine, theirs = self.coefficients, other.coefficients
+        return len(mine) == len(theirs) and all(map(np.array_equal, mine, theirs))
+
+    def uniform_weight(self, *, coarse: bool) -> float | None:
+        """Return c if the result is c sum_S delta_i with c != 0, else None."""
+        plain = self.of == DELTA and self.over == "cohort" and self.stale is None and not (coarse and self.stored)
+        return float(self.fresh[0]) if plain and self.fresh[0] != 0 and np.all(self.fresh == self.fresh[0]) else None
+
+    def add(self, total: Vector | None, terms: Terms) -> Vector | None:
+        """Add a batch of clients to a node's running total, in place, and return it. None is the empty total."""
+        here = terms.places[self.over]
+        total = add_rows(total, self.fresh[here], terms.rounded(self.of) if self.stored else terms.vectors[self.of])
+        if self.stale is None or self.cohort_memory not in terms.memories:
+            return total
+        seen, rows = terms.memories[self.of]
+        return add_rows(total, self.stale[here[seen]], rows) if len(seen) else total
+
+    def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
+        """Compute the result directly from the cohort's float64 `vectors` (|S|, d) and everyone's `memories` (N, d)."""
+        if self.of.startswith(LOST):  # Nothing is rounded here.
+            return np.zeros(vectors[DELTA].shape[1])
+        cohort = self.over == "cohort"
+        total: Vector = (self.fresh if cohort else self.fresh[clients]) @ vectors[self.of]
+        if self.stale is None or self.of not in memories:
+            return total
+        memory = memories[self.of]
+        if cohort:
+            return total + self.stale @ memory[clients]
+        absent = np.setdiff1d(np.arange(len(memory)), clients)
+        return total + self.stale[absent] @ memory[absent]
 
 
 @dataclass(frozen=True)
 class Dot:
-    """One number a rule asks for: sum_i weights_i <one_i, other_i> over the cohort, as a vector of length 1.
+    """A request for the number sum_i weights_i <one_i, other_i> over the cohort, as a vector of length 1.
+
+    Its methods have the same meaning as those of `LinearSum`.
 
     Attributes
     ----------
     weights : (|S|,) coefficients.
-    one, other : `delta`, or `h`, the memory of it (0 where a client was never seen).
+    one, other : `delta`, or `h` for the stored update (0 for a client that never took part).
     """
 
     weights: Vector
     one: Literal["delta", "h"] = "delta"
     other: Literal["delta", "h"] = "delta"
 
+    of: ClassVar[str] = DELTA
+    over: ClassVar[Literal["cohort"]] = "cohort"
+    vector: ClassVar[None] = None
+
+    @property
+    def reads(self) -> bool:
+        """Whether the sum reads h_i."""
+        return "h" in (self.one, self.other)
+
+    @property
+    def cohort_memory(self) -> str | None:
+        """`delta` if the sum reads h_i."""
+        return DELTA if self.reads else None
+
+    @property
+    def coefficients(self) -> tuple[Vector, ...]:
+        """The weights."""
+        return (self.weights,)
+
+    def length(self, size: int, buffers: int = 0) -> int:
+        """Return 1."""
+        return 1
+
+    def in_float64(self) -> Dot:
+        """Return the request with a float64 array as weights."""
+        return Dot(np.asarray(self.weights, np.float64), self.one, self.other)
+
     def at(self, places: npt.NDArray[Any]) -> Dot:
-        """Return the part of this sum that belongs to some places of the cohort."""
+        """Return the part of the request that belongs to some positions of the cohort."""
         return replace(self, weights=self.weights[places])
 
-    def rescaled(self, factors: Vector, clients: npt.NDArray[np.int64]) -> Dot:
-        """Return the sum with memories that count `factors` (N,) times."""
-        power = (self.one == "h") + (self.other == "h")  # once for each memory in the product
+    def rescaled(self, factors: Vector, clients: _Ids) -> Dot:
+        """Return the request with each h_i multiplied by `factors` (N,)."""
+        power = (self.one == "h") + (self.other == "h")
         return replace(self, weights=self.weights * factors[clients] ** power) if power else self
 
     def same(self, other: Asked, *, coarse: bool) -> bool:
-        """Return whether another sum comes to the same."""
+        """Return whether another request has the same result."""
         if not isinstance(other, Dot) or {self.one, self.other} != {other.one, other.other}:
             return False
         return np.array_equal(self.weights, other.weights)
 
-    @property
-    def reads(self) -> bool:
-        """Whether h_i are read."""
-        return "h" in (self.one, self.other)
+    def uniform_weight(self, *, coarse: bool) -> None:
+        """Return None: the result is not a multiple of sum_S delta_i."""
+
+    def add(self, total: Vector | None, terms: Terms) -> Vector | None:
+        """Add a batch to a node's running total client by client, so that the size of batches does not matter."""
+        deltas, places = terms.vectors[DELTA], terms.places["cohort"]
+        rows = deltas
+        if self.reads:  # A client without a memory contributes 0.
+            seen, rows = terms.memories.get(DELTA, (places[:0], deltas[:0]))
+            deltas, places = deltas[seen], places[seen]
+        one, other = (rows if name == "h" else deltas for name in (self.one, self.other))
+        products = np.einsum("ij,ij->i", one, other, dtype=np.float64)
+        total = np.zeros(1) if total is None else total
+        for weight, product in zip(self.weights[places].tolist(), products.tolist(), strict=True):
+            total[0] += weight * product
+        return total
+
+    def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
+        """Compute the result directly from the cohort's `vectors` (|S|, d) and everyone's `memories` (N, d)."""
+        one, other = (vectors[DELTA] if name == DELTA else memories[DELTA][clients] for name in (self.one, self.other))
+        return np.array([self.weights @ (one * other).sum(axis=1)])
 
 
 Asked = LinearSum | Dot
+"""A request for a sum."""
 
 
-def _in_numbers(asked: Asked) -> Asked:
-    """Return a sum with its coefficients as messages hold them, also where whole numbers or a list were given."""
-    if isinstance(asked, Dot):
-        return Dot(np.asarray(asked.weights, np.float64), asked.one, asked.other)
-    stale = None if asked.stale is None else np.asarray(asked.stale, np.float64)
-    return LinearSum(np.asarray(asked.fresh, np.float64), stale, asked.stored, asked.of, asked.over)
+def add_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
+    """Add sum_i coefficients_i rows_i, of shapes (C,) and (C, d), to `total` in place. None is the empty total.
+
+    The sum is computed in float64 on the device of `rows`. An empty total takes no memory, and most sums have one term.
+
+    >>> add_rows(None, np.array([1.0, 10.0]), np.array([[1, 2], [3, 4]], np.float32))
+    array([31., 42.])
+    """
+    term: Vector = np.einsum("i,ij->j", coefficients, rows)  # The last bits of `@` depend on the number of threads.
+    if total is None:
+        return term  # einsum starts from 0 itself, so 0 + term would have the same bits.
+    total += term
+    return total
 
 
 def zeros(asked: Mapping[str, Asked], size: int, buffers: int = 0) -> dict[str, Vector]:
-    """Return where adding up begins: a zero for each sum, of its own length.
-
-    `size` is the length of a model's parameters, `buffers` that of what moves in it without being trained.
-    """
-    return {
-        name: np.zeros(1 if isinstance(one, Dot) else buffers if one.of == BUFFERS else size)
-        for name, one in asked.items()
-    }
-
-
-class Totals:
-    """The sums of one node in a round, while its lanes come in: float64, clients ascending.
-
-    A sum takes no memory before its first term, which most often is its only one.
-
-    >>> asked = dict.fromkeys(("some", "none"), LinearSum(np.ones(2)))
-    >>> totals = Totals(asked, 2)
-    >>> totals.add("some", np.array([1.0, 10.0]), np.array([[1, 2], [3, 4]], np.float32))
-    >>> totals.sums()
-    {'some': array([31., 42.]), 'none': array([0., 0.])}
-    """
-
-    def __init__(self, asked: Mapping[str, Asked], size: int, buffers: int = 0) -> None:
-        self._asked, self._lengths = asked, (size, buffers)
-        self._sums: dict[str, Vector] = {}
-
-    def add(self, name: str, coefficients: Vector, rows: npt.NDArray[np.float32]) -> None:
-        """Add sum_i coefficients_i rows_i, of (C,) and (C, d), to a sum."""
-        term = np.einsum("i,ij->j", coefficients, rows)  # not @, whose bits depend on the number of threads
-        if name in self._sums:
-            self._sums[name] += term
-        else:
-            self._sums[name] = term  # einsum began at 0 itself: 0 + term has the same bits
-
-    def add_products(
-        self, name: str, weights: Vector, one: npt.NDArray[np.float32], other: npt.NDArray[np.float32]
-    ) -> None:
-        """Add sum_i weights_i <one_i, other_i> to a sum of length 1, client by client, so that lanes do not matter."""
-        total = self._sums.setdefault(name, np.zeros(1))
-        products = np.einsum("ij,ij->i", one, other, dtype=np.float64)
-        for weight, product in zip(weights.tolist(), products.tolist(), strict=True):
-            total[0] += weight * product
-
-    def sums(self) -> dict[str, Vector]:
-        """Return all sums in the order in which they were asked for; zeros where nothing was added."""
-        empty = {name: one for name, one in self._asked.items() if name not in self._sums}
-        found = self._sums | zeros(empty, *self._lengths) if empty else self._sums
-        return {name: found[name] for name in self._asked}
+    """Return a zero for each request, for a model with `size` parameters and `buffers` buffer entries."""
+    return {name: np.zeros(one.length(size, buffers)) for name, one in asked.items()}
 
 
 COHORT = "cohort"
 CORRECTION = "correction:"
-"""Before the names of the sums that a correction asks for."""
+"""The prefix of the names of the sums that a drift correction requests."""
 
 
 @dataclass(frozen=True)
 class SumPlan:
-    """The sums sent to the nodes, where each asked sum is found again, and how sum_S delta_i is read off.
+    """The requests that are sent to the nodes in a round.
 
-    `cohort` is (name, factor): sum_S delta_i = factor * sums[name].
+    Attributes
+    ----------
+    sent : the requests without duplicates, by name.
+    source : for each original request, the name of the sent one that answers it.
+    cohort : (name, factor) such that sum_S delta_i = factor * sums[name]; None if that sum is not needed.
     """
 
     sent: Mapping[str, Asked]
@@ -197,7 +280,7 @@ class SumPlan:
     cohort: tuple[str, float] | None
 
     def asked(self, sums: Sums) -> tuple[dict[str, Vector], dict[str, Vector]]:
-        """Return the sums of the rule, and those of its correction, by the names that each gave them."""
+        """Return the sums of the rule and those of its correction, by the names that each gave them."""
         rule: dict[str, Vector] = {}
         correction: dict[str, Vector] = {}
         for name, source in self.source.items():
@@ -207,29 +290,30 @@ class SumPlan:
 
     @property
     def everywhere(self) -> bool:
-        """Whether nodes without participants have something to add."""
-        return any(isinstance(one, LinearSum) and one.over == "all memories" for one in self.sent.values())
+        """Whether nodes without participants also have something to add."""
+        return any(one.over == "all memories" for one in self.sent.values())
 
     @property
     def vectors(self) -> int:
-        """How many vectors of length d a client sends: its delta, and others that sums are over."""
-        names = {DELTA, *(one.of for one in self.sent.values() if isinstance(one, LinearSum))} - {BUFFERS}
+        """The number of vectors of length d that a client sends: its update, and the others that are summed."""
+        names = {DELTA, *(one.of for one in self.sent.values())} - {BUFFERS}
         return sum(not name.startswith(LOST) for name in names)
 
 
 def plan(asked: Mapping[str, Asked], size: int, *, coarse: bool, variance: bool) -> SumPlan:
-    """Plan a round's sums over a cohort of `size`.
+    """Decide which requests to send for a cohort of `size` clients.
 
-    `coarse`: memories are kept below float32, so that a `stored` delta differs from the delta itself.
-    `variance`: sum_S delta_i is wanted, from a proportional sum where there is one, else as one more sum.
+    Parameters
+    ----------
+    coarse : memories are coarser than float32, so that a `stored` update differs from the update itself.
+    variance : sum_S delta_i is needed. It is derived from a proportional sum if there is one, and requested otherwise.
     """
     sent: dict[str, Asked] = {}
     source: dict[str, str] = {}
-    for name, wanted in asked.items():
-        if not coarse and isinstance(wanted, LinearSum) and wanted.of.startswith(LOST):
+    for name, given in asked.items():
+        if not coarse and given.of.startswith(LOST):
             continue
-        wanted = _in_numbers(wanted)
-        # what is asked for twice travels once
+        wanted = given.in_float64()
         twin = next((other for other, known in sent.items() if wanted.same(known, coarse=coarse)), None)
         source[name] = twin or name
         if twin is None:
@@ -237,33 +321,28 @@ def plan(asked: Mapping[str, Asked], size: int, *, coarse: bool, variance: bool)
     if not variance or size == 0:
         return SumPlan(sent, source, None)
     for name, known in sent.items():
-        if not isinstance(known, LinearSum) or known.of != DELTA or known.over != "cohort":
-            continue
-        plain = known.stale is None and not (coarse and known.stored)
-        # equal coefficients: no sum more is needed
-        if plain and known.fresh[0] != 0 and np.all(known.fresh == known.fresh[0]):
-            return SumPlan(sent, source, (name, 1.0 / float(known.fresh[0])))
+        weight = known.uniform_weight(coarse=coarse)
+        if weight is not None:
+            return SumPlan(sent, source, (name, 1.0 / weight))
     sent[COHORT] = LinearSum(np.ones(size))
     return SumPlan(sent, source, (COHORT, 1.0))
 
 
-def by_node(
-    clients: npt.NDArray[np.int64], num_nodes: int, *, everywhere: bool = False
-) -> list[tuple[int, npt.NDArray[np.int64]]]:
-    """Return (node, places of its clients) for the nodes that have any, or all nodes; nodes and places ascending."""
+def by_node(clients: _Ids, num_nodes: int, *, everywhere: bool = False) -> list[tuple[int, _Ids]]:
+    """Return (node, positions of its clients), both ascending, for the nodes that have clients or for all nodes."""
     home = clients % num_nodes
-    order = home.argsort(kind="stable")  # stable: on each node ids stay ascending
+    order = home.argsort(kind="stable")  # A stable sort keeps the ids of each node ascending.
     ends = [0, *accumulate(np.bincount(home, minlength=num_nodes).tolist())]
     return [(node, order[first:end]) for node, (first, end) in enumerate(pairwise(ends)) if everywhere or end > first]
 
 
-def share(asked: Asked, places: npt.NDArray[np.int64], everyone: npt.NDArray[np.int64]) -> Asked:
-    """Return a node's part of a sum: over its places in the cohort, or over all clients that live there."""
-    return asked.at(everyone if isinstance(asked, LinearSum) and asked.over == "all memories" else places)
+def share(asked: Asked, places: _Ids, everyone: _Ids) -> Asked:
+    """Return a node's part of a request, given its clients' `places` in the cohort and all its clients."""
+    return asked.at(everyone if asked.over == "all memories" else places)
 
 
 def reduce(parts: Sequence[Sums], asked: Mapping[str, Asked], size: int, buffers: int = 0) -> Sums:
-    """Add the nodes' sums in the order given (nodes ascending), in float64; zeros when nobody replied."""
+    """Add the nodes' sums in the given order (ascending nodes), in float64. Without replies the sums are zero."""
     totals = zeros(asked, size, buffers)
     for name, total in totals.items():
         for part in parts:
@@ -286,7 +365,7 @@ def add(one: Statistics, other: Statistics) -> dict[str, float]:
 
 
 def total(parts: Iterable[Statistics]) -> dict[str, float]:
-    """Add many statistics, correctly rounded: the bits do not depend on the order or the grouping into nodes.
+    """Add many statistics with correct rounding, so that the result does not depend on their order.
 
     >>> total([{"x": 1e100}, {"x": 1.0}, {"x": -1e100}])
     {'x': 1.0}

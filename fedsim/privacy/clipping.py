@@ -1,19 +1,19 @@
-"""A bound on what one client can do: its whole delta is no longer than a given norm."""
+"""Norm clipping of client updates, which bounds how far one client can move the model."""
 
 from __future__ import annotations
 
 import numpy as np
 import numpy.typing as npt
 
-_ROOM = 1 - 2.0**-22
-"""Room for the rounding of factor and product to float32, so that nothing ends up longer than the bound."""
+_MARGIN = 1 - 2.0**-22
+"""Allows for rounding the factor and the product to float32, so that no clipped update exceeds the bound."""
 
 
 def shorten(deltas: npt.NDArray[np.float32], bound: float) -> None:
-    """Scale each row (C, d) that is longer than `bound` by bound / |row|, in place (McMahan et al. 2018, alg. 1).
+    """Scale each row of `deltas` (C, d) whose norm exceeds `bound` by bound / norm, in place.
 
-    Others are left as they are, bit for bit, and so are rows that are not finite. The norm is taken in float64, row by
-    row, so that it does not depend on who else is in the lane.
+    This is the clipping of McMahan et al. 2018, algorithm 1. Shorter rows and rows that are not finite stay bitwise
+    the same. Each norm is computed in float64 from its own row, so it does not depend on the other clients.
 
     >>> rows = np.array([[3.0, 4.0], [0.3, 0.4]], np.float32)
     >>> shorten(rows, 1.0)
@@ -21,5 +21,7 @@ def shorten(deltas: npt.NDArray[np.float32], bound: float) -> None:
     True
     """
     norms = np.sqrt(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64))
-    for place in np.flatnonzero(np.isfinite(norms) & (norms > bound)):
-        deltas[place] *= np.float32(bound / norms[place] * _ROOM)
+    # All rows are multiplied, most by 1: selecting rows would make the CPU wait for a GPU.
+    too_long = np.isfinite(norms) & (norms > bound)
+    factors = np.where(too_long, bound / np.where(too_long, norms, 1.0) * _MARGIN, 1.0)
+    deltas *= factors.astype(np.float32)[:, None]

@@ -1,19 +1,19 @@
-"""The probe: bias and variance of the update, measured and not guessed.
+"""The probe: a Monte Carlo estimate of the bias and variance of the server's update.
 
-At a probe round every client computes its delta at the current model without applying it. Then M cohorts of that
-round are drawn under independent seeds, and for each the update is formed that this strategy would have applied, and
-that every other rule of the catalogue would have, given the same history (their *shadows*: same cohorts, same memories,
-default options, before any server optimiser). With g = sum_i a_i delta_i:
+In a probe round every client computes its delta at the current model, on its host, without applying it. Then M cohorts
+are drawn with independent seeds. For each cohort the probe forms the update v of this run's strategy, and that of every
+other built-in rule given the same history. These *shadows* have the same cohorts and memories and their default
+options. Updates are taken before any server optimizer. With g = sum_i a_i delta_i:
 
     bias^2 = ||E v - g||^2          variance = E ||v - E v||^2
 
-estimated from M draws: the variance with denominator M - 1, the bias less its own noise (variance / M). Where a
-client's contribution does not depend on who else came and clients come independently, both also in closed form:
+The variance is estimated with denominator M - 1, and variance / M is subtracted from the squared bias. If clients take
+part independently and a client's contribution does not depend on the other participants, both also have a closed form:
 v = sum_i s_i h_i + X_i (c_i delta_i + t_i h_i) with X_i ~ Bernoulli(p_i) gives
 E v = sum_i s_i h_i + p_i (c_i delta_i + t_i h_i) and variance sum_i p_i (1 - p_i) ||c_i delta_i + t_i h_i||^2.
 
-Noise that the server adds to the sum, N(0, s^2 I), is drawn anew with every cohort and goes through the rule's step, so
-that the run's own variance holds it; where the step takes the sum as it is, the closed form has d s^2 more.
+Privacy noise N(0, s^2 I) is drawn again for every cohort and passed through the rule's step, so the variance of the
+run's own strategy includes it. The closed form, for a step that uses the sum unchanged, adds d s^2.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from fedsim.core import Cohort, Correction, Population, Rule, ScenarioError, Wor
 from fedsim.core.coefficients import Coefficients, coefficients
 from fedsim.core.config.plain import in_short
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.sums import DELTA, LOST, Asked, Dot, Vector
+from fedsim.core.sums import DELTA, Vector
 from fedsim.participation.redraw import independent, redraws
 from fedsim.plugins.extension_point import given_to
 from fedsim.privacy.noise import SumNoise
@@ -44,15 +44,15 @@ OWN = "this"
 
 
 def family(numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
-    """Return the strategies that a probe compares, by tag: every linear rule of the catalogue, in each of its forms.
+    """Return the strategies that a probe compares by default, by tag: every variant of every linear built-in rule.
 
-    `numbers` are the values of options that are numbers; a rule is shown at these and not at its default.
+    `numbers` lists values for numeric options. A rule with such an option appears once per value, not at its default.
     """
     found: dict[str, Rule] = {}
     for name, rule in catalogue().items():
         if not issubclass(rule, Rule) or not rule.linear or any(map(_required, fields(rule))):
             continue
-        if rule().corrected_by() is None:  # a correction alters what clients send, and not what is made of it
+        if rule().corrected_by() is None:  # A correction changes the clients' updates, which shadows cannot do.
             found |= _forms(name, rule, numbers)
     return found
 
@@ -62,7 +62,7 @@ def shown(chosen: Sequence[Any] | None, betas: Sequence[float], population: Popu
 
     Raises
     ------
-    ScenarioError : a chosen one needs probabilities that nobody knows.
+    ScenarioError : a chosen strategy needs participation probabilities, and these are unknown.
     """
     known = population.probabilities is not None
     if chosen is None:
@@ -79,7 +79,7 @@ def shown(chosen: Sequence[Any] | None, betas: Sequence[float], population: Popu
 
 
 def tags(rules: Sequence[Any]) -> list[str]:
-    """Return what a probe calls strategies that were chosen: by their names and what is not at its default.
+    """Return a tag for each chosen strategy: its name, followed by the options that are not at their default.
 
     >>> from fedsim.strategies.fedstale import FedStale
     >>> tags([FedStale(), FedStale(beta=0.0), FedStale(probabilities=(0.5,) * 60, on_empty="skip"), FedStale()])
@@ -125,7 +125,7 @@ class Estimate:
     variance_exact: float | None = None
 
     def table(self) -> dict[str, float]:
-        """Return the numbers by name, the closed forms where there are any."""
+        """Return the numbers by name, including the closed forms if there are any."""
         return {name: value for name, value in asdict(self).items() if value is not None}
 
     def values(self, tag: str) -> dict[str, float]:
@@ -147,39 +147,25 @@ def stepped(
     stale: Vector,
     correction: tuple[Correction, Any] | None = None,
 ) -> Vector:
-    """Return the same of a rule that is not linear, by its own step; its state's vectors are as long as the rows.
+    """Return the update of a cohort under a nonlinear rule, by calling its step. The rows must have length d.
 
-    `correction` is the one under the rule and its state, where it alters updates.
+    `correction` is the rule's correction with its state, if the correction changes the update.
     """
-    sums = {name: _summed(asked, cohort, fresh, stale) for name, asked in rule.ask(state, cohort).items()}
+    known = cohort.clients, {DELTA: fresh[cohort.clients]}, {DELTA: stale}
+    sums = {name: request.compute(*known) for name, request in rule.ask(state, cohort).items()}
     _, update = rule.step(state, cohort, sums)
     if correction is not None:
         kind, own = correction
-        sums = {name: _summed(asked, cohort, fresh, stale) for name, asked in kind.ask(own, cohort).items()}
+        sums = {name: request.compute(*known) for name, request in kind.ask(own, cohort).items()}
         _, update = kind.step(own, cohort, sums, given_to(kind, update))
     return np.zeros(fresh.shape[1]) if update is None else update
-
-
-def _summed(asked: Asked, cohort: Cohort, fresh: Vector, stale: Vector) -> Vector:
-    """Return what nodes would add up, from everyone's deltas and memories (N, s)."""
-    here = cohort.clients
-    if isinstance(asked, Dot):
-        one, other = (fresh[here] if word == DELTA else stale[here] for word in (asked.one, asked.other))
-        return np.array([asked.weights @ (one * other).sum(axis=1)])
-    if asked.of.startswith(LOST):  # nothing of this cohort's is kept
-        return np.zeros(fresh.shape[1])
-    assert asked.of == DELTA, "checked before the run"
-    if asked.over == "cohort":
-        return asked.fresh @ fresh[here] + (0.0 if asked.stale is None else asked.stale @ stale[here])
-    absent = np.setdiff1d(np.arange(len(fresh)), here)
-    return asked.fresh[here] @ fresh[here] + (0.0 if asked.stale is None else asked.stale[absent] @ stale[absent])
 
 
 def estimate(updates: Vector, target: Vector) -> Estimate:
     """Return the Monte Carlo estimate from updates (M, s) and g (s,)."""
     draws = len(updates)
     mean = updates.mean(axis=0)
-    # each draw by itself, scaled so that their mean is the unbiased variance
+    # The squared distance of each draw, scaled so that their mean is the unbiased variance.
     squares = ((updates - mean) ** 2).sum(axis=1) * draws / (draws - 1)
     variance = float(squares.mean())
     distance = float(((mean - target) ** 2).sum())
@@ -196,7 +182,7 @@ def closed_form(
     c = everyone.fresh
     s = none if nobody.stale is None else nobody.stale
     t = (none if everyone.stale is None else everyone.stale) - s
-    # where a weight depends on who else came, one of these two cohorts shows it
+    # If a weight depends on the other participants, one of these two cohorts reveals it.
     for part in (np.arange(0, count, 2), np.arange(count // 2)):
         if 0 < len(part) < count:
             seen = weigh(part)
@@ -213,7 +199,7 @@ def closed_form(
 
 @dataclass(frozen=True)
 class Probed:
-    """What a probe found: the estimates by tag, and ||g||^2, by which their errors can be told as shares."""
+    """The result of a probe: the estimates by tag, and ||g||^2 as the scale to compare them with."""
 
     estimates: Mapping[str, Estimate]
     full: float
@@ -225,9 +211,9 @@ class Probed:
 
 
 class Prober:
-    """Measures at probe rounds; in between, keeps the shadows' states in step with the cohorts.
+    """Measures bias and variance in probe rounds, and advances the shadows' states in every round.
 
-    `shadows` is a value (tag -> state), so that a checkpoint can hold it.
+    The caller holds `shadows`, a mapping from tag to state, so that it can be saved in a checkpoint.
     """
 
     def __init__(self, scenario: Scenario, world: World, population: Population, size: int) -> None:
@@ -250,7 +236,7 @@ class Prober:
     def after(self, shadows: Mapping[str, Any], cohort: Cohort) -> dict[str, Any]:
         """Return the shadows' states after a round."""
         moved = {}
-        for tag, rule in self.rules.items():
+        for tag, rule in self._shadowed(shadows).items():
             sums = {name: np.zeros(0) for name in rule.ask(shadows[tag], cohort)}
             moved[tag], _ = rule.step(shadows[tag], cohort, sums)
         return moved
@@ -265,16 +251,16 @@ class Prober:
         scale: Vector | None = None,
         correction: Any = None,
     ) -> Probed:
-        """Return what there is to say of a round before it is trained; `own` and `correction` are the states of both.
+        """Probe a round before it is trained. `own` is the state of the rule, `correction` that of its correction.
 
-        `scale` (N,) is what each client's memory is multiplied by at the round's learning rate.
+        `scale` (N,) rescales each client's memory to the round's learning rate.
         """
         fresh, stale = self._rows(grid, params, round, own, correction)
         stale = stale if scale is None else stale * scale[:, None]
         target = self.population.weights @ fresh
         cohorts: list[Ids] = []
         found = {}
-        for tag, rule, state in [(OWN, self.rule, own), *((t, r, shadows[t]) for t, r in self.rules.items())]:
+        for tag, rule, state in [(OWN, self.rule, own), *((t, r, shadows[t]) for t, r in self._shadowed(shadows).items())]:
             altered = self._altered(correction) if tag == OWN else None
             plain = rule.linear and altered is None
 
@@ -288,9 +274,9 @@ class Prober:
             if exact is not None and noise is not None:
                 exact = exact[0], exact[1] + self.size * noise.deviation**2
             if exact is not None and self.chosen:
-                found[tag] = Estimate(*exact, 0.0, *exact)  # nothing is left to be estimated
+                found[tag] = Estimate(*exact, 0.0, *exact)  # The closed form makes sampling unnecessary.
                 continue
-            # the same cohorts for every rule: what differs is the rules
+            # All rules see the same cohorts, so that differences come from the rules alone.
             cohorts = cohorts or [self.redraw(round, draw) for draw in range(self.draws)]
             if plain:
                 updates = [combine(weigh(clients), clients, fresh, stale) for clients in cohorts]
@@ -304,19 +290,23 @@ class Prober:
                 found[tag] = replace(found[tag], bias2_exact=exact[0], variance_exact=exact[1])
         return Probed(found, float(target @ target))
 
+    def _shadowed(self, shadows: Mapping[str, Any]) -> dict[str, Rule]:
+        """Return the rules that have a state. A checkpoint of an earlier version lacks the rules added since."""
+        return {tag: rule for tag, rule in self.rules.items() if tag in shadows}
+
     def _noise(self, noise: SumNoise, state: Any, cohort: Cohort, draw: int) -> Vector:
-        """Return what the rule's step makes of the server's noise alone, drawn for one cohort."""
+        """Draw the privacy noise for one cohort, and return the rule's step for that noise alone."""
         anew = replace(noise, seed=rng.digest(noise.seed, "probe noise", draw))
         _, step = self.rule.step(state, cohort, anew.added({"update": np.zeros(self.size)}, cohort.round))
         return np.zeros(self.sketch.width) if step is None else self.sketch.apply(step.astype(np.float32)[None])[0]
 
     def _altered(self, state: Any) -> tuple[Correction, Any] | None:
-        """Return the correction under the run's own rule, when it alters updates."""
+        """Return the correction of the run's rule with its state, if the correction changes the update."""
         correction = self.rule.corrected_by()
         return None if correction is None or correction.linear else (correction, state)
 
     def _rows(self, grid: NodeGrid, params: Parameters, round: int, own: Any, corrected: Any) -> tuple[Vector, Vector]:
-        """Gather everyone's sketched delta and memory, (N, s) each."""
+        """Have the hosts compute the sketches of every client's delta and memory, (N, s) each."""
         count, nodes = self.population.num_clients, grid.num_nodes
         ids = {node: np.arange(node, count, nodes) for node in range(nodes)}
         everybody, correction = Cohort(round, np.arange(count)), self.rule.corrected_by()

@@ -91,6 +91,10 @@ class AheadGrid(NodeGrid):
         """Call the nodes where they are."""
         return self._hosts.each(method, arguments)
 
+    def one_node_per_host(self) -> list[int]:
+        """Return the first node of each host."""
+        return self._hosts.one_node_per_host()
+
     def replace_lost(self) -> None:
         """Replace lost hosts, and forget what was played ahead."""
         self._played = {}  # they began at a state that the run has left

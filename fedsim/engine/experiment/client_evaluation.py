@@ -1,4 +1,4 @@
-"""How a run judges the global model client by client: who, on what, and the names of what it finds."""
+"""The evaluation of a run's models, on the test set and per client, and the names of the resulting metrics."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from fedsim.clients.client_evaluation import (
     personal_work,
     spread,
 )
-from fedsim.clients.evaluation import Evaluator, reported
+from fedsim.clients.evaluation import Evaluator, Runner, reported
 from fedsim.core import ClientData, Population, ScenarioError
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.metrics.metric import SPREAD
@@ -26,29 +26,29 @@ from fedsim.scenario import Scenario
 from fedsim.task import LearningTask
 
 Models = Sequence[tuple[Parameters, Ids | None]]
-"""The server's models, each with the ids of the clients that have it; one model is everybody's, which None says."""
+"""The server's models, each with the ids of the clients that use it; None stands for all clients."""
 
 
 @dataclass(frozen=True)
 class Judge:
-    """Tells what the global model is worth to each client.
+    """Computes the metrics of per-client evaluation.
 
-    `probabilities` (M,) are those of the judged clients, None where they are not known, do not differ, or are fewer
-    than ten.
+    `probabilities` (M,) are the participation probabilities of the evaluated clients. They are None if they are unknown
+    or all equal, or if there are fewer than ten clients. `told` describes the evaluation in the run's summary.
     """
 
     clients: ClientEvaluator
     probabilities: Vector | None
     told: Mapping[str, Any]
 
-    def evaluate(self, models: Models, round: int) -> dict[str, float]:
-        """Return the metrics of an evaluation by their names; each client is judged with the model that it has."""
-        metric, judged = self.clients.metric, self._each(models, ClientEvaluator.evaluate)
+    def evaluate(self, models: Models, round: int, run: Runner | None = None) -> dict[str, float]:
+        """Return the per-client metrics by name. Each client is evaluated with the model that it uses."""
+        metric, judged = self.clients.metric, self._each(models, partial(ClientEvaluator.evaluate, run=run))
         found = spread(f"client_{metric.name}", judged, metric.better)
         if self.probabilities is not None:
             found |= by_presence(f"client_{metric.name}", judged, self.probabilities)
         if self.clients.personal is not None:
-            own = self._each(models, partial(ClientEvaluator.personalised, round=round))
+            own = self._each(models, partial(ClientEvaluator.personalized, round=round, run=run))
             found |= spread(f"personal_{metric.name}", own, metric.better)
         for number, (_, members) in enumerate(models):
             if members is not None and len(theirs := judged[np.isin(self.clients.clients, members)]):
@@ -56,7 +56,7 @@ class Judge:
         return found
 
     def _each(self, models: Models, ask: Callable[[ClientEvaluator, Parameters], Vector]) -> Vector:
-        """Return a number for each judged client (M,), of the model that it has."""
+        """Return a number for each evaluated client (M,), computed with the model that it uses."""
         found = np.zeros(len(self.clients.clients))
         for params, members in models:
             if members is None:
@@ -68,7 +68,7 @@ class Judge:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of what it tells."""
+        """The names of the metrics."""
         name, personal = self.clients.metric.name, self.clients.personal is not None
         tenths = () if self.probabilities is None else range(1, DECILES + 1)
         kinds = ("client", "personal") if personal else ("client",)
@@ -77,14 +77,19 @@ class Judge:
 
 
 def evaluated(
-    evaluator: Evaluator, judge: Judge | None, population: Population, models: Models, round: int
+    evaluator: Evaluator,
+    judge: Judge | None,
+    population: Population,
+    models: Models,
+    round: int,
+    run: Runner | None = None,
 ) -> dict[str, float]:
-    """Return what the server's models are worth, by the names under which a run reports it.
+    """Evaluate the server's models, and return the metrics by name. `run` computes the chunks; by default the driver.
 
-    Several are told one by one (`cluster_loss.0`), and as the mean over clients of what each one's model is worth.
+    With several models, each is reported separately (`cluster_loss.0`), and `test_loss` is the mean over clients.
     """
     if models[0][1] is None:
-        found = reported(evaluator.evaluate(models[0][0]))
+        found = reported(evaluator.evaluate(models[0][0], run))
     else:
         found, whole = {}, dict[str, float]()
         for number, (params, members) in enumerate(models):
@@ -92,46 +97,37 @@ def evaluated(
                 continue
             part = np.zeros(population.num_clients)
             part[members] = population.part(members).weights
-            share, each = float(population.weights[members].sum()), evaluator.among(part).evaluate(params)
+            share, each = float(population.weights[members].sum()), evaluator.among(part).evaluate(params, run)
             whole = {name: whole.get(name, 0.0) + share * value for name, value in each.items()}
             found |= {f"cluster_{name}.{number}": value for name, value in each.items()}
         found |= reported(whole)
-    return found | (judge.evaluate(models, round) if judge else {})
+    return found | (judge.evaluate(models, round, run) if judge else {})
 
 
 def judge(
     scenario: Scenario, data: ClientData, population: Population, task: LearningTask | None, evaluator: Evaluator
 ) -> Judge | None:
-    """Return what judges client by client, None where the scenario does not ask for it.
+    """Return the per-client evaluation of a scenario, or None if it has none.
 
     Raises
     ------
-    ScenarioError : there are fewer clients than wanted, or the task has no metric.
+    ScenarioError : there are fewer clients than requested, or the task has no metric.
     """
     wanted = scenario.evaluate.clients
     if wanted is None or task is None:
         return None
     if not task.metrics:
-        raise ScenarioError("evaluate.clients: judges by the first of task.metrics, which is empty")
+        raise ScenarioError("evaluate.clients: per-client evaluation uses the first of task.metrics, which is empty")
     if isinstance(wanted, int) and wanted > data.num_clients:
         raise ScenarioError(f"evaluate.clients: there are {data.num_clients} clients, got {wanted}; `all` takes them")
-    assert task.loss is not None
     own, epochs = own_part(data), scenario.evaluate.personal_epochs
     counts = data.num_examples if own is None else own.num_examples
     chosen = judged_clients(counts, wanted if isinstance(wanted, int) else None, scenario.seed)
     likely = None if population.probabilities is None else population.probabilities[chosen]
     if likely is not None and (len(chosen) < DECILES or likely.min() == likely.max()):
         likely = None
-    clients = ClientEvaluator(
-        evaluator,
-        data,
-        task.metrics[0],
-        chosen,
-        scenario.model,
-        task.loss,
-        scenario.seed,
-        None if epochs is None else personal_work(scenario.client, epochs),
-    )
+    personal = None if epochs is None else personal_work(scenario.client, epochs)
+    clients = ClientEvaluator(evaluator, task.metrics[0], chosen, personal)
     on = "the training examples of each client" if own is None else "the own test part of each client"
     told = {"metric": task.metrics[0].name, "clients": len(chosen), "on": on}
     return Judge(clients, likely, told)

@@ -1,0 +1,365 @@
+"""Arrays on a GPU with NumPy's interface, so that nodes, sums and drift corrections are written once.
+
+On a CPU the updates of clients are NumPy arrays. On a GPU they are `DeviceArray`s, which implement NumPy's dispatch
+protocols (NEP 13 and NEP 18) with PyTorch, as CuPy does with its own kernels. An expression such as
+`np.where(mask, a - b, 0.0)` then runs on the GPU and has the dtype that NumPy would give it.
+
+- An operand that is a NumPy array is uploaded.
+- `np.asarray(x)` downloads, and so does assigning to a NumPy array.
+- A NumPy function that is not implemented here downloads its operands and runs on the CPU. It is slower, not wrong.
+
+User code never sees a `DeviceArray`: custom client hooks and codecs receive NumPy arrays.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from math import prod
+from typing import Any, cast
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from numpy.lib.mixins import NDArrayOperatorsMixin
+from torch import Tensor
+
+Array = npt.NDArray[Any]
+"""A NumPy array, or a `DeviceArray` that stands in for one."""
+
+KEEP_FREE = 0.5
+"""Data that is only kept on a GPU for speed must leave this share of its memory free for training."""
+FLOAT64_BYTES = 128 << 20
+"""Float64 reductions convert at most this many bytes at a time."""
+
+_NAMES = ("bool", "uint8", "int8", "int16", "int32", "int64", "float16", "float32", "float64")
+_TORCH_DTYPES: dict[np.dtype[Any], torch.dtype] = {np.dtype(name): getattr(torch, name) for name in _NAMES}
+_NUMPY_DTYPES = {theirs: ours for ours, theirs in _TORCH_DTYPES.items()}
+
+
+def as_array(tensor: Tensor) -> Array:
+    """Return a tensor as an array that shares its memory: a NumPy array on a CPU, else a `DeviceArray`."""
+    return tensor.numpy() if tensor.is_cpu else cast(Array, DeviceArray(tensor))
+
+
+def as_tensor(array: Array) -> Tensor:
+    """Return a writable array as a tensor that shares its memory; the inverse of `as_array`."""
+    return array.tensor if isinstance(array, DeviceArray) else torch.from_numpy(array)
+
+
+def upload(array: Array, device: torch.device) -> Tensor:
+    """Copy a NumPy array to a GPU through pinned memory, which does not make the CPU wait for the GPU."""
+    pinned = torch.empty(array.shape, dtype=_TORCH_DTYPES[array.dtype], pin_memory=True)
+    np.copyto(pinned.numpy(), array)
+    return pinned.to(device, non_blocking=True)
+
+
+class ArrayDevice:
+    """Puts arrays on the device on which a host trains. On a CPU it leaves them as they are."""
+
+    def __init__(self, device: torch.device | str = "cpu") -> None:
+        self.device = torch.device(device)
+        self.is_gpu = self.device.type != "cpu"
+        self._cached: dict[str, tuple[Array, Array]] = {}
+
+    def put(self, array: Array) -> Array:
+        """Return an array on this device; it is copied only if it is not there yet."""
+        if not self.is_gpu or isinstance(array, DeviceArray):
+            return array
+        return as_array(upload(array, self.device))
+
+    def cached(self, name: str, array: Array) -> Array:
+        """Like `put`, but reuse the last upload under `name` if the values are the same. Do not write to the result.
+
+        All nodes of a host, and the evaluation before them, thus share one upload of the model. Values are compared
+        because identity says nothing: messages arrive in shared memory that the next round overwrites.
+        """
+        if not self.is_gpu or isinstance(array, DeviceArray):
+            return array
+        if name not in self._cached or not _same_bits(self._cached[name][0], array):
+            self._cached[name] = array.copy(), self.put(array)
+        return self._cached[name][1]
+
+    def has_room(self, nbytes: int) -> bool:
+        """Return whether this is a GPU that can keep `nbytes` more and still has `KEEP_FREE` of its memory free."""
+        if not self.is_gpu:
+            return False
+        # The driver's figures include other processes, so hosts that share a GPU also share this budget.
+        free, total = torch.cuda.mem_get_info(self.device)
+        return bool(free - nbytes >= KEEP_FREE * total)
+
+    def allocate(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array | None:
+        """Return an uninitialized array on the GPU, or None if there is no room for it (see `has_room`)."""
+        if not self.has_room(prod(shape) * dtype.itemsize):
+            return None
+        try:
+            return as_array(torch.empty(shape, dtype=_TORCH_DTYPES[dtype], device=self.device))
+        except torch.OutOfMemoryError:  # Another process was faster, or the free memory is fragmented.
+            return None
+
+
+CPU = ArrayDevice()
+
+
+def _same_bits(one: Array, other: Array) -> bool:
+    if one.shape != other.shape or one.dtype != other.dtype:
+        return False
+    bits = f"u{one.itemsize}"  # As floats, 0.0 would equal -0.0 and NaN would differ from itself.
+    return np.array_equal(one.view(bits), other.view(bits))
+
+
+class DeviceArray(NDArrayOperatorsMixin):
+    """A tensor on a GPU that behaves like a NumPy array; see the module's docstring."""
+
+    __slots__ = ("tensor",)
+
+    def __init__(self, tensor: Tensor) -> None:
+        self.tensor = tensor
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The length of each axis."""
+        return tuple(self.tensor.shape)
+
+    @property
+    def ndim(self) -> int:
+        """The number of axes."""
+        return self.tensor.ndim
+
+    @property
+    def size(self) -> int:
+        """The number of entries."""
+        return self.tensor.numel()
+
+    @property
+    def nbytes(self) -> int:
+        """The bytes that the entries take."""
+        return self.tensor.nbytes
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The NumPy dtype."""
+        return _NUMPY_DTYPES[self.tensor.dtype]
+
+    def astype(self, dtype: npt.DTypeLike, *, copy: bool = True) -> DeviceArray:
+        """Convert to another dtype."""
+        return DeviceArray(self.tensor.to(_TORCH_DTYPES[np.dtype(dtype)], copy=copy))
+
+    def view(self, dtype: npt.DTypeLike) -> DeviceArray:
+        """Read the same bytes as another dtype."""
+        return DeviceArray(self.tensor.view(_TORCH_DTYPES[np.dtype(dtype)]))
+
+    def reshape(self, *shape: Any) -> DeviceArray:
+        """Return the same entries in another shape."""
+        return DeviceArray(self.tensor.reshape(*shape))
+
+    def copy(self) -> DeviceArray:
+        """Return a contiguous copy on the same device."""
+        return DeviceArray(self.tensor.clone(memory_format=torch.contiguous_format))
+
+    def __len__(self) -> int:
+        return len(self.tensor)
+
+    def __iter__(self) -> Iterator[DeviceArray]:
+        return map(DeviceArray, self.tensor)
+
+    def __bool__(self) -> bool:
+        return bool(self.tensor)
+
+    def __float__(self) -> float:
+        return float(self.tensor)
+
+    def __repr__(self) -> str:
+        return f"DeviceArray({self.tensor!r})"
+
+    def __getitem__(self, key: Any) -> DeviceArray:
+        return DeviceArray(self.tensor[self._index(key)])
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        # Kernels allocate in inference mode, and only in that mode can their tensors be modified.
+        with torch.inference_mode():
+            self.tensor[self._index(key)] = self.operand(value, self.dtype)
+
+    def __array__(self, dtype: npt.DTypeLike | None = None, copy: bool | None = None) -> Array:
+        return np.asarray(self.tensor.cpu().numpy(), dtype)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Array:
+        """Return a NumPy array: user code is given deep copies of its arguments, and is written against NumPy."""
+        return np.asarray(self)
+
+    def __getattr__(self, name: str) -> Any:
+        """Look up any other attribute of NumPy arrays, such as `tolist`, on a downloaded copy."""
+        if name.startswith("_") or not hasattr(np.ndarray, name):
+            raise AttributeError(name)
+        return getattr(_downloaded(self), name)
+
+    def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:  # type: ignore[override]
+        (out, *_) = options.get("out", (None,))
+        function = _UFUNCS.get(ufunc) if method == "__call__" and options.keys() <= {"out"} else None
+        if function is not None and not isinstance(out, np.ndarray):
+            *dtypes, _ = ufunc.resolve_dtypes((*map(_dtype_or_weak, inputs), None))
+            result = DeviceArray(function(*map(self.operand, inputs, dtypes)))
+        elif isinstance(out, DeviceArray):
+            result = getattr(ufunc, method)(*_downloaded(inputs), **_downloaded(options) | {"out": np.asarray(out)})
+        else:
+            return getattr(ufunc, method)(*_downloaded(inputs), **_downloaded(options))
+        if out is None:
+            return result
+        out[...] = result
+        return out
+
+    def __array_function__(self, function: Any, types: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        result = _FUNCTIONS[function](self, *args, **kwargs) if function in _FUNCTIONS else NotImplemented
+        if result is NotImplemented:
+            return function(*_downloaded(args), **_downloaded(kwargs))
+        return DeviceArray(result) if isinstance(result, Tensor) else result
+
+    def operand(self, value: Any, dtype: npt.DTypeLike) -> Tensor:
+        """Return an array or a number as a tensor of `dtype` on this array's device."""
+        wanted, device = _TORCH_DTYPES[np.dtype(dtype)], self.tensor.device
+        if isinstance(value, DeviceArray):
+            return value.tensor.to(wanted)
+        array = np.asarray(value)
+        if not array.ndim:
+            return torch.full((), array.astype(dtype).item(), dtype=wanted, device=device)
+        return upload(array if array.dtype in _TORCH_DTYPES else array.astype(dtype), device).to(wanted)
+
+    def _index(self, key: Any) -> Any:
+        if isinstance(key, tuple):
+            return tuple(map(self._index, key))
+        if isinstance(key, DeviceArray):
+            return key.tensor
+        if isinstance(key, np.integer):
+            return int(key)
+        if not isinstance(key, np.ndarray | list):
+            return key
+        index = np.asarray(key)
+        if index.dtype != np.bool_:
+            return self.operand(index, np.int64)
+        # With a mask, the CPU would have to wait for the GPU to learn the shape of the result.
+        return self.operand(np.flatnonzero(index), np.int64) if index.ndim == 1 else self.operand(index, np.bool_)
+
+
+def _dtype_or_weak(value: Any) -> Any:
+    """Return an operand's dtype; for a Python number its type, which adapts to the other operands (NEP 50)."""
+    if type(value) in (int, float):
+        return type(value)
+    return value.dtype if isinstance(value, DeviceArray) else np.asarray(value).dtype
+
+
+def _downloaded(value: Any) -> Any:
+    """Replace device arrays by NumPy copies. They are read-only, so that a write raises and is not silently lost."""
+    if isinstance(value, DeviceArray):
+        copy = np.asarray(value)
+        copy.setflags(write=False)
+        return copy
+    if isinstance(value, dict):
+        return {name: _downloaded(one) for name, one in value.items()}
+    return type(value)(map(_downloaded, value)) if type(value) in (list, tuple) else value
+
+
+_UFUNCS: dict[np.ufunc, Callable[..., Tensor]] = {
+    np.add: torch.add,
+    np.subtract: torch.sub,
+    np.multiply: torch.mul,
+    np.divide: torch.div,
+    np.negative: torch.neg,
+    np.absolute: torch.abs,
+    np.sqrt: torch.sqrt,
+    np.floor: torch.floor,
+    np.maximum: torch.maximum,
+    np.minimum: torch.minimum,
+    np.isfinite: torch.isfinite,
+    np.equal: torch.eq,
+    np.not_equal: torch.ne,
+    np.less: torch.lt,
+    np.less_equal: torch.le,
+    np.greater: torch.gt,
+    np.greater_equal: torch.ge,
+    np.invert: torch.bitwise_not,
+    np.bitwise_and: torch.bitwise_and,
+    np.bitwise_or: torch.bitwise_or,
+    np.bitwise_xor: torch.bitwise_xor,
+    np.left_shift: torch.bitwise_left_shift,
+    np.right_shift: torch.bitwise_right_shift,
+}
+
+
+# Each function below implements the NumPy function of its name. `like` is an operand that is on the device.
+# A function returns NotImplemented for arguments that it does not support.
+
+
+def _promoted(like: DeviceArray, values: Sequence[Any]) -> list[Tensor]:
+    dtype = np.result_type(*(value if type(value) in (int, float) else _dtype_or_weak(value) for value in values))
+    return [like.operand(value, dtype) for value in values]
+
+
+def _where(like: DeviceArray, condition: Any, *choices: Any) -> Any:
+    return torch.where(like.operand(condition, np.bool_), *_promoted(like, choices)) if choices else NotImplemented
+
+
+def _concatenate(like: DeviceArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
+    return NotImplemented if others else torch.cat(_promoted(like, arrays), axis)
+
+
+def _stack(like: DeviceArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
+    return NotImplemented if others else torch.stack(_promoted(like, arrays), axis)
+
+
+def _broadcast_to(like: DeviceArray, array: DeviceArray, shape: tuple[int, ...]) -> Tensor:
+    return array.tensor.broadcast_to(shape)
+
+
+def _zeros(like: DeviceArray, shape: Any, dtype: npt.DTypeLike = np.float64) -> Tensor:
+    return like.tensor.new_zeros(shape, dtype=_TORCH_DTYPES[np.dtype(dtype)])
+
+
+def _arange(like: DeviceArray, stop: int) -> Tensor:
+    return torch.arange(stop, device=like.tensor.device)
+
+
+def _max(like: DeviceArray, array: DeviceArray, axis: int | None = None, initial: Any = None, **others: Any) -> Any:
+    if others or axis is None or not array.size:
+        return NotImplemented
+    largest = array.tensor.amax(axis)
+    return largest if initial is None else largest.clamp(min=initial)
+
+
+def _copyto(like: DeviceArray, target: Any, source: Any) -> None:
+    target[...] = source
+
+
+def _bincount(like: DeviceArray, bins: Any, weights: Any = None, minlength: int = 0) -> Any:
+    """Sum weights by bin. Unlike NumPy, this requires `minlength` to cover all bins, which saves a synchronization."""
+    if weights is None or not minlength:
+        return NotImplemented
+    values = like.operand(weights, np.float64)
+    return values.new_zeros(minlength).index_add_(0, like.operand(bins, np.int64), values)
+
+
+def _einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: npt.DTypeLike | None = None) -> Any:
+    """Compute a weighted sum of rows, or dot products row by row, in float64."""
+    dtypes = [_dtype_or_weak(operand) for operand in operands]
+    if subscripts not in ("i,ij->j", "ij,ij->i") or (dtype or np.result_type(*dtypes)) != np.float64:
+        return NotImplemented
+    one, other = map(like.operand, operands, dtypes)
+    columns = max(1, FLOAT64_BYTES // (8 * max(1, len(other))))
+    parts = other.split(columns, 1)
+    if subscripts == "i,ij->j":
+        sums = [one.double() @ part.double() for part in parts]
+        return sums[0] if len(sums) == 1 else torch.cat(sums)
+    products = [(mine.double() * part).sum(1) for mine, part in zip(one.split(columns, 1), parts, strict=True)]
+    return sum(products[1:], products[0])
+
+
+_FUNCTIONS: dict[Any, Callable[..., Any]] = {
+    np.where: _where,
+    np.concatenate: _concatenate,
+    np.stack: _stack,
+    np.broadcast_to: _broadcast_to,
+    np.zeros: _zeros,
+    np.arange: _arange,
+    np.max: _max,
+    np.copyto: _copyto,
+    np.bincount: _bincount,
+    np.einsum: _einsum,
+}

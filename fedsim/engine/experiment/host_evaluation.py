@@ -1,0 +1,79 @@
+"""Runs evaluations on the hosts: always in a GPU run, and in a CPU run if that is faster than on the driver."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from itertools import pairwise
+from typing import Any
+
+from fedsim.backends.grid import NodeGrid
+from fedsim.clients.evaluation import Chunks, Job
+from fedsim.engine.experiment.components import Experiment
+
+HEAVY_FLOPS = 2e10
+"""A CPU evaluation is shared between hosts from this many operations on, about half a second on one core."""
+TRAINING_COST = 3
+"""Training on an example costs about as much as this many forward passes."""
+
+
+class HostEvaluation:
+    """Decides where the evaluations of a run take place, and distributes their chunks to the hosts.
+
+    On CPUs the choice affects only the speed: the hosts compute the same chunks as the driver would.
+    """
+
+    def __init__(self, experiment: Experiment, grid: NodeGrid) -> None:
+        self._experiment, self._grid = experiment, grid
+        self._nodes = grid.one_node_per_host()
+
+    def is_used(self, *, hidden: bool) -> bool:
+        """Return whether the hosts should run an evaluation.
+
+        `hidden` says that the driver could evaluate in the background while the next rounds train.
+        """
+        if self._experiment.task is None or not self._nodes:  # A quadratic objective is a formula, without a model.
+            return False
+        if self._grid.device != "cpu":
+            return True
+        if len(self._nodes) == 1 or not self._is_heavy:
+            return False
+        # With h hosts, sharing takes (training + evaluation) / h, and the background takes at least `evaluation`.
+        return not hidden or self._evaluation_cost * (len(self._nodes) - 1) > self._training_cost
+
+    def run(self, job: Job, count: int) -> list[Any]:
+        """Give each host a consecutive range of a job's `count` chunks, and return the results in order."""
+        parts = self._run_on(self._nodes[:count], job, count)
+        if len(parts) > 1 and not all(part.independent for part in parts):
+            # The model carries state from one batch to the next, so one host must see all batches, now and later.
+            self._nodes = self._nodes[:1]
+            parts = self._run_on(self._nodes, job, count)
+        return [result for part in parts for result in part.results]
+
+    def _run_on(self, nodes: list[int], job: Job, count: int) -> list[Chunks]:
+        cuts = [count * part // max(1, len(nodes)) for part in range(len(nodes) + 1)]
+        calls = {node: (job, range(*ends)) for node, ends in zip(nodes, pairwise(cuts), strict=True)}
+        answers = self._grid.each("evaluate", calls)
+        return [answers[node] for node in nodes]
+
+    @cached_property
+    def _is_heavy(self) -> bool:
+        return self._evaluation_cost * self._experiment.trainer.example_flops >= HEAVY_FLOPS
+
+    @cached_property
+    def _evaluation_cost(self) -> float:
+        """The work of one evaluation, in forward passes of one example."""
+        data, judge = self._experiment.data, self._experiment.judge
+        cost = 0.0 if data.test is None else float(len(data.test))
+        if judge is None:
+            return cost
+        epochs = self._experiment.scenario.evaluate.personal_epochs
+        if epochs is None:
+            return cost + judge.clients.num_examples
+        fine_tuning = TRAINING_COST * epochs * float(data.num_examples[judge.clients.clients].sum())
+        return cost + 2 * judge.clients.num_examples + fine_tuning
+
+    @cached_property
+    def _training_cost(self) -> float:
+        """The expected work of the rounds between two evaluations, in the same unit."""
+        examples = sum(self._experiment.node_costs().values())
+        return TRAINING_COST * examples * self._experiment.scenario.evaluate.every
