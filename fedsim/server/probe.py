@@ -260,7 +260,10 @@ class Prober:
         target = self.population.weights @ fresh
         cohorts: list[Ids] = []
         found = {}
-        for tag, rule, state in [(OWN, self.rule, own), *((t, r, shadows[t]) for t, r in self._shadowed(shadows).items())]:
+        for tag, rule, state in [
+            (OWN, self.rule, own),
+            *((t, r, shadows[t]) for t, r in self._shadowed(shadows).items()),
+        ]:
             altered = self._altered(correction) if tag == OWN else None
             plain = rule.linear and altered is None
 
