@@ -1,7 +1,8 @@
-"""A state is a value: it can be taken apart into named arrays and put together again, without pickle.
+"""Convert a state to named arrays and back, without pickle.
 
-A checkpoint holds the arrays of `packed`: those of `flatten`, and an outline in JSON of how they belong together. So
-a value comes back as it was, also where it has grown, or changed its type, since the run began.
+A checkpoint holds the result of `packed`: the arrays of `flatten`, and a JSON outline of how they are nested. The
+outline lets a state come back as it was, even if it has grown since the run began. It names no module, so a class can
+move without breaking stored checkpoints.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ from __future__ import annotations
 import json
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
-from dataclasses import Field, fields, is_dataclass, replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import MISSING, Field, fields, is_dataclass, replace
+from functools import cache, partial, reduce
 from pathlib import Path
 from typing import IO, Any, Self, TypeVar
 
@@ -107,7 +109,7 @@ def _outline(value: Any, prefix: str) -> Any:
         return "constant"
     if is_dataclass(value) and not isinstance(value, type):
         parts = {name: _outline(part, _beneath(prefix, name)) for name, part in _children(value) or ()}
-        return ["fields", parts, type(value).__module__, type(value).__qualname__]
+        return ["fields", parts, type(value).__qualname__]
     if isinstance(value, Mapping):
         return ["mapping", [[_key(key, prefix), _outline(value[key], _beneath(prefix, str(key)))] for key in value]]
     if isinstance(value, tuple | list):
@@ -130,10 +132,14 @@ def _key(key: Any, prefix: str) -> str | int:
     raise UnsavableError(f"{prefix or 'it'} has a key of type {type(key).__name__}, not text or a whole number")
 
 
-def restore(template: T, arrays: Mapping[str, npt.NDArray[Any]]) -> T:
-    """Put a state together again; dataclasses and constants are those of `template`, any state of the same run.
+def restore(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: Sequence[str] = ()) -> T:
+    """Rebuild a state from the arrays of `packed`.
 
-    Arrays without an outline, as older checkpoints hold them, are put into the structure of `template`.
+    Parameters
+    ----------
+    template : any state of the same run. It supplies the dataclasses, the constants, and the values of fields that
+        were added after the arrays were stored. For arrays without an outline, it supplies the whole structure.
+    modules : the modules in which to look first for a dataclass that `template` does not contain.
 
     >>> restore({"n": 0}, packed({"n": 7, "seen": [3]}))
     {'n': 7, 'seen': [3]}
@@ -141,11 +147,20 @@ def restore(template: T, arrays: Mapping[str, npt.NDArray[Any]]) -> T:
     {'n': 7}
     """
     outline = json.loads(arrays[OUTLINE].tobytes()) if OUTLINE in arrays else _outline(template, "")
-    restored: T = _restored(template, outline, arrays, "")
+    restored: T = _restored(template, outline, arrays, "", cache(partial(_find_dataclass, tuple(modules))))
     return restored
 
 
-def _restored(template: Any, outline: Any, arrays: Mapping[str, npt.NDArray[Any]], prefix: str) -> Any:
+def _restored(
+    template: Any,
+    outline: Any,
+    arrays: Mapping[str, npt.NDArray[Any]],
+    prefix: str,
+    find: Callable[[str, frozenset[str]], Any],
+) -> Any:
+    def child(like: Any, part: Any, name: object) -> Any:
+        return _restored(like, part, arrays, _beneath(prefix, str(name)), find)
+
     if isinstance(template, Growing):
         head = f"{prefix}." if prefix else ""
         template = template.shaped({n.removeprefix(head): one for n, one in arrays.items() if n.startswith(head)})
@@ -155,20 +170,20 @@ def _restored(template: Any, outline: Any, arrays: Mapping[str, npt.NDArray[Any]
     if kind in ("none", "constant"):
         return None if kind == "none" else template
     if kind == "fields":
-        whole: Any = template if is_dataclass(template) else _blank(*outline[2:])
+        # Release 0.2 stored a module before the class name. It is ignored.
+        whole: Any = template if is_dataclass(template) else find(outline[-1], frozenset(parts))
         found = {
-            f.name: _restored(
-                getattr(template, f.name, None), parts[_saved_as(f)], arrays, _beneath(prefix, _saved_as(f))
-            )
+            f.name: child(getattr(template, f.name, None), parts[_saved_as(f)], _saved_as(f))
             for f in fields(whole)
+            if _saved_as(f) in parts or not _has_default(f)
         }
         return replace(template, **found) if template is whole else whole(**found)
     if kind == "mapping":
         known = template if isinstance(template, Mapping) else {}
-        return {key: _restored(known.get(key), part, arrays, _beneath(prefix, str(key))) for key, part in parts}
+        return {key: child(known.get(key), part, key) for key, part in parts}
     if kind in ("tuple", "list"):
         like = (*template, *[None] * len(parts)) if isinstance(template, tuple | list) else [None] * len(parts)
-        items = [_restored(like[k], part, arrays, _beneath(prefix, str(k))) for k, part in enumerate(parts)]
+        items = [child(like[k], part, k) for k, part in enumerate(parts)]
         if kind == "list":
             return items
         return type(template)(*items) if hasattr(template, "_fields") else tuple(items)
@@ -180,14 +195,32 @@ def _restored(template: Any, outline: Any, arrays: Mapping[str, npt.NDArray[Any]
     return stored.item() if kind == "plain" else stored[()]
 
 
-def _blank(module: str, name: str) -> Any:
-    """Return the dataclass of a part that the template has not: of a module that is loaded, as its rule is."""
-    found: Any = sys.modules.get(module)
-    for part in name.split("."):
-        found = getattr(found, part, None)
-    if not is_dataclass(found):
-        raise TypeError(f"a state holds a {name}, and {module} has no such dataclass")
-    return found
+def _has_default(field: Field[Any]) -> bool:
+    return field.default is not MISSING or field.default_factory is not MISSING
+
+
+def _find_dataclass(preferred: tuple[str, ...], name: str, stored: frozenset[str]) -> Any:
+    """Return the loaded dataclass that has the `stored` fields: by its name, or by its fields if it was renamed."""
+
+    def fits(found: Any) -> bool:
+        if not (isinstance(found, type) and is_dataclass(found)):
+            return False
+        required = {_saved_as(f) for f in fields(found) if not _has_default(f)}
+        return required <= stored <= {_saved_as(f) for f in fields(found)}
+
+    loaded = [*sys.modules][::-1]  # Newest first, since an edited plugin is loaded again under another name.
+    own = [module for module in loaded if module.startswith("fedsim.")]
+    spaces = {module: getattr(sys.modules.get(module), "__dict__", {}) for module in (*preferred, *own, *loaded)}
+    first, *nested = name.split(".")
+    for space in spaces.values():
+        found = reduce(lambda outer, part: getattr(outer, part, None), nested, space.get(first))
+        if fits(found):
+            return found
+    renamed = {found for module in (*preferred, *own) for found in spaces[module].values() if fits(found)}
+    exact = [found for found in renamed if len(fields(found)) == len(stored)]
+    if len(exact) != 1:
+        raise TypeError(f"the state holds a {name} with the fields {sorted(stored)}, but no such dataclass is loaded")
+    return exact[0]
 
 
 def save_arrays(file: Path | IO[bytes], arrays: Mapping[str, Any]) -> None:

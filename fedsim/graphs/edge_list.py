@@ -14,12 +14,14 @@ _ID = re.compile(r"[0-9]{1,18}\Z")
 _MOST = 20
 
 
-def read_edges(path: Path, num_clients: int) -> npt.NDArray[np.int64]:
+def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDArray[np.int64]:
     """Return the edges (E, 2) of a text file.
 
     A line holds two client ids, quoted or not, apart by blanks, a tab, a comma or a semicolon; `#` begins a remark,
     and the empty `{}` that networkx writes after an edge is allowed. Weights are refused: what a neighbour counts
     is for `mixing`.
+
+    With `strict=False`, further fields on a line and lines with only one field are ignored, as in release 0.1.
 
     Raises
     ------
@@ -38,7 +40,9 @@ def read_edges(path: Path, num_clients: int) -> npt.NDArray[np.int64]:
         if not text:
             continue
         fields = [field.strip() for field in re.split(r"[,;]|\s+(?![,;\s])", re.sub(r"\s*([,;])\s*", r"\1", text))]
-        wrong = _problem(fields, num_clients)
+        if not strict and len(fields) < 2:
+            continue
+        wrong = _problem(fields if strict else fields[:2], num_clients)
         if wrong is None:
             edges.append((int(fields[0]), int(fields[1])))
         else:

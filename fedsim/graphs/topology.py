@@ -263,7 +263,7 @@ class Edges(Topology):
     def problems_in(self, world: World) -> Problems:
         """Check that every edge joins two different, existing clients."""
         try:
-            pairs = self._read(world)
+            pairs = self._read(world, strict=True)
         except ScenarioError as error:
             yield from (("path", line) for line in str(error).splitlines())
             return
@@ -272,14 +272,15 @@ class Edges(Topology):
         if (pairs[:, 0] == pairs[:, 1]).any():
             yield "pairs", "an edge joins two different clients"
 
-    def _read(self, world: World) -> npt.NDArray[np.int64]:
+    def _read(self, world: World, *, strict: bool) -> npt.NDArray[np.int64]:
         if self.path is None:
             return np.array(self.pairs or (), np.int64).reshape(-1, 2)
-        return read_edges(place_of(self.path, world.folder), world.num_clients)
+        return read_edges(place_of(self.path, world.folder), world.num_clients, strict=strict)
 
     def draw(self, world: World, key: int) -> Graph:
         """Return the graph."""
-        return undirected(world.num_clients, self._read(world))
+        # Validation rejects weights in a new run. A stored run of release 0.1 may have them.
+        return undirected(world.num_clients, self._read(world, strict=False))
 
 
 @dataclass(frozen=True, kw_only=True)

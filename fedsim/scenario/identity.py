@@ -1,4 +1,4 @@
-"""What a run is: a hash of everything that can change its bits, files by what they hold and not by their names."""
+"""The identity of a run: a hash of everything that can change its results. Files count by content, not by name."""
 
 from __future__ import annotations
 
@@ -52,25 +52,46 @@ def read_inputs(scenario: Scenario, known: Sequence[Input] = ()) -> tuple[Input,
 
 
 def scenario_hash(scenario: Scenario, inputs: Sequence[Input] | None = None) -> str:
-    """Return the sha256 of everything that can change the bits of a round.
+    """Return the SHA-256 of everything that can change the result of a round.
 
-    `inputs` are the scenario's files as they were read; None reads them. Where there are none the hash is the one that
-    earlier versions gave; `()` gives that hash too, in which files count by their names alone.
+    Parameters
+    ----------
+    inputs : the scenario's input files, already hashed. None reads them. With `()`, files count by name, as in 0.1.
     """
+    return _sha256(_hashed_settings(scenario, inputs))
+
+
+def known_hashes(scenario: Scenario, inputs: Sequence[Input]) -> tuple[str, str, str]:
+    """Return the hashes under which a run of this scenario may be stored. A stored run keeps its hash.
+
+    They are the current hash, the hash with files counted by name, and the hash that release 0.1 computed.
+    """
+    by_name = _hashed_settings(scenario, ())
+    first = dict(by_name)
+    if scenario.devices is not None and scenario.devices.batch_size is None:  # Release 0.2 added this key to the hash.
+        first["devices"] = {key: value for key, value in by_name["devices"].items() if key != "batch_size"}
+    return scenario_hash(scenario, inputs), _sha256(by_name), _sha256(first)
+
+
+def _sha256(settings: Mapping[str, Any]) -> str:
+    return sha256(json.dumps(settings, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
+
+
+def _hashed_settings(scenario: Scenario, inputs: Sequence[Input] | None) -> dict[str, Any]:
     plain = plain_value(scenario, later=False)
-    # null is left out, so that a section that came with a later version changes no earlier hash
+    # Null sections are left out, so that a new section changes no stored hash.
     mapping = {key: value for key, value in plain.items() if key not in NOT_HASHED and value is not None}
-    learnt = mapping.pop("task", {}).get("loss")  # metrics change no bit
+    learnt = mapping.pop("task", {}).get("loss")  # Metrics do not affect training.
     mapping |= {} if learnt is None else {"task": {"loss": learnt}}
     held = read_inputs(scenario) if inputs is None else inputs
     by_content(mapping, [one for one in held if one.key[:2] != ("task", "metrics")])
     clients = scenario.num_clients
-    # sums are added up node by node: how many there are decides the bits
+    # Sums are added node by node, so the number of nodes affects rounding.
     mapping["nodes"] = scenario.engine.nodes if clients is None else scenario.nodes_for(clients)
     fed_back = scenario.uplink is not None and scenario.uplink.feedback != "none"
     rescaled = (scenario.strategy.remembers or fed_back) and scenario.rescales
     mapping["memory"] = {"dtype": scenario.memory.dtype} | ({"of": "gradient"} if rescaled else {})
-    return sha256(json.dumps(mapping, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
+    return mapping
 
 
 def by_content(mapping: dict[str, Any], inputs: Sequence[Input]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
@@ -14,26 +14,28 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.outcome import GOOD, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
 from fedsim.core.config.inputs import Input, changes, hold, place_of
+from fedsim.core.config.plain import plain_value
+from fedsim.core.formats import KEY, Format, NewerFormatError
 from fedsim.engine.round.suspension import Play, alone
-from fedsim.engine.run.folder import LOCK, NOTE, SCENARIO, Note, RunFolder, wait_for_writers
+from fedsim.engine.run.folder import LOCK, NOTE_ERRORS, SCENARIO, Note, RunFolder, wait_for_writers
 from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import (
-    OF_A_STUDY,
     Auto,
     Ray,
     Scenario,
     Serial,
     by_content,
     read_inputs,
-    scenario_hash,
     slug,
-    to_mapping,
 )
+from fedsim.scenario.corrected import corrected_results
+from fedsim.scenario.identity import known_hashes
 from fedsim.scenario.loading import given
 from fedsim.scenario.plugins import keep, objects, same_objects, unhashed
 from fedsim.study.cluster.connection import kept_open
-from fedsim.system.files import possible, remove_temporaries, told_plainly
+from fedsim.study.earlier import NOT_IN_KEY, earlier_study, likeliest_first, stored_runs
+from fedsim.system.files import atomic_write, possible, remove_temporaries, told_plainly
 
 if TYPE_CHECKING:
     from fedsim.backends.ray.session import RaySession
@@ -44,6 +46,8 @@ if TYPE_CHECKING:
 STORE = "fedsim.db"
 RESULTS = ("comparison.json", "sweep.csv", "phase.csv", STORE, "tuning")
 """What a folder of many runs holds beside their own folders."""
+STUDY_NOTE = ".study.json"
+STUDY_FORMAT = Format("study")
 CRASHED = 1
 """Exit code of a run whose process died, or met a mistake of ours."""
 GRACE_S = 30.0
@@ -112,39 +116,66 @@ def summary_in(folder: Path) -> dict[str, Any]:
         return {}
 
 
-def plan_key(plan: Sequence[Planned]) -> str:
-    """Return a short hash of many scenarios, in which files count by their names: new data, and it is the same plan."""
-    keys = " ".join(mapping_key(to_mapping(one.scenario)) for one in plan)
-    return sha256(keys.encode()).hexdigest()[:8]
+def run_key(scenario: Scenario, inputs: Sequence[Input] = ()) -> str:
+    """Return the short hash that ends the name of a run's folder. A new key at its default does not change it."""
+    settings = plain_value(scenario, later=False)
+    return mapping_key({key: value for key, value in settings.items() if value is not None}, inputs)
 
 
 def mapping_key(mapping: Mapping[str, Any], inputs: Sequence[Input] = ()) -> str:
-    """Return a short hash of everything in a scenario but its name and where its metrics go.
+    """Return a short hash of a scenario's sections, apart from its name and the destination of its metrics.
 
     >>> mapping_key({"name": "a", "seed": 1}) == mapping_key({"name": "b", "seed": 1})
     True
     """
-    left_out = OF_A_STUDY | {"name", "metrics", "folder"}
-    kept = {key: value for key, value in mapping.items() if key not in left_out}
+    kept = {key: value for key, value in mapping.items() if key not in NOT_IN_KEY}
     by_content(kept, inputs)
     return sha256(json.dumps(kept, sort_keys=True).encode()).hexdigest()[:8]
 
 
+def study_folder(
+    out: str | Path | None, prefix: str, plan: Sequence[Planned], *, first: Sequence[Planned] | None = None
+) -> AbstractContextManager[Path]:
+    """Lock the folder of a study, as `batch_folder` does. The default is `runs/<prefix>-<hash of the plan>`.
+
+    Input files count by name here, so a study stays in its folder when its data changes. A study that an earlier
+    release ran stays in its folder, too. If the study adds runs as it goes, `first` lists the runs it starts with.
+    """
+    keys = " ".join(run_key(one.scenario) for one in plan)
+    name = f"{prefix}-{sha256(keys.encode()).hexdigest()[:8]}"
+    if out is None and not Path("runs", name).exists():
+        candidates = Path("runs").glob(f"{prefix}-{'[0-9a-f]' * 8}")
+        out = earlier_study(candidates, first or plan, grows=first is not None)
+    return batch_folder(out, name)
+
+
 def run_folders(parent: Path, plan: Sequence[Planned]) -> list[Path]:
-    """Return the folder of each of many runs: its words and its key, so that a changed run goes to another folder."""
+    """Return the folder of each run: its label and its key, so that a changed run goes to another folder.
+
+    A run that an earlier release stored under another key keeps its folder.
+    """
     found: list[Path] = []
     for one in plan:
-        name = f"{slug(one.words)}-{mapping_key(to_mapping(one.scenario), one.inputs)}"
+        name = f"{slug(one.words)}-{run_key(one.scenario, one.inputs)}"
         number = 2
         path = parent / name
         while path in found:
             path, number = parent / f"{name}-{number}", number + 1
         found.append(path)
+    missing = [place for place, path in enumerate(found) if not path.exists()]
+    unclaimed = [one for one in stored_runs(parent) if one.is_old and one.folder not in found] if missing else []
+    for place in missing:
+        same = (one for one in likeliest_first(unclaimed, plan[place]) if one.can_be_reused(plan[place]))
+        if (stored := next(same, None)) is not None:
+            found[place] = stored.folder
+            unclaimed.remove(stored)
     return found
 
 
 def recognised(folder: Path, planned: Planned) -> RunResult | None:
-    """Return the outcome of a run that has been finished in a folder before, None when there is none."""
+    """Return the result of a planned run if it has already finished in `folder`, and None otherwise."""
+    with suppress(*NOTE_ERRORS):
+        Note.read(folder)  # Rejects a newer format.
     try:
         summary = read_summary(folder)
     except ValueError:  # not JSON: not ours
@@ -152,27 +183,25 @@ def recognised(folder: Path, planned: Planned) -> RunResult | None:
     status = summary.get("status")
     # a run that was stopped is whole, however many rounds it has
     whole = status == "stopped" or summary.get("rounds") == planned.scenario.rounds
-    same = summary.get("scenario_hash") == scenario_hash(planned.scenario, planned.inputs)
+    current, *by_name = known_hashes(planned.scenario, planned.inputs)
+    same = summary.get("scenario_hash") in ([current] if planned.inputs else by_name)
     if status in GOOD and whole and same and same_objects(summary.get("run"), planned.scenario):
         return RunResult(folder, str(status), summary, recognised=True)
     return None
 
 
 def reasons(parent: Path, plan: Sequence[Planned]) -> list[str]:
-    """Return for each run why one that was here before does not count; empty where there was none, or it does.
-
-    The run before is the last one of the same scenario in which files are called the same.
-    """
-    if not any(one.inputs or unhashed(one.scenario) for one in plan):
+    """Return for each run why the latest stored run with the same settings cannot be reused, or an empty string."""
+    if not any(one.inputs or unhashed(one.scenario) or corrected_results(one.scenario, 1) for one in plan):
         return [""] * len(plan)
-    before: dict[str, Note] = {}
-    for path in sorted(parent.glob(f"*/{NOTE}"), key=lambda path: path.stat().st_mtime_ns):
-        with suppress(
-            OSError, ValueError, KeyError, TypeError, AttributeError
-        ):  # what is no note of ours tells nothing
-            note = Note.read(path.parent)
-            before[mapping_key(note.scenario)] = note
-    return [_reason(before.get(mapping_key(to_mapping(one.scenario))), one) for one in plan]
+    stored = stored_runs(parent)[::-1]
+
+    def previous(planned: Planned) -> Note | None:
+        # Release 0.1 hashed no files, and stored other defaults for some of the keys that describe them.
+        same = (one for one in stored if one.has_label(planned))
+        return next((one.note for one in same if one.note.inputs is None or one.has_settings(planned)), None)
+
+    return [_reason(previous(one), one) for one in plan]
 
 
 def _reason(note: Note | None, planned: Planned) -> str:
@@ -180,9 +209,9 @@ def _reason(note: Note | None, planned: Planned) -> str:
         return ""
     if not same_objects(note.run, planned.scenario):
         return f"{', '.join(unhashed(planned.scenario))}: has no source, and is not known to be the same"
-    if note.inputs is None:
+    if note.inputs is None and planned.inputs:
         return f"{', '.join(map(str, planned.inputs))}: not hashed when it was run before"
-    return "; ".join(changes(note.inputs, planned.inputs))
+    return "; ".join([*changes(note.inputs or (), planned.inputs), *note.corrected_results(planned.scenario)])
 
 
 @contextmanager
@@ -200,8 +229,10 @@ def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
     if path.is_dir():
         if (path / SCENARIO).exists():
             raise ScenarioError(f"--out {path}: is the folder of a single run; choose another")
-        # all that a study leaves that is killed at once
-        others = [item for item in path.iterdir() if item.name != LOCK]
+        with suppress(*NOTE_ERRORS):  # Studies of 0.1 and 0.2 have no such file.
+            STUDY_FORMAT.upgrade(json.loads((path / STUDY_NOTE).read_bytes()), path)
+        # A study that is killed right at its start leaves only these.
+        others = [item for item in path.iterdir() if item.name not in (LOCK, STUDY_NOTE)]
         if others and not any((path / name).exists() for name in RESULTS) and not any(path.glob(f"*/{SCENARIO}")):
             raise ScenarioError(f"--out {path}: the folder is not empty, and what is in it are no runs; choose another")
     with told_plainly(path):
@@ -210,6 +241,7 @@ def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
     try:
         wait_for_writers(path.glob(f"*/{LOCK}"), GRACE_S)  # workers of a study that was just killed may still save
         tidy(path)
+        atomic_write(path / STUDY_NOTE, json.dumps({KEY: STUDY_FORMAT.version}).encode())
         with kept_open():
             yield path
     finally:
@@ -321,6 +353,8 @@ class Batch:
                     if isinstance(found, Run):
                         return found
                     return Run.of(found, (yield from found.play()))
+            except NewerFormatError:
+                raise
             except (NoCheckpointError, ScenarioError):
                 pass  # nothing there to go on from: from the start
         scenario = in_common_store(scenario, folder)
@@ -351,7 +385,7 @@ def _had_the_same(folder: Path, scenario: Scenario) -> bool:
     """Return whether the run in a folder was noted, and had the objects that a scenario has."""
     try:
         return same_objects(Note.read(folder).run, scenario)
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except NOTE_ERRORS:
         return False
 
 

@@ -22,13 +22,12 @@ from fedsim.study.batch import (
     Batch,
     Planned,
     RunJob,
-    batch_folder,
     mapping_key,
     max_hosts,
-    plan_key,
     reasons,
     recognised,
     run_folders,
+    study_folder,
 )
 from fedsim.study.search.goals import refuse_unmeasured
 from fedsim.study.search.tuning import Asked, grid, tuned
@@ -89,10 +88,11 @@ def compare(
     if cells is not None and cells.asked.metric is not None:
         refuse_unmeasured("--tune-metric", cells.asked.metric, (cell.tried for cell in cells.cells))
     plan = _plan(ready, held, numbers)
-    first = [one for _, one in (*plan, *(cells.plan if cells is not None else ()))]
-    default = f"compare-{slug(scenario.name)}-{plan_key(first)}"
+    grid_runs = None if cells is None else [one for _, one in cells.plan]
+    all_runs = [*(one for _, one in plan), *(grid_runs or ())]
+    home = study_folder(out, f"compare-{slug(scenario.name)}", all_runs, first=grid_runs)
     signals = signals or listener()
-    with batch_folder(out, default) as folder, Batch(signals, max_hosts(list(ready.values()))) as batch:
+    with home as folder, Batch(signals, max_hosts(list(ready.values()))) as batch:
         tuning = None
         if cells is not None:
             options: Any = {"last": last, "parallel": parallel, "lanes": lanes, "overwrite": overwrite}

@@ -29,13 +29,13 @@ from fedsim.engine.experiment import build
 from fedsim.metrics.outputs import store_of
 from fedsim.metrics.spool import SPOOL
 from fedsim.participation.processes.full import Full
-from fedsim.scenario import OF_A_STUDY, Scenario, override, slug, to_mapping
+from fedsim.scenario import OF_A_STUDY, Scenario, override, slug
 from fedsim.server.probe import tags
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import deliver
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.study.axes import fitted
-from fedsim.study.batch import Planned, RunJob, batch_folder, mapping_key, plan_key, recognised, run_folders
+from fedsim.study.batch import Planned, RunJob, recognised, run_folders, run_key, study_folder
 from fedsim.study.strategies import Blocks, lineup, read_with_strategies, with_strategy
 from fedsim.study.workers import run_all
 from fedsim.system.signals import Signals, listener
@@ -145,7 +145,7 @@ def phase(
         for (column, row), world in worlds.items()
         for seed in seeds
     ]
-    with batch_folder(out, f"phase-{slug(scenario.name)}-{plan_key(plan)}") as folder:
+    with study_folder(out, f"phase-{slug(scenario.name)}", plan, first=plan) as folder:
         runs = _Runs(folder, parallel, lanes, overwrite, signals or listener(), say)
         ended = runs.all(plan, "trajectories")
         named = dict(zip(rules, tags(list(rules.values())), strict=True))
@@ -296,7 +296,7 @@ def _tried(
         keys = []
         for seed in seeds:
             one = Planned.of(f"{words}-seed{seed}", replace(scenario, seed=seed))
-            keys.append(mapping_key(to_mapping(one.scenario)))
+            keys.append(run_key(one.scenario))
             plan.setdefault(keys[-1], one)
         return keys
 

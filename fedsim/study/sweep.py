@@ -19,7 +19,7 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.csv_text import harmless_texts
 from fedsim.scenario import Scenario, expand, slug
 from fedsim.scenario.raw import Overrides
-from fedsim.study.batch import Planned, RunJob, batch_folder, plan_key, reasons, recognised, run_folders
+from fedsim.study.batch import Planned, RunJob, reasons, recognised, run_folders, study_folder
 from fedsim.study.search.trials import Judge, Proposed, Trials, trials
 from fedsim.study.strategies import read_with_strategies
 from fedsim.study.workers import run_all
@@ -163,9 +163,10 @@ def sweep(
     if search is not None and search.how.trials < search.how.batch:  # by a whole batch, so that more trials find it
         filled = replace(search, how=replace(search.how, trials=search.how.batch))
         naming = next(trials(whole, filled, Judge(search.how.metric)))
-    key = plan_key([Planned.of(_words(values), one) for values, one in naming])
+    plan = [Planned.of(_words(values), one) for values, one in naming]
+    first = None if search is None else plan
     points: list[GridPoint] = []
-    with batch_folder(out, f"sweep-{slug(whole.name)}-{key}") as folder:
+    with study_folder(out, f"sweep-{slug(whole.name)}", plan, first=first) as folder:
         how = _How(folder, parallel, lanes, overwrite, signals or listener(), tell, say)
         try:
             with suppress(StopIteration):

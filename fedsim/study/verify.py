@@ -12,11 +12,14 @@ from typing import Any
 from zipfile import BadZipFile
 
 import numpy as np
+import numpy.typing as npt
 
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import place_of
 from fedsim.core.errors import InputsChangedError
+from fedsim.core.formats import NewerFormatError
+from fedsim.core.state import OUTLINE
 from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.checkpoint.local import Saved
 from fedsim.engine.checkpoint.place import checkpoints_of
@@ -28,8 +31,12 @@ from fedsim.metrics.registry import metric_of
 from fedsim.metrics.rounds_csv import read_rows, whole_rounds
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import Checkpoint, Scenario
+from fedsim.scenario.sections import is_deterministic
 from fedsim.system.files import possible
 from fedsim.system.signals import Signals, listener
+
+_UNREADABLE = (OSError, ValueError, KeyError, EOFError, BadZipFile, zlib.error, NotImplementedError)
+OLDER_RELEASE = "an earlier release began this run; Numerics in the changelog lists the results that changed since"
 
 
 @dataclass(frozen=True)
@@ -95,7 +102,7 @@ def verify(path: str | Path, rounds: int | None = None, signals: Signals | None 
     except InputsChangedError as error:
         return Verified(Known(0), Known(0), (), (*files, *str(error).splitlines()))
     except FedsimError as error:
-        if not files:
+        if not files or isinstance(error, NewerFormatError):
             raise
         return Verified(None, None, (), (*files, f"cannot be trained again: {error}"))
     looked = ("files",) if is_sealed(folder, read_summary(folder)) else ()
@@ -104,6 +111,8 @@ def verify(path: str | Path, rounds: int | None = None, signals: Signals | None 
 
 def _trained_again(folder: Path, rounds: int | None, signals: Signals | None) -> Verified:
     past = read_past(folder)
+    if not is_deterministic(past.scenario.engine):
+        raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")
     summary = read_summary(folder)
     passed: list[str] = []
     known = _known(folder, past.scenario, past.run, past.hash, summary, passed)
@@ -133,9 +142,11 @@ def _trained_again(folder: Path, rounds: int | None, signals: Signals | None) ->
             hash=past.hash,
         )
         done = session.run()
-        found = _compare(first, last, done, folder, out)
-        remark = f"{', '.join(past.unhashed)}: not hashed when the run began" if past.unhashed else ""
-        return replace(found, differences=(*passed, *found.differences), remark=remark)
+        found = _compare(first, last, done, folder, out, is_old=past.is_old)
+        remarks = [f"{', '.join(past.unhashed)}: not hashed when the run began"] if past.unhashed else []
+        if found.differences and past.is_old:
+            remarks += past.corrected or [OLDER_RELEASE]
+        return replace(found, differences=(*passed, *found.differences), remark="\n".join(remarks))
     finally:
         shutil.rmtree(place, ignore_errors=True)
 
@@ -180,7 +191,7 @@ def _again(scenario: Scenario, rounds: int, place: Path) -> Scenario:
     return replace(scenario, metrics=metrics, checkpoint=Checkpoint(every=rounds, keep=1))
 
 
-def _compare(first: Known, last: Known, done: Mapping[str, Any], folder: Path, out: Path) -> Verified:
+def _compare(first: Known, last: Known, done: Mapping[str, Any], folder: Path, out: Path, *, is_old: bool) -> Verified:
     compared, differences = [], []
     if last.params_sha256 is not None:
         compared.append("parameters")
@@ -190,25 +201,57 @@ def _compare(first: Known, last: Known, done: Mapping[str, Any], folder: Path, o
         compared.append("server state and what nodes keep")
         run = done["run"]
         again = checkpoint.check(out / checkpoint.FOLDER / checkpoint.name_of(last.round), run, done["scenario_hash"])
-        for name in sorted({*last.saved.manifest.files, *again.manifest.files}):
-            before, now = last.saved.manifest.files.get(name), again.manifest.files.get(name)
-            if before != now:
-                differences.append(f"{name} of the checkpoint: was {before and before[0]}, is {now and now[0]}")
+        differences += _checkpoints(last.saved, again, is_old=is_old)
     if last.params_sha256 is not None:
         differences += _parameters(folder / PARAMS, out / PARAMS)
-    lines = list(_rows(folder / ROUNDS, out / ROUNDS, first.round, last.round))
+    lines = list(_rows(folder / ROUNDS, out / ROUNDS, first.round, last.round, is_old=is_old))
     return Verified(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 
 
-def _rows(before: Path, now: Path, first: int, last: int) -> Iterator[str]:
+def _checkpoints(before: Saved, now: Saved, *, is_old: bool) -> Iterator[str]:
+    """Yield a line for every file of the nodes and every array of the server state that differs."""
+    for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE}):
+        one, other = before.manifest.files.get(name), now.manifest.files.get(name)
+        if one != other:
+            yield f"{name} of the checkpoint: was {one and one[0]}, is {other and other[0]}"
+    try:
+        stored, computed = before.read_arrays(), now.read_arrays()
+    except _UNREADABLE as error:
+        yield f"{checkpoint.STATE} of the checkpoint: cannot be read ({error})"
+        return
+    # The state may gain fields between releases, so an old checkpoint is compared on the arrays that it has.
+    # Release 0.1 also counted bytes and time in runs without `stop`. The rows of rounds.csv hold the same numbers.
+    ignored = {OUTLINE, "watch.sent_bytes", "watch.virtual_s"} if OUTLINE not in stored else {OUTLINE}
+    for name in sorted({*stored, *(() if is_old else computed)} - ignored):
+        if name not in stored or name not in computed:
+            yield f"{checkpoint.STATE} of the checkpoint: {name} is {'missing' if name in computed else 'not computed'}"
+        elif _content(stored[name]) != _content(computed[name]):
+            yield f"{checkpoint.STATE} of the checkpoint: {name} differs"
+
+
+def _content(array: npt.NDArray[Any]) -> tuple[object, ...]:
+    return array.dtype, array.shape, array.tobytes()
+
+
+def _rows(before: Path, now: Path, first: int, last: int, *, is_old: bool) -> Iterator[str]:
     """Yield a line for every reproducible metric that differs in rounds after `first`."""
     one, other = _table(before), _table(now)
     for round in range(first + 1, last + 1):
         left, right = one.get(str(round), {}), other.get(str(round), {})
-        for name in (name for name in {**left, **right} if (metric := metric_of(name)) and metric.reproducible):
+        # An old run lacks the columns that were added since.
+        names = left if is_old and left else {**left, **right}
+        for name in (name for name in names if (metric := metric_of(name)) and metric.reproducible):
             values = left.get(name, ""), right.get(name, "")
-            if values[0] != values[1]:
+            if values[0] != values[1] and not (is_old and name == "dp_epsilon" and _is_looser_bound(*values)):
                 yield f"round {round}, {name}: was {values[0]}, is {values[1]}"
+
+
+def _is_looser_bound(stored: str, computed: str) -> bool:
+    """Return whether a stored epsilon is a valid bound: the accountant has become tighter since release 0.2."""
+    try:
+        return float(computed) <= float(stored)
+    except ValueError:
+        return False
 
 
 def _parameters(before: Path, now: Path) -> Iterator[str]:
@@ -219,7 +262,7 @@ def _parameters(before: Path, now: Path) -> Iterator[str]:
             for name in sorted(one):
                 if name not in other or one[name].tobytes() != other[name].tobytes():
                     yield f"{PARAMS}: {name} differs"
-    except (OSError, ValueError, KeyError, EOFError, BadZipFile, zlib.error, NotImplementedError) as error:
+    except _UNREADABLE as error:
         yield f"{PARAMS}: cannot be read ({error})"
 
 

@@ -81,7 +81,7 @@ DAMAGES: dict[str, tuple[str, Callable[[Path], None], str]] = {
     "truncated manifest": ("manifest.json", truncate, "manifest cannot be read"),
     "another run": ("manifest.json", edit("run", "0123456789abcdef"), "belongs to run 0123456789abcdef"),
     "another scenario": ("manifest.json", edit("scenario_hash", "0" * 64), "belongs to another scenario"),
-    "an older format": ("manifest.json", edit("format", 0), "format 0, this version reads format 1"),
+    "no format": ("manifest.json", edit("format", 0), "manifest cannot be read"),
     "no number for a round": ("manifest.json", edit("round", "x"), "manifest cannot be read"),
     "no digests in the manifest": ("manifest.json", edit("files", {"state.npz": 3}), "manifest cannot be read"),
     "no state in the manifest": ("manifest.json", edit("files", {}), "does not describe it"),

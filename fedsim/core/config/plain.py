@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import MISSING, Field, fields, is_dataclass
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any
 
 LATER: Mapping[str, Any] = MappingProxyType({"later": True})
-"""Metadata of a field that an older config got after it was first released: `field(default=..., metadata=LATER)`.
+"""Marks a key that was added to a config class after its release: `field(default=..., metadata=LATER)`.
 
-At its default such a key is no part of what a run is, so that the hashes of earlier scenarios stay.
+At its default, such a key is left out of the scenario hash and of the folder names of a study. Stored runs therefore
+keep their identity. The default must give the behavior that the class had without the key.
 """
 
 
@@ -68,8 +69,39 @@ def in_short(value: Any) -> str:
     return word if isinstance(word, str) else str(plain_value(value))
 
 
+def matches_stored(value: Any, stored: Any, ignore: Collection[str] = ()) -> bool:
+    """Return whether a config equals the plain values that were stored of it, possibly by an earlier release.
+
+    A key that `stored` lacks did not exist yet, so it must be at its default. `ignore` lists top-level keys to skip.
+
+    >>> from dataclasses import dataclass
+    >>> @dataclass
+    ... class Optimizer:
+    ...     lr: float
+    ...     momentum: float = 0.0
+    >>> matches_stored(Optimizer(0.1), {"lr": 0.1}), matches_stored(Optimizer(0.1, 0.9), {"lr": 0.1})
+    (True, False)
+    """
+    if is_dataclass(value) and not isinstance(value, type):
+        if not isinstance(stored, Mapping):
+            return False
+        known, held = {f.name: f for f in fields(value)}, options(value, preset=True)
+        return stored.keys() <= held.keys() and all(
+            matches_stored(inner, stored[name]) if name in stored else inner == _default(known[name])
+            for name, inner in held.items()
+            if name not in ignore
+        )
+    if isinstance(value, Mapping):
+        same_keys = isinstance(stored, Mapping) and stored.keys() == set(map(str, value))
+        return same_keys and all(matches_stored(inner, stored[str(key)]) for key, inner in value.items())
+    if isinstance(value, tuple | list):
+        return isinstance(stored, list) and len(stored) == len(value) and all(map(matches_stored, value, stored))
+    return bool(plain_value(value) == stored) or repr(value) == repr(stored)  # NaN does not equal itself.
+
+
+def _default(field: Field[Any]) -> Any:
+    return field.default if field.default_factory is MISSING else field.default_factory()
+
+
 def _at_default(field: Field[Any], value: Any) -> bool:
-    if not field.metadata.get("later"):
-        return False
-    default = field.default if field.default_factory is MISSING else field.default_factory()
-    return bool(value == default)
+    return bool(field.metadata.get("later") and value == _default(field))

@@ -15,7 +15,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from hashlib import file_digest
 from pathlib import Path
@@ -27,12 +27,20 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import NoCheckpointError, ScenarioError
-from fedsim.core.state import UnsavableError, packed, restore, save_arrays
+from fedsim.core.formats import Format
+from fedsim.core.state import OUTLINE, UnsavableError, flatten, packed, restore, save_arrays
 from fedsim.plugins.errors import ForeignError
 from fedsim.system.files import atomic_folder, possible
 from fedsim.system.remote_folder import CheckpointURL, Digests, digests_of
 
-FORMAT = 1
+
+def _add_found(manifest: dict[str, Any]) -> dict[str, Any]:
+    """Migrate 1 to 2. Format 2 always has `found`, and the outline in its state.npz names no modules."""
+    return {"found": {}, **manifest}
+
+
+CHECKPOINT_FORMAT = Format("checkpoint", (_add_found,))
+FORMAT = CHECKPOINT_FORMAT.version
 FOLDER = "checkpoints"
 MANIFEST, STATE = "manifest.json", "state.npz"
 
@@ -63,24 +71,45 @@ class Saved:
         """The last round it holds."""
         return self.manifest.round
 
-    def state(self, template: Any) -> Any:
-        """Return the saved state in the structure of `template`.
+    def read_arrays(self) -> Mapping[str, npt.NDArray[Any]]:
+        """Return the arrays in state.npz."""
+        if isinstance(self.place, CheckpointURL):
+            assert self.arrays is not None, "`check` reads the arrays of a remote checkpoint"
+            return self.arrays
+        with np.load(self.place / STATE, allow_pickle=False) as arrays:
+            return dict(arrays)
+
+    def state(self, template: Any, modules: Sequence[str] = ()) -> Any:
+        """Return the saved state. See `fedsim.core.state.restore` for the parameters.
 
         Raises
         ------
-        NoCheckpointError : it was written by a version that kept less, or is no state of this run.
+        NoCheckpointError : the checkpoint lacks a part of the state, or holds the state of another kind of run.
         """
         try:
-            if isinstance(self.place, CheckpointURL):
-                assert self.arrays is not None, "what is remote was read when it was checked"
-                return restore(template, self.arrays)
-            with np.load(self.place / STATE, allow_pickle=False) as arrays:
-                return restore(template, dict(arrays))
+            arrays = self.read_arrays()
+            return restore(template if OUTLINE in arrays else _with_stored_shadows(template, arrays), arrays, modules)
         except KeyError as error:
             text = f"{self.place}: holds no {error.args[0]}; another version of fedsim wrote it: start anew"
             raise NoCheckpointError(text) from error
         except (OSError, ValueError, TypeError, AttributeError, EOFError, BadZipFile) as error:
             raise NoCheckpointError(f"{self.place}: {STATE} holds no state of this run ({error})") from error
+
+
+def _with_stored_shadows(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) -> Any:
+    """Return a template with only those probed strategies whose state is in a checkpoint of release 0.1.
+
+    Such a checkpoint has no outline, and the probe has gained strategies since.
+    """
+    progress = getattr(template, "progress", None)
+    if progress is None or not getattr(progress, "shadows", None):
+        return template
+    shadows = {
+        tag: state
+        for tag, state in progress.shadows.items()
+        if flatten(state, f"progress.shadows.{tag}").keys() <= arrays.keys()
+    }
+    return replace(template, progress=replace(progress, shadows=shadows))
 
 
 def name_of(round: int) -> str:
@@ -190,7 +219,8 @@ def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> S
 
     Raises
     ------
-    NoCheckpointError : with the reason, when it is not whole, altered, of another run, or of another format.
+    NoCheckpointError : the checkpoint is incomplete, was altered, or belongs to another run.
+    NewerFormatError : a newer fedsim wrote it.
     """
     if isinstance(place, CheckpointURL):
         with TemporaryDirectory(prefix="fedsim-") as name:
@@ -208,8 +238,8 @@ def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> S
 
     try:
         raw = json.loads((path / MANIFEST).read_text(encoding="utf-8"))
-        if raw.get("format") != FORMAT:
-            raise refuse(f"format {raw.get('format')!r}, this version reads format {FORMAT}")
+        CHECKPOINT_FORMAT.check(raw["format"], path)
+        raw = CHECKPOINT_FORMAT.upgrade(raw, path)
         files = {name: (str(digest), int(size)) for name, (digest, size) in raw["files"].items()}
         manifest = Manifest(**{**raw, "round": int(raw["round"]), "files": files})
         versions = {str(name): str(value) for name, value in raw["versions"].items()}

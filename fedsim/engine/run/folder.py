@@ -9,6 +9,7 @@ import os
 import shutil
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -21,12 +22,15 @@ from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import Input, changes, place_of, renewed
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import InputsChangedError
+from fedsim.core.formats import KEY, Format
 from fedsim.core.state import save_arrays
 from fedsim.metrics import outputs
 from fedsim.metrics.rounds_csv import whole_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.spool import SPOOL
-from fedsim.scenario import Scenario, from_dict, holder, load, override, read_inputs, scenario_hash, to_mapping
+from fedsim.scenario import Scenario, from_dict, holder, load, override, read_inputs, to_mapping
+from fedsim.scenario.corrected import corrected_results
+from fedsim.scenario.identity import known_hashes
 from fedsim.scenario.raw import Overrides
 from fedsim.system.files import atomic_write, possible, remove_temporaries, told_plainly
 from fedsim.system.portable import lock
@@ -213,7 +217,11 @@ class PreviousRun:
     planned: int
     inputs: tuple[Input, ...] = ()
     unhashed: tuple[str, ...] = ()
-    """Files that it read, and of which nobody knows what they held: the run of a version that did not look."""
+    """The input files whose content is unknown, because release 0.1 did not hash them."""
+    corrected: tuple[str, ...] = ()
+    """The corrections of results that were made after the run began and that affect it."""
+    is_old: bool = False
+    """Whether the run began under an older format of the run folder."""
 
     def with_rounds(self, rounds: int) -> Scenario:
         """Return the scenario with more rounds."""
@@ -241,13 +249,32 @@ def listed(one: Input) -> dict[str, Any]:
     return {"key": ".".join(one.key), **role, "path": one.path, "sha256": one.sha256}
 
 
+def _add_optional_keys(note: dict[str, Any]) -> dict[str, Any]:
+    """Migrate 1 to 2. Release 0.1 recorded neither input files nor the hash; 0.2 recorded both."""
+    return {"inputs": None, "scenario_hash": None, **note, "first_format": 1}
+
+
+RUN_FORMAT = Format("run folder", (_add_optional_keys,))
+NOTE_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
+"""What reading a missing or damaged note raises."""
+
+
 def remember(
     folder: Path, run: str, scenario: Scenario, hash: str, inputs: Sequence[Input], home: Path | None = None
 ) -> None:
-    """Note what is being run, where it began and what its files hold, for whoever resumes it in `home`."""
+    """Write the note that `resume` reads: the scenario, where the run began, and the hashes of its input files.
+
+    `home` is the final location of the folder, if the run is on another machine.
+    """
+    first_format = RUN_FORMAT.version
+    with suppress(*NOTE_ERRORS):
+        first_format = Note.read(folder).first_format
     note = {
+        KEY: RUN_FORMAT.version,
+        "first_format": first_format,
         "run": run,
         "began": outputs.Beginning.of(folder, home),
+        "folder": os.path.abspath(home or folder),
         "scenario": to_mapping(scenario),
         "scenario_hash": hash,
         "inputs": [asdict(i) for i in inputs],
@@ -257,29 +284,53 @@ def remember(
 
 @dataclass(frozen=True)
 class Note:
-    """What was noted of a run; `inputs` None in the folder of a version that did not look at them."""
+    """The note in a run folder.
+
+    Attributes
+    ----------
+    inputs, scenario_hash : None if release 0.1 wrote the note.
+    first_format : the format of the folder when the run began. Resuming does not change it.
+    folder : where the run folder was when the note was written, if that is known.
+    """
 
     run: str
     scenario: Mapping[str, Any]
     inputs: tuple[Input, ...] | None
     scenario_hash: str | None
+    first_format: int = RUN_FORMAT.version
+    folder: str | None = None
 
     @classmethod
     def read(cls, folder: Path) -> Note:
-        """Read the note in a run folder; raises OSError, ValueError, KeyError or TypeError when it is not good."""
-        note = json.loads((folder / NOTE).read_text(encoding="utf-8"))
+        """Read the note in a run folder.
+
+        Raises
+        ------
+        NewerFormatError : a newer fedsim wrote the note.
+        One of `NOTE_ERRORS` : the note is missing or damaged.
+        """
+        note = RUN_FORMAT.upgrade(json.loads((folder / NOTE).read_text(encoding="utf-8")), folder)
         inputs = note.get("inputs")
         if not isinstance(note["scenario"], dict) or not isinstance(note["scenario"]["folder"], str):
-            raise TypeError("its scenario is no mapping")
+            raise TypeError("its scenario is not a mapping")
+        if not isinstance(note["scenario"]["memory"], dict):
+            raise TypeError("its memory section is not a mapping")
+        place = note.get("folder") or (note.get("began") or [None])[-1]
         return cls(
             str(note["run"]),
             note["scenario"],
             None if inputs is None else tuple(_input(one) for one in inputs),
             note.get("scenario_hash"),
+            int(note["first_format"]),
+            None if place is None else str(place),
         )
 
+    def corrected_results(self, scenario: Scenario) -> list[str]:
+        """Return a sentence for each correction of results that was made after this run began and that affects it."""
+        return corrected_results(scenario, self.first_format)
+
     def in_its_time(self, scenario: Scenario) -> Scenario:
-        """Return a scenario with the meaning that it had then: version one knew memories of updates alone."""
+        """Return the scenario with the meaning it had when the run began. Release 0.1 never rescaled memories."""
         if "of" in self.scenario["memory"]:
             return scenario
         return replace(scenario, memory=replace(scenario.memory, of="update"))
@@ -313,25 +364,27 @@ def _input(noted: Mapping[str, Any]) -> Input:
 
 
 def read_past(folder: Path) -> PreviousRun:
-    """Read a run folder; rounds may have been added to its scenario.yaml.
+    """Read a run folder, which may have been moved. Rounds may have been added to its scenario.yaml.
 
     Raises
     ------
-    InputsChangedError : a file that it reads holds something else than it did.
-    ScenarioError : no run is there, or anything else in its scenario was edited; with the differences.
+    InputsChangedError : the content of an input file has changed.
+    NewerFormatError : a newer fedsim wrote the folder.
+    ScenarioError : there is no run, or something else in its scenario was edited.
     """
     path = folder / SCENARIO
     try:
         note = Note.read(folder)
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
+    except NOTE_ERRORS as error:
         raise ScenarioError(f"{folder}: cannot be resumed, its {NOTE} is missing or damaged") from error
     try:
-        with accepted():
-            now = load(path)
-        inputs = read_inputs(now, note.inputs or ())
+        now, inputs = _load_with_inputs(path, note)
     except ScenarioError:
-        _blame_inputs(folder, note)
-        raise
+        moved = _load_moved(folder, note)
+        if moved is None:
+            _blame_inputs(folder, note)
+            raise
+        now, inputs, note = moved
     note.refuse_changes(folder, inputs if note.inputs is not None else ())
     now = note.in_its_time(now)
     try:
@@ -346,13 +399,53 @@ def read_past(folder: Path) -> PreviousRun:
         changed += [f"rounds: was {before.rounds}, now {now.rounds}"] if now.rounds < before.rounds else []
         text = "only more rounds may be added to a run; `fedsim run` starts another"
         raise ScenarioError("\n".join(f"{path}: {line}; {text}" for line in changed))
-    # an earlier version hashed input files by their names: its runs, and their checkpoints, keep that hash
-    by_name = scenario_hash(now, ())
-    known_by_name = note.scenario_hash in (None, by_name)
-    unhashed = tuple(map(str, inputs)) if note.inputs is None else ()
+    current, *earlier = known_hashes(now, inputs)
+    # A run and its checkpoints keep the hash with which the run began. Only release 0.1 did not record it.
+    stored = note.scenario_hash or earlier[-1]
     return PreviousRun(
-        note.run, now, by_name if known_by_name else scenario_hash(now, inputs), before.rounds, inputs, unhashed
+        note.run,
+        now,
+        stored if stored in earlier else current,
+        before.rounds,
+        inputs,
+        unhashed=tuple(map(str, inputs)) if note.inputs is None else (),
+        corrected=tuple(note.corrected_results(now)),
+        is_old=note.first_format < RUN_FORMAT.version,
     )
+
+
+def _load_with_inputs(path: Path, note: Note, moves: Overrides = ()) -> tuple[Scenario, tuple[Input, ...]]:
+    with accepted():
+        scenario = load(path, moves)
+    return scenario, read_inputs(scenario, note.inputs or ())
+
+
+def _load_moved(folder: Path, note: Note) -> tuple[Scenario, tuple[Input, ...], Note] | None:
+    """Load a run that was moved together with its input files, and return it with a note that has their new place."""
+    before = Path(note.scenario["folder"])
+    for home in _possible_homes(before, note.folder, Path(os.path.abspath(folder))):
+        moves: list[tuple[str, Any]] = [("folder", str(home))]
+        for key in {one.key for one in note.inputs or ()}:
+            with suppress(KeyError, IndexError, TypeError, ValueError):  # A damaged note is reported later.
+                section, name = holder(note.scenario, key)
+                if os.path.isabs(section[name]):
+                    beside = os.path.normpath(home / os.path.relpath(section[name], before))
+                    moves += [(".".join(key), beside)] if os.path.exists(beside.partition(":")[0]) else []
+        with suppress(ScenarioError):
+            scenario, inputs = _load_with_inputs(folder / SCENARIO, note, moves)
+            return scenario, inputs, replace(note, scenario={**note.scenario, "folder": scenario.folder})
+    return None
+
+
+def _possible_homes(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
+    """Yield the places to which the scenario's folder `before` may have moved with the run folder."""
+    if run_before is not None:
+        yield Path(os.path.normpath(run_now / os.path.relpath(before, run_before)))
+        return
+    # Release 0.1 did not record where the run folder was. Try each ending of the old path below each parent folder.
+    for parent in run_now.parents:
+        endings = (parent.joinpath(*before.parts[start:]) for start in range(1, len(before.parts) + 1))
+        yield from filter(Path.is_dir, endings)
 
 
 def refuse_others(folder: Path, scenario: Scenario, again: Overrides) -> None:

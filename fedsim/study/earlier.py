@@ -1,0 +1,131 @@
+"""Find the runs and studies that an earlier release stored.
+
+The name of a folder ends in a hash of the settings. Releases 0.1 and 0.2 hashed every default, so their names cannot
+be computed again. This module recognizes their folders by the settings recorded inside instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Protocol
+
+from fedsim.core.config.inputs import Input, changes
+from fedsim.core.config.plain import matches_stored
+from fedsim.engine.run.folder import NOTE, NOTE_ERRORS, RUN_FORMAT, Note
+from fedsim.scenario import OF_A_STUDY, Scenario, scenario_hash, slug
+
+NOT_IN_KEY = OF_A_STUDY | {"name", "metrics", "folder"}
+"""The sections in which two runs of a study may differ and still be the same run."""
+
+
+class PlannedRun(Protocol):
+    """A run of a study that has not started yet."""
+
+    @property
+    def words(self) -> str:
+        """The label with which the name of its folder starts."""
+
+    @property
+    def scenario(self) -> Scenario:
+        """Its settings."""
+
+    @property
+    def inputs(self) -> tuple[Input, ...]:
+        """Its input files."""
+
+
+@dataclass(frozen=True)
+class StoredRun:
+    """A run folder inside a study."""
+
+    folder: Path
+    note: Note
+
+    @property
+    def is_old(self) -> bool:
+        """Whether the run began under an older format."""
+        return self.note.first_format < RUN_FORMAT.version
+
+    def has_label(self, planned: PlannedRun) -> bool:
+        """Return whether the name of the folder starts with the label of a planned run."""
+        return self.folder.name.startswith(f"{slug(planned.words)}-")
+
+    def has_settings(self, planned: PlannedRun) -> bool:
+        """Return whether the run has the planned settings, apart from the names and contents of its input files."""
+        if self.note.scenario.get("seed") != planned.scenario.seed:
+            return False
+        try:
+            stored = self.note.moved_to(planned.scenario, planned.inputs) if self.note.inputs else self.note.scenario
+        except (KeyError, IndexError, TypeError):  # The two scenarios do not even have the same sections.
+            return False
+        return matches_stored(self._as_stored(planned.scenario), stored, ignore=NOT_IN_KEY)
+
+    def _as_stored(self, scenario: Scenario) -> Scenario:
+        """Return the scenario with `memory.of: update` if resuming a run of release 0.1 wrote that into the note."""
+        if self.is_old and scenario.memory.of is None and self.note.scenario["memory"].get("of") == "update":
+            return replace(scenario, memory=replace(scenario.memory, of="update"))
+        return scenario
+
+    def can_be_reused(self, planned: PlannedRun) -> bool:
+        """Return whether the run has the planned settings and input files, and still gives the same results."""
+        scenario, inputs = planned.scenario, planned.inputs
+        then = self.note.in_its_time(self._as_stored(scenario))
+        return (
+            self.has_settings(planned)
+            and not changes(self.note.inputs or (), inputs)
+            and not self.note.corrected_results(scenario)
+            and scenario_hash(then, inputs) == scenario_hash(scenario, inputs)
+        )
+
+
+def stored_runs(parent: Path) -> list[StoredRun]:
+    """Return the runs in a study's folder, oldest first. Damaged runs are left out.
+
+    Raises
+    ------
+    NewerFormatError : a newer fedsim wrote one of the runs.
+    """
+    found = []
+    for path in sorted(parent.glob(f"*/{NOTE}"), key=lambda path: path.stat().st_mtime_ns):
+        with suppress(*NOTE_ERRORS):
+            found.append(StoredRun(path.parent, Note.read(path.parent)))
+    return found
+
+
+def likeliest_first(stored: Sequence[StoredRun], planned: PlannedRun) -> Iterator[StoredRun]:
+    """Yield the runs with the planned label first, so that a search usually ends after one comparison."""
+    label = f"{slug(planned.words)}-"
+    yield from (one for one in stored if one.folder.name.startswith(label))
+    yield from (one for one in stored if not one.folder.name.startswith(label))
+
+
+def earlier_study(candidates: Iterable[Path], plan: Sequence[PlannedRun], *, grows: bool = False) -> Path | None:
+    """Return the folder in which an earlier release ran the same study, or None.
+
+    Parameters
+    ----------
+    candidates : folders of studies with the same name.
+    plan : the runs of the study.
+    grows : whether the study adds runs to `plan` as it goes, as a search does.
+    """
+    for folder in sorted(candidates):
+        stored = [*stored_runs(folder), *stored_runs(folder / "tuning")]
+        if not any(one.is_old for one in stored):
+            continue
+        found = [next((one for one in likeliest_first(stored, run) if one.has_settings(run)), None) for run in plan]
+        matched = {one.folder for one in found if one is not None}
+        has_others = len(matched) < len(stored)
+        if all(found) and (grows or not has_others):
+            return folder
+        # A finished study with fewer runs is another study, and its tables must not be overwritten.
+        if matched and not has_others and (grows or not _is_finished(folder, len(stored))):
+            return folder
+    return None
+
+
+def _is_finished(folder: Path, runs: int) -> bool:
+    table = folder / "sweep.csv"  # It has a header and a row for each planned run, also after an interrupt.
+    return (folder / "comparison.json").exists() or (table.is_file() and table.read_bytes().count(b"\n") == runs + 1)

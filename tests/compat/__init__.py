@@ -1,0 +1,1 @@
+"""Tests of the two compatibility promises in docs/compatibility.md."""

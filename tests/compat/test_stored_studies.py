@@ -1,0 +1,80 @@
+"""Repeating a study that a release stored trains nothing again."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import fedsim
+from fedsim.engine.run.folder import Note
+from tests.compat.freeze import RELEASES
+
+Unpack = Callable[[str], Path]
+each_release = pytest.mark.parametrize("release", sorted(path.name for path in RELEASES.iterdir()))
+
+
+@pytest.fixture(autouse=True)
+def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Drawing takes longer than everything else here."""
+    monkeypatch.setattr("fedsim.study.compare.write", lambda found: None)
+
+
+def run_ids() -> dict[Path, str]:
+    return {path.parent: Note.read(path.parent).run for path in Path("runs").glob("*/*/.run.json")}
+
+
+def compare(**options: Any) -> list[bool]:
+    """Repeat the stored comparison, and return for each run whether it was recognized."""
+    found = fedsim.compare("compare.yaml", **{"seeds": 2, "parallel": 1} | options)
+    assert all(entry.outcome.status == "completed" for entry in found.entries)
+    return [entry.outcome.recognised for entry in found.entries]
+
+
+@each_release
+def test_a_repeated_study_finds_its_folder_and_its_runs(release: str, unpack: Unpack) -> None:
+    unpack(release)
+    before = run_ids()
+    for _ in range(2):
+        assert compare() == [True] * 4
+        points = fedsim.sweep("sweep.yaml", parallel=1).points
+        assert [point.outcome is not None and point.outcome.recognised for point in points] == [True] * 2
+    assert run_ids() == before
+
+
+@each_release
+def test_an_interrupted_study_continues(release: str, unpack: Unpack) -> None:
+    unpack(release)
+    (study,) = Path("runs").glob("compare-*")
+    (killed,), (not_started,) = study.glob("fedavg-seed4-*"), study.glob("fedstale-*-seed4-*")
+    shutil.rmtree(not_started)
+    shutil.rmtree(killed / "checkpoints/round-00000004")
+    for path in (killed / "summary.json", study / "comparison.json"):
+        path.unlink()
+    before = run_ids()
+    assert compare() == [True, True, False, False]
+    assert before.items() < run_ids().items()
+    assert compare() == [True] * 4
+
+
+@each_release
+def test_other_settings_are_another_study(release: str, unpack: Unpack) -> None:
+    unpack(release)
+    (study,) = Path("runs").glob("compare-*")
+    assert compare(seeds=1) == [False] * 2
+    assert compare(seeds=3, out=study) == [True] * 4 + [False] * 2
+    assert compare(seeds=1, out=study, client__lr=0.25) == [False] * 2
+    assert compare(seeds=1, out=study, client__clip_norm=0.25) == [False] * 2  # Release 0.1 had no such key.
+
+
+def test_a_run_with_a_corrected_result_is_trained_again_with_a_reason(unpack: Unpack) -> None:
+    unpack("0.2")
+    Path("runs/study").mkdir()
+    shutil.move("runs/fednova", "runs/study/seed-3-0123abcd")
+    (point,) = fedsim.sweep("fednova.yaml", sweep={"seed": [3]}, out="runs/study", parallel=1).points
+    assert point.outcome is not None
+    assert not point.outcome.recognised
+    assert "FedNova" in point.outcome.anew

@@ -1,0 +1,197 @@
+"""Write runs, studies and other stored files into the working folder, using whichever fedsim is importable.
+
+`freeze.py` runs this script with the code of a release. It must therefore work with every release: add a new case
+under the first release that supports it.
+"""
+
+from __future__ import annotations
+
+import json
+import platform
+import shutil
+import sys
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import yaml
+
+ROUNDS, MORE_ROUNDS = 4, 6
+"""A stored run has `ROUNDS` rounds. `expected/` holds what the release itself computes for `MORE_ROUNDS`."""
+
+BASE: dict[str, Any] = {
+    "seed": 3,
+    "rounds": ROUNDS,
+    "data": {"dataset": "digits", "clients": 4},
+    "model": {"name": "linear"},
+    "client": {"local_steps": 2, "batch_size": 8, "lr": 0.1},
+    "participation": {"kind": "bernoulli", "probabilities": 0.5},
+    "evaluate": {"every": 2},
+    "checkpoint": {"every": 2},
+    "engine": {"kind": "serial", "nodes": 2},
+}
+# One parameter and powers of two: no sum is rounded, so the results are bitwise identical on every processor.
+EXACT: dict[str, Any] = {
+    "data": {"dataset": "quadratic", "centers": [[1.0], [2.0], [4.0], [-3.0]]},
+    "model": {"name": "point", "init": [0.0]},
+    "client": {"local_steps": 1, "lr": 0.5},
+}
+TOY = BASE | EXACT
+RUNS: dict[str, dict[str, dict[str, Any]]] = {
+    "0.1": {
+        "exact": TOY | {"strategy": {"name": "fedstale", "beta": 0.5}},
+        "adam": BASE | {"strategy": {"name": "fedau", "server_lr": 0.1, "server_optimizer": {"kind": "adam"}}},
+        "devices": BASE | {"devices": {"steps_per_s": [1, 2, 4, 8]}, "strategy": {"name": "fedvarp"}},
+        "probe": TOY | {"probe": {"every": 2, "draws": 8}, "strategy": {"name": "mifa"}},
+        "stop": TOY | {"stop": {"metric": "update_norm", "patience": 50}, "participation": {"kind": "full"}},
+        "edges": TOY | {"strategy": {"name": "gossip", "topology": {"kind": "edges", "path": "edges.txt"}}},
+        "bytes": BASE | {"data": {"dataset": "npz", "path": "data/bytes.npz", "clients": 4}},
+        "schedule": TOY | {"participation": {"kind": "schedule", "file": "schedule.npz"}},
+    },
+    "0.2": {
+        "plugin": TOY | {"strategy": {"name": "./rule.py:Remembering"}},
+        "module": BASE | {"model": {"name": "./net.py:Net", "buffers": "average"}, "strategy": {"name": "fedstale"}},
+        "scaffold": BASE | {"strategy": {"name": "scaffold"}, "uplink": {"codec": "topk", "k": 0.1}},
+        "fednova": TOY | {"strategy": {"name": "fednova"}, "client": {"local_steps": 3, "lr": 0.1, "momentum": 0.5}},
+    },
+}
+"""Scenarios by the first release that supports them."""
+# Without `engine`, so that each release uses its own default.
+STUDY = {key: value for key, value in TOY.items() if key != "engine"} | {"devices": {"steps_per_s": 2}}
+COMPARE = STUDY | {"compare": [{"name": "fedavg"}, {"name": "fedstale", "beta": 0.25}]}
+SWEEP = STUDY | {"sweep": {"client.lr": [0.25, 0.5]}}
+CARD = COMPARE | {
+    "card": {
+        "title": "A small card",
+        "source": {"paper": "none"},
+        "claims": [{"says": "The loss is finite", "metric": "test_loss", "of": "fedavg", "below": 100}],
+        "seeds": 2,
+        "hours": {"full": 1, "quick": 1},
+        "quick": {"rounds": 2},
+    }
+}
+
+RULE = '''"""A plugin whose state gains dataclasses that its first state does not have."""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedsim.core import Cohort, LinearSum, Rule
+
+
+@dataclass(frozen=True)
+class Entry:
+    cohort: Cohort
+    update: np.ndarray
+
+
+@dataclass(frozen=True, kw_only=True)
+class Remembering(Rule):
+    linear = False
+
+    def start(self, params, population):
+        return ()
+
+    def ask(self, state, cohort):
+        return {"sum": LinearSum(np.full(len(cohort), 0.25))}
+
+    def step(self, state, cohort, sums):
+        update = sums["sum"] + (0.5 * state[-1].update if state else 0.0)
+        return (*state, Entry(cohort, update)), update
+'''
+NET = """from torch import nn
+
+
+class Net(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Flatten(), nn.Linear(64, 4), nn.BatchNorm1d(4), nn.Dropout(0.2), nn.Linear(4, 10))
+"""
+
+
+def fingerprint() -> str:
+    """Return a hash of the arithmetic of this machine. Results are bitwise comparable only where it is equal."""
+    import torch
+
+    info = Path("/proc/cpuinfo")
+    lines = info.read_text().splitlines() if info.exists() else []
+    processor = next((line for line in lines if line.startswith("model name")), platform.processor())
+    digest = sha256(f"{processor} {torch.__version__} {np.__version__}".encode())
+    values = np.random.default_rng(0).normal(size=(67, 67))
+    tensor = torch.tensor(values, dtype=torch.float32)
+    for result in (values @ values[0], np.exp(values), (tensor @ tensor[0]).numpy(), tensor.log_softmax(1).numpy()):
+        digest.update(result.tobytes())
+    return digest.hexdigest()
+
+
+def command(*words: str) -> None:
+    from fedsim.cli import main
+
+    if main(words):
+        sys.exit(f"failed: fedsim {' '.join(words)}")
+
+
+def scenario_file(name: str, scenario: dict[str, Any]) -> str:
+    Path(f"{name}.yaml").write_text(yaml.safe_dump({"name": name, **scenario}))
+    return f"{name}.yaml"
+
+
+def write_inputs(release: str) -> None:
+    # Release 0.1 ignored the weights of an edge list. Later releases reject them in a new run.
+    weight = " 0.5" if release == "0.1" else ""
+    Path("edges.txt").write_text("".join(f"{client} {(client + 1) % 4}{weight}\n" for client in range(4)))
+    Path("data").mkdir()
+    generator = np.random.default_rng(0)
+    np.savez("data/bytes.npz", x=generator.integers(0, 4, (80, 3), np.uint8), y=np.arange(80) % 2)
+    command("schedule", scenario_file("source", TOY | {"rounds": MORE_ROUNDS}), "--out", "schedule.npz")
+    if release != "0.1":
+        Path("rule.py").write_text(RULE)
+        Path("net.py").write_text(NET)
+
+
+def write_runs(release: str) -> None:
+    for first, scenarios in RUNS.items():
+        for name, scenario in scenarios.items() if first <= release else ():
+            # Only 0.1 read bytes without `divide_by`.
+            divided = {"data": scenario["data"] | {"divide_by": 1}} if name == "bytes" and release != "0.1" else {}
+            # Only 0.1 stopped on `update_norm`.
+            if name == "stop" and release == "0.2":
+                continue
+            file = scenario_file(name, scenario | divided)
+            command("run", file, "--out", f"runs/{name}", "--quiet")
+            command("run", file, "--out", f"longer/{name}", "--set", f"rounds={MORE_ROUNDS}", "--quiet")
+            expected = Path("expected", name)
+            expected.mkdir(parents=True)
+            for result in ("params.npz", "rounds.csv"):
+                shutil.copy(f"longer/{name}/{result}", expected)
+    shutil.rmtree("longer")
+
+
+def write_studies(release: str) -> None:
+    serial = () if release == "0.1" else ("--parallel", "1")
+    command("compare", scenario_file("compare", COMPARE), "--seeds", "2", *serial)
+    command("sweep", scenario_file("sweep", SWEEP), *serial)
+    if release != "0.1":
+        command("reproduce", scenario_file("card", CARD), "--out", "runs/card", *serial)
+    for path in [*Path("runs").rglob("*")]:  # Pictures and pages are large, and fedsim never reads them.
+        if path.suffix in (".png", ".html", ".svg", ".pdf"):
+            path.unlink()
+
+
+def write_spool() -> None:
+    """Leave an event that waits for the store, as a killed run does."""
+    from fedsim.metrics import RoundDone
+    from fedsim.metrics.spool import Spool
+
+    spool = Spool("spool.jsonl", str(Path("runs/fedsim.db").absolute()))
+    spool.append([RoundDone(run="waiting", round=1, values={"train_loss": 0.5})])
+    spool.close()
+
+
+if __name__ == "__main__":
+    write_inputs(sys.argv[1])
+    write_runs(sys.argv[1])
+    write_studies(sys.argv[1])
+    write_spool()
+    Path("machine.json").write_text(json.dumps({"fingerprint": fingerprint()}))
