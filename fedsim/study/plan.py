@@ -166,16 +166,16 @@ def needs(experiment: Experiment, cohorts: Cohorts) -> Iterator[Need]:
     """Yield what will be taken beyond what planning has already loaded (the data, the model, this process)."""
     scenario, population = experiment.scenario, experiment.population
     size, nodes, data = experiment.trainer.layout.size, experiment.num_nodes, experiment.data.nbytes
-    rule = scenario.strategy
+    rule, need = scenario.strategy, memory_need(experiment, Path.cwd())
     if rule.rule is not None:
         state = flatten(rule.rule.start(experiment.trainer.initial()[:size], population))
         yield Need("server state", sum(array.nbytes for array in state.values()), "ram", f"of {scenario.strategy.name}")
     if isinstance(rule, Gossip):
         each = f"{population.num_clients:,} clients x {4 * size:,} bytes"
-        yield Need("models of the nodes", 4 * size * population.num_clients, "ram", each)
+        place = "ram" if need is None else need.tier
+        yield Need("models of the nodes", 4 * size * population.num_clients, place, each)
     else:
         yield Need("sums of a round", 2 * 8 * size * nodes, "ram", f"{nodes} nodes x {size:,} parameters, in float64")
-    need = memory_need(experiment, Path.cwd())
     if need is not None:
         note = f"{need.clients:,} clients ever seen x {need.each:,} bytes"
         yield Need("client memories", need.total, need.tier, note)

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import ray
 
-from fedsim.backends.ray.cluster import check_versions
 from fedsim.backends.ray.session import session
 from fedsim.engine.run.run import execute
 from fedsim.scenario import from_dict
@@ -34,7 +33,6 @@ def main(scenario: str, out: str, address: str, machines: int, hold: int) -> Non
 
     with session(address, 1) as opened:
         wait(f"{machines} machines", lambda: sum(node["Alive"] for node in ray.nodes()) >= machines)
-        check_versions()
         run = execute(from_dict(json.loads(Path(scenario).read_text())), out=out, at=at, ray=opened)
     tell(f"done {json.dumps(run.summary)}")
 

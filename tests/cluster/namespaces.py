@@ -96,11 +96,18 @@ class Network:
         self.machines[name] = made = Machine(self, name, 11 + len(self.machines))
         return made
 
-    def head(self) -> Machine:
-        """Add the machine with Ray's head, on which no host runs."""
+    def head(self, *options: str) -> Machine:
+        """Add the machine with Ray's head, on which no host runs. `options` override those of `ray start`."""
         made = self.machine("head")
         answers = f"until (echo > /dev/tcp/{made.address}/{PORT}) 2> /dev/null; do sleep 0.2; done"
-        made.ray("--head", f"--port={PORT}", "--num-cpus=0", "--include-dashboard=false", f"--temp-dir={self.folder}/t")
+        made.ray(
+            "--head",
+            f"--port={PORT}",
+            "--num-cpus=0",
+            "--include-dashboard=false",
+            f"--temp-dir={self.folder}/t",
+            *options,
+        )
         made.start("timeout", 500, "bash", "-c", answers).communicate()
         return made
 

@@ -1,4 +1,4 @@
-"""A cluster that is not there, or not the same software, is told of at once and by its address."""
+"""Cluster addresses, host classes and the start of a local Ray session."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import signal
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -18,7 +17,6 @@ import fedsim
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray.session import start
 from fedsim.core import CapacityError, ClusterLostError, ScenarioError
-from fedsim.scenario import HostClass
 from fedsim.system.signals import Stopped, listener
 
 WORLD: dict[str, Any] = {
@@ -50,8 +48,8 @@ def test_an_address_at_which_nothing_answers_is_in_the_message(tmp_path: Path) -
 
 def test_an_address_at_which_something_else_answers_is_refused(stranger: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_cluster, "CONNECT_S", 0.2)
-    with pytest.raises(ClusterLostError, match=f"no Ray cluster at {stranger}: what answers there is none"):
-        ray_cluster.knock(stranger)
+    with pytest.raises(ClusterLostError, match=f"no Ray cluster at {stranger}: "):
+        ray_cluster.check_reachable(stranger)
 
 
 def test_both_questions_of_an_address_fit_into_fifteen_seconds() -> None:
@@ -67,67 +65,6 @@ def test_an_address_of_another_form_is_refused_with_the_reason(address: str, tmp
 def test_the_names_of_resources_that_ray_counts_itself_are_refused(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"engine\.resources: are names of your own"):
         fedsim.run(WORLD, out=tmp_path / "run", engine={"kind": "ray", "resources": {"GPU": 1}})
-
-
-@pytest.mark.parametrize(
-    ("cluster", "gpus", "resources", "expected"),
-    [
-        ({"CPU": 3.0}, 0.0, {}, 3),
-        ({"CPU": 64.0}, 0.0, {}, 8),
-        ({"CPU": 64.0, "GPU": 2.0}, 1.0, {}, 2),
-        ({"CPU": 64.0, "GPU": 2.0}, 0.5, {}, 4),
-        ({"CPU": 6.0, "big": 2.0}, 0.0, {"big": 1.0}, 2),
-    ],
-)
-def test_automatic_hosts_are_one_for_each_share_of_what_is_scarce(
-    cluster: Any, gpus: float, resources: Any, expected: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("ray.cluster_resources", lambda: cluster)
-    assert ray_cluster.count_hosts("auto", 8, gpus, resources, capacity_s=1.0, notice=pytest.fail) == expected
-
-
-def test_what_classes_of_hosts_take_is_not_given_to_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ray.cluster_resources", lambda: {"CPU": 6.0, "phones": 4.0})
-    phones = HostClass(nodes=(0, 1, 2), hosts=2, resources={"phones": 1.0})
-    count = partial(ray_cluster.count_hosts, "auto", classes=[phones], capacity_s=0.0, notice=pytest.fail)
-    assert count(8, 0.0, {}) == 4
-    assert count(8, 0.0, {"phones": 1.0}) == 2
-    assert count(0, 0.0, {}) == 0
-
-
-def test_a_cluster_without_what_a_host_needs_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ray.cluster_resources", lambda: {"CPU": 4.0})
-    with pytest.raises(CapacityError, match=r"no host fits: each needs 1 GPU, the cluster has 0"):
-        ray_cluster.count_hosts("auto", 4, 1.0, {}, capacity_s=0.0, notice=pytest.fail)
-
-
-@pytest.mark.slow
-def test_automatic_hosts_wait_for_the_first_machine_that_has_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: list[str] = []
-    growing = iter([{}, {"CPU": 0.0}, {"CPU": 2.0}])
-    monkeypatch.setattr("ray.cluster_resources", lambda: next(growing))
-    monkeypatch.setattr(ray_cluster, "PATIENCE_S", 0.0)
-    found = ray_cluster.count_hosts("auto", 4, 0.0, {}, capacity_s=60.0, notice=lambda text, **_: told.append(text))
-    assert found == 2
-    assert told == ["waiting for a machine to join: no host fits: each needs 1 CPU, the cluster has 0"] * 2
-
-
-def test_a_machine_with_another_version_is_named_with_both(tmp_path: Path) -> None:
-    here = ray_cluster.installed({"torch": "torch"})
-    ray_cluster.refuse_difference("10.0.0.2", here, here)
-    with pytest.raises(ClusterLostError, match=r"machine 10\.0\.0\.2 has torch 1\.0, this one .*the same image"):
-        ray_cluster.refuse_difference("10.0.0.2", here, here | {"torch": "1.0"})
-
-
-def test_other_sources_of_the_same_version_are_told_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "twin").mkdir()
-    (tmp_path / "twin" / "__init__.py").write_text("x = 1\n")
-    monkeypatch.syspath_prepend(str(tmp_path))
-    before = ray_cluster.installed({"no-such-package": "no-such-package"}, "twin")
-    (tmp_path / "twin" / "__init__.py").write_text("x = 2\n")
-    after = ray_cluster.installed({"no-such-package": "no-such-package"}, "twin")
-    assert before["no-such-package"] == "missing"
-    assert {name for name in before if before[name] != after[name]} == {"the sources of fedsim with digest"}
 
 
 @pytest.mark.ray

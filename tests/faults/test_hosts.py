@@ -178,8 +178,8 @@ def test_hosts_that_find_no_place_end_the_run_with_4_and_the_numbers(ray: RaySes
     with pytest.raises(CapacityError) as refused:
         execute(scenario, out=tmp_path / "run", ray=ray)
     assert refused.value.exit_code == 4
-    assert "it needs 1 CPU, free are 0 of " in str(refused.value)
-    assert "fewer `engine.hosts`" in str(refused.value)
+    assert "engine.capacity_timeout_s" in str(refused.value)
+    assert "`engine.hosts`" in str(refused.value)
     with Store(tmp_path / "fedsim.db", create=False) as store:
         (run,) = store.runs()
         told = [notice["text"] for notice in store.notices(run.run) if notice["kind"] == "waiting"]

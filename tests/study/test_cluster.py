@@ -137,8 +137,8 @@ def test_a_run_that_ends_its_process_takes_no_other_with_it(
     assert good is not None
     assert bad is not None
     assert (good.status, bad.status, bad.exit_code) == ("completed", "failed", 1)
-    assert "its process on the cluster was lost 1 times: " in bad.error
-    assert told[1].startswith("2 runs lost their process on the cluster again, and begin again one by one: ")
+    assert "WorkerCrashedError" in bad.error
+    assert "WorkerCrashedError" in told[1]
 
 
 @pytest.mark.ray

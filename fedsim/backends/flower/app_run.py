@@ -22,6 +22,7 @@ from fedsim.backends.flower.app_grid import AppGrid
 from fedsim.backends.flower.app_host import RUN_ID, AppHost, Heard, RemoteAppHost
 from fedsim.backends.flower.app_participation import AppWorld
 from fedsim.backends.ray.session import session
+from fedsim.backends.ray.version_check import check_versions
 from fedsim.clients.custom.generators import generators, put_back, seeded
 from fedsim.core import ClusterLostError, ScenarioError
 
@@ -48,6 +49,7 @@ def run_app(
     if hosts == 0:
         return _run_here(app, num_nodes, seed, world)
     with session(address, hosts):
+        check_versions()
         return _run_on_ray(app, num_nodes, min(hosts, num_nodes), seed, world)
 
 

@@ -1,1 +1,1 @@
-"""Nodes on Ray: the session, hosts as actors, and how models reach them."""
+"""The Ray back end: sessions, host actors, autoscaling and the transport of models."""

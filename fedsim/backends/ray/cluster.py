@@ -1,33 +1,31 @@
-"""What a run must know of a Ray cluster that it did not start: is it there, which software it has, how large it is."""
+"""Inspect a Ray cluster: whether it is reachable, whether it is still running, and how many hosts fit on it."""
 
 from __future__ import annotations
 
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from types import FunctionType
 from typing import Any, Literal
 
 from fedsim.backends.hosted_grid import PATIENCE_S
+from fedsim.backends.ray import autoscaler
 from fedsim.core import CapacityError, ClusterLostError
 from fedsim.scenario import HostClass
-from fedsim.system.versions import PACKAGES
 
 CONNECT_S = 5.0
-"""How long a cluster's control service may take to answer at all."""
-CHECK_S = 60.0
-"""How long a machine of the cluster may take to say which software it has: it starts a process for that."""
+"""Time limit for the first answer of a cluster's control service (GCS)."""
 WATCH_S = 5.0
-"""The driver looks so often whether the cluster's control service still answers; Ray would end the process itself
-after a minute without it."""
+"""Interval at which the driver checks the control service. After a minute without it, Ray would kill the driver."""
+POLL_S = 0.5
+"""Interval at which the driver looks for new machines while it waits for them."""
 
 
-def knock(address: str) -> None:
-    """Refuse the address (host:port) of a cluster at which nothing answers, before Ray waits for it.
+def check_reachable(address: str) -> None:
+    """Check that a Ray cluster answers at `host:port`. Ray itself would keep trying for minutes.
 
     Raises
     ------
-    ClusterLostError : with the address.
+    ClusterLostError : nothing answers, or the service that answers is not Ray.
     """
     import grpc
 
@@ -35,22 +33,29 @@ def knock(address: str) -> None:
     advice = "`ray start --head` prints a cluster's address"
     try:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_S).close()
-        # a proxy from the environment would be asked for a cluster in the local network
+        # Without this option, gRPC would send the request to an HTTP proxy named in the environment.
         with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
-            # an open port may be some other service's
             channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=CONNECT_S)
     except OSError as error:
         raise ClusterLostError(f"no Ray cluster at {address}: nothing answers ({error}); {advice}") from error
     except grpc.RpcError as error:
-        if error.code() != grpc.StatusCode.UNAUTHENTICATED:  # Ray itself says best what is wrong with a token
-            text = f"no Ray cluster at {address}: what answers there is none ({error.code().name}); {advice}"
+        if error.code() != grpc.StatusCode.UNAUTHENTICATED:  # Ray's own message explains a wrong token better
+            text = f"no Ray cluster at {address}: another service uses this port ({error.code().name}); {advice}"
             raise ClusterLostError(text) from error
 
 
-def ended_here() -> list[str]:
-    """Return which of the processes that this process started for its own Ray session have ended by themselves.
+def live_machines() -> dict[str, dict[str, Any]]:
+    """Return Ray's description of each live machine, by node ID."""
+    import ray
 
-    Ray would end this process, too, without a word, a while after its raylet.
+    nodes: Callable[[], list[dict[str, Any]]] = ray.nodes
+    return {node["NodeID"]: node for node in nodes() if node["Alive"]}
+
+
+def dead_local_services() -> list[str]:
+    """Return the names of the Ray services that this process started and that have died.
+
+    Some time after its raylet dies, Ray would kill this process without a message.
     """
     from ray._private import worker
 
@@ -61,17 +66,20 @@ def ended_here() -> list[str]:
 
 
 class Watch:
-    """Looks whether the cluster is still there. `advice` says how the work goes on when it is not."""
+    """Detects the loss of the cluster. `advice` is appended to the error message and says how to continue."""
 
     def __init__(self, advice: str) -> None:
         self._advice = advice
         self._checked = time.monotonic()
 
     def check(self, *, thoroughly: bool = False) -> None:
-        """Raise ClusterLostError when the cluster's control service, or this machine's part of it, is gone."""
+        """Raise ClusterLostError if the control service, or Ray on this machine, has stopped.
+
+        The control service is contacted at most every `WATCH_S` seconds, unless `thoroughly` is set.
+        """
         import ray
 
-        ended = ended_here()
+        ended = dead_local_services()
         if ended:
             raise self._lost(f"its {' and '.join(ended)} on this machine ended")
         now = time.monotonic()
@@ -84,96 +92,11 @@ class Watch:
             socket.create_connection((address, int(port)), 5.0).close()
         except OSError as error:
             raise self._lost(f"nothing answers at {address}:{port} ({error})") from error
-        if thoroughly:
-            nodes: Callable[[], list[dict[str, Any]]] = ray.nodes
-            if context.get_node_id() not in {node["NodeID"] for node in nodes() if node["Alive"]}:
-                raise self._lost("Ray on this machine has ended")
+        if thoroughly and context.get_node_id() not in live_machines():
+            raise self._lost("Ray on this machine has ended")
 
     def _lost(self, why: str) -> ClusterLostError:
         return ClusterLostError(f"the Ray cluster is lost: {why}; {self._advice}")
-
-
-def check_versions() -> None:
-    """Refuse a cluster whose machines have other software than this one: bits could differ, or worse.
-
-    Raises
-    ------
-    ClusterLostError : with machine, package, and both versions.
-    """
-    import ray
-    from ray.exceptions import GetTimeoutError
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    nodes: Callable[[], list[dict[str, Any]]] = ray.nodes
-    here = software()
-    task = ray.remote(num_cpus=0, max_retries=0)(_by_value(installed))  # takes no core: others may be using all of them
-    asked = {
-        node["NodeManagerAddress"]: task.options(
-            # there or nowhere: another machine could not answer for it
-            scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-        ).remote(PACKAGES)
-        for node in nodes()
-        if node["Alive"] and node["NodeID"] != ray.get_runtime_context().get_node_id()
-    }
-    for machine, answer in asked.items():
-        try:
-            there = ray.get(answer, timeout=CHECK_S)
-        except GetTimeoutError as error:
-            raise ClusterLostError(
-                f"the cluster's machine {machine} did not start a process in {CHECK_S:g} s"
-            ) from error
-        refuse_difference(machine, here, there)
-
-
-def refuse_difference(machine: str, here: Mapping[str, str], there: Mapping[str, str]) -> None:
-    """Raise ClusterLostError when a machine has other versions than this one."""
-    for name, version in here.items():
-        if there[name] != version:
-            raise ClusterLostError(
-                f"the cluster's machine {machine} has {name} {there[name]}, this one {version}; "
-                "use the same image, or the same environment, on every machine"
-            )
-
-
-def software() -> dict[str, str]:
-    """Return the versions of what this machine computes with."""
-    return installed(PACKAGES)
-
-
-def installed(packages: Mapping[str, str], ours: str = "fedsim") -> dict[str, str]:
-    """Return the versions of Python and of packages (name: installed as), and a digest of our sources; or "missing".
-
-    It imports for itself all that it uses, as it is sent to machines that may not have this module.
-    """
-    import hashlib
-    import os
-    import platform
-    from importlib import metadata
-    from importlib.util import find_spec
-    from pathlib import Path
-
-    found = {"python": platform.python_version()}
-    for name, distribution in packages.items():
-        try:
-            found[name] = metadata.version(distribution)
-        except metadata.PackageNotFoundError:
-            found[name] = "missing"
-    digest = hashlib.sha256()
-    spec = find_spec(ours)
-    for folder in (spec.submodule_search_locations or []) if spec else []:
-        walked = os.walk(folder, followlinks=True)  # in a checkout two rooms are links
-        for path in sorted(Path(place, name) for place, _, names in walked for name in names if name.endswith(".py")):
-            digest.update(path.read_bytes())
-    found["the sources of fedsim with digest"] = digest.hexdigest()[:12]
-    return found
-
-
-def _by_value(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function that is shipped with its code, not as a name to import."""
-    assert isinstance(function, FunctionType)
-    copy = FunctionType(function.__code__, {"__name__": "__main__"}, function.__name__, function.__defaults__)
-    copy.__module__ = "__main__"
-    return copy
 
 
 def count_hosts(
@@ -185,40 +108,66 @@ def count_hosts(
     classes: Sequence[HostClass] = (),
     capacity_s: float,
     notice: Callable[..., None] | None,
+    grow: bool = True,
 ) -> int:
-    """Return how many hosts to start for `num_nodes` nodes: as asked, or one for each share of a GPU, or each core.
+    """Return how many hosts to start for `num_nodes` nodes: the number asked for, or with "auto" as many as fit.
 
-    What the hosts of `classes`, which run other nodes, take is spoken for. A cluster that grows while the run starts is
-    given `capacity_s` seconds to have room for one.
+    With "auto", if fewer hosts fit than there are nodes, the resources for one host per node are requested from the
+    autoscaler. The function returns once all of them fit or the autoscaler has stopped adding machines, and withdraws
+    the request. On a cluster without an autoscaler, it returns as soon as one host fits.
+
+    Parameters
+    ----------
+    gpus_per_host, resources : what each host needs in addition to one CPU.
+    classes : hosts of other nodes. Their resources are not available to these hosts.
+    capacity_s : the longest wait. After it, the hosts that fit are used.
+    notice : called with a message every few seconds during the wait.
+    grow : if false, return as soon as one host fits, also with an autoscaler.
 
     Raises
     ------
-    CapacityError : not one of them fits.
+    CapacityError : no host fits after `capacity_s` seconds.
     """
     if asked != "auto":
         return min(asked, num_nodes)
     if num_nodes == 0:
         return 0
+    each = {"CPU": 1.0, "GPU": gpus_per_host}
+    needed = {**each, **resources}
+    others = [{**each, **kind.resources} for kind in classes for _ in range(kind.hosts)]
+    fits, shortage = _hosts_that_fit(needed, others)
+    if fits >= num_nodes or (fits > 0 and (not grow or autoscaler.status() is None)):
+        return min(fits, num_nodes)
+    began = reported = time.monotonic()
+    with autoscaler.requested([*others, *[needed] * num_nodes]):
+        growth = autoscaler.Growth()
+        while True:
+            # The status is read first, so that a machine that has just left the pending list is counted below.
+            finished = not grow or growth.finished()
+            fits, shortage = _hosts_that_fit(needed, others)
+            now = time.monotonic()
+            timed_out = now - began >= capacity_s
+            if fits >= num_nodes or (fits > 0 and (finished or timed_out)):
+                return min(fits, num_nodes)
+            if timed_out:
+                raise CapacityError(
+                    f"no host fits: {shortage}; add a machine, or wait longer (engine.capacity_timeout_s is "
+                    f"{capacity_s:g})"
+                )
+            if notice is not None and now - reported > PATIENCE_S:
+                reported = now
+                notice(f"waiting for machines to join: {fits} of {num_nodes} hosts fit; {shortage}", kind="waiting")
+            time.sleep(POLL_S)
+
+
+def _hosts_that_fit(needed: Mapping[str, float], others: Sequence[Mapping[str, float]]) -> tuple[int, str]:
+    """Return how many hosts fit beside the hosts `others`, and a description of the resource that limits them."""
     import ray
 
     cluster_resources: Callable[[], dict[str, float]] = ray.cluster_resources
-    each = {"CPU": 1.0, "GPU": gpus_per_host}
-    wanted = {**each, **resources}
-    spoken_for = {n: sum(kind.hosts * {**each, **kind.resources}.get(n, 0.0) for kind in classes) for n in wanted}
-    began = said = time.monotonic()
-    while True:
-        total = cluster_resources()
-        free = {name: max(0.0, total.get(name, 0.0) - taken) for name, taken in spoken_for.items()}
-        # free / amount may be a hair below a whole number, as 0.3 / 0.1 is
-        fits = {name: int(free[name] / amount + 1e-9) for name, amount in wanted.items() if amount > 0}
-        scarce = min(fits, key=lambda name: fits[name])
-        if fits[scarce] > 0:
-            return min(fits[scarce], num_nodes)
-        now = time.monotonic()
-        waiting = f"no host fits: each needs {wanted[scarce]:g} {scarce}, the cluster has {free[scarce]:g}"
-        if now - began >= capacity_s:
-            raise CapacityError(f"{waiting} (engine.capacity_timeout_s is {capacity_s:g})")
-        if notice is not None and now - said > PATIENCE_S:
-            said = now
-            notice(f"waiting for a machine to join: {waiting}", kind="waiting")
-        time.sleep(0.5)
+    total = cluster_resources()
+    free = {name: max(0.0, total.get(name, 0.0) - sum(host.get(name, 0.0) for host in others)) for name in needed}
+    # The quotient may be slightly below a whole number, as 0.3 / 0.1 is.
+    fits = {name: int(free[name] / amount + 1e-9) for name, amount in needed.items() if amount > 0}
+    scarce = min(fits, key=lambda name: fits[name])
+    return fits[scarce], f"each needs {needed[scarce]:g} {scarce}, the cluster has {free[scarce]:g}"

@@ -1,4 +1,4 @@
-"""The host actors of a run on Ray: started, watched while they work, and replaced when they are lost, never reused."""
+"""Start and monitor the Ray actors that serve as a run's hosts, and replace the ones that are lost."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 from uuid import uuid4
 
 import numpy as np
 import ray
-from ray.exceptions import GetTimeoutError, OutOfMemoryError, RayError, RayTaskError
+from ray.exceptions import ActorUnavailableError, GetTimeoutError, OutOfMemoryError, RayError, RayTaskError
 from ray.experimental import internal_kv
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
@@ -23,21 +23,30 @@ from fedsim.backends.host import PULSE_S
 from fedsim.backends.host_factory import create_host
 from fedsim.backends.hosted_grid import PATIENCE_S, LostError, host_name, lighter
 from fedsim.backends.ray import cluster as ray_cluster
+from fedsim.backends.ray import version_check
 from fedsim.backends.shared_memory import Posted, Reader, SharedMemory, available
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import carried
-from fedsim.system.portable import command_of, kills_for_memory
+from fedsim.system.portable import command_of, free_ram, kills_for_memory
 
 ANSWER_S = 2.0
-"""The cluster's control service answers within this time, or the driver goes on without."""
+"""Time limit for reading a heartbeat from the cluster's control service."""
 SEEN_S = 5.0
-"""How long a dead process of Ray may take to be seen as dead, after its connection broke."""
+"""How long to wait, after a broken connection, for the dead Ray process to become detectable."""
 CONTACT_S = 30.0
-"""A host that has just come up answers within this time."""
+"""Time limit for a call to a host that has just started."""
+
+
+class Machine(NamedTuple):
+    """A machine that runs hosts: its address, its free RAM in bytes before they started, and their nodes."""
+
+    address: str
+    free_ram: int
+    nodes: list[int]
 
 
 class HostActor:
-    """What every host actor has: a host of some type, and a pulse."""
+    """Base class of host actors. It wraps a host and sends a heartbeat."""
 
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
 
@@ -45,23 +54,30 @@ class HostActor:
         pickling.register()
         threading.Thread(target=_beat, args=(pulse,), daemon=True).start()
         self.shared, self.reader, self.beside = SharedMemory(), Reader(), False
-        self.host = self.host_type(plan, data, nodes)
-
-    def ready(self) -> tuple[str, int, str]:
-        """Return how this host trains, once it can; its process and its machine."""
-        return self.host.trainer.describe(), os.getpid(), ray.get_runtime_context().get_node_id()
-
-    def meet(self, greeting: Posted, words: bytes) -> bool:
-        """Find out whether the driver's shared memory can be read from here."""
+        self._free_ram = free_ram()
+        self._failure: Exception | None = None
         try:
-            self.beside = available() and self.reader.read(greeting).tobytes() == words
+            self.host = self.host_type(plan, data, nodes)
+        except Exception as error:  # raised by `ready`, because Ray drops the type of an error in a constructor
+            self._failure = error
+
+    def ready(self) -> tuple[str, int, str, int]:
+        """Return the description of the training, the process ID, Ray's node ID and the machine's free RAM."""
+        if self._failure is not None:
+            raise self._failure
+        return self.host.trainer.describe(), os.getpid(), ray.get_runtime_context().get_node_id(), self._free_ram
+
+    def reads_shared_memory(self, posted: Posted, expected: bytes) -> bool:
+        """Return whether this host can read the driver's shared memory, where `posted` holds the bytes `expected`."""
+        try:
+            self.beside = available() and self.reader.read(posted).tobytes() == expected
         except (OSError, ValueError):
             self.beside = False
         return self.beside
 
     def software(self) -> dict[str, str]:
-        """Return the versions of what this host computes with."""
-        return ray_cluster.software()
+        """Return this host's software versions."""
+        return version_check.software()
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of this host's nodes."""
@@ -70,13 +86,13 @@ class HostActor:
 
 
 def _beat(pulse: str) -> None:
-    """Count up in the cluster's own key-value store; a frozen process cannot."""
+    """Keep increasing a counter in the cluster's key-value store. The counter stops when the process freezes."""
     beats = 0
     while True:
         beats += 1
         try:
             internal_kv._internal_kv_put(pulse, str(beats), overwrite=True)
-        except Exception:  # the cluster is gone, and so will this process be
+        except Exception:  # the cluster is gone, and Ray will end this process
             return
         time.sleep(PULSE_S)
 
@@ -86,9 +102,17 @@ class Hosts:
 
     Parameters
     ----------
-    actor : a `HostActor`. nodes_of : the nodes of each host. cpus, gpus : what each host takes.
-    resources : what each host takes besides, host by host.
-    capacity_s : how long a host may wait for a place. notice : told what is being waited for.
+    actor : the class of the actors.
+    nodes_of : the nodes of each host.
+    cpus, gpus : the resources that each host reserves.
+    resources : for each host, the custom resources that it reserves in addition.
+    capacity_s : how long a host may wait for free resources.
+    notice : called with a message every few seconds during a long wait.
+
+    Raises
+    ------
+    CapacityError : a host finds no free resources in time, or runs out of memory while it starts.
+    ClusterLostError : a machine has other software versions, or a host cannot start.
     """
 
     def __init__(
@@ -108,33 +132,44 @@ class Hosts:
         self.resources = resources
         self._share = {"CPU": cpus, "GPU": gpus}
         self.limit_s: float | None = None
-        self._data = ray.put(carried(data))  # once for all hosts of a machine
-        # no restarts: Ray's would be empty, and nobody would know
+        self._versions = version_check.check_versions([{**self._share, **custom} for custom in resources])
+        self._data = ray.put(carried(data))  # one copy per machine, shared by its hosts
+        # Ray must not restart an actor: the new one would silently lack the clients' state.
         self._type = ray.remote(num_cpus=cpus, num_gpus=gpus, max_restarts=0, scheduling_strategy="SPREAD")(actor)
         self._token = uuid4().hex
-        self._watch = ray_cluster.Watch("`fedsim resume` goes on from the last checkpoint")
+        self._watch = ray_cluster.Watch("`fedsim resume` continues from the last checkpoint")
         self._killed_for_memory = kills_for_memory()
         self._places: dict[int, tuple[int, str]] = {}
         self.beside: set[int] = set()
         self.reader = Reader()
-        self._door = SharedMemory()
-        self._alike = {ray.get_runtime_context().get_node_id()}
+        self._probe = SharedMemory()
+        self._free_ram: dict[str, int] = {}
+        self._departed_before: dict[int, int] = {}
         self.actors = [self._start(host) for host in range(len(nodes_of))]
         self.training = ""
         for host in range(len(nodes_of)):
             self.training = self._await_ready(host)
 
     def name(self, host: int) -> str:
-        """Return a host's name for people."""
+        """Return a host's name for messages."""
         return host_name(host, self.nodes_of[host])
 
     @property
     def machines(self) -> int:
-        """On how many machines they are."""
+        """The number of machines that run hosts."""
         return len({node for _, node in self._places.values()})
 
+    def placement(self) -> list[Machine]:
+        """Return the machines that run hosts."""
+        machines: dict[str, Machine] = {}
+        for host, (_, node) in sorted(self._places.items()):
+            if node not in machines:
+                machines[node] = Machine(_address(node), self._free_ram[node], [])
+            machines[node].nodes.extend(self.nodes_of[host])
+        return list(machines.values())
+
     def call(self, host: int, method: str, *arguments: Any) -> Any:
-        """Start a call; return its reference."""
+        """Start a call of a host's method and return its reference."""
         self.check_cluster()
         try:
             return getattr(self.actors[host], method).remote(*arguments)
@@ -142,12 +177,13 @@ class Hosts:
             raise self._cut_off(error) from error
 
     def wait(self, reference: Any, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Return a call's result; say every few seconds what is being waited for, never hang in silence.
+        """Return a call's result. During a long wait, report every few seconds what the host is `doing`.
 
         Raises
         ------
         LostError : the host died, froze, or took longer than `limit_s`.
-        FedsimError : as the host raised it. ClusterLostError : the host failed by a mistake of ours.
+        FedsimError : the host raised this error.
+        ClusterLostError : the host raised any other exception, or the cluster is gone.
         """
         began = said = time.monotonic()
         pulse = _Pulse(self._key(host))
@@ -159,7 +195,7 @@ class Hosts:
             except RayTaskError as error:
                 raise _plain(error, self.name(host)) from error
             except RayError as error:
-                # a lost cluster looks like a lost host, and no host could be replaced in it
+                # A lost cluster looks like a lost host, but then the host cannot be replaced.
                 self.check_cluster(thoroughly=True)
                 raise self._lost(host, error) from error
             except OSError as error:
@@ -174,14 +210,14 @@ class Hosts:
             if now - began > limit:
                 raise LostError("timeout", f"{self.name(host)} did not {doing} within {limit:g} s")
             if pulse.silent_s() > hosted_grid.HUNG_S:
-                raise LostError("hung", f"{self.name(host)} is frozen: no sign of life for {hosted_grid.HUNG_S:g} s")
+                raise LostError("hung", f"{self.name(host)} is frozen: no heartbeat for {hosted_grid.HUNG_S:g} s")
 
     def kept(self, reference: Any, host: int, doing: str) -> Any:
-        """Return a call's result; Ray's objects hold for good."""
+        """Return a call's result. Unlike shared memory, a Ray object stays valid after the host's next call."""
         return self.wait(reference, host, doing)
 
     def _cut_off(self, error: OSError) -> ClusterLostError:
-        """Return what a broken connection to Ray means; raise which of its processes died, once that can be seen."""
+        """Return the error for a broken connection to Ray, or raise a more specific one if a Ray process has died."""
         until = time.monotonic() + SEEN_S
         while time.monotonic() < until:
             self.check_cluster(thoroughly=True)
@@ -189,26 +225,27 @@ class Hosts:
         return ClusterLostError(f"the connection to Ray broke: {error}")
 
     def replace(self, host: int) -> None:
-        """End what is left of a host and start a new one, empty."""
+        """Kill a host and start a new one without client state."""
         self._end(host)
         self.actors[host] = self._start(host)
         self._await_ready(host)
 
     def check_cluster(self, *, thoroughly: bool = False) -> None:
-        """Raise ClusterLostError when the cluster's control service, or this machine's part of it, is gone."""
+        """Raise ClusterLostError if the control service, or Ray on this machine, has stopped."""
         self._watch.check(thoroughly=thoroughly)
 
     def close(self) -> None:
-        """End all hosts; those of a session that has ended are cleared away with it."""
-        for actor in [] if ray_cluster.ended_here() else self.actors:
+        """Kill all hosts. If the local session has died, its cleanup kills them instead."""
+        for actor in [] if ray_cluster.dead_local_services() else self.actors:
             ray.kill(actor, no_restart=True)
         self.actors = []
-        self._door.close()
+        self._probe.close()
 
     def _key(self, host: int) -> str:
         return f"fedsim-pulse-{self._token}-{host}"
 
     def _start(self, host: int) -> Any:
+        self._departed_before[host] = _departed_machines()
         kind = self._type.options(resources=dict(self.resources[host]))
         return kind.remote(self.plan, self._data, self.nodes_of[host], self._key(host))
 
@@ -217,20 +254,25 @@ class Hosts:
         return ", ".join(f"{amount:g} {name}" for name, amount in taken.items() if amount)
 
     def _await_ready(self, host: int) -> str:
-        """Wait for a host to come up.
+        """Wait until a host has started, and return its description of the training.
+
+        If a machine leaves the cluster and takes the starting host with it, the host is started again elsewhere.
 
         Raises
         ------
-        CapacityError : there is no place for it. ClusterLostError : it dies while it starts.
+        CapacityError : the cluster has no free resources for the host.
+        ClusterLostError : the host dies while it starts.
         """
         reference = self.actors[host].ready.remote()
         began = said = time.monotonic()
         while True:
             try:
-                training, process, node = ray.get(reference, timeout=1.0)
+                training, process, node, free = ray.get(reference, timeout=1.0)
                 self._places[host] = (process, node)
-                self._same_software(host, node)
-                self._meet(host, node)
+                # The first host on a machine measures before the others have allocated anything.
+                self._free_ram[node] = max(free, self._free_ram.get(node, 0))
+                self._check_software(host, node)
+                self._check_shared_memory(host, node)
                 return str(training)
             except GetTimeoutError:
                 pass
@@ -239,8 +281,18 @@ class Hosts:
             except RayError as error:
                 self.check_cluster(thoroughly=True)
                 lost = self._lost(host, error)
-                kind = CapacityError if lost.kind == "out-of-memory" else ClusterLostError
-                raise kind(f"{self.name(host)} cannot start: {lost}") from error
+                if lost.kind == "out-of-memory":
+                    raise CapacityError(f"{self.name(host)} cannot start: {lost}") from error
+                if _departed_machines() > self._departed_before[host]:
+                    self._end(host)
+                    self.actors[host] = self._start(host)
+                elif isinstance(error, ActorUnavailableError):  # Ray does not know yet what happened to the host
+                    time.sleep(1.0)
+                else:
+                    # A likely cause is a machine that joined late and lacks fedsim. This check names it.
+                    version_check.check_versions([{**self._share, **self.resources[host]}])
+                    raise ClusterLostError(f"{self.name(host)} cannot start: {lost}") from error
+                reference = self.actors[host].ready.remote()
             except OSError as error:
                 raise self._cut_off(error) from error
             self.check_cluster()
@@ -248,33 +300,30 @@ class Hosts:
             waited = f"waiting for {self.name(host)} to start for {now - began:.0f} s"
             waiting = f"{waited}: it needs {self._needs(host)}, {_free()}"
             if now - began > self.capacity_s:
-                advice = "fewer `engine.hosts` or `engine.gpus_per_host` would fit"
+                advice = "lower `engine.hosts` or `engine.gpus_per_host`"
                 raise CapacityError(f"{waiting}; {advice} (engine.capacity_timeout_s is {self.capacity_s:g})")
             if now - said > PATIENCE_S:
                 said = now
                 self.notice(waiting, kind="waiting", host=f"host-{host}")
 
-    def _meet(self, host: int, node: str) -> None:
-        """Ask a host on this machine whether it can read what lies in shared memory here."""
+    def _check_shared_memory(self, host: int, node: str) -> None:
+        """Record whether a host can read the driver's shared memory."""
         if node != ray.get_runtime_context().get_node_id() or not available():
             return
-        words = uuid4().bytes
-        (greeting,) = self._door.write([np.frombuffer(words, np.uint8)])
-        # one machine may hold several containers, which do not see each other's processes
-        if ray.get(self.actors[host].meet.remote(greeting, words), timeout=CONTACT_S):
+        # Being on the same machine is not enough: the host may be in another container.
+        expected = uuid4().bytes
+        (posted,) = self._probe.write([np.frombuffer(expected, np.uint8)])
+        if ray.get(self.actors[host].reads_shared_memory.remote(posted, expected), timeout=CONTACT_S):
             self.beside.add(host)
 
-    def _same_software(self, host: int, node: str) -> None:
-        """Refuse a machine that joined the cluster with other software than this one's."""
-        if node in self._alike:
-            return
-        there = ray.get(self.actors[host].software.remote(), timeout=ray_cluster.CHECK_S)
-        machine = next((n["NodeManagerAddress"] for n in _nodes() if n["NodeID"] == node), node)
-        ray_cluster.refuse_difference(machine, ray_cluster.software(), there)
-        self._alike.add(node)
+    def _check_software(self, host: int, node: str) -> None:
+        """Check the software versions of a machine that joined the cluster after the run began."""
+        if node not in self._versions.passed:
+            found = ray.get(self.actors[host].software.remote(), timeout=version_check.CHECK_S)
+            self._versions.check(node, _address(node), found)
 
     def _end(self, host: int) -> None:
-        """Kill a host. Ray forgets a frozen process without ending it, so that it is also killed by its number."""
+        """Kill a host, also by its process ID, because Ray forgets a frozen process without ending it."""
         ray.kill(self.actors[host], no_restart=True)
         process, node = self._places.pop(host, (0, ""))
         self.beside.discard(host)
@@ -288,7 +337,7 @@ class Hosts:
         ray.remote(num_cpus=0, max_retries=0)(_kill).options(scheduling_strategy=there).remote(process)
 
     def _lost(self, host: int, error: RayError) -> LostError:
-        """Tell apart what ended a host."""
+        """Return the error for a dead host. It distinguishes running out of memory from other causes."""
         reason = " ".join(str(error).split())
         kills = kills_for_memory()
         short = isinstance(error, OutOfMemoryError) or "low on memory" in reason or "OUT_OF_MEMORY" in reason
@@ -302,7 +351,7 @@ class Hosts:
 
 
 class _Pulse:
-    """How long a host has given no sign of life, as seen from here."""
+    """Measures how long a host's heartbeat counter has not changed."""
 
     def __init__(self, key: str) -> None:
         self._key = key
@@ -310,11 +359,11 @@ class _Pulse:
         self._since = time.monotonic()
 
     def silent_s(self) -> float:
-        try:  # without a limit it would wait for a control service that is gone until Ray ends this process
+        try:  # Without a time limit, a dead control service would block this call until Ray kills the driver.
             client: Callable[[], Any] = internal_kv.internal_kv_get_gcs_client
             beat = client().internal_kv_get(self._key.encode(), None, timeout=ANSWER_S)
         except RayError:
-            beat = self._last  # no answer is no sign of life either
+            beat = self._last  # no answer counts as no heartbeat
         if beat != self._last:
             self._last, self._since = beat, time.monotonic()
         return time.monotonic() - self._since
@@ -325,22 +374,30 @@ def _nodes() -> list[dict[str, Any]]:
     return nodes()
 
 
+def _address(node: str) -> str:
+    return str(next((machine["NodeManagerAddress"] for machine in _nodes() if machine["NodeID"] == node), node))
+
+
+def _departed_machines() -> int:
+    return sum(not machine["Alive"] for machine in _nodes())
+
+
 def _kill(process: int) -> None:
-    if "ray" in command_of(process):  # the number may belong to another process by now
+    if "ray" in command_of(process):  # the ID may have been reused by another process
         with suppress(OSError):
             os.kill(process, signal.SIGKILL)
 
 
 def _free() -> str:
-    """Say what a cluster has and what of it is free."""
+    """Describe the cluster's free CPUs and GPUs."""
     cluster_resources: Callable[[], dict[str, float]] = ray.cluster_resources
     available_resources: Callable[[], dict[str, float]] = ray.available_resources
     total, free = cluster_resources(), available_resources()
     parts = [f"{free.get(key, 0.0):g} of {total.get(key, 0.0):g} {key}" for key in ("CPU", "GPU") if total.get(key)]
-    return f"free are {' and '.join(parts)}" if parts else "the cluster has neither CPU nor GPU left"
+    return f"and {' and '.join(parts)} are free" if parts else "and the cluster has no CPU or GPU"
 
 
 def _plain(error: RayTaskError, where: str) -> FedsimError:
-    """Return what a host's own code raised, as an error of ours."""
+    """Return the exception that a host raised, as a `FedsimError`."""
     cause = error.cause
     return cause if isinstance(cause, FedsimError) else ClusterLostError(f"{where} failed: {cause!r}")

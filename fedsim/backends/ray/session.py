@@ -1,4 +1,4 @@
-"""One Ray session for one process: started apart from every other on the machine, and cleared away afterwards."""
+"""Start a private local Ray session or connect to a cluster, and clean up afterwards."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ from unittest.mock import patch
 
 from fedsim.backends.hosted_grid import PATIENCE_S
 from fedsim.backends.ray import reaper
-from fedsim.backends.ray.cluster import check_versions, knock
+from fedsim.backends.ray.cluster import check_reachable
 from fedsim.backends.ray.reaper import MARK, clear
 from fedsim.core import CapacityError, ClusterLostError
+from fedsim.system import cgroup, portable
 from fedsim.system.signals import listener
 from fedsim.variables import ONE_THREAD
 
@@ -32,72 +33,111 @@ PINNED = {
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_TRAIN_ENABLE_V2_MIGRATION_WARNINGS": "0",
 }
-"""What every process of a run sees: one thread per host, so that bits do not depend on the number of cores."""
+"""Environment of every process of a run. With one thread per host, results do not depend on the number of cores."""
 
 LOCAL = {"RAY_worker_register_timeout_seconds": "300", "RAY_worker_niceness": "0"}
-"""What the processes of a session of our own see besides. A busy machine takes long to start them; and Ray would run
-hosts at a niceness of 15, which leaves them a thirtieth of a core beside two busy processes."""
+"""Additional environment of a local session. A busy machine is slow to start workers, and at Ray's default niceness of
+15 a host would get a thirtieth of a core beside two busy processes."""
+TOKEN = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN")
+JOB_CONFIG = "RAY_JOB_CONFIG_JSON_ENV_VAR"
+"""Set by `ray job submit`. It refers to files stored in the job's cluster, which a local session cannot fetch."""
 START_S = 300.0
-"""A session may take so long to start as long as its processes live."""
-SPARED = ("start_monitor", "start_api_server", "start_log_monitor")
-"""What Ray starts and nobody here uses: it would make a cluster grow, show a page, print what hosts log."""
+"""Time limit for a session to start while its processes are alive."""
+SKIPPED = ("start_monitor", "start_api_server", "start_log_monitor")
+"""Ray services that a local session does not start: the autoscaler, the dashboard and log forwarding."""
+SOCKET_PATH_BYTES = 103 if sys.platform == "darwin" else 107
+"""The operating system's limit on the path of a Unix socket."""
+LONGEST_SOCKET = "/fs-12345678/session_2000-01-01_00-00-00_000000_1234567/sockets/plasma_store"
+"""The longest socket path that a local session creates below the temporary folder."""
+SMALLEST_OBJECT_STORE = 80 * 2**20
+"""Ray rejects an object store below 75 MiB."""
 
-chatter = logging.getLogger(__name__)
+ray_output = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class RaySession:
-    """A live Ray session: its address, and for a local one the folder where it keeps its sockets and logs."""
+    """A running Ray session. `folder` holds the sockets and logs of a local session; it is None for a cluster."""
 
     address: str
     folder: Path | None
 
     @property
     def log(self) -> str:
-        """Where Ray's own chatter went."""
+        """The location of Ray's own logs."""
         return str(self.folder / "session_latest" / "logs") if self.folder else "on the cluster"
+
+
+def temporary_root() -> str:
+    """Return the first of `RAY_TMPDIR`, `TMPDIR` and /tmp that is writable and short enough for Ray's sockets."""
+    for variable in ("RAY_TMPDIR", "TMPDIR"):
+        if not os.environ.get(variable):
+            continue
+        path = os.path.realpath(os.environ[variable])
+        fits = len(os.fsencode(path + LONGEST_SOCKET)) <= SOCKET_PATH_BYTES
+        if fits and os.path.isdir(path) and os.access(path, os.W_OK | os.X_OK):
+            return path
+    return "/tmp"
+
+
+def local_resources(cpus: int) -> dict[str, int]:
+    """Return the arguments of `ray.init` that keep a local session for `cpus` hosts within this process's limits."""
+    # Ray starts one worker per CPU. It does not enforce the count, so more hosts than cores can be made to fit.
+    resources = {"num_cpus": max(cpus, portable.cores_here())}
+    if cgroup.free_memory(portable.PROC) is not None:
+        # Ray's default is 30% of the memory, but Ray does not see the limit of a Slurm job.
+        size = min(0.3 * portable.free_ram(), 0.95 * portable.free_shared())
+        resources["object_store_memory"] = max(SMALLEST_OBJECT_STORE, int(size))
+    return resources
 
 
 @contextmanager
 def session(
     address: str, cpus: int, log: Path | None = None, notice: Callable[..., None] | None = None
 ) -> Iterator[RaySession]:
-    """Open a Ray session and close it on the way out, however that happens.
+    """Open a Ray session, and close it when the block ends for any reason.
 
-    `local` starts one of its own, in a short folder of its own (a socket's path has at most 107 bytes), and never
-    joins a session that happens to run on this machine; any other address is that of a cluster. One of its own listens
-    on the loopback interface only, and to nobody without its random token. `notice` is told when that takes long.
+    Parameters
+    ----------
+    address : "local" starts a new session and never joins one that is already running on this machine. The new session
+        listens only on the loopback interface and requires a random token. Any other value is a cluster's address.
+    cpus : the number of hosts that must fit into a local session.
+    log : the file that receives the error output of a local session's processes.
+    notice : called with a message when the start takes long.
+
+    Raises
+    ------
+    ClusterLostError : Ray does not start, or the cluster is unreachable or has another version of Ray or Python.
+    CapacityError : the machine lacks the resources to start Ray.
     """
     os.environ.update({name: os.environ.get(name, value) for name, value in PINNED.items()})
     import ray
 
-    folder = Path(tempfile.mkdtemp(prefix="fs-", dir="/tmp")) if address == "local" else None
+    folder = Path(tempfile.mkdtemp(prefix="fs-", dir=temporary_root())) if address == "local" else None
     watcher = None if folder is None else _reaper(folder)
-    quiet: dict[str, Any] = {"log_to_driver": False, "logging_level": logging.ERROR}
+    options: dict[str, Any] = {"namespace": "fedsim", "log_to_driver": False, "logging_level": logging.ERROR}
     if folder is not None:
-        cores = max(cpus, os.cpu_count() or 1)  # Ray only counts cores: more hosts than there are cores must fit, too
-        quiet |= {"num_cpus": cores, "include_dashboard": False, "_temp_dir": str(folder)}
+        options |= {**local_resources(cpus), "include_dashboard": False, "_temp_dir": str(folder)}
     elif address != "auto":
-        knock(address)
+        check_reachable(address)
     before = dict(os.environ)
     try:
-        with listener().shielded(), warnings.catch_warnings():  # half a session could not be shut down
-            warnings.simplefilter("ignore")  # Ray warns about its own future
+        with listener().shielded(), warnings.catch_warnings():  # a half-started session could not be shut down
+            warnings.simplefilter("ignore")  # Ray's warnings about its future versions
             _mute()
             if folder is None:
-                ray.init(address=address, namespace="fedsim", **quiet)
+                ray.init(address=address, **options)
             else:
-                _with_token({**LOCAL, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)})
-                start(folder, lambda: ray.init(address=address, namespace="fedsim", **quiet), notice)
-            listener().listen_again()  # ray.init has put handlers of its own in place of ours
-        if folder is None:
-            check_versions()
+                os.environ.pop(JOB_CONFIG, None)
+                _configure({**LOCAL, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)})
+                start(folder, lambda: ray.init(address=address, **options), notice)
+            listener().listen_again()  # ray.init has replaced the signal handlers
         yield RaySession(address, folder)
     except (ConnectionError, TimeoutError) as error:
         raise ClusterLostError(f"no Ray cluster at {address}: {error}") from error
     except RuntimeError as error:
-        if "ersion mismatch" in str(error):  # of Ray or Python, as Ray finds it
-            raise ClusterLostError(f"the Ray cluster at {address} has other software: {error}") from error
+        if "ersion mismatch" in str(error):  # Ray's own check of the Ray and Python versions
+            raise ClusterLostError(f"the Ray cluster at {address} has other software versions: {error}") from error
         raise
     except ValueError as error:
         if "object_store_memory" in str(error) or "num_gpus" in str(error):
@@ -109,20 +149,21 @@ def session(
             ray.shutdown()
         if folder is not None and watcher is not None:
             os.environ.pop(MARK, None)
-            for name in (*LOCAL, "RAY_AUTH_MODE", "RAY_AUTH_TOKEN"):
+            changed = (*LOCAL, *TOKEN, JOB_CONFIG)
+            for name in changed:
                 os.environ.pop(name, None)
-            _with_token({name: before[name] for name in (*LOCAL, "RAY_AUTH_MODE", "RAY_AUTH_TOKEN") if name in before})
+            _configure({name: before[name] for name in changed if name in before})
             if log is not None:
                 _keep_logs(folder, log)
             clear(str(folder))
-            watcher.communicate()  # lets go of the reaper, which finds nothing left to do
+            watcher.communicate()  # closes the reaper's input; it finds nothing left to do and exits
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", ResourceWarning)
-                gc.collect()  # what Ray forgot to wait for is collected here, where nobody is warned of it
+                gc.collect()  # collect Ray's process objects here, where their warnings are suppressed
 
 
-def _with_token(environment: dict[str, str]) -> None:
-    """Put variables into the environment, which Ray's processes inherit, and let Ray read its settings anew."""
+def _configure(environment: dict[str, str]) -> None:
+    """Set environment variables for Ray's processes, and make Ray in this process reload its settings and token."""
     from ray import _raylet
 
     os.environ.update(environment)
@@ -132,38 +173,40 @@ def _with_token(environment: dict[str, str]) -> None:
 
 
 def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | None = None) -> None:
-    """Start a session in `folder` on the loopback interface: wait while its processes live, and try twice.
+    """Call `init` to start a session in `folder` on the loopback interface. A failed start is repeated once.
 
-    Ray itself gives up after half a minute, however much is going on. Its processes stand apart from the terminal,
-    whose signals are for the driver: it ends them in order, and a raylet that hears them, too, would take it along.
-    A signal that comes while they are waited for ends the waiting.
+    Ray gives up after half a minute, however busy the machine is. This function waits as long as Ray's processes are
+    alive, up to `START_S` seconds or until a signal arrives.
+
+    The processes are detached from the terminal, so that Ctrl-C reaches only the driver, which then stops them in
+    order. A raylet that received the signal would kill the driver.
 
     Raises
     ------
-    ClusterLostError : it did not start, twice.
+    ClusterLostError : both attempts failed.
     """
     import ray
     from ray._private import ray_constants, services, utils
     from ray._private.node import Node
 
-    known: Callable[..., Any] = services.get_node
+    get_node: Callable[..., Any] = services.get_node
     popen: Callable[..., subprocess.Popen[bytes]] = services.ConsolePopen
     started: list[subprocess.Popen[bytes]] = []
 
-    def apart(*given: Any, **named: Any) -> subprocess.Popen[bytes]:
+    def detached(*given: Any, **named: Any) -> subprocess.Popen[bytes]:
         started.append(popen(*given, **named, start_new_session=True))
         return started[-1]
 
-    def patiently(*arguments: Any) -> Any:
+    def wait_for_node(*arguments: Any) -> Any:
         began = said = time.monotonic()
         while True:
             try:
-                return known(*arguments)
-            except RuntimeError as error:  # which Ray itself would take for a reason to wait on
+                return get_node(*arguments)
+            except RuntimeError as error:  # the node is not registered yet
                 now = time.monotonic()
                 ended = any(one.poll() is not None for one in started)
                 if ended or now - began > START_S:
-                    why = "a process of its session has ended" if ended else f"no answer in {START_S:.0f} s"
+                    why = "one of Ray's processes ended" if ended else f"no answer in {START_S:.0f} s"
                     raise ClusterLostError(why) from error
                 if notice is not None and now - said > PATIENCE_S:
                     said = now
@@ -171,23 +214,25 @@ def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | N
                 listener().let_through()
                 time.sleep(0.2)
 
-    spared: dict[str, Any] = dict.fromkeys(SPARED, lambda *_, **__: None)
+    skipped: dict[str, Any] = dict.fromkeys(SKIPPED, lambda *_, **__: None)
     with (
         patch.object(ray_constants, "ENABLE_RAY_CLUSTER", False),
-        patch.object(services, "get_node", patiently),
-        patch.object(services, "ConsolePopen", apart),
+        patch.object(services, "get_node", wait_for_node),
+        patch.object(services, "ConsolePopen", detached),
         patch.object(utils, "set_sigterm_handler", lambda handler: None),
-        patch.multiple(Node, **spared),
+        # With `ray[default]` installed, the node's agent would otherwise load the dashboard's modules and open ports.
+        patch.object(utils, "get_dashboard_dependency_error", ImportError),
+        patch.multiple(Node, **skipped),
     ):
         for last in (False, True):
             try:
                 init()
                 return
-            except ValueError:  # a wrong setting, which would be as wrong the second time
+            except ValueError:  # an invalid setting, which a second attempt would not fix
                 raise
-            except Exception as error:  # Ray raises no narrower kind
+            except Exception as error:  # Ray raises plain `Exception`
                 if last:
-                    raise ClusterLostError(f"Ray did not start on this machine, twice: {error}") from error
+                    raise ClusterLostError(f"Ray did not start on this machine in two attempts: {error}") from error
                 ray.shutdown()
                 clear(str(folder))
                 started.clear()
@@ -195,27 +240,28 @@ def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | N
 
 
 def _mute() -> None:
-    """Keep what Ray prints of lost workers, with pages of its own state, out of the terminal: the run tells of them."""
+    """Send Ray's long reports about lost workers to the debug log. The run reports lost hosts itself."""
     from ray._private import worker
 
-    worker.print_to_stdstream = lambda data, ignore_prefix: chatter.debug("%s", data["lines"])
+    worker.print_to_stdstream = lambda data, ignore_prefix: ray_output.debug("%s", data["lines"])
 
 
 def _reaper(folder: Path) -> subprocess.Popen[bytes]:
-    """Start the process that clears up after this session even if we are killed; mark what will belong to it."""
+    """Start the process that cleans up after the session even if the driver is killed. See `reaper`."""
     os.environ[MARK] = str(folder)
-    alone = ["-S"] if reaper.PROC.is_dir() else []  # starts sooner; elsewhere it needs psutil, an installed package
-    command = [sys.executable, "-E", *alone, reaper.__file__, str(folder)]
-    # a session of its own, so that Ctrl-C in a terminal does not reach it
+    # -S starts faster, but without /proc the reaper needs psutil from site-packages.
+    flags = ["-S"] if reaper.PROC.is_dir() else []
+    command = [sys.executable, "-E", *flags, reaper.__file__, str(folder)]
+    # Detached from the terminal, so that Ctrl-C does not reach it.
     return subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)
 
 
 @contextmanager
 def no_collection() -> Iterator[None]:
-    """Keep the garbage collector still while Ray shuts down.
+    """Pause the garbage collector while Ray shuts down.
 
-    A forgotten reference that another thread collects in that moment reaches for a core that is gone, and Ray answers
-    by ending the process without a word.
+    If another thread collects an object reference at that moment, the reference calls Ray's stopped core worker, and
+    Ray kills the process without a message.
     """
     gc.collect()
     gc.disable()
@@ -226,7 +272,7 @@ def no_collection() -> Iterator[None]:
 
 
 def _keep_logs(folder: Path, log: Path) -> None:
-    """Gather what Ray's processes wrote to their error streams into one file of the run folder."""
+    """Copy the error output of Ray's processes into the file `log`."""
     texts = []
     for path in sorted((folder / "session_latest" / "logs").glob("*.err")):
         text = path.read_text(errors="replace").strip()

@@ -1,46 +1,64 @@
-"""What client memories will take, said before the run and refused with numbers when it cannot fit."""
+"""Estimate the space for the clients' stored updates, and reject a run that cannot fit before it trains."""
 
 from __future__ import annotations
 
+import math
 import shutil
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from fedsim.clients.formats import row_bytes
 from fedsim.core import CapacityError, PeerRule
 from fedsim.engine.experiment import Experiment
+from fedsim.scenario import Auto, Ray
 from fedsim.system.portable import free_ram
 
+if TYPE_CHECKING:
+    from fedsim.backends.ray.hosts import Machine
+
 HEADROOM = 0.9
-"""The share of what is free that memories may take."""
+"""The fraction of the free space that stored updates may take."""
+CLUSTER_RAM = "cluster ram"
+"""The place of updates that are stored in the RAM of a cluster's machines, not in the driver's."""
 
 
 @dataclass(frozen=True)
 class MemoryNeed:
-    """Clients expected to be seen, bytes of one memory, where they are kept, and what is free there."""
+    """The space needed for per-client state.
+
+    Attributes
+    ----------
+    clients : the expected number of clients that have state.
+    each : bytes per client.
+    tier : where the state is stored: "ram", "disk" or `CLUSTER_RAM`.
+    free : free bytes in that place. None on a cluster, where this is known only after the hosts have started.
+    by_node : the expected number of clients with state on each node.
+    """
 
     clients: int
     each: int
     tier: str
-    free: int
+    free: int | None
     what: str = "client memories"
+    by_node: tuple[float, ...] = ()
 
     @property
     def total(self) -> int:
-        """Bytes of all memories."""
+        """Bytes for all clients."""
         return self.clients * self.each
 
     def __str__(self) -> str:
-        return (
-            f"{self.what}: {megabytes(self.total)} on {self.tier} ({self.clients:,} clients x "
-            f"{self.each:,} bytes), {megabytes(self.free)} free"
-        )
+        free = "" if self.free is None else f", {megabytes(self.free)} free"
+        size = f"{megabytes(self.total)} on {self.tier}"
+        return f"{self.what}: {size} ({self.clients:,} clients x {self.each:,} bytes){free}"
 
 
 def megabytes(count: float) -> str:
-    """Write a number of bytes for people.
+    """Format a number of bytes as kB, MB or GB.
 
     >>> megabytes(2_500_000)
     '2.5 MB'
@@ -51,44 +69,71 @@ def megabytes(count: float) -> str:
 
 
 def memory_need(experiment: Experiment, folder: Path) -> MemoryNeed | None:
-    """Return what the memories of a run will take, None when there are none. Only clients ever seen take space."""
-    scenario = experiment.scenario
+    """Return the space needed for per-client state, or None if there is none. Only clients that take part count."""
+    scenario, count = experiment.scenario, experiment.population.num_clients
+    seen = np.ones(count)
     if isinstance(scenario.strategy, PeerRule):
-        # every client's model, the one it started the round from, and what was heard of its neighbours
-        each = 3 * 4 * experiment.trainer.layout.total
-        return MemoryNeed(experiment.population.num_clients, each, "ram", free_ram(), "client models")
-    if not experiment.memories:
+        # Each client holds its model, its model at the start of the round, and what it received from its neighbors.
+        what, tier, each = "client models", "ram", 3 * 4 * experiment.trainer.layout.total
+    elif experiment.memories:
+        what, tier = "client memories", scenario.memory.tier
+        each = row_bytes(experiment.trainer.layout.size, scenario.memory.dtype) * len(experiment.memories)
+        if experiment.population.probabilities is not None:
+            seen = 1.0 - (1.0 - experiment.population.probabilities) ** scenario.rounds
+    else:
         return None
-    p = experiment.population.probabilities
-    count = experiment.population.num_clients
-    # expected: with p each round, a client is seen at all with 1 - (1 - p)^rounds
-    seen = count if p is None else int(np.ceil((1.0 - (1.0 - p) ** scenario.rounds).sum()))
-    each = row_bytes(experiment.trainer.layout.size, scenario.memory.dtype) * len(experiment.memories)
-    free = shutil.disk_usage(folder).free if scenario.memory.tier == "disk" else free_ram()
-    return MemoryNeed(min(count, seen), each, scenario.memory.tier, free)
+    engine = scenario.engine.on_ray if isinstance(scenario.engine, Auto) else scenario.engine
+    free: int | None
+    if tier == "disk":
+        free = shutil.disk_usage(folder).free
+    elif isinstance(engine, Ray) and engine.address != "local":
+        tier, free = CLUSTER_RAM, None
+    else:
+        free = free_ram()
+    by_node = np.bincount(np.arange(count) % experiment.num_nodes, seen, experiment.num_nodes)
+    return MemoryNeed(min(count, int(np.ceil(seen.sum()))), each, tier, free, what, tuple(by_node.tolist()))
 
 
 def footprint(experiment: Experiment, need: MemoryNeed | None) -> dict[int, int]:
-    """Predict the bytes that a run in one process holds, roughly, by the id of their owner: runs may share data."""
+    """Estimate the bytes that a run in one process holds. The keys are `id`s of owners, because runs may share data."""
     trainer, data, nodes = experiment.trainer, experiment.data, experiment.num_nodes
-    # a memory is written beside the one that it replaces
+    # A new stored update exists for a moment beside the one that it replaces.
     memories = 2 * need.total if need is not None and need.tier == "ram" else 0
-    # in float64: three sums a node, the server's own, and weights and delta (float32 both) of each client in a lane
+    # Counted in float64 vectors: three sums per node, the server's vectors, and two float32 vectors per lane client.
     vectors = 3 * nodes + 8 + min(trainer.group, -(-data.num_clients // nodes))
     own = memories + 8 * trainer.layout.total * vectors
-    return {id(experiment): own, id(data): getattr(data, "nbytes", 0)}  # data of somebody's own need not tell
+    return {id(experiment): own, id(data): getattr(data, "nbytes", 0)}  # custom data may lack `nbytes`
 
 
 def check_memory(experiment: Experiment, folder: Path) -> MemoryNeed | None:
-    """Refuse a run whose memories cannot fit.
+    """Check that the per-client state fits on this machine, and return the estimate. See also `check_machines`.
 
     Raises
     ------
-    CapacityError : with the numbers, and what would help.
+    CapacityError : it does not fit. The message has the sizes and the settings that reduce them.
     """
     need = memory_need(experiment, folder)
-    if need is not None and need.total > HEADROOM * need.free:
-        other = "`memory: {tier: disk}`, " if need.tier == "ram" else ""
-        memory = f"{other}`memory: {{dtype: bfloat16}}`" if experiment.memories else "a smaller model"
-        raise CapacityError(f"{need}: does not fit; {memory} or fewer clients would help")
+    if need is not None and need.free is not None and need.total > HEADROOM * need.free:
+        raise CapacityError(f"{need}: does not fit; {_remedies(experiment, need)} or fewer clients would help")
     return need
+
+
+def check_machines(experiment: Experiment, need: MemoryNeed, machines: Iterable[Machine]) -> None:
+    """Check that each machine of a cluster has the RAM for the clients of its nodes.
+
+    Raises
+    ------
+    CapacityError : a machine's share does not fit. The message names the machine.
+    """
+    for machine in machines:
+        clients = math.ceil(sum(need.by_node[node] for node in machine.nodes))
+        share = replace(need, clients=clients, tier=f"machine {machine.address}", free=machine.free_ram)
+        if share.total > HEADROOM * machine.free_ram:
+            remedies = f"more `engine.hosts` on more machines, {_remedies(experiment, need)}"
+            raise CapacityError(f"{share}: does not fit; {remedies} or fewer clients would help")
+
+
+def _remedies(experiment: Experiment, need: MemoryNeed) -> str:
+    if not experiment.memories:
+        return "a smaller model"
+    return ("" if need.tier == "disk" else "`memory: {tier: disk}`, ") + "`memory: {dtype: bfloat16}`"

@@ -21,6 +21,7 @@ from fedsim.backends.host import HostPlan
 from fedsim.backends.ray.session import START_S, no_collection, session
 from fedsim.core import ClusterLostError
 from fedsim.engine.experiment import Experiment
+from fedsim.system.portable import cores_here
 from fedsim.system.signals import listener
 
 
@@ -66,7 +67,7 @@ def simulation(
     ------
     ClusterLostError : it did not come up.
     """
-    with _quiet(), session("local", min(num_nodes, os.cpu_count() or 1), log, notice):
+    with _quiet(), session("local", min(num_nodes, cores_here()), log, notice):
         import ray
         from flwr.simulation import run_simulation
         from flwr.supercore import telemetry

@@ -16,7 +16,7 @@ from fedsim.core import PeerRule
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.rounds import Rounds
 from fedsim.engine.run.auto_engine import choose
-from fedsim.engine.run.capacity import check_memory, footprint
+from fedsim.engine.run.capacity import CLUSTER_RAM, check_machines, check_memory, footprint
 from fedsim.engine.run.gpu_hosts import place_locally, place_on_ray, report_idle_gpus, require_device, suggest_gpu
 from fedsim.participation.environment import Environment
 from fedsim.plugins.extension_point import Foreign
@@ -58,6 +58,11 @@ def open_grid(
         engine, why = choose(experiment, engine)
         log.info("engine: %s", why)
     with _open(experiment, engine, folder, ray, notice or unheard, flower, zygote) as grid:
+        if need is not None and need.tier == CLUSTER_RAM:
+            from fedsim.backends.ray.grid import RayGrid
+
+            assert isinstance(grid, RayGrid)
+            check_machines(experiment, need, grid.hosts.placement())
         grid.chosen, grid.footprint = why, footprint(experiment, need)
         yield grid
 

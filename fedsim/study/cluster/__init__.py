@@ -1,1 +1,1 @@
-"""Runs of a study on the machines of a Ray cluster: dealt out as tasks, and brought home whole."""
+"""Run the runs of a study as tasks on a Ray cluster, and collect their folders on the driver."""

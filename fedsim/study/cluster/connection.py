@@ -1,4 +1,4 @@
-"""A study's connection to its cluster, kept between its parts: what the machines have loaded by then stays loaded."""
+"""Keep a study's cluster connection open between its stages, so that Ray's workers need not import PyTorch again."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextvars import ContextVar
 
 
 class _Kept:
-    """The session that is open, if any, and what closes it."""
+    """The address of the open session, if any, and the exit stack that closes it."""
 
     def __init__(self) -> None:
         self.address: str | None = None
@@ -24,7 +24,7 @@ _kept: ContextVar[_Kept | None] = ContextVar("kept", default=None)
 
 @contextmanager
 def kept_open() -> Iterator[None]:
-    """Keep what `connected` opens inside this block open until its end."""
+    """Keep a session that `connected` opens inside this block open until the block ends."""
     kept = _Kept()
     token = _kept.set(kept)
     try:
@@ -35,7 +35,7 @@ def kept_open() -> Iterator[None]:
 
 
 def disconnect() -> None:
-    """Close what is kept open: a run that comes now may open a session of its own, and a process has one."""
+    """Close the kept session. A process can have only one Ray session, and the next run may open its own."""
     kept = _kept.get()
     if kept is not None:
         kept.close()
@@ -43,11 +43,11 @@ def disconnect() -> None:
 
 @contextmanager
 def connected(address: str) -> Iterator[None]:
-    """Be connected to the cluster at an address.
+    """Connect to the cluster at `address` for this block, or reuse the kept session.
 
     Raises
     ------
-    ClusterLostError : there is none, or its machines have other software than this one.
+    ClusterLostError : the cluster is unreachable, or has another version of Ray or Python.
     """
     from fedsim.backends.ray.session import session
 

@@ -1,7 +1,8 @@
-"""The runs of a study dealt to a Ray cluster: as many shares at once as it has cores, those that are lost once more.
+"""Dispatch the runs of a study to a Ray cluster, one share per core, and retry the shares that are lost.
 
-A machine runs its share as a process of this one would, in a folder of its own. What it leaves comes here whole, and
-its rows go into the one store. So every run that has ended is here, whoever is killed.
+A share is a group of runs that one Ray task trains together, in a temporary folder on its machine. When the task ends,
+the driver stores the run folders and writes their metrics to the study's database. A finished run is therefore never
+lost, whichever process is killed afterwards.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ClusterLostError, FedsimError
@@ -24,20 +25,23 @@ from fedsim.scenario.plugins import code
 from fedsim.store.sink import deliver
 from fedsim.study.batch import CRASHED, STORE, Done, Numbered, RunJob, in_common_store, summary_in, tidy
 from fedsim.study.cluster.connection import connected
-from fedsim.study.cluster.file_transfer import Sent, land, packed
+from fedsim.study.cluster.file_transfer import SharedInputs, install, packed
 from fedsim.study.cluster.share import Ended, Share, run_share
 from fedsim.study.lanes import MOST, Grouping, grouping
 from fedsim.system.signals import Signals
 
+if TYPE_CHECKING:
+    from fedsim.backends.ray.version_check import VersionCheck
+
 log = logging.getLogger(__name__)
 
 SHARES, FEWEST = 3, 8
-"""Each core has so many shares to come, so that quick machines take more and a lost one takes little along; but no
-stream is cut into fewer runs than this for it."""
+"""Aim for `SHARES` shares per core, so that fast machines take more and a lost share loses little work. A group is not
+split into fewer than `FEWEST` runs for that purpose."""
 TOGETHER, ALONE = 2, 3
-"""A share is lost so often before its runs are tried one by one, and each of these before it fails."""
+"""After `TOGETHER` losses of a share, its runs are tried separately. A single run fails after `ALONE` losses."""
 SAVING_S = 30.0
-"""How long machines may take to save their runs after a signal."""
+"""Time limit for the machines to save their runs after a signal."""
 Say = Callable[[str], None]
 
 
@@ -51,26 +55,41 @@ def run_there(
     done: Done,
     say: Say | None = None,
 ) -> None:
-    """Run jobs on a cluster, at most `parallel` shares at once, None: as many as it has cores.
+    """Run jobs on a cluster, at most `parallel` shares at a time. With None, run one share per core.
+
+    An autoscaler is asked for one core per job, or for `parallel` cores.
 
     Raises
     ------
-    ClusterLostError : there is no cluster, it has other software, or it is lost. CapacityError : it has no core.
-    Stopped : after a signal, when the machines have saved what they were at.
+    ClusterLostError : the cluster is unreachable, has other software versions, or is lost.
+    CapacityError : the cluster has no core, and none joins in time.
+    Stopped : a signal arrived. The machines have saved their runs.
     """
-    tell = say or log.info
+    report = say or log.info
     with signals.caught(), connected(address):
-        signals.listen_again()  # Ray has put handlers of its own in place of ours
-        dealer = _Dealer(parallel, signals, done, tell)
-        cores = dealer.room(len(jobs))
+        from fedsim.backends.ray.version_check import check_versions
+
+        signals.listen_again()  # Ray has replaced the signal handlers
+        cores = _count_cores(min(len(jobs), parallel or len(jobs)), report, grow=True)
+        dispatcher = _Dispatcher(check_versions(), parallel, signals, done, report)
         found = shares([job.scenario for job in jobs.values()], cores, lanes=lanes)
         places = list(jobs)
-        tell(f"{found}{' of' if found.parallel > 1 else ', on'} the cluster at {address}")
-        dealer.deal([{places[number]: jobs[places[number]] for number in group} for group in found.groups])
+        report(f"{found}{' of' if found.parallel > 1 else ', on'} the cluster at {address}")
+        dispatcher.run([{places[number]: jobs[places[number]] for number in group} for group in found.groups], cores)
+
+
+def _count_cores(wanted: int, report: Say, *, grow: bool) -> int:
+    """Return how many of `wanted` cores the cluster has. Wait while it has none, and with `grow` while it grows."""
+    from fedsim.backends.ray.cluster import count_hosts
+
+    def notice(text: str, **_: Any) -> None:
+        report(text)
+
+    return count_hosts("auto", wanted, 0.0, {}, capacity_s=Ray.capacity_timeout_s, notice=notice, grow=grow)
 
 
 def shares(scenarios: list[Scenario], cores: int, *, lanes: bool) -> Grouping:
-    """Put runs together for so many cores.
+    """Group runs into shares for a cluster with `cores` cores.
 
     >>> from fedsim.scenario import from_dict
     >>> digits, linear = {"dataset": "digits", "clients": 5}, {"name": "linear"}
@@ -84,61 +103,54 @@ def shares(scenarios: list[Scenario], cores: int, *, lanes: bool) -> Grouping:
 
 @dataclass(frozen=True)
 class _Group:
-    """Runs that are dealt together, and how often that was in vain."""
+    """Runs that are dispatched together, and how often they have been lost."""
 
     jobs: Numbered
     lost: int = 0
 
 
-class _Dealer:
-    """Deals groups of runs to the machines of a cluster and takes in what comes back."""
+class _Dispatcher:
+    """Sends groups of runs to the machines of a cluster and stores the results."""
 
-    def __init__(self, parallel: int | None, signals: Signals, done: Done, tell: Say) -> None:
+    def __init__(self, versions: VersionCheck, parallel: int | None, signals: Signals, done: Done, report: Say) -> None:
         import ray
 
-        from fedsim.backends.ray.cluster import Watch, software
+        from fedsim.backends.ray.cluster import Watch
 
-        self._parallel, self._signals, self._done, self._tell = parallel, signals, done, tell
-        # no retries of Ray's: how often which runs are lost is counted here
+        self._versions, self._parallel, self._signals = versions, parallel, signals
+        self._done, self._report = done, report
+        # Ray's retries are off, because this class counts the losses of each run.
         self._task: Any = ray.remote(num_cpus=1, max_retries=0, scheduling_strategy="SPREAD")(run_share)
-        self._watch = Watch("the same command goes on with what is left")
-        self._software = software()
-        self._sent = Sent(ray.put)
-        self._away: dict[Any, _Group] = {}
-        self._refused = False
+        self._watch = Watch("run the same command again to continue with the remaining runs")
+        self._inputs = SharedInputs(ray.put)
+        self._running: dict[Any, _Group] = {}
+        self._store_failed = False
 
-    def room(self, wanted: int) -> int:
-        """Return how many shares can run at once; wait while the cluster has no machine with a core."""
-        from fedsim.backends.ray.cluster import count_hosts
-
-        def notice(text: str, **_: Any) -> None:
-            self._tell(text)
-
-        found = count_hosts("auto", wanted, 0.0, {}, capacity_s=Ray.capacity_timeout_s, notice=notice)
-        return found if self._parallel is None else min(found, self._parallel)
-
-    def deal(self, groups: list[Numbered]) -> None:
-        """Run groups of jobs until each job has ended."""
+    def run(self, groups: list[Numbered], cores: int) -> None:
+        """Run the groups until every job has ended. `cores` is the number of cores at the start."""
         import ray
 
         for folder in {job.folder.parent for jobs in groups for job in jobs.values()}:
             tidy(folder)
         waiting = deque(map(_Group, groups))
         try:
-            while waiting or self._away:
-                room = self.room(len(waiting) + len(self._away))  # anew each time: machines join and leave
-                while waiting and len(self._away) < room:
+            while waiting or self._running:
+                left = len(waiting) + len(self._running)
+                # Machines that join are used. If machines leave, the surplus tasks wait in Ray's queue, which makes
+                # an autoscaler replace the machines.
+                cores = max(cores, _count_cores(min(left, self._parallel or left), self._report, grow=False))
+                while waiting and len(self._running) < cores:
                     self._send(waiting.popleft())
-                ready, _ = ray.wait(list(self._away), num_returns=1, timeout=1.0)
+                ready, _ = ray.wait(list(self._running), num_returns=1, timeout=1.0)
                 self._watch.check()
                 for task in ready:
-                    with self._signals.shielded():  # what has ended is told
-                        waiting.extend(self._take(task))
-        except ClusterLostError:  # nobody there would answer
+                    with self._signals.shielded():  # a finished run is stored even if a signal arrives
+                        waiting.extend(self._receive(task))
+        except ClusterLostError:  # the machines cannot be asked to save
             raise
         except BaseException:
             with self._signals.shielded():
-                self._call_back()
+                self._interrupt()
             raise
 
     def _send(self, group: _Group) -> None:
@@ -150,15 +162,15 @@ class _Dealer:
             for place, job in jobs.items()
             if not job.anew and (job.folder / SCENARIO).is_file()
         }
-        share = Share(jobs, begun, self._sent.of(sorted(paths)), str(Path.home()), self._software)
-        self._away[self._task.remote(share)] = group
+        share = Share(jobs, begun, self._inputs.of(sorted(paths)), str(Path.home()), self._versions)
+        self._running[self._task.remote(share)] = group
 
-    def _take(self, task: Any) -> Iterator[_Group]:
-        """Take in what a machine sent; yield what must be dealt again."""
+    def _receive(self, task: Any) -> Iterator[_Group]:
+        """Store a task's results, and yield the groups that must be dispatched again."""
         import ray
         from ray.exceptions import RayError, RayTaskError
 
-        group = self._away.pop(task)
+        group = self._running.pop(task)
         try:
             ended: Mapping[int, Ended] = ray.get(task)
         except RayTaskError as error:
@@ -171,65 +183,69 @@ class _Dealer:
         else:
             stopped = {}
             for place, one in ended.items():
-                result = self._home(group.jobs[place], one)
+                result = self._store_run(group.jobs[place], one)
                 if one.status == "interrupted":
                     stopped[place] = group.jobs[place]
                 else:
                     self._done(place, result)
             if stopped:
-                yield from self._lost(replace(group, jobs=stopped), "somebody there ended it")
+                yield from self._lost(replace(group, jobs=stopped), "it received a signal on its machine")
 
     def _lost(self, group: _Group, why: str) -> Iterator[_Group]:
-        """Yield what of a lost share is dealt again: together, then one by one, so that only who is to blame fails."""
+        """Yield the retries of a lost share: first as a group, then run by run, so that only the faulty run fails."""
         lost, count = group.lost + 1, len(group.jobs)
         if lost < (TOGETHER if count > 1 else ALONE):
-            self._tell(f"{count} runs lost their process on the cluster, and begin again: {why}")
+            self._report(f"{count} runs lost their process on the cluster and are restarted: {why}")
             yield replace(group, lost=lost)
         elif count > 1:
-            self._tell(f"{count} runs lost their process on the cluster again, and begin again one by one: {why}")
+            self._report(f"{count} runs lost their process on the cluster again and are restarted separately: {why}")
             yield from (_Group({place: job}) for place, job in group.jobs.items())
         else:
             for place, job in group.jobs.items():
                 text = f"its process on the cluster was lost {lost} times: {why}"
                 self._done(place, RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, text))
 
-    def _home(self, job: RunJob, ended: Ended) -> RunResult:
-        """Put a run's folder where it belongs, and its rows into the store."""
+    def _store_run(self, job: RunJob, ended: Ended) -> RunResult:
+        """Write a run's folder to its final place and its metrics to the database."""
         try:
             if ended.files:
-                land(ended.files, job.folder)
-                self._tell_store(job)
+                install(ended.files, job.folder)
+                self._write_metrics(job)
         except FedsimError as error:
             return RunResult(job.folder, "failed", summary_in(job.folder), error.exit_code, str(error))
         return RunResult(job.folder, ended.status, summary_in(job.folder), ended.exit_code, ended.error)
 
-    def _tell_store(self, job: RunJob) -> None:
-        """Deliver what a run has told to the store; where that fails now, the next study or run there does it."""
+    def _write_metrics(self, job: RunJob) -> None:
+        """Write a run's buffered metrics to the database. If that fails, the next study or run there writes them."""
         store = _stored(job).metrics.store or job.folder.absolute().parent / STORE
         try:
             deliver(job.folder / SPOOL, store)
-        except Exception as error:  # whatever a database can raise: the run itself is whole
-            if not self._refused:
+        except Exception as error:  # any database error; the run's folder is complete regardless
+            if not self._store_failed:
                 reason = " ".join(str(getattr(error, "orig", None) or error).split())
-                log.warning("%s cannot be written (%s); what runs told waits in their folders", store, reason)
-            self._refused = True
+                log.warning("%s cannot be written (%s); the metrics stay buffered in the run folders", store, reason)
+            self._store_failed = True
 
-    def _call_back(self) -> None:
-        """Have all machines save their runs, and bring these home: they go on another time."""
+    def _interrupt(self) -> None:
+        """Make all machines save their runs, and store those runs so that they can be resumed."""
         import ray
         from ray.exceptions import RayError
 
-        for task in self._away:
-            ray.cancel(task, force=False)  # as Ctrl-C would: the machine saves its runs; by force they would be lost
-        ready, _ = ray.wait(list(self._away), num_returns=len(self._away), timeout=SAVING_S) if self._away else ([], [])
+        for task in self._running:
+            ray.cancel(task, force=False)  # acts like Ctrl-C, so the task saves its runs
+        ready, _ = (
+            ray.wait(list(self._running), num_returns=len(self._running), timeout=SAVING_S)
+            if self._running
+            else ([], [])
+        )
         for task in ready:
             with suppress(RayError, FedsimError):
                 for place, one in ray.get(task).items():
-                    self._home(self._away[task].jobs[place], one)
+                    self._store_run(self._running[task].jobs[place], one)
 
 
 def _stored(job: RunJob) -> Scenario:
-    """Return a job's scenario with the store of its study, by a path that does not depend on where somebody stands."""
+    """Return a job's scenario with the study's database, as an absolute path or a URL."""
     scenario = in_common_store(job.scenario, job.folder)
     store = scenario.metrics.store
     if store is None or "://" in store:

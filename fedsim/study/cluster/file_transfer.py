@@ -1,4 +1,4 @@
-"""What travels between machines: the files that runs read, and the folders that they leave."""
+"""Transfer input files to the machines of a cluster, and run folders back to the driver."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from fedsim.engine.run.folder import LOCK, OWN, RunFolder
 from fedsim.system.files import atomic_folder
 
 Files = dict[str, bytes]
-"""The files of a folder by their paths in it."""
+"""The contents of a folder's files, by relative path."""
 MEMORY = "memory"
-"""What hosts keep on disk while they train; checkpoints have it, too."""
+"""The folder of `memory.tier: disk`. It is not transferred, because checkpoints hold the same data."""
 PREFIX = "fedsim-share-"
 YOUNG_S = 60.0
-"""A folder of this age may belong to a process that has not locked it yet."""
+"""A working folder younger than this may belong to a process that has not locked it yet."""
 
 
 def packed(folder: Path) -> Files:
-    """Return what lies in a run's folder; nothing where there is none."""
+    """Return the files of a run's folder. The result is empty if the folder does not exist."""
     files = (path for path in folder.rglob("*") if path.is_file())
     inside = {path.relative_to(folder): path for path in files}
     return {
@@ -33,7 +33,7 @@ def packed(folder: Path) -> Files:
     }
 
 
-def unpacked(files: Mapping[str, bytes], folder: Path) -> None:
+def unpack(files: Mapping[str, bytes], folder: Path) -> None:
     """Write files into a folder."""
     for name, content in files.items():
         path = folder / name
@@ -41,15 +41,16 @@ def unpacked(files: Mapping[str, bytes], folder: Path) -> None:
         path.write_bytes(content)
 
 
-def land(files: Files, folder: Path) -> None:
-    """Put a run's folder where it belongs, whole or not at all; what else lies there stays.
+def install(files: Files, folder: Path) -> None:
+    """Replace a run's files in `folder` atomically. Files that do not belong to the run are kept.
 
     Raises
     ------
-    LockedError : another process is writing a run there. DiskError : the disk is full, or the place cannot be written.
+    LockedError : another process is writing a run there.
+    DiskError : the disk is full, or the folder cannot be written.
     """
     with atomic_folder(folder) as arriving:
-        unpacked(files, arriving)
+        unpack(files, arriving)
         if folder.is_dir():
             held = RunFolder(folder)
             for item in folder.iterdir():
@@ -59,10 +60,10 @@ def land(files: Files, folder: Path) -> None:
             held.release()
 
 
-class Sent:
-    """Files that go along with a study's runs, each once for all machines, whoever runs what.
+class SharedInputs:
+    """The input files of a study. Each file is uploaded once, however many runs and machines read it.
 
-    `put` makes a file's content available to them and returns what stands for it.
+    `put` uploads a file's content and returns a reference to it.
     """
 
     def __init__(self, put: Callable[[bytes], Any]) -> None:
@@ -70,7 +71,7 @@ class Sent:
         self._known: dict[str, tuple[str, Any]] = {}
 
     def of(self, paths: Iterable[str]) -> dict[str, tuple[str, Any]]:
-        """Return the sha256 of each file, and what stands for its content."""
+        """Return the SHA-256 digest of each file and the reference to its content, by path."""
         found = {}
         for path in paths:
             if path not in self._known:
@@ -80,12 +81,12 @@ class Sent:
         return found
 
 
-def received(files: Mapping[str, tuple[str, Any]], get: Callable[[Any], bytes], root: Path) -> None:
-    """Write files below `root`, by the paths that they have where they come from; none when all are here already."""
+def receive_inputs(files: Mapping[str, tuple[str, Any]], get: Callable[[Any], bytes], root: Path) -> None:
+    """Write the files below `root` under their paths on the driver, unless this machine already has all of them."""
     if all(_holds(path, digest) for path, (digest, _) in files.items()):
         return
-    # root / "/a" would be /a itself
-    unpacked({path.lstrip("/"): get(content) for path, (_, content) in files.items()}, root)
+    # The leading slash is removed because `root / "/a"` is "/a".
+    unpack({path.lstrip("/"): get(content) for path, (_, content) in files.items()}, root)
 
 
 def _holds(path: str, digest: str) -> bool:
@@ -96,19 +97,19 @@ def _holds(path: str, digest: str) -> bool:
 
 
 @contextmanager
-def workplace() -> Iterator[Path]:
-    """Yield a temporary folder of this machine; what killed processes left of theirs is cleared away first."""
+def working_folder() -> Iterator[Path]:
+    """Yield a locked temporary folder, after removing the working folders that killed processes left behind."""
     for left in Path(tempfile.gettempdir()).glob(f"{PREFIX}*"):
         try:
             if time.time() - left.stat().st_mtime < YOUNG_S:
                 continue
             held = RunFolder(left)
-        except (FedsimError, OSError):  # somebody works there, or it is not ours
+        except (FedsimError, OSError):  # in use, or owned by another user
             continue
         shutil.rmtree(left, ignore_errors=True)
         held.release()
     with tempfile.TemporaryDirectory(prefix=PREFIX, ignore_cleanup_errors=True) as name:
-        held = RunFolder(Path(name))  # the lock tells others that somebody works here
+        held = RunFolder(Path(name))  # the lock keeps other processes from removing it
         try:
             yield Path(name)
         finally:

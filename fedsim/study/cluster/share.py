@@ -1,4 +1,4 @@
-"""What a machine of the cluster does with its share of a study: run it as a process of one machine would."""
+"""The Ray task that trains one share of a study's runs on a machine of the cluster."""
 
 from __future__ import annotations
 
@@ -8,36 +8,37 @@ from functools import cache
 from typing import Any
 
 from fedsim.analysis.outcome import RunResult
-from fedsim.backends.ray.cluster import refuse_difference, software
+from fedsim.backends.ray.version_check import VersionCheck, software
 from fedsim.core.config.inputs import sent_along
 from fedsim.study.batch import Batch, Numbered
-from fedsim.study.cluster.file_transfer import Files, packed, received, unpacked, workplace
+from fedsim.study.cluster.file_transfer import Files, packed, receive_inputs, unpack, working_folder
 from fedsim.study.lanes import run_together
 from fedsim.system.signals import Stopped, listener
 
 
 @dataclass(frozen=True)
 class Share:
-    """Runs that advance together on one machine.
+    """Runs that train together on one machine.
 
     Attributes
     ----------
-    jobs : by their places in the study; their folders are where they will lie in the end.
-    begun : what lies there already of those that were interrupted.
-    files : all that they read, as `parcels.Sent` says. home : what `~` means in their scenarios.
-    software : the versions of the machine that deals them out.
+    jobs : the runs, by their number in the study. Their folders are the final ones on the driver's machine.
+    begun : the existing files of runs that were interrupted.
+    files : the input files of the runs, as returned by `SharedInputs.of`.
+    home : the driver's home folder, which `~` in the scenarios refers to.
+    versions : the software versions that the machine must have.
     """
 
     jobs: Numbered
     begun: Mapping[int, Files]
     files: Mapping[str, tuple[str, Any]]
     home: str
-    software: Mapping[str, str]
+    versions: VersionCheck
 
 
 @dataclass(frozen=True)
 class Ended:
-    """How a run ended, and its folder. One that was stopped has status "interrupted"."""
+    """The outcome of a run and the files of its folder. A run stopped by a signal has the status "interrupted"."""
 
     status: str
     exit_code: int
@@ -46,33 +47,33 @@ class Ended:
 
 
 _software = cache(software)
-"""What this process has loaded, whatever lies on the disk by now."""
+"""Cached, because this process keeps running the code that it loaded even if the files change."""
 
 
 def run_share(share: Share) -> dict[int, Ended]:
-    """Run a share, and return each of its runs; those that are stopped meanwhile are saved and returned, too.
+    """Train a share and return its runs by number. Runs that a signal interrupts are saved and returned too.
 
     Raises
     ------
-    ClusterLostError : this machine has other software.
+    ClusterLostError : this machine has other software versions.
     """
     import ray
 
     address: Callable[[], str] = ray.util.get_node_ip_address
-    refuse_difference(address(), share.software, _software())
+    share.versions.check(ray.get_runtime_context().get_node_id(), address(), _software())
     signals, found = listener(), dict[int, Ended]()
-    with workplace() as place:
-        received(share.files, ray.get, place / "files")
+    with working_folder() as place:
+        receive_inputs(share.files, ray.get, place / "files")
         jobs = {
             number: replace(job, folder=place / "runs" / str(number), bound_for=job.folder)
             for number, job in share.jobs.items()
         }
         for number, files in share.begun.items():
-            unpacked(files, jobs[number].folder)
+            unpack(files, jobs[number].folder)
 
         def done(number: int, result: RunResult) -> None:
             folder = jobs[number].folder
-            # people look for the run where it is going to lie
+            # Messages must name the run's final folder, not the temporary one.
             error = result.error.replace(str(folder), str(share.jobs[number].folder))
             found[number] = Ended(result.status, result.exit_code, error, packed(folder))
 

@@ -1,0 +1,100 @@
+"""Request machines from Ray's autoscaler, and find out whether it is still adding any.
+
+The request consists of one placement group per host. `ray.autoscaler.sdk.request_resources` is not used because a
+cluster has only one such request: two runs would overwrite each other's, and a killed driver would leave machines
+running indefinitely. Ray removes a placement group when its driver ends, however it ends.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
+
+TIMEOUT_S = 5
+"""Time limit for reading the autoscaler's status."""
+SILENT_S = 30.0
+"""An autoscaler updates its status every five seconds. After this long without an update, it counts as stopped."""
+IDLE_UPDATES = 2
+"""The cluster has stopped growing after this many consecutive updates without a launch. One is not enough, because
+the autoscaler may have computed the first one before it saw the request."""
+UNMANAGED = re.compile(r"node_[0-9a-f]+")
+"""The node type under which autoscaler version 1 lists a machine that was started by hand."""
+
+
+class Status(NamedTuple):
+    """One status report. `version` changes with every update; `launching` is true while machines are on their way."""
+
+    version: float
+    launching: bool
+
+
+@contextmanager
+def requested(bundles: Sequence[Mapping[str, float]]) -> Iterator[None]:
+    """Request each bundle of resources from the cluster, and withdraw the request when the block ends."""
+    from ray.exceptions import RayError
+    from ray.util.placement_group import placement_group, remove_placement_group
+
+    groups = []
+    try:
+        for bundle in bundles:
+            groups.append(placement_group([{name: amount for name, amount in bundle.items() if amount > 0}]))
+        yield
+    finally:
+        with suppress(RayError, OSError):  # the cluster is gone, and the request with it
+            for group in groups:
+                remove_placement_group(group)
+
+
+def status() -> Status | None:
+    """Return the autoscaler's latest status, or None if no autoscaler manages the cluster."""
+    from ray._private import ray_constants, worker
+    from ray.core.generated import autoscaler_pb2
+    from ray.exceptions import RayError
+
+    client: Any = worker.global_worker.gcs_client  # type: ignore[attr-defined]
+    try:
+        version_1 = client.internal_kv_get(ray_constants.DEBUG_AUTOSCALING_STATUS.encode(), None, timeout=TIMEOUT_S)
+        if version_1:
+            return _version_1(json.loads(version_1))
+        messages: Any = autoscaler_pb2
+        return _version_2(messages.GetClusterStatusReply.FromString(client.get_cluster_status(TIMEOUT_S)))
+    except RayError:
+        return None
+
+
+def _version_1(status: Mapping[str, Any]) -> Status | None:
+    report = status.get("autoscaler_report") or {}
+    if all(UNMANAGED.fullmatch(kind) for kind in report.get("active_nodes", ())):
+        return None
+    return Status(status["time"], bool(report.get("pending_nodes") or report.get("pending_launches")))
+
+
+def _version_2(reply: Any) -> Status | None:
+    if not any(node.instance_id for node in reply.cluster_resource_state.node_states):
+        return None
+    state = reply.autoscaling_state
+    launching = bool(state.pending_instance_requests or state.pending_instances)
+    return Status(state.last_seen_cluster_resource_state_version, launching)
+
+
+class Growth:
+    """Follows the autoscaler's status after a request, to tell when the cluster has stopped growing."""
+
+    def __init__(self) -> None:
+        self._last = status()
+        self._updated = time.monotonic()
+        self._idle_updates = 0
+
+    def finished(self) -> bool:
+        """Return whether no further machine is expected. Call this repeatedly, at least once per update."""
+        current = status()
+        if current is None:
+            return True
+        if current != self._last:
+            self._last, self._updated = current, time.monotonic()
+            self._idle_updates = 0 if current.launching else self._idle_updates + 1
+        return self._idle_updates >= IDLE_UPDATES or time.monotonic() - self._updated > SILENT_S

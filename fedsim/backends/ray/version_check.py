@@ -1,0 +1,142 @@
+"""Check that the machines that train have the same software as the driver, so that results are bitwise identical."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from types import FunctionType
+from typing import Any
+
+from fedsim.backends.ray.cluster import live_machines
+from fedsim.core import ClusterLostError
+from fedsim.system.versions import PACKAGES
+
+CHECK_S = 90.0
+"""Time limit for a machine to report its versions. Ray needs up to a minute to notice that a machine has left."""
+
+
+def software() -> dict[str, str]:
+    """Return the versions of the software in this process's environment that can change a result."""
+    return installed(PACKAGES)
+
+
+@dataclass
+class VersionCheck:
+    """Compares machines that train with the driver and with each other.
+
+    A driver that does not train may have another build of a package, such as `2.9.0+cpu` beside `2.9.0+cu128`. The
+    machines that train must all have the same build.
+
+    Attributes
+    ----------
+    driver : the driver's versions.
+    first : the address and versions of the first training machine that was checked.
+    passed : Ray's node IDs of the machines that passed.
+    """
+
+    driver: Mapping[str, str] = field(default_factory=software)
+    first: tuple[str, Mapping[str, str]] | None = None
+    passed: set[str] = field(default_factory=set)
+
+    def check(self, node_id: str, address: str, found: Mapping[str, str]) -> None:
+        """Check the versions `found` on a machine that trains.
+
+        Raises
+        ------
+        ClusterLostError : a version differs. The message names the machine, the package and both versions.
+        """
+        for name, version in self.driver.items():
+            if found[name].partition("+")[0] != version.partition("+")[0]:
+                raise _mismatch(address, name, found[name], "the driver", version)
+        self.first = self.first or (address, found)
+        for name, version in self.first[1].items():
+            if found[name] != version:
+                raise _mismatch(address, name, found[name], f"machine {self.first[0]}", version)
+        self.passed.add(node_id)
+
+
+def _mismatch(address: str, name: str, found: str, other: str, expected: str) -> ClusterLostError:
+    return ClusterLostError(
+        f"the cluster's machine {address} has {name} {found}, but {other} has {expected}; "
+        "use the same image or environment on every machine"
+    )
+
+
+def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> VersionCheck:
+    """Check every machine that has the resources for a host. `needs` lists the resources of each kind of host.
+
+    A machine that leaves the cluster during the check is skipped. The returned object checks machines that join later.
+
+    Raises
+    ------
+    ClusterLostError : a machine has other software, or it stays in the cluster without answering.
+    """
+    import ray
+    from ray.exceptions import GetTimeoutError, RayError
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    versions, own = VersionCheck(), ray.get_runtime_context().get_node_id()
+    addresses = {
+        node_id: machine["NodeManagerAddress"]
+        for node_id, machine in live_machines().items()
+        if any(all(machine["Resources"].get(name, 0) >= amount for name, amount in need.items()) for need in needs)
+    }
+    if own in addresses:
+        versions.check(own, addresses.pop(own), versions.driver)
+    task = ray.remote(num_cpus=0, max_retries=0)(_by_value(installed))  # no CPU, because other jobs may use them all
+    answers = {
+        node_id: task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id, soft=False)).remote(PACKAGES)
+        for node_id in addresses
+    }
+    deadline = time.monotonic() + CHECK_S
+    for node_id, answer in answers.items():
+        while node_id in live_machines():
+            try:
+                versions.check(node_id, addresses[node_id], ray.get(answer, timeout=1.0))
+            except GetTimeoutError as error:
+                if time.monotonic() < deadline:
+                    continue
+                text = f"the cluster's machine {addresses[node_id]} did not start a process in {CHECK_S:g} s"
+                raise ClusterLostError(f"{text}; restart Ray on that machine or remove it") from error
+            except RayError:
+                pass  # The machine or the process is gone. If a host starts there after all, it is checked then.
+            break
+    return versions
+
+
+def installed(packages: Mapping[str, str], ours: str = "fedsim") -> dict[str, str]:
+    """Return the versions of Python and of `packages` (name: distribution), and a digest of fedsim's source files.
+
+    A package that is not installed has the version "missing". This function does all its imports itself, because it is
+    sent to machines that may not have fedsim.
+    """
+    import hashlib
+    import os
+    import platform
+    from importlib import metadata
+    from importlib.util import find_spec
+    from pathlib import Path
+
+    found = {"python": platform.python_version()}
+    for name, distribution in packages.items():
+        try:
+            found[name] = metadata.version(distribution)
+        except metadata.PackageNotFoundError:
+            found[name] = "missing"
+    digest = hashlib.sha256()
+    spec = find_spec(ours)
+    for folder in (spec.submodule_search_locations or []) if spec else []:
+        walked = os.walk(folder, followlinks=True)  # in a checkout, two packages are symbolic links
+        for path in sorted(Path(place, name) for place, _, names in walked for name in names if name.endswith(".py")):
+            digest.update(path.read_bytes())
+    found["fedsim source digest"] = digest.hexdigest()[:12]
+    return found
+
+
+def _by_value(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a copy of a function that is pickled with its code instead of its import path."""
+    assert isinstance(function, FunctionType)
+    copy = FunctionType(function.__code__, {"__name__": "__main__"}, function.__name__, function.__defaults__)
+    copy.__module__ = "__main__"
+    return copy

@@ -1,0 +1,146 @@
+"""Runs and studies on a Ray head without workers, with Ray's own autoscaler and its local fake machines.
+
+Each cluster lives in a network namespace of its own. `ray.cluster_utils.AutoscalingCluster` is not used, because it
+calls `ray stop`, which would end every Ray session on the machine.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import fedsim
+from fedsim.metrics.summary import read_summary
+from tests.cluster.namespaces import BIN, PORT, Machine, ip, network
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.ray,
+    pytest.mark.slow,
+    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
+]
+ADDRESS = f"10.77.0.11:{PORT}"
+SCENARIO: dict[str, Any] = {
+    "name": "growing",
+    "rounds": 4,
+    "data": {"dataset": "quadratic", "centers": [[0.0], [2.0], [6.0], [9.0], [-1.0]]},
+    "model": {"name": "point", "init": [4.0]},
+    "client": {"local_steps": 2, "lr": 0.1},
+    "participation": {"kind": "bernoulli", "probabilities": 0.6},
+    "strategy": {"name": "fedstale"},
+}
+ENGINE = {"kind": "ray", "nodes": 4, "hosts": "auto", "address": ADDRESS}
+WAIT_FOR = """
+import sys, time
+from ray._raylet import GcsClient
+from ray.core.generated.autoscaler_pb2 import GetClusterResourceStateReply, NodeStatus
+client, deadline = GcsClient(sys.argv[1]), time.monotonic() + 240
+while time.monotonic() < deadline:
+    state = GetClusterResourceStateReply.FromString(client.get_cluster_resource_state()).cluster_resource_state
+    workers = sum(node.status != NodeStatus.DEAD for node in state.node_states) - 1
+    demand = len([*state.pending_resource_requests, *state.pending_gang_resource_requests,
+                  *state.cluster_resource_constraints])
+    if eval(sys.argv[2]):
+        sys.exit(0)
+    time.sleep(0.2)
+sys.exit(1)
+"""
+
+
+def wait_for(head: Machine, condition: str) -> None:
+    """Wait until a condition on the number of `workers` and the pending `demand` holds."""
+    waiting = head.start(sys.executable, "-c", WAIT_FOR, ADDRESS, condition)
+    waiting.communicate()
+    assert waiting.returncode == 0, (head.net.folder / "log").read_text()
+
+
+@contextmanager
+def autoscaling_head(version: int, max_workers: int) -> Iterator[Machine]:
+    """Start a head without CPUs, whose autoscaler may add `max_workers` machines with one CPU each."""
+    from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE_ID
+
+    provider = {"type": "fake_multinode", "gcs_address": ADDRESS, "head_node_id": FAKE_HEAD_NODE_ID}
+    provider |= dict.fromkeys(("use_node_id_as_ip", "disable_node_updaters", "disable_launch_config_check"), True)
+    worker = {"resources": {"CPU": 1, "object_store_memory": 10**8}, "min_workers": 0, "max_workers": max_workers}
+    config = {
+        "cluster_name": "test",
+        "max_workers": max_workers,
+        "idle_timeout_minutes": 0.2,
+        "upscaling_speed": 1.0,
+        "provider": provider | {"launch_multiple": version == 2},
+        "head_node_type": "head",
+        "available_node_types": {
+            "head": {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0},
+            "worker": worker | {"node_config": {}},
+        },
+        **{key: {} for key in ("auth", "docker", "file_mounts")},
+        **{f"{key}_commands": [] for key in ("initialization", "setup", "head_setup", "worker_setup")},
+        **{key: [] for key in ("head_start_ray_commands", "worker_start_ray_commands", "cluster_synced_files")},
+    }
+    with network() as net:
+        (net.folder / "autoscaler.json").write_text(json.dumps(config))
+        net.environment |= {"RAY_FAKE_CLUSTER": "1", "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
+        net.environment |= {"RAY_enable_autoscaler_v2": str(version - 1), "RAY_CLOUD_INSTANCE_ID": FAKE_HEAD_NODE_ID}
+        head = net.head(f"--autoscaling-config={net.folder / 'autoscaler.json'}")
+        # Fake machines take their address from the default route. It leads only to the test's own bridge.
+        ip("-n", head.name, "route", "add", "default", "dev", "eth0")
+        wait_for(head, "workers == 0")
+        yield head
+
+
+def start(head: Machine, command: str, scenario: dict[str, Any], out: Path) -> subprocess.Popen[str]:
+    file = out.with_suffix(".json")
+    file.write_text(json.dumps(scenario))
+    return head.start(BIN / "fedsim", command, file, "--out", out, stderr=subprocess.STDOUT)
+
+
+@pytest.mark.parametrize("version", [2, pytest.param(1, marks=pytest.mark.full)])
+def test_a_run_grows_the_cluster_and_equals_the_serial_engine(version: int, tmp_path: Path) -> None:
+    with autoscaling_head(version, max_workers=2) as head:
+        driver = start(head, "run", SCENARIO | {"engine": ENGINE}, tmp_path / "cluster")
+        output, _ = driver.communicate()
+        assert driver.returncode == 0, output
+        wait_for(head, "workers == 0 and demand == 0")
+    summary = read_summary(tmp_path / "cluster")
+    serial = fedsim.run(SCENARIO, out=tmp_path / "serial", engine={"kind": "serial", "nodes": 4})
+    assert summary["params_sha256"] == serial.summary["params_sha256"]
+    assert (len(summary["engine"]["hosts"]), summary["engine"]["machines"]) == (2, 2)
+    assert summary["startup_s"] < 300, "the run waited for the time limit, although the autoscaler had finished"
+
+
+@pytest.mark.full
+def test_a_study_grows_the_cluster_and_equals_the_serial_engine(tmp_path: Path) -> None:
+    study = SCENARIO | {"sweep": {"seed": [1, 2, 3], "client.lr": [0.1, 0.05]}}
+    with autoscaling_head(2, max_workers=2) as head:
+        driver = start(head, "sweep", study | {"engine": ENGINE}, tmp_path / "cluster")
+        wait_for(head, "workers == 2")
+        output, _ = driver.communicate()
+        assert driver.returncode == 0, output
+        wait_for(head, "workers == 0 and demand == 0")
+    fedsim.sweep(study | {"engine": {"kind": "serial", "nodes": 4}}, out=tmp_path / "serial", parallel=1)
+    cluster, serial = (
+        {path.parent.name: read_summary(path.parent)["params_sha256"] for path in folder.glob("*/summary.json")}
+        for folder in (tmp_path / "cluster", tmp_path / "serial")
+    )
+    assert len(cluster) == 6
+    assert cluster == serial
+
+
+@pytest.mark.full
+@pytest.mark.faults
+@pytest.mark.parametrize("command", ["run", "sweep"])
+def test_the_request_of_a_killed_driver_is_withdrawn(command: str, tmp_path: Path) -> None:
+    scenario = SCENARIO | {"engine": ENGINE} | ({"sweep": {"seed": [1, 2]}} if command == "sweep" else {})
+    with autoscaling_head(2, max_workers=0) as head:
+        driver = start(head, command, scenario, tmp_path / "cluster")
+        wait_for(head, "demand > 0")
+        driver.kill()
+        wait_for(head, "demand == 0")
