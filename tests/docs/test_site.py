@@ -1,6 +1,7 @@
-"""The documentation as a site: its mathematics is shown, without a network."""
+"""Check the documentation site: warnings fail the build, and formulas render offline."""
 
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -16,12 +17,12 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.browser
 @pytest.mark.slow
 def test_every_formula_is_set_and_nothing_is_fetched_from_elsewhere(tmp_path: Path) -> None:
-    command = ["mkdocs", "build", "--strict", "--quiet", "--site-dir", str(tmp_path)]
+    command = ["mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     subprocess.run(command, cwd=ROOT, check=True, env=os.environ | {"NO_MKDOCS_2_WARNING": "1"})
     pages = [
         path.relative_to(tmp_path) for path in tmp_path.rglob("*.html") if 'class="arithmatex"' in path.read_text()
     ]
-    assert Path("explanation/rules.html") in pages
+    assert Path("concepts.html") in pages
     asked: list[str] = []
     with files(tmp_path) as address, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=browser_program(), args=[*OPTIONS], timeout=BUSY_MS)
@@ -36,3 +37,16 @@ def test_every_formula_is_set_and_nothing_is_fetched_from_elsewhere(tmp_path: Pa
         browser.close()
     assert all(url.startswith((address, "data:")) for url in asked)
     assert any(url.endswith(".woff2") for url in asked)
+
+
+@pytest.mark.slow
+def test_the_build_command_of_the_gate_fails_on_a_broken_link(tmp_path: Path) -> None:
+    (options,) = re.findall(r"^step .* mkdocs build (.*) --site-dir", (ROOT / "check").read_text(), re.MULTILINE)
+    (tmp_path / "mkdocs.yml").write_text("site_name: test\n")
+    (tmp_path / "docs").mkdir()
+    codes = []
+    for target in ("index.md", "missing.md"):
+        (tmp_path / "docs" / "index.md").write_text(f"[link]({target})\n")
+        build = subprocess.run(["mkdocs", "build", *options.split()], cwd=tmp_path, capture_output=True, check=False)
+        codes.append(build.returncode)
+    assert codes == [0, 1]
