@@ -92,13 +92,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
             for name in names:
                 turns[name].append(turn(name, given.workload, given.rounds, data))
                 print(f"turn {number + 1}: {name:28} {turns[name][-1].round_s * 1e3:10.2f} ms a round", file=sys.stderr)
-    header = ["", "ms a round", "client updates/s", "times Flower", "times plain", "s until round 1", "peak GB"]
+    speedups = ["speedup over Flower", "speedup over plain loop"]
+    header = ["", "ms per round", "client updates/s", *speedups, "s to round 1", "peak GB"]
     text = table(header, rows(turns, WORKLOADS[given.workload].cohort))
-    text += f"\n\n{given.rounds} rounds, median of {given.repeat} turns. {before} (before), load after it "
-    text += circumstances().rpartition("load ")[2] + "."
+    text += f"\n\n{given.rounds} rounds, median of {given.repeat} repetitions. {before} before, "
+    text += circumstances().rpartition("load ")[2] + " after."
     print(text)
     if given.save:
-        save(f"{given.workload}, against others", text)
+        save(f"{given.workload}, throughput", text)
 
 
 if __name__ == "__main__":

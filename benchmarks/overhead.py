@@ -49,15 +49,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
         numbers = [f"{found[name]:.2f}" for name in ("round_s", "train_s")]
         rows.append([f"{workload}, {nodes} nodes", *numbers, share, *(f"{found[name]:.2f}" for name in PHASES)])
         sys.stderr.write(f"{rows[-1]}\n")
-    header = ["", "round", "slower host trains", "beside it", *(name.removesuffix("_s") for name in PHASES)]
+    header = ["", "round", "training (slower host)", "overhead", *(name.removesuffix("_s") for name in PHASES)]
     long = measure("W1", 2, LONG)["beside"]
     first, last = long.iloc[:PART].median(), long.iloc[-PART:].median()
-    text = f"Milliseconds a round on two Ray hosts, medians.\n\n{table(header, rows)}\n\n"
-    text += f"Beside the training of W1 on 2 nodes: {first:.2f} ms in the first {PART} rounds of {LONG:,}, "
+    text = f"Milliseconds per round on two Ray hosts, medians.\n\n{table(header, rows)}\n\n"
+    text += f"Overhead of W1 on 2 nodes: {first:.2f} ms in the first {PART} rounds of {LONG:,}, "
     text += f"{last:.2f} ms in the last {PART}.\n\n{before}."
     sys.stdout.write(text + "\n")
     if given.save:
-        save("Beside training", text)
+        save("Overhead per round", text)
 
 
 if __name__ == "__main__":

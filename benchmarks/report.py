@@ -1,4 +1,4 @@
-"""Puts measured tables into `benchmarks/results.md`, each in a section of its own, with machine, date and load."""
+"""Write measured tables into their sections of `benchmarks/results.md`, and the headline table into the README."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 import platform
 import re
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 
 from fedsim.clients.numerics import pin
@@ -14,6 +13,14 @@ from fedsim.clients.numerics import pin
 RESULTS = Path(__file__).with_name("results.md")
 README = Path(__file__).parents[1] / "README.md"
 SHOWN = ("W1", "W2", "W3")
+HEADLINE_ROWS = (
+    "fedsim serial, 1 node",
+    "fedsim processes x 2, 2 nodes",
+    "fedsim ray x 2, 2 nodes",
+    "Flower's engine",
+    "pfl-research",
+    "plain PyTorch loop",
+)
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -29,19 +36,19 @@ def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def circumstances() -> str:
-    """Return machine, versions, date and load in one line: a loaded machine makes other numbers."""
+    """Describe the hardware, the software versions and the load average, which all affect timings."""
     found = pin()
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     return (
         f"{found['processor']}, {os.cpu_count()} cores, {memory:.0f} GiB; Python {platform.python_version()}, torch "
         f"{found['torch']} ({found['cpu_capability']}, {found['threads']} thread); "
-        f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC, load {os.getloadavg()[0]:.1f}"
+        f"load {os.getloadavg()[0]:.1f}"
     )
 
 
 def save(section: str, text: str) -> None:
-    """Put a text under a section's heading, in place of what was there; and the speeds into the README."""
-    whole = RESULTS.read_text() if RESULTS.exists() else "# Results\n"
+    """Replace the text of a section of the results page, and update the README's table."""
+    whole = RESULTS.read_text() if RESULTS.exists() else "# Benchmarks\n"
     block = f"## {section}\n\n{text.strip()}\n"
     found = re.compile(rf"^## {re.escape(section)}\n.*?(?=^## |\Z)", re.MULTILINE | re.DOTALL)
     changed = found.sub(lambda _: block + "\n", whole) if found.search(whole) else f"{whole.rstrip()}\n\n{block}"
@@ -54,16 +61,12 @@ _SPEED = re.compile(r"(?<=<!-- speed -->\n).*?(?=\n\n)", re.DOTALL)
 
 
 def speed(results: str) -> str:
-    """Return the table that the README shows: client updates a second, and how many times those of others."""
-    cells: dict[str, list[str]] = {}
+    """Return the README's table of client updates per second, from the text of the results page."""
+    rates: dict[str, list[str]] = {name: [] for name in HEADLINE_ROWS}
     for workload in SHOWN:
-        section = re.search(rf"^## {workload}, .*?(?=^## |\Z)", results, re.MULTILINE | re.DOTALL)
-        for line in section[0].splitlines() if section else ():
-            found = [cell.strip() for cell in line.strip("|").split("|")]
-            if len(found) == 7 and found[1][:1].isdigit():
-                name, _, rate, flower, plain, *_ = found
-                times = "" if "fedsim" not in name else f" ({flower}, {plain})"
-                cells.setdefault(name, []).append(rate + times)
-    return table(
-        ["client updates/s (times Flower's, times the plain loop's)", *SHOWN], [[n, *c] for n, c in cells.items()]
-    )
+        section = re.search(rf"^## {workload}, throughput.*?(?=^## |\Z)", results, re.MULTILINE | re.DOTALL)
+        rows = [line.strip("| ").split(" | ") for line in (section[0] if section else "").splitlines()]
+        measured = {row[0]: row[2] for row in rows if row[0] in rates}
+        for name, found in rates.items():
+            found.append(measured.get(name, "-"))
+    return table(["Client updates per second", *SHOWN], [[name, *found] for name, found in rates.items()])

@@ -59,7 +59,7 @@ def cases(rounds: int) -> dict[str, dict[str, dict[str, Any]]]:
         "million-fedavg": {"1,000,000 clients, fedavg": million("fedavg", 10**6, 10**4, rounds)},
         "million-fedau": {"1,000,000 clients, fedau": million("fedau", 10**6, 10**4, rounds)},
         "population": {
-            f"{count:,} clients, 1,000 a round": million("fedavg", count, 1000, rounds)
+            f"{count:,} clients, 1,000 per round": million("fedavg", count, 1000, rounds)
             for count in (10**5, 10**6, 10**7)
         },
         "memories": {"10,000 clients, fedvarp, 1.66 M parameters, tier disk": memories(rounds)},
@@ -125,7 +125,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             done = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True)
             rows.append(row(label, json.loads(done.stdout.splitlines()[-1])))
             print(rows[-1], file=sys.stderr)
-    header = ["", "cohort", "s a round", "choose", "train", "step", "record", "driver grew, GB", "disk, GB"]
+    header = ["", "cohort", "s per round", "choose", "train", "step", "record", "memory growth, GB", "disk, GB"]
     text = f"{table(header, rows)}\n\nSerial engine, 4 nodes, {given.rounds} rounds, medians. {before}."
     print(text)
     if given.save:

@@ -102,7 +102,7 @@ def runs(turns: int) -> str:
         ["a process that only loads what a host needs", *_beside(least, taken["ray"])],
         ["processes, once the driver has loaded its libraries", *_beside(after["processes"], after["ray"])],
     ]
-    text = table(["until round 1", "s", "Ray, s", "ratio"], rows)
+    text = table(["time to round 1 of the quickstart", "s", "Ray, s", "ratio"], rows)
     return f"{text}\n\nRay itself takes {statistics.median(own):.1f} s. Medians of {turns} turns. {circumstances()}."
 
 
@@ -138,7 +138,7 @@ def main() -> int:
     if asked.save:
         from benchmarks.report import save
 
-        save("Start", text)
+        save("Startup", text)
     return int(not kept)
 
 

@@ -1,14 +1,11 @@
-"""A study: five strategies on twenty seeds, by version one's `compare` and by today's, in alternating turns.
+"""Measure the throughput of a study: five strategies with twenty seeds on the quickstart.
 
-    git worktree add --detach /tmp/first ebedb61 && (a virtual environment with it installed in /tmp/first/.venv)
     pip install --no-deps --target /tmp/pfl pfl multiprocess dill 'dp-accounting<0.6' prv-accountant
-    PFL=/tmp/pfl python -m benchmarks.study --first /tmp/first [--seeds 20 --rounds 100 --turns 3] [--nodes] [--save]
+    PFL=/tmp/pfl python -m benchmarks.study [--seeds 20 --rounds 100 --turns 3] [--nodes] [--save]
 
-Each way is a whole `fedsim compare` of the quickstart in a process of its own, on the serial engine: start, runs,
-tables and figures. Told are run-rounds per second, and the medians over turns of their ratios to version one's in the
-same turn. Beside them stand a plain PyTorch loop and, where PFL names its folder, pfl-research: FedAvg alone, on as
-many clients, steps and parameters, in one process, without their start, evaluation or records. `--nodes` measures W1
-with four nodes against one. The machine's load is told; on a busy one only ratios mean anything.
+Each fedsim measurement is a complete `fedsim compare` on the serial engine, including startup, tables and figures. The
+baselines are a plain PyTorch loop and, if PFL names its folder, pfl-research. They run only FedAvg's training, with the
+same number of clients, steps and parameters. `--nodes` also compares four nodes with one node on W1.
 """
 
 from __future__ import annotations
@@ -29,66 +26,50 @@ from fedsim.engine.run.run import execute
 from fedsim.scenario import from_dict
 
 STRATEGIES = "fedavg,fedau,fedvarp,fedstale:beta=0.5,mifa"
+QUICKSTART = "scenarios/quickstart.yaml"
 HERE = Path(__file__).resolve().parents[1]
 WAYS: dict[str, tuple[str, ...]] = {
-    "all cores": (),
-    "one process": ("--parallel", "1"),
-    "one process, no lanes": ("--parallel", "1", "--no-lanes"),
+    "fedsim, all cores": (),
+    "fedsim, one process": ("--parallel", "1"),
+    "fedsim, one process, no lanes": ("--parallel", "1", "--no-lanes"),
 }
 
 
-def compared(python: Path, root: Path, seeds: int, rounds: int, options: tuple[str, ...]) -> float:
-    """Return the seconds of a whole comparison."""
+def time_command(*arguments: str) -> float:
+    """Return the seconds that a fedsim command takes in a fresh process."""
     with tempfile.TemporaryDirectory() as folder:
-        command = [
-            *(str(python), "-m", "fedsim", "compare", str(root / "scenarios" / "quickstart.yaml")),
-            *("--strategies", STRATEGIES, "--seeds", str(seeds), "--out", str(Path(folder) / "all"), "--quiet"),
-            *("--set", f"rounds={rounds}", "--set", "engine={kind: serial, nodes: 4}", *options),
-        ]
+        command = [sys.executable, "-m", "fedsim", *arguments, "--out", f"{folder}/out", "--quiet"]
         began = time.perf_counter()
-        subprocess.run(command, check=True, cwd=root, stdout=subprocess.DEVNULL)
+        subprocess.run(command, check=True, cwd=HERE, stdout=subprocess.DEVNULL)
         return time.perf_counter() - began
 
 
-def study(first: Path, seeds: int, rounds: int, turns: int) -> str:
-    """Measure all ways in alternating turns and return a table of what they came to."""
+def study(seeds: int, rounds: int, turns: int) -> str:
+    """Measure all systems in alternating turns and return the table of results."""
     total, before = 5 * seeds * rounds, circumstances()
     others = ["plain PyTorch loop", *(["pfl-research"] if "PFL" in os.environ else [])]
-    rates: dict[str, list[float]] = {way: [] for way in ["version one", *WAYS, *others]}
+    rates: dict[str, list[float]] = {way: [] for way in [*WAYS, *others]}
+    compare = ["compare", QUICKSTART, "--strategies", STRATEGIES, "--seeds", str(seeds)]
+    compare += ["--set", f"rounds={rounds}", "--set", "engine={kind: serial, nodes: 4}"]
 
-    def tell(way: str, rate: float) -> None:
+    def record(way: str, rate: float) -> None:
         rates[way].append(rate)
-        print(f"{way}: {rate:.0f} run-rounds/s, load {os.getloadavg()[0]:.1f}", file=sys.stderr)
+        print(f"{way}: {rate:.0f} rounds/s, load {os.getloadavg()[0]:.1f}", file=sys.stderr)
 
     with tempfile.TemporaryDirectory() as folder:
         data = WORKLOADS["Q"].write(Path(folder) / "data.npz")
         for _ in range(turns):
-            tell("version one", total / compared(first / ".venv" / "bin" / "python", first, seeds, rounds, ()))
             for way, options in WAYS.items():
-                tell(way, total / compared(Path(sys.executable), HERE, seeds, rounds, options))
+                record(way, total / time_command(*compare, *options))
             for way in others:
-                tell(way, 1 / turn(way, "Q", 300, data).round_s)
-    rows = []
-    for way, found in rates.items():
-        times = median(rate / one for rate, one in zip(found, rates["version one"], strict=True))
-        rows.append([way, f"{median(found):,.0f}", f"{times:.2f}"])
-    text = table(["", "run-rounds/s", "times version one"], rows)
-    return f"{text}\n\n5 strategies, {seeds} seeds, {rounds} rounds; medians of {turns} turns. {before} (before)."
-
-
-def quickstart(first: Path, turns: int) -> str:
-    """Measure the README's first run against version one's, each as it comes."""
-
-    def seconds(python: Path, root: Path) -> float:
-        with tempfile.TemporaryDirectory() as folder:
-            command = [str(python), "-m", "fedsim", "run", "scenarios/quickstart.yaml", "--out", f"{folder}/run"]
-            began = time.perf_counter()
-            subprocess.run(command, check=True, cwd=root, stdout=subprocess.DEVNULL)
-            return time.perf_counter() - began
-
-    pairs = [(seconds(Path(sys.executable), HERE), seconds(first / ".venv/bin/python", first)) for _ in range(turns)]
-    took, share = median(now for now, _ in pairs), median(now / then for now, then in pairs)
-    return f"The quickstart alone: {took:.1f} s, {share:.2f} of version one's (medians of {turns})."
+                record(way, 1 / turn(way, "Q", 300, data).round_s)
+    single = median(time_command("run", QUICKSTART) for _ in range(turns))
+    text = table(["", "rounds/s"], [[way, f"{median(found):,.0f}"] for way, found in rates.items()])
+    return (
+        f"{text}\n\n5 strategies, {seeds} seeds and {rounds} rounds of the quickstart. The fedsim rows include "
+        "startup, evaluation, tables and figures; the other rows include only training. One complete quickstart run "
+        f"takes {single:.1f} s.\n\nMedians of {turns} repetitions. {before}."
+    )
 
 
 def nodes(turns: int) -> str:
@@ -116,15 +97,13 @@ def nodes(turns: int) -> str:
 def main() -> None:
     """Measure what was asked for."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--first", type=Path, help="version one's folder, with a .venv")
     parser.add_argument("--seeds", type=int, default=20)
     parser.add_argument("--rounds", type=int, default=100)
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--nodes", action="store_true", help="also W1 with four nodes against one")
     parser.add_argument("--save", action="store_true", help="put what was measured into benchmarks/results.md")
     asked = parser.parse_args()
-    found = [study(asked.first.resolve(), asked.seeds, asked.rounds, asked.turns)] if asked.first is not None else []
-    found += [quickstart(asked.first.resolve(), asked.turns)] if asked.first is not None else []
+    found = [study(asked.seeds, asked.rounds, asked.turns)]
     found += [nodes(asked.turns)] if asked.nodes else []
     text = "\n\n".join(found)
     print(text)
