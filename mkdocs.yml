@@ -1,6 +1,6 @@
-# The pages as a site: pip install -e ".[docs]" && mkdocs serve. The gate builds it with warnings as errors.
+# Preview the manual with `pip install -e ".[docs]" && mkdocs serve`. Warnings fail the build, unless --quiet hides them.
 site_name: fedsim
-site_description: Federated learning in which clients come and go; reproducible bits, measured variance.
+site_description: A reproducible federated learning simulator.
 strict: true
 use_directory_urls: false # pages can be opened from a folder, without a server
 exclude_docs: |
@@ -8,10 +8,11 @@ exclude_docs: |
   papers.py
   architecture.py
   api.py
+  __pycache__/
   assets/katex/README.md
 theme:
   name: material
-  font: false # nothing is fetched from elsewhere
+  font: false # the site works offline
   features: [navigation.sections, navigation.top, content.code.copy]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: indigo}
@@ -34,71 +35,70 @@ validation:
   links: {anchors: warn, absolute_links: warn, unrecognized_links: warn}
   nav: {omitted_files: warn}
 nav:
-  - index.md
-  - Use:
-      - quickstart.md
-      - how-to/migrate.md
-      - explanation/choosing-a-strategy.md
-      - how-to/compare-and-tune.md
-      - how-to/results.md
-      - gallery.md
-      - reference/metrics.md
-      - how-to/troubleshooting.md
-  - The scenario file:
-      - reference/configuration.md
-      - reference/configuration/data.md
-      - reference/configuration/model.md
-      - reference/configuration/client.md
-      - reference/configuration/participation.md
-      - reference/configuration/strategy.md
-      - reference/configuration/evaluate.md
-      - reference/configuration/engine.md
-      - reference/configuration/metrics.md
-      - reference/configuration/checkpoint.md
-      - reference/configuration/stop.md
-      - reference/configuration/probe.md
-      - reference/configuration/devices.md
-      - reference/configuration/faults.md
-      - reference/configuration/task.md
-      - reference/configuration/uplink.md
-      - reference/configuration/memory.md
-      - reference/configuration/card.md
-      - reference/configuration/figure.md
-  - Methods:
-      - explanation/rules.md
-      - reference/algorithms.md
-      - explanation/client-drift.md
-      - reference/participation.md
-      - how-to/local-training.md
-      - how-to/compression.md
+  - Home: index.md
+  - quickstart.md
+  - concepts.md
+  - limitations.md
+  - Run experiments:
+      - Client sampling: how-to/client-sampling.md
+      - Non-IID data: how-to/non-iid-data.md
+      - Local training: how-to/local-training.md
+      - Compare and tune: how-to/compare-and-tune.md
+      - how-to/checkpoint-and-resume.md
+      - Per-client evaluation: how-to/per-client-evaluation.md
+      - Results and figures: how-to/results.md
+      - Troubleshooting: how-to/troubleshooting.md
+  - Use a method:
+      - Compression: how-to/compression.md
       - how-to/differential-privacy.md
-      - explanation/bias-and-variance.md
-      - how-to/decentralized-training.md
-      - reference/paper-reproductions.md
-      - explanation/methods/clustered.md
-      - explanation/methods/ef21.md
-      - explanation/methods/one-byte.md
-      - explanation/methods/fedhyper.md
-      - explanation/methods/fedins.md
-      - explanation/methods/fisher.md
-      - explanation/methods/walk.md
-  - Scale:
-      - how-to/gpus.md
-      - how-to/clusters.md
-      - explanation/communication-cost.md
-      - explanation/benchmarks.md
-  - Bring your own:
-      - how-to/plugins.md
-      - how-to/your-own-data.md
-      - how-to/non-iid-data.md
+      - how-to/clustered-learning.md
+      - Decentralized training: how-to/decentralized-training.md
+  - Use your own code:
+      - Plugins: how-to/plugins.md
+      - Your own data: how-to/your-own-data.md
       - how-to/custom-model.md
-      - how-to/custom-loss-and-metrics.md
+      - Custom loss and metrics: how-to/custom-loss-and-metrics.md
       - how-to/custom-training.md
-      - how-to/per-client-evaluation.md
       - how-to/custom-strategy.md
-      - how-to/flower.md
-  - Trust and look up:
-      - reference/python-api.md
+      - Test a plugin: how-to/test-plugins.md
+      - Flower: how-to/flower.md
+      - Migrate to fedsim: how-to/migrate.md
+  - Scale up:
+      - how-to/performance.md
+      - GPUs: how-to/gpus.md
+      - Clusters: how-to/clusters.md
+  - Explanation:
+      - explanation/choosing-a-strategy.md
+      - explanation/client-drift.md
+      - Bias and variance: explanation/bias-and-variance.md
+      - explanation/communication-cost.md
       - explanation/reproducibility.md
-      - how-to/test-plugins.md
       - explanation/architecture.md
+      - explanation/benchmarks.md
+  - Reference:
+      - Configuration:
+          - Top-level keys: reference/configuration.md
+          - reference/configuration/data.md
+          - reference/configuration/model.md
+          - reference/configuration/task.md
+          - reference/configuration/client.md
+          - reference/configuration/participation.md
+          - reference/configuration/devices.md
+          - reference/configuration/faults.md
+          - reference/configuration/strategy.md
+          - reference/configuration/uplink.md
+          - reference/configuration/memory.md
+          - reference/configuration/evaluate.md
+          - reference/configuration/probe.md
+          - reference/configuration/metrics.md
+          - reference/configuration/checkpoint.md
+          - reference/configuration/stop.md
+          - reference/configuration/engine.md
+          - reference/configuration/card.md
+          - reference/configuration/figure.md
+      - reference/algorithms.md
+      - reference/participation.md
+      - reference/metrics.md
+      - reference/command-line.md
+      - reference/python-api.md
+      - reference/paper-reproductions.md

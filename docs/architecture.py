@@ -1,4 +1,4 @@
-"""Draw the house: its rooms by floors, and which imports from which, read from the code.
+"""Draw the packages in their layers, with the imports between them.
 
 python docs/architecture.py
 """
@@ -13,30 +13,30 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 PICTURE = Path(__file__).parent / "figures" / "architecture.svg"
 LINKED = {"fedsim.strategies": ROOT / "strategies", "fedsim.clients": ROOT / "clients"}
-"""Two rooms stand at the top of the repository."""
+"""The packages that are stored at the top of the repository."""
 APART = "fedsim.engine"
-"""The room that is drawn with the rooms inside it."""
+"""The package that is drawn with its subpackages."""
 UNDER = {"fedsim.analysis": "fedsim.service", "fedsim.store": "fedsim.analysis", "fedsim.task": "fedsim.models"}
-"""Rooms that have a floor for themselves and stand below one that uses them, out of the way of other arrows."""
-WIDTH, FLOOR, BOX, GAP, MARGIN = 1120, 118, 46, 14, 24
+"""Packages that are drawn below another one, to keep them clear of unrelated arrows."""
+WIDTH, LAYER, BOX, GAP, MARGIN = 1120, 64, 32, 14, 24
 
 Arrows = set[tuple[str, str]]
 
 
-def floors() -> list[list[str]]:
-    """Return the rooms of each floor, from the top down, as the import contracts state them."""
+def layers() -> list[list[str]]:
+    """Return the packages of each layer, from the top down, as the import contracts state them."""
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     layers = next(contract["layers"] for contract in contracts if contract["type"] == "layers")
-    return [[room.strip() for room in layer.split("|")] for layer in layers]
+    return [[package.strip() for package in layer.split("|")] for layer in layers]
 
 
-def files(room: str) -> list[Path]:
-    """Return the Python files of a room."""
-    return sorted(LINKED.get(room, ROOT / room.replace(".", "/")).rglob("*.py"))
+def files(package: str) -> list[Path]:
+    """Return the Python files of a package."""
+    return sorted(LINKED.get(package, ROOT / package.replace(".", "/")).rglob("*.py"))
 
 
 def imported(path: Path) -> set[str]:
-    """Return the names that a file imports, as they stand there."""
+    """Return the names that a file imports, with their module prefixes."""
     found = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.ImportFrom) and node.module:
@@ -46,19 +46,19 @@ def imported(path: Path) -> set[str]:
     return found
 
 
-def arrows(rooms: Iterable[str]) -> Arrows:
-    """Return who imports from whom, without what follows from two other arrows."""
-    rooms = list(rooms)
+def arrows(packages: Iterable[str]) -> Arrows:
+    """Return the pairs (importer, imported), without those that follow from other pairs."""
+    packages = list(packages)
     found = {
-        (room, other)
-        for room in rooms
-        for path in files(room)
+        (package, other)
+        for package in packages
+        for path in files(package)
         for name in imported(path)
-        for other in rooms
-        if other != room and name.startswith(f"{other}.")
+        for other in packages
+        if other != package and name.startswith(f"{other}.")
     }
     reach = _closure(found)
-    return {(a, b) for a, b in found if not any((a, via) in reach and (via, b) in reach for via in rooms)}
+    return {(a, b) for a, b in found if not any((a, via) in reach and (via, b) in reach for via in packages)}
 
 
 def _closure(found: Arrows) -> Arrows:
@@ -68,11 +68,11 @@ def _closure(found: Arrows) -> Arrows:
     return reach
 
 
-def inner_floors(room: str) -> list[list[str]]:
-    """Return the rooms and files inside a room by floors: each above all that it imports from."""
+def inner_layers(package: str) -> list[list[str]]:
+    """Sort the contents of a package into layers, each above the layers that it imports."""
     names = sorted(
-        f"{room}.{path.stem}"
-        for path in (ROOT / room.replace(".", "/")).iterdir()
+        f"{package}.{path.stem}"
+        for path in (ROOT / package.replace(".", "/")).iterdir()
         if not path.name.startswith("__") and (path.is_dir() or path.suffix == ".py")
     )
     own = {name: _inside(name, names) for name in names}
@@ -80,23 +80,25 @@ def inner_floors(room: str) -> list[list[str]]:
     while len(height) < len(names):
         ready = [name for name in names if name not in height and own[name] <= set(height)]
         if not ready:
-            raise ValueError(f"a circle among {sorted(set(names) - set(height))}")
+            raise ValueError(f"import cycle among {sorted(set(names) - set(height))}")
         height |= {name: 1 + max((height[other] for other in own[name]), default=-1) for name in ready}
-    return [[name for name in names if height[name] == floor] for floor in range(max(height.values()), -1, -1)]
+    return [[name for name in names if height[name] == layer] for layer in range(max(height.values()), -1, -1)]
 
 
 def _inside(name: str, names: Iterable[str]) -> set[str]:
     place = ROOT / name.replace(".", "/")
     paths = place.rglob("*.py") if place.is_dir() else [place.with_suffix(".py")]
-    told = {one for path in paths for one in imported(path)}
-    return {other for other in names if other != name and any(f"{one}.".startswith(f"{other}.") for one in told)}
+    names_imported = {one for path in paths for one in imported(path)}
+    return {
+        other for other in names if other != name and any(f"{one}.".startswith(f"{other}.") for one in names_imported)
+    }
 
 
 def picture() -> str:
     """Return the drawing as SVG."""
-    levels = floors()
+    levels = layers()
     places: dict[str, tuple[float, float, float]] = {}
-    inside = inner_floors(APART)
+    inside = inner_layers(APART)
     extra = len(inside) * 34
     y, parts = MARGIN, []
     for level in levels:
@@ -105,14 +107,14 @@ def picture() -> str:
         left = (WIDTH - width * len(level) - GAP * (len(level) - 1)) / 2
         if level[0] in UNDER:
             left = places[UNDER[level[0]]][0] - width / 2
-        for place, room in enumerate(level):
+        for place, package in enumerate(level):
             x = left + place * (width + GAP)
-            tall = BOX + (extra if room == APART else 0)
-            places[room] = (x + width / 2, y, y + tall)
-            parts.append(_box(x, y, width, tall, room, len(files(room))))
-            if room == APART:
+            tall = BOX + (extra if package == APART else 0)
+            places[package] = (x + width / 2, y, y + tall)
+            parts.append(_box(x, y, width, tall, package))
+            if package == APART:
                 parts += _inner(inside, x, y + BOX, width)
-        y += FLOOR - 30 + (extra if APART in level else 0)
+        y += LAYER + (extra if APART in level else 0)
     lines = [_arrow(places[a], places[b]) for a, b in sorted(arrows(places))]
     head = (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {y:.0f}" '
@@ -127,19 +129,18 @@ def picture() -> str:
     return "\n".join([head, *lines, *parts, "</svg>", ""])
 
 
-def _box(x: float, y: float, width: float, tall: float, room: str, count: int) -> str:
-    text = f'<text x="{x + width / 2:.0f}" y="{y + 20:.0f}">{room.removeprefix("fedsim.")}</text>'
-    small = f'<text class="small" x="{x + width / 2:.0f}" y="{y + 37:.0f}">{count} files</text>'
-    return f'<rect x="{x:.0f}" y="{y:.0f}" width="{width:.0f}" height="{tall:.0f}" rx="6"/>{text}{small}'
+def _box(x: float, y: float, width: float, tall: float, package: str) -> str:
+    text = f'<text x="{x + width / 2:.0f}" y="{y + 21:.0f}">{package.removeprefix("fedsim.")}</text>'
+    return f'<rect x="{x:.0f}" y="{y:.0f}" width="{width:.0f}" height="{tall:.0f}" rx="6"/>{text}'
 
 
 def _inner(levels: list[list[str]], x: float, y: float, width: float) -> list[str]:
     parts = []
     for level in levels:
         each = (width - GAP * (len(level) + 1)) / len(level)
-        for place, room in enumerate(level):
+        for place, package in enumerate(level):
             left = x + GAP + place * (each + GAP)
-            name = room.rpartition(".")[2]
+            name = package.rpartition(".")[2]
             parts.append(
                 f'<rect class="inner" x="{left:.0f}" y="{y:.0f}" width="{each:.0f}" height="26" rx="4"/>'
                 f'<text class="small" x="{left + each / 2:.0f}" y="{y + 17:.0f}">{name}</text>'

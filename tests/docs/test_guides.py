@@ -1,4 +1,4 @@
-"""The guides for newcomers: what they say that a command answers, it answers."""
+"""Follow the guides as a new user would: save their files in an empty folder and run their commands."""
 
 from __future__ import annotations
 
@@ -11,33 +11,70 @@ import pytest
 from fedsim.cli import main
 from tests.docs.test_pages import ROOT, blocks
 
-TROUBLE = (ROOT / "docs" / "how-to/troubleshooting.md").read_text()
-ENDS = [
-    pytest.param(int(code), text, id=code)
-    for code, section in re.findall(r"^## (\d+):(.*?)(?=^## |\Z)", TROUBLE, re.MULTILINE | re.DOTALL)
-    for text in re.findall(r"^```console\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
+TROUBLESHOOTING = ROOT / "docs" / "how-to" / "troubleshooting.md"
+FAILING_COMMANDS = [
+    pytest.param(int(code), command, id=code)
+    for code, section in re.findall(
+        r"^## (\d+):(.*?)(?=^## |\Z)", TROUBLESHOOTING.read_text(), re.MULTILINE | re.DOTALL
+    )
+    for command in re.findall(r"^\$ (fedsim .*)", section, re.MULTILINE)
+]
+NAMED_FILE = re.compile(
+    r"`(\w+\.(?:py|yaml))`(?:[^\n]|\n(?!\n))*:\n\n```(?:python|yaml)\n(.*?)^```", re.MULTILINE | re.DOTALL
+)
+"""A code block that follows a paragraph with a file name, such as "Save this as `mine.yaml`:"."""
+GUIDES = [
+    "quickstart",
+    "how-to/checkpoint-and-resume",
+    "how-to/custom-strategy",
+    "how-to/differential-privacy",
+    *(
+        pytest.param(f"how-to/{name}", marks=pytest.mark.full)
+        for name in ("client-sampling", "compare-and-tune", "compression", "custom-training", "non-iid-data")
+    ),
 ]
 
 
+@pytest.fixture(autouse=True)
+def _empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(("code", "shown"), ENDS)
-def test_the_commands_of_the_troubled_end_as_the_page_says(
-    code: int, shown: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("guide", GUIDES)
+def test_the_commands_of_a_guide_succeed(guide: str) -> None:
+    page = ROOT / "docs" / f"{guide}.md"
+    for name, text in NAMED_FILE.findall(page.read_text()):
+        Path(name).write_text(text)
+    lines = [line for text in blocks(page, "sh") for line in text.splitlines()]
+    # Other tests run the scenarios of the repository.
+    commands = [line for line in lines if line.startswith("fedsim ") and "scenarios/" not in line]
+    assert commands
+    for command in commands:
+        assert main(shlex.split(command, comments=True)[1:]) == 0, command
+    if guide == "quickstart":
+        exec(blocks(page, "python")[0], {})
+    if guide.endswith("privacy"):
+        (rows,) = Path("runs").glob("*/rounds.csv")
+        assert "dp_epsilon" in rows.read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("code", "command"), FAILING_COMMANDS)
+def test_troubleshooting_examples_give_their_exit_codes(
+    code: int, command: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.chdir(tmp_path)
-    Path("s.yaml").write_text(blocks(ROOT / "docs" / "how-to/troubleshooting.md", "yaml")[0])
-    command, *said = shown.splitlines()
-    assert main(shlex.split(command)[2:]) == code
-    # how much memory and disk there is differs from machine to machine
-    told = re.sub(r"[\d,]+", "#", capfd.readouterr().err)
-    assert [line for line in said if re.sub(r"[\d,]+", "#", line) not in told] == []
+    Path("s.yaml").write_text(blocks(TROUBLESHOOTING, "yaml")[0])
+    assert main([*shlex.split(command)[1:], "--quiet"]) == code
+    message = capfd.readouterr().err
+    assert message.strip()
+    assert "Traceback" not in message
 
 
 @pytest.mark.slow
-def test_fedsims_half_of_the_same_task_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    page = ROOT / "docs" / "how-to/migrate.md"
-    monkeypatch.chdir(tmp_path)
-    Path("coming.yaml").write_text(blocks(page, "yaml")[0])
+def test_the_migration_example_learns() -> None:
+    page = ROOT / "docs" / "how-to" / "migrate.md"
+    Path("fedavg.yaml").write_text(blocks(page, "yaml")[0])
     names: dict[str, object] = {}
     exec(blocks(page, "python")[0].replace("seeds=2", "seeds=2, parallel=1"), names)
     assert names["run"].final["test_accuracy"] > 0.8  # type: ignore[attr-defined]

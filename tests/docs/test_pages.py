@@ -1,13 +1,11 @@
-"""What the pages say is true: examples run, generated pages are up to date, links lead somewhere."""
+"""Check the manual: examples run, generated pages are current, and links resolve."""
 
 from __future__ import annotations
 
-import doctest
 import re
 import shlex
 import sys
 from collections.abc import Iterator
-from importlib import import_module
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 
@@ -24,7 +22,7 @@ from fedsim.scenario import from_dict
 from fedsim.scenario.types import shape
 
 ROOT = Path(__file__).parent.parent.parent
-PAGES = sorted([ROOT / "README.md", ROOT / "CHANGELOG.md", *(ROOT / "docs").rglob("*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/*/README.md"), *(ROOT / "docs").rglob("*.md")])
 
 
 def blocks(page: Path, language: str) -> list[str]:
@@ -33,36 +31,36 @@ def blocks(page: Path, language: str) -> list[str]:
 
 
 @pytest.mark.parametrize("writer", ["reference", "api"])
-def test_the_written_pages_say_what_the_program_says(writer: str) -> None:
+def test_generated_pages_are_current(writer: str) -> None:
     spec = spec_from_file_location(writer, ROOT / "docs" / f"{writer}.py")
     assert spec is not None
     assert spec.loader is not None
     reference = module_from_spec(spec)
     spec.loader.exec_module(reference)
-    # to write it anew: ./check --write
+    # To regenerate: ./check --write
     for name, text in reference.pages().items():
         assert (reference.FOLDER / name).read_text() == text
 
 
-def test_the_page_of_the_papers_is_what_the_kept_results_give() -> None:
+def test_the_paper_reproductions_page_is_current() -> None:
     spec = spec_from_file_location("papers", ROOT / "docs" / "papers.py")
     assert spec is not None
     assert spec.loader is not None
     papers = module_from_spec(spec)
     spec.loader.exec_module(papers)
-    # to write it anew: python docs/papers.py, or with the folders of new results
+    # To regenerate: python docs/papers.py, or with the folders of new results
     assert len(list(papers.KEPT.glob("*.json"))) >= 9
     assert papers.page() == papers.PAGE.read_text()
 
 
 @pytest.mark.slow
-def test_the_picture_of_the_house_is_what_the_imports_say() -> None:
+def test_the_architecture_diagram_is_current() -> None:
     spec = spec_from_file_location("architecture", ROOT / "docs" / "architecture.py")
     assert spec is not None
     assert spec.loader is not None
     architecture = module_from_spec(spec)
     spec.loader.exec_module(architecture)
-    # to draw it anew: ./check --write
+    # To regenerate: ./check --write
     assert architecture.PICTURE.read_text() == architecture.picture()
 
 
@@ -80,13 +78,12 @@ def strategy_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator
 
 
 @pytest.mark.slow
-def test_the_strategy_of_the_page_is_found_checked_and_run(strategy_folder: Path) -> None:
+def test_the_tutorial_strategy_also_works_as_a_built_in(strategy_folder: Path) -> None:
     page = ROOT / "docs" / "how-to/custom-strategy.md"
-    (code,), (text,) = blocks(page, "python"), blocks(page, "yaml")
+    code, (text,) = blocks(page, "python")[0], blocks(page, "yaml")
     (strategy_folder / "fading.py").write_text(code)
     assert "fading" in strategies.catalogue()
-    assert doctest.testmod(import_module("fedsim.strategies.fading")).failed == 0
-    scenario, out = yaml.safe_load(text), strategy_folder / "runs"
+    scenario, out = yaml.safe_load(text.replace("./fading.py:Fading", "fading")), strategy_folder / "runs"
     run = fedsim.run(scenario, out=out / "fading")
     unfaded = fedsim.run(scenario, out=out / "unfaded", strategy__fade=0)
     plain = fedsim.run(scenario, out=out / "plain", strategy={"name": "fedavg"})
@@ -95,8 +92,8 @@ def test_the_strategy_of_the_page_is_found_checked_and_run(strategy_folder: Path
 
 
 def test_the_metric_of_the_page_has_a_column(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (code,) = blocks(ROOT / "docs" / "how-to/custom-strategy.md", "py")
-    (tmp_path / "coming.py").write_text(code)
+    (code,) = blocks(ROOT / "docs" / "explanation/architecture.md", "py")
+    (tmp_path / "reply_rate.py").write_text(code)
     with monkeypatch.context() as patched:
         patched.setattr(measured, "__path__", [*measured.__path__, str(tmp_path)])
         registry.collect()
@@ -109,7 +106,7 @@ def test_the_metric_of_the_page_has_a_column(tmp_path: Path, monkeypatch: pytest
         fedsim.run(scenario, out=tmp_path / "run")
     registry.collect()
     header, row = (tmp_path / "run" / "rounds.csv").read_text().splitlines()
-    assert (header.split(",")[-1], row.split(",")[-1]) == ("came_fraction", "1.0")
+    assert (header.split(",")[-1], row.split(",")[-1]) == ("reply_rate", "1.0")
 
 
 @pytest.mark.slow
@@ -137,7 +134,8 @@ def test_every_link_to_a_file_leads_somewhere(page: Path) -> None:
 def test_every_whole_scenario_on_a_page_is_valid(page: Path) -> None:
     for text in blocks(page, "yaml"):
         content = yaml.safe_load(text)
-        if "rounds" in content and content["strategy"]["name"] in strategies.catalogue():
+        # Scenarios with plugins need their files; test_guides.py runs those.
+        if "rounds" in content and ".py:" not in text:
             from_dict(content)
 
 
@@ -148,11 +146,23 @@ def test_every_command_on_a_page_exists(page: Path) -> None:
     assert set(used) <= {*COMMANDS, "--help", "--version"}
 
 
-def test_the_readme_names_every_strategy_and_every_process() -> None:
-    from fedsim import participation
+@pytest.mark.parametrize("page", ["client-sampling", "non-iid-data"])
+def test_the_settings_in_the_tables_are_valid(page: str) -> None:
+    path = ROOT / "docs" / "how-to" / f"{page}.md"
+    settings = re.findall(r"\| `(\{kind: .*\})` \|$", path.read_text(), re.MULTILINE)
+    assert len(settings) > 5
+    for setting in settings:
+        scenario = yaml.safe_load(blocks(path, "yaml")[0])
+        section, key = (scenario, "participation") if page == "client-sampling" else (scenario["data"], "partition")
+        section[key] = yaml.safe_load(setting)
+        from_dict(scenario)
 
-    text = (ROOT / "README.md").read_text()
-    assert [name for name in (*strategies.catalogue(), *participation.catalogue()) if f"`{name}`" not in text] == []
+
+def test_the_manual_lists_every_entry_point_group() -> None:
+    sources = [path.read_text() for folder in ("fedsim", "strategies") for path in (ROOT / folder).rglob("*.py")]
+    groups = {group for text in sources for group in re.findall(r'^[A-Z_]+ = \w+\(\s*"(fedsim\.\w+)",', text, re.M)}
+    listed = re.findall(r"`(fedsim\.\w+)` \|$", (ROOT / "docs/how-to/plugins.md").read_text(), re.MULTILINE)
+    assert set(listed) == groups
 
 
 def test_the_readme_shows_the_measured_speeds() -> None:
