@@ -38,6 +38,7 @@ from fedsim.privacy.noise import SumNoise
 from fedsim.scenario import Scenario
 from fedsim.server import privacy
 from fedsim.strategies import catalogue
+from fedsim.strategies.shorthands.base import Shorthand
 
 OWN = "this"
 """The tag of the run's own strategy."""
@@ -50,6 +51,8 @@ def family(numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
     """
     found: dict[str, Rule] = {}
     for name, rule in catalogue().items():
+        if issubclass(rule, Shorthand):  # It aggregates like fedavg, which is already in the family.
+            continue
         if not issubclass(rule, Rule) or not rule.linear or any(map(_required, fields(rule))):
             continue
         if rule().corrected_by() is None:  # A correction changes the clients' updates, which shadows cannot do.

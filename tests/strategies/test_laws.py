@@ -141,7 +141,7 @@ ALL = [[0, 1, 2, 3, 4]]
 EVERYBODY = {
     name: rule
     for name, rule in RULES.items()
-    if getattr(rule.corrected_by(), "linear", True) and name not in EXTRAPOLATING
+    if getattr(rule.corrected_by(), "linear", True) and name not in EXTRAPOLATING and rule.server_optimizer is None
 }
 
 

@@ -37,12 +37,13 @@ def foreign_work_makes_its_own_steps(client: Any, strategy: Any) -> Found:
         yield ("strategy",), f"corrects the clients' gradients, and client.{key} makes these by itself"
 
 
-@about("client.app", "client.work")
+@about("client.app", "client.work", each=True)
 def apps_take_no_mu(client: Any, strategy: Any) -> Found:
-    """FedProx changes the clients' objective, which a foreign client minimises by itself."""
+    """Reject FedProx with custom training, which would ignore the proximal term."""
     key = _key(client)
-    if key is not None and getattr(strategy, "proximal_mu", None):
-        yield ("strategy", "options"), f"proximal_mu would change the clients' objective, and client.{key} has its own"
+    if key is not None and getattr(strategy.rule or strategy, "proximal_mu", None):
+        text = f"proximal_mu would change the clients' objective, but client.{key} has its own; add the term there"
+        yield ("strategy", "options" if strategy.name == "stock" else "name"), text
 
 
 @about("client.app", each=True)

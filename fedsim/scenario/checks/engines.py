@@ -6,6 +6,7 @@ from typing import Any
 
 from fedsim.scenario.checks.triggers import Found, about
 from fedsim.scenario.sections import DEFAULT_NODES
+from fedsim.strategies.shorthands.fedprox import FedProx
 
 
 @about("engine.nodes")
@@ -76,6 +77,14 @@ def stock_sends_its_own_mu(strategy: Any, client: Any) -> Found:
     sent = strategy.proximal_mu
     if sent is not None and client.proximal_mu not in (0.0, sent):
         text = f"FedProx sends clients its own, {sent:g}; write strategy.options.proximal_mu, and leave this out"
+        yield ("client", "proximal_mu"), text
+
+
+@about("client.proximal_mu", each=True)
+def fedprox_has_one_mu(strategy: Any, client: Any) -> Found:
+    """Reject a proximal term that is given twice, because the two would add up."""
+    if isinstance(strategy.rule, FedProx):
+        text = f"fedprox has its own proximal_mu; remove this key and set the strategy's to {client.proximal_mu:g}"
         yield ("client", "proximal_mu"), text
 
 

@@ -1,0 +1,39 @@
+r"""FedAdam: FedAvg with Adam on the server.
+
+Reddi et al., "Adaptive federated optimization", ICLR 2021, arXiv 2003.00295, Algorithm 2.
+With v = (sum_S a_i delta_i) / (sum_S a_i):
+
+    m <- beta1 m + (1 - beta1) v,   u <- beta2 u + (1 - beta2) v^2,   x <- x + server_lr m / (sqrt(u) + tau)
+
+This is short for `{name: fedavg, server_lr: 0.01, server_optimizer: {kind: adam}}`.
+Set the optimizer's options as in `{name: fedadam, server_optimizer: {tau: 0.01}}`. The server optimizer `adam`
+describes the state and any departures from the paper. Empty round: the model and the optimizer's state do not change.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from annotated_types import Ge
+
+from fedsim.core.server_optimizer import ServerOptimizer
+from fedsim.optimizers.server.adam import Adam
+from fedsim.strategies.shorthands.base import FedOpt
+
+DEFAULT = Adam()
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedAdam(FedOpt):
+    """FedAdam: FedAvg with Adam on the server (Reddi et al. 2021).
+
+    >>> FedAdam().server_optimizer.kind
+    'adam'
+    """
+
+    name: Literal["fedadam"] = "fedadam"
+    server_lr: Annotated[float, Ge(0)] = 0.01
+    """The server's learning rate. It is about the size of a step in each coordinate, and usually needs tuning."""
+    server_optimizer: ServerOptimizer | None = DEFAULT
+    """Options of the `adam` server optimizer."""

@@ -1,0 +1,41 @@
+r"""FedProx: FedAvg with a proximal term that keeps local models close to the global model.
+
+Li et al., "Federated optimization in heterogeneous networks", MLSys 2020, arXiv 1812.06127, eq. 2. With x the global
+model and mu = `proximal_mu`:
+
+    every local step   gradient + mu (w - x)
+    on the server      v = (sum_S a_i delta_i) / (sum_S a_i)
+
+This is short for `strategy: fedavg` with `client.proximal_mu`, which works with every other strategy too.
+
+State: none. Empty round: the model does not change. Departures from the paper: the participation process selects the
+clients, and `client:` sets the amount of local work.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from annotated_types import Ge
+
+from fedsim.core.contracts import Cohort, Order
+from fedsim.strategies.inverse import Inverse
+from fedsim.strategies.shorthands.base import Shorthand
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedProx(Shorthand):
+    """FedProx: FedAvg with a proximal term in the clients' objective (Li et al. 2020).
+
+    >>> FedProx(proximal_mu=0.1).order(None, None).pull
+    0.1
+    """
+
+    name: Literal["fedprox"] = "fedprox"
+    proximal_mu: Annotated[float, Ge(0)] = 0.01
+    """Strength of the proximal term; 0 gives FedAvg."""
+
+    def order(self, state: Inverse, cohort: Cohort) -> Order:
+        """Have the clients add mu (w - x) to every gradient."""
+        return Order(pull=self.proximal_mu)
