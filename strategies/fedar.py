@@ -1,18 +1,21 @@
-r"""FedAR: step by everybody's latest delta, each weighing less the older it is.
+"""FedAR: average every client's most recent update, with weights that decay with the update's age.
 
-Jiang, Zhou, Zhang & Chakraborty, "FedAR: addressing client unavailability in federated learning with local update
-approximation and rectification", ECML PKDD 2024, arXiv 2407.19103, with geometric weights: psi_i = gamma^age_i, where
-age_i counts the rounds since client i came last, 0 when it is here, t in round t when it never came:
+Jiang, Zhou, Zhang and Chakraborty, "FedAR: addressing client unavailability in federated learning with local update
+approximation and rectification", ECML PKDD 2024, arXiv 2407.19103, with geometric weights psi_i = gamma^age_i. The age
+is the number of rounds since client i last participated: 0 for a participant, and t in round t if it never has.
 
-    h_i <- delta_i on S *first*;   then   v = (sum_i a_i psi_i h_i) / (sum_i a_i psi_i)   over all N clients
+    first h_i <- delta_i on S;   then   v = (sum_i a_i psi_i h_i) / (sum_i a_i psi_i)   over all N clients
 
-A client that never came has h_i = 0 and is counted in the denominator all the same. gamma = 1 is MIFA. Biased given S,
-and needs no p_i.
+A client that has never participated has h_i = 0 and still counts in the denominator. gamma = 1 gives MIFA. The update
+is biased given S, and the rule needs no p_i. If the learning rate changes, h_i is rescaled to h_i lr_t / lr_i (`memory:
+{of: gradient}`, the default).
 
-State: the ages, O(N); the memories h_i, N x d, live with the clients' hosts, and all of them are added up anew in every
-round, O(N d) there. Empty cohort: `apply` moves by what is remembered, everybody one round older; `skip` does not move.
-Under a changing rate h_i is used as h_i lr_t / lr_i (`memory: {of: gradient}`, the default). Departures from the paper:
-it divides by the number of clients that contribute, here by the sum of their weights; a_i may follow examples.
+State: the ages, O(N). The hosts store the memories h_i (N x d) and sum all of them in every round, which costs O(N d).
+Empty round: with `on_empty: apply`, all ages increase and the stored updates move the model. With `skip`, the model
+does not change.
+
+Departures from the paper: the paper divides by the number of contributing clients, and fedsim divides by the sum of
+their weights. The a_i can be proportional to the number of examples.
 """
 
 from __future__ import annotations
@@ -26,12 +29,12 @@ from annotated_types import Gt, Le
 from fedsim.core.contracts import Cohort, Ids, LinearSum, Parameters, Population, Rule, Sums, Vector
 
 FAINT = 1e-100
-"""A weight that is nothing beside that of a client that comes."""
+"""A weight that is negligible compared with the weight of a participant."""
 
 
 @dataclass(frozen=True)
 class Ages:
-    """Rounds since each client came last (N,), as of the round before; from 0 where it never came."""
+    """The age of each client's update (N,) after the previous round. Ages start at 0 before round 1."""
 
     ages: Ids
     population: Population
@@ -39,7 +42,7 @@ class Ages:
 
 @dataclass(frozen=True, kw_only=True)
 class FedAR(Rule):
-    """Step by everybody's latest delta, each weighing less the older it is (Jiang et al. 2024).
+    """FedAR: average every client's latest update, with weights that decay with age (Jiang et al. 2024).
 
     >>> rule = FedAR(gamma=0.5)
     >>> state = rule.start(np.zeros(1, np.float32), Population(np.ones(2, np.int64), np.array([0.5, 0.5])))
@@ -54,25 +57,25 @@ class FedAR(Rule):
 
     name: Literal["fedar"] = "fedar"
     gamma: Annotated[float, Gt(0), Le(1)] = 0.5
-    """What a delta's weight is multiplied by in every round that its client stays away; 1 is MIFA."""
+    """The factor on an update's weight for each round in which its client is absent; 1 gives MIFA."""
     on_empty: Literal["apply", "skip"] = "apply"
-    """What an empty cohort does: move by what is remembered, or nothing."""
+    """In a round without participants, apply the stored updates or skip the round."""
 
     def start(self, params: Parameters, population: Population) -> Ages:
-        """Start with nobody seen."""
+        """Start with all ages at 0."""
         return Ages(np.zeros(population.num_clients, np.int64), population)
 
     def ask(self, state: Ages, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for sum_i a_i psi_i h_i over all clients, with the deltas of those who will have come."""
+        """Request sum_i a_i psi_i h_i over all clients, with the new delta_i in place of h_i for participants."""
         weights = state.population.weights
-        # (N,) both: ages are of the round before, and an invited client that fails counts like one that stayed away
+        # Both are (N,). The ages are from the previous round, and an invited client that fails counts as absent.
         return {"update": LinearSum(weights, weights * self.gamma ** (state.ages + 1.0), over="all memories")}
 
     def step(self, state: Ages, cohort: Cohort, sums: Sums) -> tuple[Ages, Vector | None]:
-        """Let everybody else grow older, and divide by what all weigh together."""
+        """Increase the age of absent clients, and divide by the total weight."""
         ages = state.ages + 1
         ages[cohort.clients] = 0
-        # where nobody comes for long all weights would vanish together: from there on nobody grows older
+        # After many empty rounds all weights would underflow together, so the ages stop increasing before that.
         after = Ages(ages if self.gamma ** ages.min() > FAINT else ages - 1, state.population)
         if len(cohort) == 0 and self.on_empty == "skip":
             return after, None

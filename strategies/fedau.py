@@ -1,17 +1,20 @@
-r"""FedAU: weigh each delta by the client's mean participation interval, a running estimate of 1/p_i.
+"""FedAU: weight each update by the client's mean participation interval, a running estimate of 1/p_i.
 
-Wang & Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024,
+Wang and Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024,
 arXiv 2306.03401, Algorithms 1 and 2, and the authors' public code:
 
-    v = (1/N) sum_S w_i delta_i        with w_i as it was *before* this round; see `fedsim.strategies.intervals`
+    v = (1/N) sum_S w_i delta_i        with w_i from before this round; see `fedsim.strategies.intervals`
 
-Divided by N, never by |S| and never by the sum of weights; the objective is uniform (a_i = 1/N). `cutoff` is K: an
-open interval of length K is closed as if the client had come, which bounds the variance and costs a bias: under
-Bernoulli(p) E[w] -> (1 - (1-p)^K)/p. K = 1 is exactly FedAvg/population; full participation gives w = 1 for ever.
+The sum is divided by N, not by |S| or by the sum of the weights. Client weights are uniform (a_i = 1/N).
 
-State: closed intervals, open lengths, weights, O(N). Empty cohort: nothing arrives, nothing moves; the intervals
-advance. Departures from the paper: none; the authors' code passes over empty rounds, and its intervals stand still
-in them.
+`cutoff` is the paper's K. An interval that reaches length K is closed as if the client had participated. This bounds
+the variance but adds bias: under Bernoulli(p) participation, E[w] converges to (1 - (1-p)^K)/p. K = 1 is exactly FedAvg
+with `normalise: population`. Under full participation, w stays 1.
+
+State: each client's number of closed intervals, open interval length and weight, O(N). Empty round: the model does not
+change, and the intervals advance.
+
+Departures from the paper: none. The authors' code skips empty rounds, so its intervals do not advance in them.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from fedsim.strategies.inverse import uniform_only
 
 @dataclass(frozen=True, kw_only=True)
 class FedAU(Rule):
-    """Weigh each delta by the client's mean participation interval (Wang & Ji 2024).
+    """FedAU: weight each update by the client's mean participation interval (Wang & Ji 2024).
 
     >>> import numpy as np
     >>> rule = FedAU(cutoff=3)
@@ -44,10 +47,10 @@ class FedAU(Rule):
 
     name: Literal["fedau"] = "fedau"
     cutoff: Annotated[int, Ge(1)] | None = 50
-    """K, the longest interval before it is closed; null for none."""
+    """K, the length at which an open interval is closed; null means no cutoff."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """The paper's objective is uniform."""
+        """Reject non-uniform client weights; FedAU assumes 1/N."""
         yield from uniform_only(self.weights, "fedau")
 
     def start(self, params: Parameters, population: Population) -> Intervals:
@@ -55,14 +58,14 @@ class FedAU(Rule):
         return intervals.start(population.num_clients)
 
     def ask(self, state: Intervals, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for (1/N) sum w_i delta_i."""
+        """Request (1/N) sum_S w_i delta_i."""
         return {"update": LinearSum(state.weight[cohort.clients] / len(state.weight))}
 
     def step(self, state: Intervals, cohort: Cohort, sums: Sums) -> tuple[Intervals, Vector | None]:
-        """Use w, then advance every client's interval."""
+        """Return the sum as the update, and advance every client's interval."""
         after = intervals.advance(state, cohort.clients, self.cutoff)
         return after, sums["update"] if len(cohort) else None
 
     def diagnostics(self, state: Intervals, cohort: Cohort) -> Diagnostics:
-        """Tell w and the cutoffs."""
+        """Report the weights w and the intervals that were cut off."""
         return intervals.diagnostics(state, cohort, self.cutoff)

@@ -1,15 +1,17 @@
-r"""FedAvg: average the deltas of those who came, under one of three denominators.
+"""FedAvg: average the participants' updates, with a choice of three normalizations.
 
 McMahan et al., "Communication-efficient learning of deep networks from decentralized data", AISTATS 2017, Algorithm 1.
-With a_i = `weights`, p_i = `probabilities`, S the realised cohort and `normalise` naming the denominator:
+With a_i = `weights`, p_i = `probabilities` and S the participants, `normalise` selects the update:
 
-    participants          v = (sum_S a_i delta_i) / (sum_S a_i)      biased when the p_i differ
-    population            v =  sum_S a_i delta_i                     "average all": shrunk by the absent weight
-    inverse_probability   v =  sum_S (a_i / p_i) delta_i             unbiased; weights do not sum to 1 in a round
+    participants          v = (sum_S a_i delta_i) / (sum_S a_i)      biased if the p_i differ
+    population            v =  sum_S a_i delta_i                     absent clients count as zero updates
+    inverse_probability   v =  sum_S (a_i / p_i) delta_i             unbiased; a round's weights do not sum to 1
 
-State: nothing, or the interval estimate of 1/p_i, O(N), with `probabilities: estimated`. Empty cohort: nothing
-arrives, nothing moves; with `server_noise` the forms without a realised denominator then step by the noise alone.
-Departures from the paper: who comes is the world's doing, no fixed number, and the denominator is named, not implied.
+State: none, except an O(N) estimate of 1/p_i with `probabilities: estimated`. Empty round: the model does not change.
+With `server_noise`, `population` and `inverse_probability` still add the noise in an empty round.
+
+Departures from the paper: the participation process selects the clients, so their number can vary, and the
+normalization is an explicit option.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from fedsim.strategies.inverse import Inverse, Probabilities, begin
 
 @dataclass(frozen=True, kw_only=True)
 class FedAvg(Rule):
-    """Average the deltas of those who came, under one of three named denominators (McMahan et al. 2017).
+    """FedAvg: average the participants' updates, with a choice of three normalizations (McMahan et al. 2017).
 
     >>> import numpy as np
     >>> rule, cohort = FedAvg(normalise="participants"), Cohort(1, np.array([0, 2]))
@@ -41,40 +43,40 @@ class FedAvg(Rule):
     forms: ClassVar[tuple[str, ...]] = ("normalise",)
     name: Literal["fedavg"] = "fedavg"
     normalise: Literal["participants", "population", "inverse_probability"] = "participants"
-    """The denominator: who came, everyone, or 1/p_i per client."""
+    """Divide by the participants' weight, divide by the weight of all clients, or scale each update by 1/p_i."""
     probabilities: Probabilities = "known"
-    """Where p_i comes from, for `normalise: inverse_probability`."""
+    """The source of p_i for `normalise: inverse_probability`."""
     server_noise: Annotated[float, Ge(0)] = field(default=0.0, metadata=LATER)
-    """Deviation of Gaussian noise on the sum of clipped deltas, in multiples of how far one client can move it."""
+    """Noise multiplier: the standard deviation of Gaussian noise on the sum of updates, divided by its sensitivity."""
     dp_delta: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """The delta at which `dp_epsilon` is told, of (epsilon, delta) differential privacy of clients; null tells none."""
+    """The delta of client-level (epsilon, delta) differential privacy. If set, the run reports `dp_epsilon`."""
 
     def unbiased(self) -> bool:
-        """Only the inverse-probability form with `known` p_i is."""
+        """Return True for `inverse_probability` with known p_i."""
         return self.needs_probabilities()
 
     def needs_probabilities(self) -> bool:
-        """Only the inverse-probability form with `known` p_i does."""
+        """Return True for `inverse_probability` with known p_i."""
         return self.normalise == "inverse_probability" and self.probabilities == "known"
 
     def start(self, params: Parameters, population: Population) -> Inverse:
-        """Return what 1/p_i is known from; the other forms never look."""
+        """Return the source of 1/p_i, which only `inverse_probability` uses."""
         return begin(self.probabilities if self.normalise == "inverse_probability" else "known", population)
 
     def ask(self, state: Inverse, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for sum a_i delta_i, or sum (a_i / p_i) delta_i."""
+        """Request sum_S a_i delta_i, or sum_S (a_i / p_i) delta_i."""
         weights = state.population.weights[cohort.clients]
         scaled = weights * state.factors()[cohort.clients] if self.normalise == "inverse_probability" else weights
         return {"update": LinearSum(scaled)}
 
     def step(self, state: Inverse, cohort: Cohort, sums: Sums) -> tuple[Inverse, Vector | None]:
-        """Normalise by the realised cohort where the form says so."""
+        """Return the sum as the update. Under `participants`, divide it by the participants' total weight."""
         after, divided = state.after(cohort), self.normalise == "participants"
-        # None, not a sum of zeros, which would still let server momentum and weight decay move the model
+        # Return None rather than zeros, so that server momentum and weight decay do not move the model either.
         if len(cohort) == 0 and (divided or not self.server_noise):
             return after, None
         return after, sums["update"] / state.population.weights[cohort.clients].sum() if divided else sums["update"]
 
     def diagnostics(self, state: Inverse, cohort: Cohort) -> Diagnostics:
-        """Tell the estimate of 1/p_i, where there is one."""
+        """Report the estimate of 1/p_i, if there is one."""
         return state.diagnostics(cohort)

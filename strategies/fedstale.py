@@ -1,31 +1,39 @@
-r"""FedStale(beta): correct each fresh delta by a share beta of what the client sent last.
+"""FedStale: combine fresh and stale client updates, with weight beta on the stale ones.
 
-Rodio & Neglia, "FedStale: leveraging stale client updates in federated learning", ECAI 2024, arXiv 2405.04171. With
-a_i = `weights`, p_i = `probabilities`, h_i the memory before this round and H = sum_i a_i h_i:
+Rodio and Neglia, "FedStale: leveraging stale client updates in federated learning", ECAI 2024, arXiv 2405.04171. With
+a_i = `weights`, p_i = `probabilities`, h_i the client's memory before this round, and H = sum_i a_i h_i:
 
     v = sum_S (a_i / p_i) (delta_i - beta h_i) + beta H
     then, on S only:  H <- H + sum_S a_i (delta_i - h_i),   h_i <- delta_i
 
-beta = 0 is FedAvg/inverse_probability, exactly, and beta = 1 FedVARP/inverse_probability, at equal `memory.of`: here
-the default is `update`, h_i as it was sent, as in the authors' code; with `gradient` h_i and H are used at the rate of
-the round, h_i lr_t / lr_i, which differs only when the learning rate changes. beta above 1 is allowed. Unbiased for
-every beta with `on_empty: apply`; conditional variance under independent participation
-sum_i a_i^2 (1 - p_i) / p_i ||delta_i - beta h_i||^2.
+With `on_empty: apply`, the update is unbiased for every fixed beta, including beta > 1. Under independent participation
+its conditional variance is
 
-`beta: auto` takes the beta that makes this variance least, beta* = sum_i q_i <delta_i, h_i> / sum_i q_i ||h_i||^2 with
-q_i = a_i^2 (1 - p_i) / p_i. In every round the cohort's sums, each term times 1/p_i, estimate both without bias; they
-enter running means (a fifth of the new each), and beta is their ratio, at least 0 and at most `beta_max`. Only earlier
-rounds count, so that it does not depend on who replies. It starts at 1/2 and stays where it is while nothing is
-remembered or everybody is certain to come. The formula is that of independent coins (`bernoulli`, `full`, groups of
-them) with known p_i. With other processes, or p_i that are listed otherwise or estimated, it is a heuristic, and
-summary and metrics (`beta`, `beta_heuristic`) say so; dependent processes need listed p_i for it.
+    sum_i a_i^2 (1 - p_i) / p_i ||delta_i - beta h_i||^2
 
-State: H, float64, O(d) (and O(N) counters with `probabilities: estimated`); the memories h_i, N x d, live with the
-clients' hosts. Empty cohort: `apply` moves by beta H, as the formula says; `skip` moves nothing, remembers nothing,
-and costs unbiasedness (beta P(empty) H is lost). Departures from the paper: weights a_i may follow examples; p_i may
-be listed or estimated. The authors' code estimates p_i, weighs by examples and passes over empty rounds, for which
-write `probabilities: estimated`, `weights: examples`, `on_empty: skip`; its server also decays the model by 5e-4 in
-every round, for which write `server_weight_decay: 5e-4`.
+beta = 0 is exactly FedAvg with `normalise: inverse_probability`. beta = 1 is FedVARP with that normalization, if
+`memory.of` is the same. FedStale's default is `memory.of: update`, which uses h_i as it was sent, like the authors'
+code. With `gradient`, h_i and H are rescaled by lr_t / lr_i, which only matters if the learning rate changes.
+
+`beta: auto` estimates the beta that minimizes the variance:
+
+    beta* = sum_i q_i <delta_i, h_i> / sum_i q_i ||h_i||^2,      q_i = a_i^2 (1 - p_i) / p_i
+
+In each round, the participants' terms times 1/p_i give unbiased estimates of both sums. The estimates enter moving
+averages with weight 0.2, and beta is the ratio of the averages, clipped to [0, `beta_max`]. Only earlier rounds count,
+so beta does not depend on the current participants. Beta starts at 1/2. It keeps its value while all memories are zero
+or all p_i are 1. The formula assumes independent participation (`bernoulli`, `full`, or groups of these) with known
+p_i. With any other process, or with estimated or different listed p_i, it is a heuristic, and the summary and the
+metric `beta_heuristic` say so. The metric `beta` reports the value. For a process that is not independent, list the
+p_i.
+
+State: H, float64, O(d), plus O(N) counters with `probabilities: estimated`. The hosts store the memories h_i (N x d).
+Empty round: `on_empty: apply` moves the model by beta H, as the formula says. `skip` changes neither the model nor H,
+which biases the update by -beta P(empty) H.
+
+Departures from the paper: the a_i can be proportional to the number of examples, and the p_i can be listed or
+estimated. To match the authors' code, set `probabilities: estimated`, `weights: examples`, `on_empty: skip` and
+`server_weight_decay: 5e-4`.
 """
 
 from __future__ import annotations
@@ -55,12 +63,12 @@ from fedsim.strategies import inverse
 from fedsim.strategies.inverse import Inverse, Probabilities
 
 START, NEW = 0.5, 0.2
-"""Where `beta: auto` begins, and the share of the newest round in its running means."""
+"""The initial value of `beta: auto`, and the weight of the newest round in its moving averages."""
 
 
 @dataclass(frozen=True)
 class AutoBeta:
-    """The running means of both sums, the beta that they give, and whether its formula holds in this run."""
+    """The moving averages of both sums, the resulting beta, and whether its formula is valid for this run."""
 
     product: float
     square: float
@@ -68,16 +76,16 @@ class AutoBeta:
     exact: bool
 
     def after(self, product: float, square: float, largest: float) -> AutoBeta:
-        """Return the same after a round with these sums."""
+        """Return the state after a round with these sums."""
         product = (1 - NEW) * self.product + NEW * product
         square = (1 - NEW) * self.square + NEW * square
-        beta = min(max(product / square, 0.0), largest) if square > 0 else self.beta  # no memory yet: stay
+        beta = min(max(product / square, 0.0), largest) if square > 0 else self.beta  # 0 until memories exist
         return AutoBeta(product, square, beta, self.exact)
 
 
 @dataclass(frozen=True)
 class StaleState:
-    """H = sum_i a_i h_i (d,), where 1/p_i comes from, and what `beta: auto` has seen."""
+    """H = sum_i a_i h_i (d,), the source of 1/p_i, and the state of `beta: auto`."""
 
     mean: Vector
     inverse: Inverse
@@ -86,7 +94,7 @@ class StaleState:
 
 @dataclass(frozen=True, kw_only=True)
 class FedStale(Rule):
-    """Correct fresh deltas by a share beta of the remembered ones (Rodio & Neglia 2024).
+    """FedStale: combine fresh and stale client updates, with weight beta on the stale ones (Rodio & Neglia 2024).
 
     >>> rule = FedStale(beta=0.5)
     >>> population = Population(np.ones(2, np.int64), np.array([0.5, 0.5]), np.array([0.5, 1.0]))
@@ -105,33 +113,33 @@ class FedStale(Rule):
 
     name: Literal["fedstale"] = "fedstale"
     beta: Annotated[float, Ge(0)] | Literal["auto"] = 0.5
-    """Share of the memory that is subtracted from each fresh delta and added back as beta H; above 1 is allowed."""
+    """The weight of stale updates: beta h_i is subtracted from each fresh update, and beta H is added. May exceed 1."""
     beta_max: Annotated[float, Gt(0)] | None = field(default=None, metadata=LATER)
-    """The most that `beta: auto` becomes; null means 1, and more is allowed."""
+    """The upper limit for `beta: auto`; null means 1. May exceed 1."""
     probabilities: Probabilities = "known"
-    """Where p_i comes from."""
+    """The source of the participation probabilities p_i."""
     on_empty: Literal["apply", "skip"] = "apply"
-    """What an empty cohort does: move by beta H, or nothing."""
+    """In a round without participants, move the model by beta H or skip the round."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """A beta that is given has no bound."""
+        """Reject `beta_max` together with a fixed beta."""
         if self.beta_max is not None and self.beta != "auto":
-            yield "beta_max", f"is for `beta: auto`; beta is {self.beta:g}"
+            yield "beta_max", f"only applies to `beta: auto`, but beta is {self.beta:g}; remove it"
 
     def needs_coins(self) -> str | None:
-        """The formula of `beta: auto` is that of independent coins; whoever lists p_i takes it as a heuristic."""
+        """Return "beta" if `beta: auto` needs independent participation. Listing the p_i accepts it as a heuristic."""
         return "beta" if self.beta == "auto" and not isinstance(self.probabilities, tuple) else None
 
     def unbiased(self) -> bool:
-        """Where nobody's round moves the model too, at every beta."""
+        """Return True for a fixed beta with known p_i, if empty rounds also move the model."""
         return self.needs_probabilities() and self.on_empty == "apply" and self.beta != "auto"
 
     def needs_probabilities(self) -> bool:
-        """`known` p_i must come from the participation process."""
+        """Return True if the p_i must come from the participation process."""
         return self.probabilities == "known"
 
     def start(self, params: Parameters, population: Population) -> StaleState:
-        """Start with an empty memory."""
+        """Start with H = 0."""
         known = inverse.begin(self.probabilities, population)
         auto = AutoBeta(0.0, 0.0, self._at_most(START), known.exact(population)) if self.beta == "auto" else None
         return StaleState(np.zeros(len(params)), known, auto)
@@ -143,12 +151,13 @@ class FedStale(Rule):
         return state.auto.beta if self.beta == "auto" and state.auto is not None else float(self.beta)
 
     def ask(self, state: StaleState, cohort: Cohort) -> dict[str, Asked]:
-        """Ask for the corrected update, for what the memory mean gains, and for what `auto` learns from."""
+        """Request the corrected update, the change of H, and the two sums that `beta: auto` needs."""
         weights, factors = (v[cohort.clients] for v in (state.inverse.population.weights, state.inverse.factors()))
         scaled = weights * factors  # a_i / p_i
         asked: dict[str, Asked] = {
             "update": LinearSum(scaled, -self._beta(state) * scaled),
-            "innovation": LinearSum(weights, -weights, stored=True),  # stored: H must add up memories as they are kept
+            # H must sum the memories as stored, after rounding
+            "innovation": LinearSum(weights, -weights, stored=True),
         }
         if self.beta == "auto":
             each = scaled * weights * (factors - 1)  # q_i / p_i
@@ -156,11 +165,11 @@ class FedStale(Rule):
         return asked
 
     def step(self, state: StaleState, cohort: Cohort, sums: Sums) -> tuple[StaleState, Vector | None]:
-        """Use the old H, then let it take in the innovation."""
+        """Compute the update with the old H, then add the change to H."""
         after = state.inverse.after(cohort)
         if len(cohort) == 0 and self.on_empty == "skip":
             return replace(state, inverse=after), None
-        # beta and H as `ask` used them, both of before the round
+        # Beta and H are from before the round, as in `ask`.
         update = sums["update"] + self._beta(state) * state.mean
         auto = state.auto
         if auto is not None:
@@ -172,7 +181,7 @@ class FedStale(Rule):
         return state.mean
 
     def diagnostics(self, state: StaleState, cohort: Cohort) -> Diagnostics:
-        """Tell the estimate of 1/p_i, where there is one, and the beta of the round where it sets itself."""
+        """Report the estimate of 1/p_i if there is one, and the round's beta under `beta: auto`."""
         told = state.inverse.diagnostics(cohort)
         if state.auto is None:
             return told

@@ -1,20 +1,24 @@
-r"""FedVARP: the mean memory stands in for the absent, the present correct it.
+"""FedVARP: reduce the variance of partial participation by using stored updates for absent clients.
 
 Jhunjhunwala et al., "FedVARP: tackling the variance due to partial client participation in federated learning", UAI
-2022, arXiv 2207.14130, Algorithm 2. Two forms are in use; `normalise` names the one you run:
+2022, arXiv 2207.14130, Algorithm 2. The literature uses two forms, and `normalise` selects one:
 
     participants          v = H + (1/|S|) sum_S (delta_i - h_i),  then H <- H + (1/N) sum_S (delta_i - h_i)
-                          the paper's: H = (1/N) sum_i h_i, |S| fixed and uniform without replacement
+                          the paper's form: H = (1/N) sum_i h_i, with S a uniform sample of fixed size
     inverse_probability   v = sum_S (a_i/p_i)(delta_i - h_i) + H,  H = sum_i a_i h_i;  this is FedStale(beta=1)
 
-and in both h_i <- delta_i on S afterwards. They agree when a_i = 1/N and p_i = |S|/N. Dividing by a *realised random*
-|S| under unequal p_i is biased: results must name the form.
+Both forms then set h_i <- delta_i on S. They agree if a_i = 1/N and p_i = |S|/N. With unequal p_i, dividing by a random
+|S| is biased, so state the form when you report results.
 
-State: H, float64, O(d); the memories h_i, N x d, live with the clients' hosts. Empty cohort: `apply` moves by H,
-`skip` moves nothing and remembers nothing. The paper remembers delta_i / (lr tau), and so, but for the number of steps
-tau, does `memory: {of: gradient}`, the default: under a changing rate h_i is used as h_i lr_t / lr_i, and so is H; with
-`update` h_i is the delta as it was sent. Departures from the paper: the cohort need not be of fixed size, and clients
-may do unequal numbers of steps, which are not divided by.
+The paper stores delta_i / (lr tau), where tau is the number of local steps. The default, `memory: {of: gradient}`, does
+the same apart from tau: if the learning rate changes, h_i and H are rescaled by lr_t / lr_i. With `memory: {of:
+update}`, h_i is the update as it was sent.
+
+State: H, float64, O(d). The hosts store the memories h_i (N x d). Empty round: `on_empty: apply` moves the model by H.
+`skip` changes neither the model nor H.
+
+Departures from the paper: the cohort size can vary. Clients can take different numbers of steps, and their updates are
+not divided by these numbers.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from fedsim.strategies.inverse import Inverse, Probabilities, uniform_only
 
 @dataclass(frozen=True, kw_only=True)
 class FedVARP(Rule):
-    """The mean memory stands in for the absent, the present correct it (Jhunjhunwala et al. 2022).
+    """FedVARP: use stored updates in place of absent clients to reduce variance (Jhunjhunwala et al. 2022).
 
     >>> rule = FedVARP()
     >>> state = rule.start(np.zeros(1, np.float32), Population(np.ones(4, np.int64), np.full(4, 0.25)))
@@ -48,14 +52,14 @@ class FedVARP(Rule):
 
     name: Literal["fedvarp"] = "fedvarp"
     normalise: Literal["participants", "inverse_probability"] = "participants"
-    """The paper's form over |S|, or the unbiased form over p_i."""
+    """Divide by the number of participants as in the paper, or scale by 1/p_i, which is unbiased."""
     probabilities: Probabilities = "known"
-    """Where p_i comes from, for `normalise: inverse_probability`."""
+    """The source of p_i for `normalise: inverse_probability`."""
     on_empty: Literal["apply", "skip"] = "apply"
-    """What an empty cohort does: move by H, or nothing."""
+    """In a round without participants, move the model by H or skip the round."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """The paper's form is uniform by definition."""
+        """Reject non-uniform client weights in the paper's form."""
         if self.normalise == "participants":
             yield from uniform_only(self.weights, "fedvarp with normalise: participants")
 
@@ -66,33 +70,33 @@ class FedVARP(Rule):
         return FedStale(beta=1.0, probabilities=self.probabilities, on_empty=self.on_empty)
 
     def unbiased(self) -> bool:
-        """Only the inverse-probability form with `known` p_i is, and moves in empty rounds too."""
+        """Return True for `inverse_probability` with known p_i, if empty rounds also move the model."""
         return self._unbiased is not None and self._unbiased.unbiased()
 
     def needs_probabilities(self) -> bool:
-        """Only the inverse-probability form with `known` p_i does."""
+        """Return True for `inverse_probability` with known p_i."""
         return self._unbiased is not None and self._unbiased.needs_probabilities()
 
     def start(self, params: Parameters, population: Population) -> StaleState:
-        """Start with an empty memory."""
+        """Start with H = 0."""
         if self._unbiased is not None:
             return self._unbiased.start(params, population)
         return StaleState(np.zeros(len(params)), Inverse(population))
 
     def ask(self, state: StaleState, cohort: Cohort) -> Mapping[str, Asked]:
-        """Ask for sum_S (delta_i - h_i): as it is for the update, as it will be stored for H."""
+        """Request sum_S (delta_i - h_i) twice: exactly for the update, and rounded like the memories for H."""
         if self._unbiased is not None:
             return self._unbiased.ask(state, cohort)
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
 
     def step(self, state: StaleState, cohort: Cohort, sums: Sums) -> tuple[StaleState, Vector | None]:
-        """Divide by the realised |S|, then let H take in 1/N of the innovation."""
+        """Divide by |S| for the update, then add 1/N of the change in the memories to H."""
         if self._unbiased is not None:
             return self._unbiased.step(state, cohort, sums)
         if len(cohort) == 0:
-            return state, state.mean if self.on_empty == "apply" else None  # 0 / |S| has no value
-        # N, not |S|: a mean over all memories
+            return state, state.mean if self.on_empty == "apply" else None  # avoids dividing by |S| = 0
+        # Divide by N, not |S|, because H is the mean of all memories.
         mean = state.mean + sums["innovation"] / state.inverse.population.num_clients
         return replace(state, mean=mean), sums["update"] / len(cohort) + state.mean
 
@@ -101,5 +105,5 @@ class FedVARP(Rule):
         return state.mean
 
     def diagnostics(self, state: StaleState, cohort: Cohort) -> Diagnostics:
-        """Tell the estimate of 1/p_i, where there is one."""
+        """Report the estimate of 1/p_i, if there is one."""
         return state.inverse.diagnostics(cohort)

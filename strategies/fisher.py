@@ -1,24 +1,31 @@
-r"""Fisher-weighted averaging: each coordinate of a client's model counts by how sure the client is of it.
+"""Fisher-weighted averaging: weight each coordinate of a client's model by its Fisher information.
 
-Matena & Raffel, "Merging models with Fisher-weighted averaging", NeurIPS 2022, arXiv 2111.09832, eq. 4 with diagonal
-Fisher information, coordinate by coordinate, theta_i = x + delta_i being what a client's training came to:
+Matena and Raffel, "Merging models with Fisher-weighted averaging", NeurIPS 2022, arXiv 2111.09832, eq. 4, with diagonal
+Fisher information. Let theta_i = x + delta_i be the trained model of client i. For each coordinate j:
 
     theta_j = sum_S a_i F_ij theta_ij / sum_S a_i F_ij,    F_i = mean over u of E_{y ~ p(.|u, theta_i)} (grad log p)^2
 
-so that with v = theta - x
+With v = theta - x, the update is
 
     v_j = sum_S a_i F_ij delta_ij / sum_S a_i F_ij
 
-over examples u of the client one by one, with the label y drawn from its *model*: exactly, as an expectation over all
-classes. For numbers log p is that of a normal distribution around the output, whose width cancels. On quadratics F_i is
-the curvature. Where sum_S a_i F_ij is 0 the coordinate is that of FedAvg, sum_S a_i delta_ij / sum_S a_i.
+The mean is over the client's individual examples u. The label y follows the model's own prediction, and the expectation
+over all classes is exact. For regression, p is a normal distribution around the output, and its variance cancels. On
+quadratics, F_i is the curvature. If sum_S a_i F_ij is 0, coordinate j falls back to FedAvg, sum_S a_i delta_ij / sum_S
+a_i.
 
-One round of long training is the paper's merge of models; more rounds go on from what was merged. Clients send F_i and
-F_i delta_i beside delta_i: three times as much, and a pass over their examples for each class.
+One round with long local training is the paper's model merging. Further rounds continue from the merged model. Clients
+send F_i and F_i delta_i in addition to delta_i, which triples the upload, and make one extra pass over their examples
+per class. The loss must be `cross_entropy`, `bce` or `mse`. `client.app` and the probe are not supported.
 
-State: nothing. Empty cohort: nothing arrives, nothing moves. Departures from the paper: sums are of F delta, not of
-F theta, which loses no digits to x (the vector is called `fisher x local` all the same); information below 1e-30, where
-float32 ends, counts as none.
+State: none. Empty round: the model does not change.
+
+Departures from the paper: fedsim sums F delta rather than F theta, which avoids cancellation against x (the vector is
+still named `fisher x local`). Fisher values below 1e-30, near the limit of float32, count as 0.
+
+Departures from the authors' code (mmatena/model_merging, 46802f9): by default, that code divides each model's Fisher
+information by its L2 norm, and raises the first model's values to at least 1e-6. fedsim does neither, so a client with
+larger Fisher values has more weight overall.
 """
 
 from __future__ import annotations
@@ -37,7 +44,7 @@ LEAST = 1e-30
 
 @dataclass(frozen=True, kw_only=True)
 class Fisher(Rule):
-    """Average models by their diagonal Fisher information (Matena & Raffel 2022).
+    """Average models coordinate by coordinate, weighted by their Fisher information (Matena & Raffel 2022).
 
     >>> rule, cohort = Fisher(), Cohort(1, np.array([0, 1]))
     >>> state = rule.start(np.zeros(2, np.float32), Population(np.ones(2, np.int64), np.array([0.5, 0.5])))
@@ -52,17 +59,17 @@ class Fisher(Rule):
     name: Literal["fisher"] = "fisher"
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Send F and F delta."""
-        assert trained.fisher is not None, "the half asks to be informed"
+        """Return F and F delta for the client to send."""
+        assert trained.fisher is not None, "`informed` makes clients compute the Fisher information"
         fisher = np.where(trained.fisher < LEAST, 0.0, trained.fisher).astype(trained.fisher.dtype)
         return {"fisher": fisher, "fisher x local": fisher * trained.delta}
 
     def start(self, params: Parameters, population: Population) -> Population:
-        """Return the population; nothing else is remembered."""
+        """Return the population, which is the whole state."""
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for sum a_i delta_i, sum a_i F_i and sum a_i F_i delta_i."""
+        """Request sum_S a_i delta_i, sum_S a_i F_i and sum_S a_i F_i delta_i."""
         weights = state.weights[cohort.clients]
         return {
             "update": LinearSum(weights),
@@ -76,6 +83,6 @@ class Fisher(Rule):
             return state, None
         mean, fisher = sums["update"] / state.weights[cohort.clients].sum(), sums["fisher"]
         known = fisher > 0
-        # `where` computes both branches, so that nothing may be divided by 0
+        # `where` evaluates both branches, so the divisor must never be 0.
         update: Vector = np.where(known, sums["moved"] / np.where(known, fisher, 1.0), mean)
         return state, update

@@ -1,19 +1,24 @@
-r"""Gossip: no server model; clients average with their neighbours, and may give each layer its variance back.
+"""Gossip: decentralized training, in which clients average their models with their neighbors, without a server.
 
-Tian, Al-Ars, Kitsak, Hofstee, "Vanishing variance problem in fully decentralized neural-network systems", arXiv
-2404.04616 (the authors' simulators are the reference for what the abstract leaves open). In a round every present
-client trains its own model x_i and then merges, with the mixing weights m_ij of the graph as it was realised:
+Tian, Al-Ars, Kitsak and Hofstee, "Vanishing variance problem in fully decentralized neural-network systems", arXiv
+2404.04616. The authors' simulators are the reference for details that the abstract leaves open. In each round, every
+available client trains its own model x_i and then merges, using the mixing weights m_ij of that round's graph:
 
-    xbar = sum_j m_ij x_j, over itself too                   correction: none
+    xbar = sum_j m_ij x_j, including j = i                   correction: none
     (xbar - mean(xbar)) sqrt(s2 / var(xbar)) + mean(xbar)    correction: variance, for each tensor separately
-    with s2 = sum_j m_ij var(x_j)                            target: all; or over the neighbours, or var(x_i) alone
+    with s2 = sum_j m_ij var(x_j)                            target: all; or over the neighbors, or var(x_i) alone
 
-Averaging N uncorrelated models divides their variance by N, which undoes the initialisation of deep networks; the
-factor fades to 1 as models align, so there is no switch and no schedule. State: messages under way and clocks,
-O(edges); models, momentum and inboxes live with the clients. An absent client neither trains nor merges; a client that
-hears nobody keeps its model. Absences and dropped edges leave a smaller graph, whose weights are formed anew: on
-undirected graphs Metropolis-Hastings stays doubly stochastic. Departures from the paper: mixing law, target and
-tensors are options.
+The mean and variance are over a tensor's entries. Averaging N uncorrelated models divides that variance by N, which
+destroys the initialization of a deep network. The variance correction restores it. Its factor tends to 1 as the models
+align, so it needs no schedule.
+
+An absent client neither trains nor merges. A client that receives no model keeps its own. Absent clients and dropped
+edges leave a smaller graph, whose weights are recomputed. On undirected graphs, Metropolis-Hastings weights stay doubly
+stochastic.
+
+State: messages in flight and the clients' clocks, O(edges). The clients hold their models, momentum and inboxes.
+
+Departures from the paper: the mixing weights, the variance target and the corrected tensors are options.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ PRESETS: Mapping[str, Mapping[str, Any]] = {
 
 @dataclass(frozen=True)
 class GossipState:
-    """What the coordinator keeps between rounds: messages that nobody has merged yet, and the clients' clocks."""
+    """The coordinator's state between rounds: messages that are not merged yet, and the clients' clocks."""
 
     mail: Mail
     clocks: Clocks
@@ -52,13 +57,14 @@ class GossipState:
 
 @dataclass(frozen=True)
 class Exchange:
-    """What goes from client to client in a round.
+    """The messages that clients exchange in one round.
 
     Attributes
     ----------
-    rows : who merges what.
-    kept : messages of this round that wait beyond it: their models must be kept by the receivers.
-    attempted, dropped, delivered, in_flight : messages; attempted + in flight before = the other three together.
+    rows : the models that each client merges, with their weights.
+    kept : this round's messages that are merged in a later round. The receivers must store their models.
+    attempted, dropped, delivered, in_flight : message counts. Attempted plus previously in flight equals the sum of the
+        other three.
     """
 
     rows: Rows
@@ -71,7 +77,7 @@ class Exchange:
 
 @dataclass(frozen=True, kw_only=True)
 class Gossip(Written, PeerRule):
-    """Average with neighbours, without a server; variance-corrected on request (Tian et al. 2024).
+    """Gossip: average models with neighbors, without a server, with optional variance correction (Tian et al. 2024).
 
     >>> rule = Gossip(preset="tian2024")
     >>> rule.correction, rule.self_weight, rule.target
@@ -85,42 +91,44 @@ class Gossip(Written, PeerRule):
 
     name: Literal["gossip"] = "gossip"
     preset: Literal["plain", "corrected", "tian2024"] | None = None
-    """A named choice of correction, self_weight and target; an option that is written beside it wins."""
+    """A named combination of correction, self_weight and target. Options that you set explicitly override it."""
     topology: AnyTopology = field(default_factory=Ring)
-    """Who is whose neighbour."""
+    """The communication graph."""
     mixing: Law = "metropolis"
-    """Mixing weights: Metropolis-Hastings, or 1/(neighbours + 1) for each neighbour and self."""
+    """Mixing weights: Metropolis-Hastings, or 1/(neighbors + 1) for the client and for each neighbor."""
     self_weight: Annotated[float, Ge(0), Le(1)] | None = None
-    """Weight on the own model, the neighbours sharing the rest equally; null keeps what `mixing` says."""
+    """The weight of a client's own model; the neighbors share the rest equally. null uses the weights of `mixing`."""
     correction: Literal["none", "variance"] = "none"
-    """Whether each tensor gets back the variance that averaging took."""
+    """Whether to restore the variance that averaging removes from each tensor."""
     target: Target = "all"
-    """Whose variances are restored: the mean over all with their weights, over the neighbours, or the own."""
+    """The variance to restore: the weighted mean over all merged models, over the neighbors only, or the client's own.
+    """
     tensors: Literal["weights", "all"] = "weights"
-    """What is corrected and measured: tensors of two dimensions and more, or all; others are averaged plainly."""
+    """The tensors to correct and measure: those with two or more dimensions, or all. The rest are only averaged."""
     initialisation: Literal["independent", "common"] = "independent"
-    """Each client starts from a draw of its own, or all from the same."""
+    """Whether each client has its own random initialization or all share one."""
     edge_drop_fraction: Annotated[float, Ge(0), Le(1)] = 0.0
-    """Chance that an edge is down in a round, in both directions."""
+    """The probability that an edge is down in a round, in both directions."""
     allow_disconnected: bool = False
-    """Whether the graph may fall into parts that never hear each other."""
+    """Whether to accept a disconnected graph."""
     asynchronous: Asynchronous | None = None
-    """Clocks, delays, loss and buffers; null means synchronous rounds."""
+    """Training intervals, message delays, message loss and buffers; null means synchronous rounds."""
     evaluate_nodes: Annotated[int, Ge(1)] | None = None
-    """Evaluate the own models of so many clients only, drawn anew each time; null means of all."""
+    """Evaluate the models of only this many clients, sampled for each evaluation; null evaluates all."""
     spectral_window: Annotated[int, Ge(1)] = 10
-    """Rounds over which the realised spectral gap is formed."""
+    """The number of rounds over which the spectral gap is measured."""
     track_variance: bool = True
-    """Whether variances and factors are measured in every round; `correction: variance` needs most of it anyway."""
+    """Whether to measure variances and correction factors in every round. With `correction: variance` it costs little.
+    """
 
     def __post_init__(self) -> None:
         for key, value in self.preset_values.items():
-            if not self.wrote(key):  # a default that is written out counts as written, and wins over the preset
+            if not self.wrote(key):  # an explicit value overrides the preset, even if it equals the default
                 object.__setattr__(self, key, value)
 
     @property
     def preset_values(self) -> Mapping[str, Any]:
-        """What the preset chooses for keys that are not written."""
+        """The preset's values, which apply to the keys that the user did not set."""
         return PRESETS.get(self.preset or "", {})
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
@@ -134,11 +142,11 @@ class Gossip(Written, PeerRule):
                 yield "topology", str(error).removeprefix("strategy.topology: ")
 
     def graph(self, world: World, round: int) -> Graph:
-        """Return the graph of a round before absences; refuses one that falls apart."""
+        """Return a round's graph, including absent clients. Raise ScenarioError if it is disconnected."""
         try:
             return self.topology.graph(world, round, allow_disconnected=self.allow_disconnected)
         except ScenarioError as error:
-            raise ScenarioError(f"strategy.topology: {error}, or say `allow_disconnected: true`") from error
+            raise ScenarioError(f"strategy.topology: {error}, or set `allow_disconnected: true`") from error
 
     def start(self, world: World) -> GossipState:
         """Return the state before round 1."""
@@ -148,7 +156,7 @@ class Gossip(Written, PeerRule):
         return GossipState(Mail.empty(), clocks)
 
     def turns(self, state: GossipState, world: World, round: int, present: Ids) -> tuple[GossipState, Ids]:
-        """Return who trains among those present."""
+        """Return the next state, and the available clients that train in this round."""
         if self.asynchronous is None:
             return state, present
         clocks, due = self.asynchronous.advance(world.seed, state.clocks, round)
@@ -157,12 +165,12 @@ class Gossip(Written, PeerRule):
     def exchange(
         self, state: GossipState, world: World, round: int, present: Ids, trained: Ids
     ) -> tuple[GossipState, Exchange]:
-        """Return who merges what: of those present, from the models of those who trained or that wait."""
+        """Return the next state, and which new or buffered models each available client merges."""
         graph = self.graph(world, round)
         sending = np.isin(graph.senders, trained)
         if self.asynchronous is None:
-            sending &= np.isin(graph.receivers, trained)  # in step, who did not train merges nothing either
-        # degrees are of who really sends, which keeps Metropolis-Hastings doubly stochastic
+            sending &= np.isin(graph.receivers, trained)  # in synchronous rounds, only clients that trained merge
+        # Degrees count only the actual senders, which keeps Metropolis-Hastings doubly stochastic.
         graph = graph.where(sending)
         attempted = len(graph.senders)
         graph = graph.where(~self._down(graph, world.seed, round))
@@ -182,7 +190,7 @@ class Gossip(Written, PeerRule):
             target=self.target,
         )
         after = mail.at(np.flatnonzero(~merging))
-        before = np.count_nonzero(state.mail.arrival >= round)  # still under way when the round began
+        before = np.count_nonzero(state.mail.arrival >= round)  # in flight at the start of the round
         exchange = Exchange(
             rows=rows,
             kept=after.at(np.flatnonzero(after.sent == round)),
@@ -196,10 +204,10 @@ class Gossip(Written, PeerRule):
         return replace(state, mail=after), exchange
 
     def _down(self, graph: Graph, seed: int, round: int) -> npt.NDArray[np.bool_]:
-        """Return which arcs (E,) belong to edges that are down."""
+        """Return a mask (E,) of the arcs whose edge is down."""
         if self.edge_drop_fraction == 0:
             return np.zeros(len(graph.senders), bool)
-        # both arcs of an edge draw the same number
+        # Both arcs of an edge get the same random number.
         one, other = np.minimum(graph.senders, graph.receivers), np.maximum(graph.senders, graph.receivers)
         return rng.uniforms(rng.digest(seed, "gossip.edges", round), one, other) < self.edge_drop_fraction
 
@@ -211,14 +219,14 @@ class Gossip(Written, PeerRule):
         if self.asynchronous is not None:
             arrival = arrival + self.asynchronous.delay.draw(seed, round, senders, receivers)
             lost = rng.uniforms(rng.digest(seed, "gossip.loss", round), senders, receivers) < self.asynchronous.loss
-        # out-degrees travel along: when a message is merged, the graph may be another
+        # Each message carries its sender's out-degree, because the graph can change before the message is merged.
         posted = Mail(senders, receivers, np.full(len(senders), round, np.int64), arrival, graph.out_degrees[senders])
         return posted.at(np.flatnonzero(~lost))
 
     def _ready(
         self, mail: Mail, arrived: npt.NDArray[np.bool_], num_clients: int, present: Ids
     ) -> npt.NDArray[np.bool_]:
-        """Return which messages (K,) are for clients that are there and have enough of them."""
+        """Return a mask (K,) of the messages whose receiver is available and has a full buffer."""
         here = np.zeros(num_clients, bool)
         here[present] = True
         if self.asynchronous is not None:

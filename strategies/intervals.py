@@ -1,10 +1,14 @@
-"""How often does a client come? The participation-interval estimate of 1/p_i, O(1) per client.
+"""Estimate 1/p_i from the intervals between a client's participations, with O(1) state per client.
 
-Wang & Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024,
-arXiv 2306.03401, Algorithm 2. Per client: closed intervals M, open length s, weight w (the mean closed interval,
-an estimate of 1/p_i that starts at 1). Round t, in this order: *use* w; s += 1; if the client took part or s = K:
-w <- s if M = 0 else (M w + s)/(M + 1); M += 1; s <- 0. So the initial 1 is replaced, not averaged in, and the first
-interval counts from the first round inclusive. Absent clients and empty rounds advance too.
+Wang and Ji, "A lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024,
+arXiv 2306.03401, Algorithm 2. Each client has a number of closed intervals M, an open interval length s, and a weight
+w. The weight is the mean length of the closed intervals, and starts at 1. Each round does the following, in order:
+
+    use w;   s <- s + 1
+    if the client participated or s = K:   w <- (M w + s) / (M + 1);   M <- M + 1;   s <- 0
+
+The first interval includes round 1, and replaces the initial weight instead of being averaged with it. Intervals also
+advance for absent clients and in empty rounds.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from fedsim.core.contracts import CUTOFF, WEIGHT, Cohort, Diagnostics, Ids, Vect
 
 @dataclass(frozen=True)
 class Intervals:
-    """The estimator of all clients: closed intervals M, open lengths s, weights w, each (N,)."""
+    """The estimator's state: the number of closed intervals M, the open lengths s and the weights w, each (N,)."""
 
     closed: npt.NDArray[np.int64]
     open: npt.NDArray[np.int64]
@@ -32,7 +36,7 @@ def start(num_clients: int) -> Intervals:
 
 
 def advance(intervals: Intervals, clients: Ids, cutoff: int | None) -> Intervals:
-    """Return the estimator after a round in which `clients` took part; `cutoff` is K, None for no cutoff.
+    """Return the estimator after a round in which `clients` participated. `cutoff` is K, or None for no cutoff.
 
     >>> state = start(1)
     >>> for took_part in (0, 1, 0, 0):
@@ -46,13 +50,13 @@ def advance(intervals: Intervals, clients: Ids, cutoff: int | None) -> Intervals
     if cutoff is not None:
         closes |= length == cutoff
     done = intervals.closed  # M
-    # done = 0: the first interval replaces the initial 1
+    # With M = 0, the first interval replaces the initial weight.
     weight = np.where(closes, (done * intervals.weight + length) / (done + 1), intervals.weight)
     return Intervals(done + closes, np.where(closes, 0, length), weight)
 
 
 def diagnostics(used: Intervals, cohort: Cohort, cutoff: int | None) -> Diagnostics:
-    """Tell the weights that a round uses, and whose open interval it closes without the client having come."""
+    """Report the weights that a round uses, and the absent clients whose interval is cut off in that round."""
     if cutoff is None:
         return Diagnostics({}, {WEIGHT: used.weight, CUTOFF: np.zeros(len(used.open), bool)})
     capped = used.open + 1 == cutoff

@@ -1,4 +1,4 @@
-"""The factor 1/p_i of the unbiased forms: from known, listed or estimated probabilities."""
+"""The factors 1/p_i of the unbiased strategies, from known, listed or estimated participation probabilities."""
 
 from __future__ import annotations
 
@@ -16,41 +16,42 @@ from fedsim.strategies.intervals import Intervals
 
 Probability = Annotated[float, Gt(0), Le(1)]
 Probabilities = Literal["known", "estimated"] | tuple[Probability, ...]
-"""`known`: the participation process's own p_i; `estimated`: the running interval estimate; or a list of N."""
+"""`known` takes the p_i from the participation process, `estimated` uses participation intervals, or list N values."""
 
 
 @dataclass(frozen=True)
 class Inverse:
-    """1/p_i for all clients, and the estimator behind it when p_i is estimated (None otherwise)."""
+    """The source of 1/p_i for all clients. `estimator` is None unless the p_i are estimated."""
 
     population: Population
     estimator: Intervals | None = None
 
     def factors(self) -> Vector:
-        """Return 1/p_i (N,) as this round uses it: the estimate is used before it is updated."""
+        """Return 1/p_i (N,) for this round. An estimate only includes earlier rounds."""
         if self.estimator is not None:
             return self.estimator.weight
         if self.population.probabilities is None:
             raise ScenarioError(
-                "strategy.probabilities: 'known' needs a process that knows its own p_i; give a list or 'estimated'"
+                "strategy.probabilities: 'known' needs a participation process with known p_i; "
+                "list the probabilities or use 'estimated'"
             )
         return 1.0 / self.population.probabilities
 
     def exact(self, population: Population) -> bool:
-        """Return whether clients come independently, each with the p_i that is used here."""
+        """Return whether clients participate independently, with the same p_i that this object uses."""
         known = self.population.probabilities
         if self.estimator is not None or not population.coins or population.probabilities is None or known is None:
             return False
         return np.array_equal(known, population.probabilities)
 
     def after(self, cohort: Cohort) -> Inverse:
-        """Return the same after one more round; empty and skipped rounds count too."""
+        """Return the state after one more round. Empty and skipped rounds count too."""
         if self.estimator is None:
             return self
         return Inverse(self.population, intervals.advance(self.estimator, cohort.clients, None))
 
     def diagnostics(self, cohort: Cohort) -> Diagnostics:
-        """Tell the estimate that a round uses, where there is one."""
+        """Report the estimate that a round uses, if there is one."""
         return SILENT if self.estimator is None else intervals.diagnostics(self.estimator, cohort, None)
 
 
@@ -63,11 +64,11 @@ def begin(probabilities: Probabilities, population: Population) -> Inverse:
         if len(listed) != population.num_clients:
             text = f"has {len(listed)} entries for {population.num_clients} clients"
             raise ScenarioError(f"strategy.probabilities: {text}")
-        return Inverse(replace(population, probabilities=listed))  # `exact` compares them with the process's own
+        return Inverse(replace(population, probabilities=listed))  # `exact` compares these with the true p_i
     return Inverse(population)
 
 
 def uniform_only(weights: str, what: str) -> Iterator[tuple[str, str]]:
-    """Yield the problem of a form whose objective is uniform by definition."""
+    """Yield an error for non-uniform weights. `what` names the strategy that requires uniform weights."""
     if weights != "uniform":
-        yield "weights", f"{what} weighs all clients alike by definition: weights must be 'uniform', got '{weights}'"
+        yield "weights", f"{what} weights all clients equally: weights must be 'uniform', got '{weights}'"

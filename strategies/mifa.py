@@ -1,16 +1,22 @@
-r"""MIFA: step by the mean of everybody's latest delta, however old.
+"""MIFA: average every client's most recent update, regardless of its age.
 
-Gu et al., "Fast federated learning in the presence of arbitrary device unavailability", NeurIPS 2021, arXiv
-2106.04159, Algorithm 1:
+Gu et al., "Fast federated learning in the presence of arbitrary device unavailability", NeurIPS 2021, arXiv 2106.04159,
+Algorithm 1:
 
-    h_i <- delta_i on S *first*:  H <- H + sum_S a_i (delta_i - h_i);   then   v = H = sum_i a_i h_i
+    first, on S:  H <- H + sum_S a_i (delta_i - h_i),  h_i <- delta_i;   then   v = H = sum_i a_i h_i
 
-Biased given S, and needs no p_i. State: H, float64, O(d), and who has been seen, O(N); the memories h_i, N x d, live
-with the clients' hosts. `init: zero` starts from empty memories; `init: wait` does not move the model until every
-client has been seen once (the paper's assumption). Empty cohort: `apply` moves by H, `skip` does not move.
-The paper remembers delta_i / lr, and so does `memory: {of: gradient}`, the default: under a changing rate h_i is used
-as h_i lr_t / lr_i, and so is H; K_i stays in it. With `update` h_i is the delta as it was sent. Departures from the
-paper: weights a_i may follow examples, clients may do unequal numbers of steps.
+The update is biased given S, and the rule needs no p_i. `init: zero` starts from zero memories. `init: wait` keeps the
+model fixed until every client has participated once, which the paper assumes.
+
+The paper stores delta_i / lr, and so does the default, `memory: {of: gradient}`: if the learning rate changes, h_i and
+H are rescaled by lr_t / lr_i. They are not divided by the number of local steps. With `memory: {of: update}`, h_i is
+the update as it was sent.
+
+State: H, float64, O(d), and which clients have participated, O(N). The hosts store the memories h_i (N x d). Empty
+round: `on_empty: apply` moves the model by H, and `skip` leaves it unchanged.
+
+Departures from the paper: the a_i can be proportional to the number of examples, and clients can take different numbers
+of steps.
 """
 
 from __future__ import annotations
@@ -26,7 +32,7 @@ from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rul
 
 @dataclass(frozen=True)
 class MifaState:
-    """H = sum_i a_i h_i (d,) and which clients have been seen (N,)."""
+    """H = sum_i a_i h_i (d,), and which clients have participated so far (N,)."""
 
     mean: Vector
     seen: npt.NDArray[np.bool_]
@@ -35,7 +41,7 @@ class MifaState:
 
 @dataclass(frozen=True, kw_only=True)
 class MIFA(Rule):
-    """Step by the mean of everybody's latest delta, however old (Gu et al. 2021).
+    """MIFA: average every client's most recent update, regardless of its age (Gu et al. 2021).
 
     >>> rule = MIFA()
     >>> state = rule.start(np.zeros(1, np.float32), Population(np.ones(2, np.int64), np.array([0.5, 0.5])))
@@ -48,12 +54,12 @@ class MIFA(Rule):
 
     name: Literal["mifa"] = "mifa"
     init: Literal["zero", "wait"] = "zero"
-    """Start from empty memories, or do not move until every client has been seen."""
+    """Start from zero memories, or keep the model fixed until every client has participated."""
     on_empty: Literal["apply", "skip"] = "apply"
-    """What an empty cohort does: move by H, or nothing."""
+    """In a round without participants, move the model by H or skip the round."""
 
     def start(self, params: Parameters, population: Population) -> MifaState:
-        """Start with empty memories."""
+        """Start with H = 0."""
         return MifaState(np.zeros(len(params)), np.zeros(population.num_clients, bool), population)
 
     def _moves(self, seen: npt.NDArray[np.bool_], cohort: Cohort) -> bool:
@@ -67,13 +73,13 @@ class MIFA(Rule):
         return seen
 
     def ask(self, state: MifaState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for what the memory mean gains."""
+        """Request the change of H."""
         weights = state.population.weights[cohort.clients]
-        # stored: H must add up memories as they are kept
+        # H must sum the memories as they are stored, after rounding.
         return {"innovation": LinearSum(weights, -weights, stored=True)}
 
     def step(self, state: MifaState, cohort: Cohort, sums: Sums) -> tuple[MifaState, Vector | None]:
-        """Take in the innovation first, then move by H."""
+        """Add the change to H, and return the new H as the update."""
         mean = state.mean + sums["innovation"]
         seen = self._after(state, cohort)
         return MifaState(mean, seen, state.population), mean if self._moves(seen, cohort) else None

@@ -1,20 +1,22 @@
-r"""MimiC: correct each delta by how far the client's last one was from the update of its round.
+"""MimiC: correct each update by the difference between the server's and the client's update when it last participated.
 
-Sun, Mao & Zhang, "MimiC: combating client dropouts in federated learning by mimicking central updates", IEEE
-Transactions on Mobile Computing 2024, arXiv 2306.12212, Algorithm 1, and the authors' public code. With h_i the delta
-that client i sent last and V_i the update v of that round, both 0 before it first came:
+Sun, Mao and Zhang, "MimiC: combating client dropouts in federated learning by mimicking central updates", IEEE
+Transactions on Mobile Computing 2024, arXiv 2306.12212, Algorithm 1, and the authors' public code. Let h_i be the last
+update of client i, and V_i the server's update v in that round. Both are 0 until the client first participates.
 
     v = (1/|S|) sum_S (delta_i - h_i + V_i);    then, on S only:  h_i <- delta_i,  V_i <- v
 
-V_i - h_i is the paper's correction variable c_i. When the same clients come again, all of S, v is what it was plus the
-mean change of their deltas. The objective is uniform (a_i = 1/N); needs no p_i.
+V_i - h_i is the paper's correction variable c_i. If exactly the same clients participate again, v is the previous v
+plus the mean change of their updates. Client weights are uniform (a_i = 1/N), and the rule needs no p_i. V_i is not a
+linear combination of the current memories, so fedsim reports no effective weights, and the probe uses sampling only. As
+in the authors' code, h_i and V_i are not rescaled when the learning rate changes (`memory: {of: update}`, the default).
 
-State: in which round each client came last, O(N), and the update of every round in which somebody did, O(R d) with R at
-most the longest absence; the memories h_i, N x d, live with the clients' hosts. Empty cohort: nothing arrives, nothing
-moves. V_i is of the past and no combination of memories, so that no effective weights are told, and a probe draws.
-Under a changing rate h_i and V_i are used as they were (`memory: {of: update}`, the default), as in the authors' code.
-Departures from the paper: it lets everybody come in round 1, here a client starts with the correction 0 whenever it
-first comes. The authors' code takes V_i from the model's move, which is v at `server_lr: 1`.
+State: each client's last round, O(N), and the server's update for each of those rounds, O(R d), where R is at most the
+longest absence. The hosts store the memories h_i (N x d). Empty round: the model does not change.
+
+Departures from the paper: the paper has all clients participate in round 1. In fedsim, a client starts with a
+correction of 0 whenever it first participates. The authors' code takes V_i from the change of the model, which equals v
+at `server_lr: 1`.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from fedsim.strategies.inverse import uniform_only
 
 @dataclass(frozen=True)
 class Updates:
-    """The round in which each client came last (N,), 0 for never; rounds (R,) ascending with their updates (R, d)."""
+    """Each client's last round (N,), 0 for never, and the stored rounds (R,), ascending, with their updates (R, d)."""
 
     last: Ids
     rounds: Ids
@@ -41,7 +43,7 @@ class Updates:
 
 @dataclass(frozen=True, kw_only=True)
 class MimiC(Rule):
-    """Correct each delta by how far the client's last one was from the update of its round (Sun et al. 2024).
+    """MimiC: correct each client's update so that it mimics the server's update (Sun et al. 2024).
 
     >>> rule = MimiC()
     >>> state = rule.start(np.zeros(1, np.float32), Population(np.ones(2, np.int64), np.full(2, 0.5)))
@@ -52,7 +54,7 @@ class MimiC(Rule):
 
     remembers: ClassVar[bool] = True
     one_model: ClassVar[str] = (
-        "it remembers how the model moved when a client last came, and another model moved otherwise"
+        "it stores the model's update from each client's last round, which does not apply to another model"
     )
     linear: ClassVar[bool] = False
     memory_of: ClassVar[MemoryOf] = "update"
@@ -60,28 +62,28 @@ class MimiC(Rule):
     name: Literal["mimic"] = "mimic"
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """The paper's mean is uniform."""
+        """Reject non-uniform client weights."""
         yield from uniform_only(self.weights, "mimic")
 
     def start(self, params: Parameters, population: Population) -> Updates:
-        """Start with nobody seen."""
+        """Start with no stored updates."""
         never = np.zeros(population.num_clients, np.int64)
         return Updates(never, np.zeros(0, np.int64), np.zeros((0, len(params))))
 
     def ask(self, state: Updates, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for sum (delta_i - h_i)."""
+        """Request sum_S (delta_i - h_i)."""
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones)}
 
     def step(self, state: Updates, cohort: Cohort, sums: Sums) -> tuple[Updates, Vector | None]:
-        """Add the updates that the cohort's last deltas belong to; forget those that nobody belongs to any more."""
+        """Add each participant's V_i, and discard stored updates that no client refers to any more."""
         if len(cohort) == 0:
             return state, None
-        # (R,) how many of the cohort came last in each kept round; round 0, never, is not among them and adds V_i = 0
+        # (R,) the number of participants whose last round is each stored round. New clients match none, so V_i = 0.
         counts = np.array([np.sum(state.last[cohort.clients] == round) for round in state.rounds], np.float64)
         update = (sums["update"] + counts @ state.updates) / len(cohort)
         last = state.last.copy()
         last[cohort.clients] = cohort.round
-        kept = np.isin(state.rounds, last)  # else every round's update (d,) would be held for ever
+        kept = np.isin(state.rounds, last)  # otherwise the state would grow by (d,) in every round
         rounds = np.append(state.rounds[kept], cohort.round)
         return Updates(last, rounds, np.vstack([state.updates[kept], update])), update

@@ -1,4 +1,4 @@
-"""Strategies that are not ours: a user's own frozen dataclass `Rule`, or a `Gossip` of its own kind."""
+"""Load a custom strategy: a user's frozen dataclass derived from `Rule` or `Gossip`."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from fedsim.plugins.reference import Thing
 from fedsim.strategies.gossip import Gossip
 
 CALLED = {"start": ("params", "population"), "ask": ("state", "cohort"), "step": ("state", "cohort", "sums")}
-"""What the engine calls of a rule, with what."""
+"""The methods that the engine calls on a rule, and their arguments."""
 PEERS = {"start": ("world",), "turns": ("state", "world", "round", "present")}
 FLOWERS = (
-    "is a Flower strategy: those that ship with Flower are `{name: stock, flower: FedAdam}` here, and one of your own "
-    "runs in its app, by `fedsim flower-app PATH --participation ...`"
+    "is a Flower strategy. Select one of Flower's built-in strategies with `{name: stock, flower: FedAdam}`, or run "
+    "your own inside its app with `fedsim flower-app PATH --participation ...`"
 )
 ALWAYS = ("problems", "needs_probabilities", "needs_coins", "diagnostics", "memory_mean")
 
 
 def config(door: Door, thing: Thing) -> type:
-    """Return a user's rule as the config class `strategy: {name: ...}`: the rule itself, called by its reference."""
+    """Validate a user's strategy class and return its config class for `strategy: {name: ...}`."""
     whose = thing.target if isinstance(thing.target, type) else type(thing.target)
     if any(base.__module__.startswith("flwr.") for base in whose.__mro__):
         raise refuse(door, thing, FLOWERS)
@@ -34,7 +34,7 @@ def config(door: Door, thing: Thing) -> type:
     called = CALLED if issubclass(cls, Rule) else PEERS
     for name, arguments in called.items():
         try:
-            inspect.signature(getattr(cls, name)).bind(None, *arguments)  # None for self: the function is not bound yet
+            inspect.signature(getattr(cls, name)).bind(None, *arguments)  # None stands for self
         except TypeError:
             given = inspect.signature(getattr(cls, name))
             raise refuse(door, thing, f"has {name}{given}; it is called with ({', '.join(arguments)})") from None
@@ -43,7 +43,7 @@ def config(door: Door, thing: Thing) -> type:
 
 
 def _asking(thing: Thing, cls: type[Rule]) -> Callable[..., Any]:
-    """Return a rule's `ask` that refuses what no sum can be formed of."""
+    """Wrap a rule's `ask` so that invalid requests raise an error that names the user's code."""
     ask = guarded(cls.ask, str(thing.text))
 
     @wraps(cls.ask)
@@ -60,15 +60,15 @@ def _asking(thing: Thing, cls: type[Rule]) -> Callable[..., Any]:
                     text = f"of shape {np.shape(given)} for {len(cohort)} clients"
                     raise _wrong(thing, f"ask: {name!r} has coefficients {text}")
             if one.reads and not self.remembers:
-                text = "the deltas that clients sent last, which they keep where the class says remembers = True"
-                raise _wrong(thing, f"ask: {name!r} counts {text}")
+                text = "the clients' previous updates; set remembers = True on the class so that clients store them"
+                raise _wrong(thing, f"ask: {name!r} uses {text}")
         return found
 
     return asking
 
 
 def _stepping(thing: Thing, cls: type[Rule]) -> Callable[..., Any]:
-    """Return a rule's `step` that refuses what cannot be added to the parameters."""
+    """Wrap a rule's `step` so that an update that cannot be added to the parameters raises an error."""
     step = guarded(cls.step, str(thing.text))
 
     @wraps(cls.step)
@@ -76,7 +76,7 @@ def _stepping(thing: Thing, cls: type[Rule]) -> Callable[..., Any]:
         found = step(self, state, cohort, sums)
         if not isinstance(found, tuple) or len(found) != 2:
             raise _wrong(thing, f"step must return (state, update), got {_told(found)}")
-        # d; a Dot's sum has length 1, and where there are these alone they do not tell it
+        # The longest sum has length d. The sum of a Dot has length 1, so d is unknown if there are only Dots.
         length, shape = max((np.size(one) for one in sums.values()), default=1), np.shape(found[1])
         if found[1] is not None and (len(shape) != 1 or shape[0] != length > 1):
             raise _wrong(thing, f"step: the update must be of shape ({length},) or None, got {_told(found[1])}")
@@ -88,9 +88,9 @@ def _stepping(thing: Thing, cls: type[Rule]) -> Callable[..., Any]:
 
 
 def _spoilt(update: Vector, sums: Sums) -> int:
-    """Return how many numbers of an update are not finite though all of the sums are."""
+    """Return the number of non-finite entries of an update, or 0 if the sums were already non-finite."""
     bad = np.size(update) - int(np.isfinite(update).sum())
-    # what diverged before is not the rule's fault
+    # If the clients diverged, the rule is not at fault.
     return bad if bad and all(np.isfinite(one).all() for one in sums.values()) else 0
 
 
@@ -107,4 +107,4 @@ DOOR = Door(
     "a strategy: a frozen dataclass derived from fedsim.core.Rule, with start, ask and step",
     config,
 )
-"""How a reference stands under `strategy: {name: ...}`."""
+"""The extension point for `strategy: {name: ...}`."""

@@ -1,8 +1,8 @@
-"""Memories of gradients under a changing learning rate: made at rate lr_i, h_i is used at rate lr_t as h_i lr_t/lr_i.
+"""Rescale stored updates when the learning rate changes: h_i from rate lr_i is used at rate lr_t as h_i lr_t / lr_i.
 
-A local step moves by lr times a gradient, so that delta_i / lr_i is what client i said of its gradients (summed over
-its K_i steps), whatever the rate was. MIFA's Algorithm 1 and FedVARP's Algorithm 2 remember that. Here the raw delta is
-remembered, and multiplied when it is used: at a constant rate by exactly 1.
+A local step is the learning rate times a gradient, so delta_i / lr_i is the sum of the client's gradients at any rate.
+MIFA's Algorithm 1 and FedVARP's Algorithm 2 store that quotient. fedsim stores delta_i itself and rescales it on use.
+At a constant learning rate the factor is exactly 1.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Rates = Callable[[int], float]
 
 
 def ratio(now: float, before: float) -> float:
-    """Return what a delta made at rate `before` is multiplied by at rate `now`; a rate of 0 says nothing of gradients.
+    """Return the factor that converts an update from rate `before` to rate `now`. It is 0 if only `before` is 0.
 
     >>> ratio(0.05, 0.1), ratio(0.1, 0.1), ratio(0.0, 0.0), ratio(0.1, 0.0)
     (0.5, 1.0, 1.0, 0.0)
@@ -29,7 +29,7 @@ def ratio(now: float, before: float) -> float:
 
 
 def factors(rates: Rates, written: Ids, round: int) -> Vector:
-    """Return lr_t/lr_i of memories by the rounds in which they were written (0: never, factor 1).
+    """Return lr_t / lr_i for each memory, given the round in which it was written. Round 0 (never) gives 1.
 
     >>> factors(lambda round: 0.5**round, np.array([3, 0, 1, 2]), 3).tolist()
     [1.0, 1.0, 0.25, 0.5]

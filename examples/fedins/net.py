@@ -1,13 +1,18 @@
-"""A vision transformer that stands still, with pools of scales and shifts of which every image picks its own (FedIns).
+"""FedIns: a frozen vision transformer with a pool of scales and shifts, from which each image selects its own.
 
 Feng, Li, Huang, Zhang and others, "Towards instance-adaptive inference for federated learning", ICCV 2023, arXiv
-2308.06051. After the embedding and after every block l the features z become
+2308.06051. After the embedding and after every block l, the features z become
 
-    z <- scale_l z + shift_l,      (scale_l, shift_l) = sum over the chosen p of w_p (scale_pl, shift_pl)
+    z <- scale_l z + shift_l,      (scale_l, shift_l) = sum over the selected p of w_p (scale_pl, shift_pl)
 
-The chosen are the k of P pools whose keys are nearest, by cosine, to what the bare backbone says of the image; w is the
-softmax of these cosines, so that keys have a gradient. How the chosen are put together was reconstructed, not read in
-the paper. Only scales, shifts, keys and the head train, and so only they travel. The backbone is tiny and random.
+An image selects the k of P pool entries whose keys have the highest cosine similarity to its features under the plain
+backbone. w is the softmax of these similarities, which gives the keys a gradient. Only the scales, shifts, keys and
+head are trained and sent to the server.
+
+Departures from the authors' code (chunmeifeng/FedIns, 0918734): that code averages the selected entries with equal
+weights, trains the keys with a separate similarity loss, and takes one step per image. It also scales and shifts inside
+each block, after the linear and normalization layers, and selects the classification head from a pool. Here the head is
+shared, and the backbone is tiny and random.
 """
 
 import torch

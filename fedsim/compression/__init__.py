@@ -1,7 +1,7 @@
-"""How clients send their vectors: `uplink: {codec: topk, k: 0.01, feedback: ef21}`. One codec a file.
+"""Codecs that compress what clients upload: `uplink: {codec: topk, k: 0.01, feedback: ef21}`.
 
-Every module here that defines a `Codec` with a field `codec` is discovered by itself. What the server reads of a vector
-is what enters sums and memories; how feedback is carried out stands in `fedsim.clients.uplink`.
+A module in this package that defines a `Codec` with a `codec` field is discovered automatically. Sums and memories use
+the decoded vectors. `fedsim.clients.uplink` implements error feedback.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from fedsim.core.config.tagged import OneOf
 
 @cache
 def catalogue() -> dict[str, type[Any]]:
-    """Return every codec by the word that names it in `uplink: {codec: ...}`.
+    """Return the built-in codecs by their name in `uplink: {codec: ...}`.
 
     >>> sorted(catalogue())
     ['float16', 'log', 'none', 'qsgd', 'randk', 'sign', 'topk']

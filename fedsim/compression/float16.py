@@ -14,15 +14,16 @@ LARGEST = 65504.0
 
 @dataclass(frozen=True, kw_only=True)
 class Float16(Codec):
-    """Half precision (IEEE 754 binary16), to nearest, 2 bytes an entry; beyond 65504 it is cut off there.
+    """Round each entry to the nearest half-precision number (IEEE 754 binary16), 2 bytes per entry.
 
-    The error is at most 2^-11 of an entry's size where that is between 6.2e-5 and 65504, below it 2^-25.
+    Magnitudes above 65504 are clipped. The relative error is at most 2^-11 for magnitudes from 6.2e-5 to 65504. Below
+    that range, the absolute error is at most 2^-25.
     """
 
     codec: Literal["float16"] = "float16"
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
-        """Return the vector as float16 holds it."""
+        """Return the vector rounded to float16, in its original dtype."""
         return np.clip(vector, -LARGEST, LARGEST).astype(np.float16).astype(vector.dtype)
 
     def nbytes(self, size: int) -> int:

@@ -12,7 +12,7 @@ from fedsim.core.codec import VALUE_BYTES, Codec, Row
 
 @dataclass(frozen=True, kw_only=True)
 class Nothing(Codec):
-    """Vectors travel as they are, 4 bytes an entry."""
+    """No compression: 4 bytes per entry."""
 
     codec: Literal["none"] = "none"
     unbiased: ClassVar[bool] = True
@@ -26,7 +26,7 @@ class Nothing(Codec):
         return VALUE_BYTES * size
 
     def whole(self, size: int) -> bool:
-        """Always."""
+        """Return True, because this codec is lossless."""
         return True
 
     def variance(self, size: int) -> float:

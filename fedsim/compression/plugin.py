@@ -1,4 +1,4 @@
-"""Codecs that are not ours: a user's own frozen dataclass `Codec`."""
+"""Load a custom codec: a user's frozen dataclass derived from `Codec`."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from fedsim.plugins.extension_point import Door, derived, made
 from fedsim.plugins.reference import Thing
 
 CALLED = ("nbytes", "whole", "variance", "contraction", "problems", "fits")
-"""What a run calls of a codec beside `code`; what fails in there is told with its own file and line."""
+"""The methods besides `code` that a run calls. An error in one is reported with the user's file and line."""
 
 
 def config(door: Door, thing: Thing) -> type:
-    """Return a user's codec as the config class of `uplink:`: itself, called by its reference."""
+    """Validate a user's codec class and return its config class for `uplink:`."""
     cls = derived(door, thing, Codec, "a codec has code and nbytes")
     code = guarded(cls.code, str(thing.text))
 

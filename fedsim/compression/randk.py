@@ -13,29 +13,29 @@ from fedsim.core.codec import INDEX_BYTES, VALUE_BYTES, Codec, Row, coordinates,
 
 @dataclass(frozen=True, kw_only=True)
 class RandK(Codec):
-    """k entries drawn without replacement, read d/k times; the others are read as 0.
+    """Random-k sparsification: keep k entries, sampled without replacement and scaled by d/k. The rest become 0.
 
-    Unbiased, omega = d/k - 1 (Stich, Cordonnier and Jaggi, NeurIPS 2018); under feedback they are read once, which is a
-    contraction of k/d. k values and k places travel, 8 bytes each pair.
+    The codec is unbiased, with omega = d/k - 1 (Stich, Cordonnier and Jaggi, NeurIPS 2018). With error feedback the
+    entries are not scaled, which gives a contraction of k/d. Each kept entry takes 8 bytes for its value and index.
     """
 
     codec: Literal["randk"] = "randk"
     unbiased: ClassVar[bool] = True
     k: Annotated[int, Ge(1)] | Annotated[float, Gt(0), Le(1)]
-    """How many entries, as a whole number; or, with a point, which share of them: max(1, floor(k d + 1/2))."""
+    """The number of entries to keep (an integer), or their fraction (a float), which keeps max(1, floor(k d + 1/2))."""
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
-        """Return d/k times the entries that are drawn."""
+        """Return the sampled entries times d/k, and zeros elsewhere."""
         size, kept = len(vector), coordinates(self.k, len(vector))
         if kept >= size:
             return vector
-        drawn = chance.choice(size, kept, replace=False, shuffle=False)  # which ones counts, not their order
+        drawn = chance.choice(size, kept, replace=False, shuffle=False)  # the order does not matter
         found = np.zeros_like(vector)
         found[drawn] = vector[drawn] * vector.dtype.type(size / kept)
         return found
 
     def nbytes(self, size: int) -> int:
-        """Return 8 k, or 4 d where everything travels and no places are needed."""
+        """Return 8 k, or 4 d if all entries are kept, because then no indices are needed."""
         kept = coordinates(self.k, size)
         return VALUE_BYTES * size if kept >= size else (VALUE_BYTES + INDEX_BYTES) * kept
 
@@ -48,5 +48,5 @@ class RandK(Codec):
         return size / coordinates(self.k, size) - 1.0
 
     def fits(self, size: int) -> str | None:
-        """Refuse more entries than there are."""
+        """Return an error message if k exceeds the vector's size, else None."""
         return too_many(self.k, size)

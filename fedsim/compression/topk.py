@@ -13,10 +13,10 @@ from fedsim.core.codec import INDEX_BYTES, VALUE_BYTES, Codec, Row, coordinates,
 
 @dataclass(frozen=True, kw_only=True)
 class TopK(Codec):
-    """The k entries largest in size, of equal ones those that stand first; the others are read as 0.
+    """Top-k sparsification: keep the k entries with the largest magnitude. The rest become 0.
 
-    Contraction k/d (Stich, Cordonnier and Jaggi, "Sparsified SGD with memory", NeurIPS 2018, lemma A.1). k values and
-    k places travel, 8 bytes each pair.
+    Ties go to the lower index. The contraction is k/d (Stich, Cordonnier and Jaggi, "Sparsified SGD with memory",
+    NeurIPS 2018, lemma A.1). Each kept entry takes 8 bytes for its value and index.
 
     >>> TopK(k=2).code(np.array([1.0, -3.0, 3.0, 3.0]), np.random.default_rng(0)).tolist()
     [0.0, -3.0, 3.0, 0.0]
@@ -24,22 +24,22 @@ class TopK(Codec):
 
     codec: Literal["topk"] = "topk"
     k: Annotated[int, Ge(1)] | Annotated[float, Gt(0), Le(1)]
-    """How many entries, as a whole number; or, with a point, which share of them: max(1, floor(k d + 1/2))."""
+    """The number of entries to keep (an integer), or their fraction (a float), which keeps max(1, floor(k d + 1/2))."""
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
-        """Return the vector with the others at 0."""
+        """Return the k largest entries, and zeros elsewhere."""
         kept = coordinates(self.k, len(vector))
         if kept >= len(vector):
             return vector
         sizes = np.abs(vector)
         least = np.partition(sizes, len(vector) - kept)[len(vector) - kept]
         above = sizes > least
-        equal = np.flatnonzero(sizes == least)[: kept - int(above.sum())]  # as many of these as there is room for
+        equal = np.flatnonzero(sizes == least)[: kept - int(above.sum())]  # ties fill the remaining places
         above[equal] = True
         return np.where(above, vector, vector.dtype.type(0))
 
     def nbytes(self, size: int) -> int:
-        """Return 8 k, or 4 d where everything travels and no places are needed."""
+        """Return 8 k, or 4 d if all entries are kept, because then no indices are needed."""
         kept = coordinates(self.k, size)
         return VALUE_BYTES * size if kept >= size else (VALUE_BYTES + INDEX_BYTES) * kept
 
@@ -52,5 +52,5 @@ class TopK(Codec):
         return coordinates(self.k, size) / size
 
     def fits(self, size: int) -> str | None:
-        """Refuse more entries than there are."""
+        """Return an error message if k exceeds the vector's size, else None."""
         return too_many(self.k, size)

@@ -35,6 +35,7 @@ from fedsim.engine.experiment import objective_weights
 from fedsim.participation.redraw import coins
 from fedsim.scenario import Scenario, from_dict
 from fedsim.server.strategy import RuleStrategy
+from fedsim.strategies.shorthands.fedprox import FedProx
 
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 """Last names of arrays that are averaged over who came."""
@@ -93,6 +94,9 @@ def strategy(
         raise ScenarioError(f"strategy: {called} is no rule with a server model")
     if rule.corrected_by() is not None or not rule.idle:
         raise ScenarioError(f"strategy: {called} has clients do more than train, which a ClientApp does not know of")
+    if isinstance(rule, FedProx):
+        text = "add the proximal term in the ClientApp and use fedavg"
+        raise ScenarioError(f"strategy: {called} changes the clients' objective, which the ClientApp controls; {text}")
     if rule.needs_steps:
         raise ScenarioError(
             f"strategy: {called} divides by the steps that clients take, which a ClientApp does not tell"

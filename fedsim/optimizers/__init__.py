@@ -1,6 +1,6 @@
-"""Optimisers of the local work, one a file: `client: {optimizer: adam}`, with the arithmetic of torch.optim.
+"""Client optimizers, such as `client: {optimizer: adam}`, with the same arithmetic as torch.optim.
 
-A new one touches one file: a dataclass whose fields are the keys of `client:` that it takes.
+To add one, create a module with a dataclass whose fields are the `client:` keys that the optimizer takes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from fedsim.optimizers.config import Optimizer
 
 @cache
 def catalogue() -> dict[str, type[Optimizer]]:
-    """Return every optimiser by the word that chooses it.
+    """Return the client optimizers by name.
 
     >>> sorted(catalogue())
     ['adagrad', 'adam', 'adamw', 'sgd']
@@ -24,7 +24,7 @@ def catalogue() -> dict[str, type[Optimizer]]:
 
 
 def options(cls: type[Optimizer]) -> tuple[str, ...]:
-    """Return the keys of `client:` that an optimiser takes.
+    """Return the `client:` keys that an optimizer takes.
 
     >>> options(catalogue()["adam"])
     ('weight_decay', 'betas', 'eps')
@@ -33,7 +33,7 @@ def options(cls: type[Optimizer]) -> tuple[str, ...]:
 
 
 def chosen(work: LocalWork) -> Optimizer:
-    """Return the optimiser of a local work, with the options given there; those left out are its own defaults."""
+    """Return the optimizer that a `client:` section selects. Options that are not set keep the optimizer's defaults."""
     cls = catalogue()[work.optimizer]
     given = {name: getattr(work, name) for name in options(cls)}
     return cls(**{name: value for name, value in given.items() if value is not None})

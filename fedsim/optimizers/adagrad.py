@@ -1,4 +1,4 @@
-"""The optimiser `adagrad`."""
+"""The client optimizer `adagrad`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Adagrad(Optimizer):
     """torch.optim.Adagrad: v <- v + g^2; w <- w - lr g / (sqrt(v) + eps).
 
     Duchi, Hazan and Singer, "Adaptive subgradient methods for online learning and stochastic optimization", JMLR 2011,
-    the diagonal form of section 1.1. One vector is kept, v.
+    the diagonal form in section 1.1. The state is v.
     """
 
     name: Literal["adagrad"] = "adagrad"
@@ -24,7 +24,7 @@ class Adagrad(Optimizer):
 
     @property
     def slots(self) -> int:
-        """One: the sum of squares."""
+        """One slot, for the sum of squared gradients."""
         return 1
 
     def step(

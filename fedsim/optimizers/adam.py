@@ -1,4 +1,4 @@
-"""The optimiser `adam`."""
+"""The client optimizer `adam`."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Adam(Optimizer):
-    """torch.optim.Adam: in step t, m <- b1 m + (1 - b1) g; v <- b2 v + (1 - b2) g^2;
-    w <- w - lr m / (1 - b1^t) / (sqrt(v / (1 - b2^t)) + eps).
+    """torch.optim.Adam, with bias correction.
 
-    Kingma and Ba, "Adam: a method for stochastic optimization", ICLR 2015, Algorithm 1. Two vectors are kept, m and v.
-    """  # noqa: D205
+    Kingma and Ba, "Adam: a method for stochastic optimization", ICLR 2015, Algorithm 1. The state is m and v. Step t:
+
+        m <- b1 m + (1 - b1) g;   v <- b2 v + (1 - b2) g^2;   w <- w - lr m / (1 - b1^t) / (sqrt(v / (1 - b2^t)) + eps)
+    """
 
     name: Literal["adam"] = "adam"
     betas: tuple[float, float] = (0.9, 0.999)
@@ -26,7 +27,7 @@ class Adam(Optimizer):
 
     @property
     def slots(self) -> int:
-        """Two: the first and the second moment."""
+        """Two slots, for the first and the second moment."""
         return 2
 
     def step(
@@ -36,11 +37,11 @@ class Adam(Optimizer):
         (first, second), (beta1, beta2) = slots, self.betas
         first.lerp_(gradient, 1 - beta1)
         second.mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)
-        if isinstance(count, int | float):  # one count for all: torch.optim's order of operations, and so its bits
+        if isinstance(count, int | float):  # same operations as torch.optim, for bitwise identical results
             below = (second.sqrt() / (1 - beta2**count) ** 0.5).add_(self.eps)
             weight.addcdiv_(first, below, value=-(rate / (1 - beta1**count)))
         else:
             root, size = (1 - beta2**count) ** 0.5, rate / (1 - beta1**count)
-            # powers in float64, as 1 - beta2**count is tiny at first
+            # The powers are computed in float64, because 1 - beta2**count is tiny at first.
             below = second.sqrt().div_(root.to(weight.dtype)).add_(self.eps)
             weight.sub_(first.mul(size.to(weight.dtype)).div_(below))

@@ -1,4 +1,4 @@
-"""The optimiser `adamw`."""
+"""The client optimizer `adamw`."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class AdamW(Optimizer):
-    """torch.optim.AdamW: w <- (1 - lr weight_decay) w, then a step of Adam on the gradient without decay.
+    """torch.optim.AdamW: w <- (1 - lr weight_decay) w, followed by an Adam step on the gradient without decay.
 
-    Loshchilov and Hutter, "Decoupled weight decay regularization", ICLR 2019, Algorithm 2. `weight_decay` is 0 unless
-    it is given (0.01 in torch).
+    Loshchilov and Hutter, "Decoupled weight decay regularization", ICLR 2019, Algorithm 2. The default `weight_decay`
+    is 0 in fedsim, but 0.01 in PyTorch.
     """
 
     name: Literal["adamw"] = "adamw"
@@ -28,7 +28,7 @@ class AdamW(Optimizer):
 
     @property
     def slots(self) -> int:
-        """Two: the first and the second moment."""
+        """Two slots, for the first and the second moment."""
         return 2
 
     def step(
@@ -36,5 +36,5 @@ class AdamW(Optimizer):
     ) -> None:
         """Take one step; see `Optimizer.step`."""
         if self.weight_decay:
-            weight.mul_(1 - rate * self.weight_decay)  # before the step, which must not be shrunk with it
+            weight.mul_(1 - rate * self.weight_decay)  # decay first, so that the step itself is not decayed
         Adam(betas=self.betas, eps=self.eps).step(weight, gradient, slots, rate, count)

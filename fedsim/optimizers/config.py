@@ -1,4 +1,4 @@
-"""What every optimiser is: a frozen config with the arithmetic of one step, on one tensor of many clients."""
+"""The base class of client optimizers: a frozen config that takes one step on one tensor of many clients."""
 
 from __future__ import annotations
 
@@ -13,35 +13,36 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Optimizer(ABC):
-    """The options of one optimiser. Concrete classes carry `name: Literal["..."]`, the word in the scenario.
+    """The options and the step of a client optimizer. A subclass defines `name: Literal["..."]`.
 
-    An optimiser keeps some vectors of the parameters' size for each client, its *slots*, all zero at first.
+    An optimizer keeps some state vectors per client, its *slots*. They have the parameters' size and start at zero.
     """
 
     name: str
-    """The word that chooses this optimiser."""
+    """The name that selects this optimizer in a scenario."""
     weight_decay: float = 0.0
-    """L2 coefficient: added to the gradient, or a shrinking of the weights where it is `decoupled`."""
+    """The L2 coefficient. It is added to the gradient, or shrinks the weights directly if `decoupled`."""
 
     decoupled: ClassVar[bool] = False
-    """Whether weight decay shrinks the weights inside `step`, instead of entering the gradient before."""
+    """Whether `step` applies weight decay to the weights, instead of the caller adding it to the gradient."""
     counts: ClassVar[bool] = False
-    """Whether a step depends on how many there were."""
+    """Whether a step depends on the number of earlier steps."""
 
     @property
     @abstractmethod
     def slots(self) -> int:
-        """How many vectors it keeps for a client."""
+        """The number of state vectors per client."""
 
     @abstractmethod
     def step(
         self, weight: Tensor, gradient: Tensor, slots: tuple[Tensor, ...], rate: float, count: float | Tensor
     ) -> None:
-        """Move `weight` (A, *shape) and the slots by one step, in place; gradient and slots have the same shape.
+        """Update `weight` (A, *shape) and the slots in place. The gradient and the slots have the same shape.
 
-        `count` is the number of this step, from 1; or (A, 1, ...), float64, when it is another for each client.
+        `count` is the number of this step, starting at 1. If it differs between clients, it is a float64 tensor (A, 1,
+        ...).
         """
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that do not fit together."""
+        """Yield (key, message) for incompatible options."""
         yield from ()

@@ -1,4 +1,4 @@
-"""The optimiser `sgd`."""
+"""The client optimizer `sgd`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 class Sgd(Optimizer):
     """torch.optim.SGD: v <- momentum v + g; w <- w - lr v; with nesterov w <- w - lr (g + momentum v).
 
-    Heavy ball: Polyak 1964; Nesterov's form: Sutskever et al., ICML 2013. Without momentum nothing is kept.
+    Heavy-ball momentum is from Polyak 1964, and Nesterov's form is from Sutskever et al., ICML 2013. Without momentum,
+    the optimizer has no state.
     """
 
     name: Literal["sgd"] = "sgd"
@@ -25,7 +26,7 @@ class Sgd(Optimizer):
 
     @property
     def slots(self) -> int:
-        """One, the velocity v; none without momentum."""
+        """One slot for the velocity v, or none without momentum."""
         return 1 if self.momentum else 0
 
     def step(
@@ -38,6 +39,6 @@ class Sgd(Optimizer):
         weight.add_(gradient, alpha=-rate)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when there is nothing that Nesterov's form could change."""
+        """Reject `nesterov` without momentum."""
         if self.nesterov and not self.momentum:
             yield "nesterov", "needs momentum, which is 0; write momentum: 0.9, or leave nesterov out"

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from fedsim.scenario.scenario import Scenario
+from fedsim.strategies.fednova import FedNova
 
 
 @dataclass(frozen=True)
@@ -23,8 +24,9 @@ class CorrectedResult:
 
 def _fednova_without_plain_sgd(scenario: Scenario) -> bool:
     client = scenario.client
-    varies = getattr(client.schedule, "by", "round") != "round"
-    return scenario.strategy.name == "fednova" and bool(client.momentum or client.proximal_mu or varies)
+    rule = scenario.strategy.rule  # in a clustered strategy, the inner rule
+    changed = client.optimizer == "sgd" and bool(client.momentum or client.proximal_mu or client.rate_by_step)
+    return isinstance(rule, FedNova) and changed
 
 
 CORRECTED = (

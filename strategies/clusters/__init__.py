@@ -1,1 +1,1 @@
-"""Strategies with several server models, one a file; `inside` says which rules may move them."""
+"""Clustered strategies, which keep several server models. `inside` lists the rules that can update each model."""

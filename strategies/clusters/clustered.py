@@ -1,24 +1,33 @@
-r"""Clustered: learn together first, then apart, in groups of clients whose models went the same way.
+"""Clustered: train one model first, then one model for each cluster of clients with similar updates.
 
-Yeganeh et al., "Adaptive personlization in federated learning for highly non-i.i.d. data", arXiv 2207.03448. For R =
-`after` rounds there is one model, moved by the rule `inner`. Then clients are put together by Ward's linkage, which
-always joins the two groups whose union adds least to the squared distances from the groups' means, and the tree is cut
-at a `distance` or into so many `clusters`. From there each cluster has a model of its own, which begins as the common
-one and is moved by the same rule over its own clients, a step of length m towards their mean (Reptile):
+Yeganeh et al., "Adaptive personlization in federated learning for highly non-i.i.d. data", arXiv 2207.03448. For the
+first `after` rounds, the rule `inner` trains a single model. Then the clients are clustered by Ward's linkage, which
+repeatedly merges the two groups that least increase the within-group sum of squares. The tree is cut at `distance` or
+into `clusters` groups. Each cluster starts from the common model and applies `inner` to its own clients, with a step
+size m (as in Reptile):
 
     x_k <- x_k + m mean_{i in S, i in cluster k} delta_i
 
-with m = 1, or as `step_schedule` says: linear from 1 to 0.46 is the paper's. m = 1 is FedAvg in each cluster, bit for
-bit. Personalised models, some local epochs from the cluster's, are judged by `evaluate.personal_epochs`.
+m is 1 unless `step_schedule` is set. The paper decreases it linearly from 1 to 0.46. With m = 1, each cluster is
+bitwise identical to FedAvg on its clients. To evaluate personalized models, fine-tuned from the cluster's model, set
+`evaluate.personal_epochs`.
 
-Clients are compared by what plain training from x comes to in the first round after: their deltas are as far from each
-other as their models are. Every client is asked, whoever is there: in the field the server would keep this x aside
-until all have come once, and here that wait takes no round. Nothing of it enters a model. Deltas of more than 8192
-entries are compared in a seeded random projection. Who cannot deliver then goes with the largest cluster; where all are
-found to be alike, one cluster, the run has the bits of `inner` alone.
+Clients are compared by the updates of one plain training pass from x, in the first round after the common phase. These
+updates do not enter any model. All clients take part, available or not: a real server would keep x until each client
+had been available once, and fedsim does not simulate that wait. Updates with more than 8192 entries are compared in a
+seeded random projection. A client that fails joins the largest cluster. If there is only one cluster, the run is
+bitwise identical to `inner` alone.
 
-State: the tree. Empty cohort: as `inner` has it. Departures from the paper: S is who takes part, where the paper draws
-so many clients of a cluster.
+Each cluster is a separate population, with its own rule state, server optimizer and correction, and weights that sum to
+1. Memories, control variates and participation estimates move with their clients. Not supported: `mimic`, `fedadmm`,
+`scaffnew`, listed probabilities, server noise, the probe and Flower's engine.
+
+A run reports `num_clusters`, and `cluster_accuracy.k` and `cluster_loss.k` for each model k on the common test set.
+`test_accuracy` is the mean over clients of their model's accuracy. Per-client evaluation uses each client's own model.
+`params.npz` holds each model (`cluster.0.linear.weight`), the assignment (`cluster`) and the mean model over clients.
+
+State: the tree. Empty round: as in `inner`. Departures from the paper: S comes from the participation process, while
+the paper samples a fixed number of clients per cluster.
 """
 
 from __future__ import annotations
@@ -40,7 +49,7 @@ from fedsim.strategies.fedavg import FedAvg
 
 @dataclass(frozen=True)
 class Tree:
-    """Which clients were compared (M,), and how they were joined, (M - 1, 4) as scipy writes it; nothing before."""
+    """The clustered clients (M,) and SciPy's linkage matrix (M - 1, 4). Both are empty before clustering."""
 
     leaves: Ids
     joined: Vector
@@ -48,7 +57,7 @@ class Tree:
 
 @dataclass(frozen=True, kw_only=True)
 class Clustered(ClusterRule):
-    """Learn together for some rounds, then in clusters of clients that went the same way (Yeganeh et al. 2022).
+    """Train one model first, then one model for each cluster of similar clients (Yeganeh et al. 2022).
 
     >>> deltas = np.array([[0.0, 1.0], [5.0, 5.0], [0.0, 1.5], [5.0, 4.0]])
     >>> [Clustered(after=1, distance=far).cut(deltas)[0].tolist() for far in (2.0, 20.0)]
@@ -57,67 +66,67 @@ class Clustered(ClusterRule):
 
     name: Literal["clustered"] = "clustered"
     after: Annotated[int, Ge(1)]
-    """Rounds with one model, after which clients are put into clusters."""
+    """The number of rounds with a single model, before the clients are clustered."""
     distance: Annotated[float, Gt(0)] | None = None
-    """Groups farther apart than this, in Ward's measure, stay apart."""
+    """Groups whose Ward distance is larger than this are not merged."""
     clusters: Annotated[int, Ge(1)] | None = None
-    """So many clusters, or with a distance at most so many."""
+    """The number of clusters. Together with `distance`, the maximum number."""
     step_schedule: AnySchedule | None = None
-    """How m, 1 in the first round after the split, goes on from there; null keeps it."""
+    """The schedule of the step size m, which is 1 in the first round after clustering; null keeps it at 1."""
     inner: AnyRule = field(default_factory=FedAvg)
-    """The rule that moves each cluster's model."""
+    """The rule that updates each cluster's model."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """The tree is cut somewhere."""
+        """Require a place to cut the tree, and reject a schedule by local step."""
         yield from super().problems()
         if self.distance is None and self.clusters is None:
-            yield "", "where is the tree cut? give distance, or clusters, their number, or both"
+            yield "", "set distance, clusters, or both, to say where the cluster tree is cut"
         if self.step_schedule is not None and self.step_schedule.by == "step":
-            yield "step_schedule.by", "the server takes one step a round; use round"
+            yield "step_schedule.by", "the server takes one step per round; use round"
 
     def pace(self, round: int) -> float:
-        """Return m.
+        """Return the step size m of a round.
 
         >>> from fedsim.optimizers.schedules.linear import Linear
         >>> rule = Clustered(after=10, clusters=2, step_schedule=Linear(rounds=2, min=0.46))
         >>> [round(rule.pace(r), 2) for r in (10, 11, 12, 13, 14)]
         [1.0, 1.0, 0.73, 0.46, 0.46]
         """
-        if self.step_schedule is None or round <= self.after:  # the common model moves as `inner` has it
+        if self.step_schedule is None or round <= self.after:  # m does not apply to the common model
             return 1.0
         return self.step_schedule.rate(1.0, round - self.after)
 
     def start(self, population: Population) -> Tree:
-        """Start with everybody in one cluster."""
+        """Start with all clients in one cluster."""
         return Tree(np.zeros(0, np.int64), np.zeros((0, 4)))
 
     def asks(self, state: Tree, cohort: Cohort) -> Question | None:
-        """Ask everybody, once."""
+        """Request an update from every client, once, after the common phase."""
         return Question("deltas") if cohort.round == self.after + 1 else None
 
     def place(self, state: Tree, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[Tree, Placement | None]:
-        """Cut the tree."""
-        able = np.flatnonzero(np.isfinite(told).all(axis=1))  # who could not train has told NaN
+        """Cluster the clients by their updates, and assign each client a model."""
+        able = np.flatnonzero(np.isfinite(told).all(axis=1))  # a client that failed has a row of NaN
         labels, joined = self.cut(told[able])
-        sizes = np.bincount(labels, minlength=1)  # one entry even if nobody was able: argmax refuses an empty array
+        sizes = np.bincount(labels, minlength=1)  # argmax needs one entry, even if all clients failed
         of = np.full(len(told), sizes.argmax())
         of[able] = labels
-        # each cluster starts from model 0, the common one; None leaves state and bits of `inner` untouched
+        # Each cluster starts from the common model 0. With one cluster, None leaves the state of `inner` untouched.
         return Tree(able, joined), Placement(of, np.zeros(len(sizes), np.int64)) if len(sizes) > 1 else None
 
     def cut(self, rows: Vector) -> tuple[Ids, Vector]:
-        """Return the cluster of each row (M, s), from 0, and the tree (M - 1, 4) as scipy writes it."""
+        """Return the zero-based cluster of each row (M, s), and SciPy's linkage matrix (M - 1, 4)."""
         if len(rows) < 2:
             return np.zeros(len(rows), np.int64), np.zeros((0, 4))
-        from scipy.cluster.hierarchy import fcluster, linkage  # takes longer to load than fedsim itself
+        from scipy.cluster.hierarchy import fcluster, linkage  # slow to import
 
         tree: Vector = linkage(rows, "ward")
-        # without a distance each row is alone at first, and `clusters` decides; scipy counts clusters from 1
+        # Without a distance, start from singletons and let `clusters` decide. SciPy numbers clusters from 1.
         found = np.arange(1, len(rows) + 1) if self.distance is None else fcluster(tree, self.distance, "distance")
         if self.clusters is not None and found.max() > self.clusters:
             found = fcluster(tree, self.clusters, "maxclust")
         return found.astype(np.int64) - 1, tree
 
     def tells(self, state: Tree) -> Mapping[str, npt.NDArray[Any]]:
-        """Return the tree and its leaves, from which a report draws it."""
+        """Return the tree and its leaves, which the report draws as a dendrogram."""
         return {"cluster_tree": state.joined.ravel(), "cluster_leaves": state.leaves} if len(state.joined) else {}

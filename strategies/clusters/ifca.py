@@ -1,17 +1,18 @@
-r"""IFCA: several models from the start; in every round each client takes the one that fits its examples best.
+"""IFCA: keep several models, and let each client train the one with the lowest loss on its data.
 
-Ghosh, Chung, Yin & Ramchandran, "An efficient framework for clustered federated learning", NeurIPS 2020, arXiv
-2006.04088, Algorithm 1 with model averaging. All models x_k go to those who are there:
+Ghosh, Chung, Yin and Ramchandran, "An efficient framework for clustered federated learning", NeurIPS 2020, arXiv
+2006.04088, Algorithm 1 with model averaging. In every round, the server sends all models x_k to the participants:
 
-    k_i = argmin_k f_i(x_k)                 over all examples of client i; the first of equals
+    k_i = argmin_k f_i(x_k)                 over all examples of client i; ties go to the first model
     x_k <- x_k + mean of delta_i over the i in S with k_i = k
 
-`inner` may be another rule than FedAvg. Each model has a start of its own, the first the one that `inner` alone would
-have. Which clusters are found depends on these: a model that fits nobody best at first may stay where it is, so that
-the paper tries several starts (`--set seed=...`).
+`inner` can replace FedAvg with another rule. Each model has its own initialization, and the first model has the one
+that `inner` alone would use. The clusters depend on the initialization: a model that no client selects at first may
+never be trained. The paper therefore tries several initializations (`--set seed=...`). The restrictions, metrics and
+output files are the same as for `clustered`.
 
-State: what each client took last; before it first comes that is the first model. Empty cohort: as `inner` has it.
-Departures from the paper: none; its variant that averages gradients is `client.local_steps: 1`.
+State: each client's last choice, initially the first model. Empty round: as in `inner`. Departures from the paper:
+none. For its variant with gradient averaging, set `client.local_steps: 1`.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from fedsim.strategies.fedavg import FedAvg
 
 @dataclass(frozen=True, kw_only=True)
 class IFCA(ClusterRule):
-    """Several models; each client takes the one with the least loss (Ghosh et al. 2020).
+    """IFCA: keep several models, and let each client train the one with the lowest loss (Ghosh et al. 2020).
 
     >>> rule, cohort = IFCA(clusters=2), Cohort(1, np.array([0, 2]))
     >>> of, placement = rule.place(np.zeros(3, np.int64), cohort, np.array([[0.5, 0.9], [0.7, 0.2]]))
@@ -41,25 +42,25 @@ class IFCA(ClusterRule):
 
     name: Literal["ifca"] = "ifca"
     clusters: Annotated[int, Ge(1)]
-    """How many models there are."""
+    """The number of models."""
     inner: AnyRule = field(default_factory=FedAvg)
-    """The rule that moves each model."""
+    """The rule that updates each model."""
 
     @property
     def starts(self) -> int:
-        """One for each cluster."""
+        """The number of initial models: one per cluster."""
         return self.clusters
 
     def start(self, population: Population) -> Ids:
-        """Start with everybody at the first model."""
+        """Assign all clients to the first model."""
         return np.zeros(population.num_clients, np.int64)
 
     def asks(self, state: Ids, cohort: Cohort) -> Question | None:
-        """Ask who is there how well each model does."""
+        """Request each participant's loss under every model."""
         return Question("losses", cohort.clients) if len(cohort) and self.clusters > 1 else None
 
     def place(self, state: Ids, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[Ids, Placement | None]:
-        """Give each client the model with the least loss; one that is not a number is the worst."""
+        """Assign each participant the model with the lowest loss. A NaN loss counts as the highest."""
         of = state.copy()
-        of[cohort.clients] = np.where(np.isnan(told), np.inf, told).argmin(axis=1)  # argmin takes a NaN for the least
+        of[cohort.clients] = np.where(np.isnan(told), np.inf, told).argmin(axis=1)  # argmin would select a NaN
         return of, Placement(of, np.arange(self.clusters))

@@ -1,4 +1,4 @@
-"""What may stand under `inner:` of a strategy with several server models: any rule that moves one."""
+"""The choices for `inner:` in a clustered strategy: any rule that updates a single model."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fedsim.strategies.plugin import DOOR
 
 
 def rules() -> dict[str, type[Any]]:
-    """Return the strategies that have one server model, by their words; looked up when asked, as these are made later.
+    """Return the single-model strategies by name. The lookup is lazy, because the catalog imports this module.
 
     >>> "fedstale" in rules(), "gossip" in rules(), "clustered" in rules()
     (True, False, False)

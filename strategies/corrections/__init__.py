@@ -1,6 +1,6 @@
-"""Corrections of clients' drift, one a file: `strategy: {correction: {name: scaffold}}`, under any rule.
+"""Corrections for client drift, which work with any rule: `strategy: {correction: {name: scaffold}}`.
 
-Every module here that defines a `Correction` with a field `name` is discovered by itself: a new one touches one file.
+A module in this package that defines a `Correction` with a `name` field is discovered automatically.
 """
 
 from __future__ import annotations
@@ -13,5 +13,5 @@ from fedsim.core.config.catalogue import discover
 
 @cache
 def catalogue() -> dict[str, type[Correction]]:
-    """Return every correction by the word that names it in `correction: {name: ...}`."""
+    """Return the built-in corrections by their name in `correction: {name: ...}`."""
     return discover(__name__, __path__, "name")

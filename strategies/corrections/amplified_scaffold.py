@@ -1,19 +1,22 @@
-r"""Amplified SCAFFOLD: control variates renewed once a period, and steps amplified over it; for cyclic participation.
+"""Amplified SCAFFOLD: for periodic participation, refresh the control variates and amplify the update once per period.
 
-Crawshaw & Liu, "Federated learning under periodic client participation and heterogeneity: a new communication-efficient
-algorithm and analysis", NeurIPS 2024. In periods of P = `period` rounds with gamma = `factor`:
+Crawshaw and Liu, "Federated learning under periodic client participation and heterogeneity: a new
+communication-efficient algorithm and analysis", NeurIPS 2024. With periods of P = `period` rounds and gamma = `factor`:
 
     every local step   gradient + c - c_i
-    at a period's end  x <- x + (gamma - 1)(x - x at the end of the period before)
-                       c_i <- the mean of client i's raw gradients over all its steps in the period; kept by a client
-                              that was absent for a whole period
+    at a period's end  x <- x + (gamma - 1)(x - x_last), with x_last the model at the end of the previous period
+                       c_i <- the mean of client i's uncorrected gradients over all its steps in the period;
+                              unchanged if the client was absent for the whole period
                        c   <- sum_i a_i c_i
 
-A client cannot renew c_i at the end of a period in which it has come already, so it keeps two vectors: c_i, and next_i,
-the mean of its raw gradients in the period so far, which is c_i from the next period on. State: c, sum_i a_i next_i and
-the way of the period, float64, O(d), and how often each client came in it, O(N). P = 1 and gamma = 1 is SCAFFOLD. An
-empty cohort that ends a period amplifies, with gamma other than 1. Departures from the paper: weights a_i may follow
-examples; the way x - x_last is summed up from the updates before `server_lr` and any server optimiser.
+A client may be absent at the end of a period, so it stores two vectors: c_i, and next_i, the running mean of its
+uncorrected gradients in the period. next_i becomes c_i in the next period. P = 1 with gamma = 1 is SCAFFOLD.
+
+State: c, sum_i a_i next_i and the period's total update, float64, O(d), and each client's number of participations in
+the period, O(N). Empty round: if the round ends a period, the amplification still applies.
+
+Departures from the paper: the a_i can be proportional to the number of examples. x - x_last is computed as the sum of
+the updates, before `server_lr` and any server optimizer.
 """
 
 from __future__ import annotations
@@ -35,7 +38,11 @@ from fedsim.strategies.corrections.scaffold import raw_gradients, sgd_only
 
 @dataclass(frozen=True)
 class Period:
-    """c = sum_i a_i c_i, `following` = sum_i a_i next_i, the `way` of this period (d,), and the `visits` in it (N,)."""
+    """The server's state within a period.
+
+    `mean` is c = sum_i a_i c_i, `following` is sum_i a_i next_i, and `way` is the sum of the period's updates, each
+    (d,). `visits` (N,) counts each client's participations in the period.
+    """
 
     mean: Vector
     following: Vector
@@ -46,7 +53,7 @@ class Period:
 
 @dataclass(frozen=True, kw_only=True)
 class AmplifiedScaffold(Correction):
-    """Control variates renewed once a period, and amplified steps (Crawshaw & Liu 2024).
+    """SCAFFOLD with control variates that are refreshed once per period, and amplified updates (Crawshaw & Liu 2024).
 
     >>> rule = AmplifiedScaffold(period=2, factor=3.0)
     >>> state = rule.start(np.zeros(1, np.float32), Population(np.ones(2, np.int64), np.array([0.5, 0.5])))
@@ -63,21 +70,21 @@ class AmplifiedScaffold(Correction):
 
     name: Literal["amplified_scaffold"] = "amplified_scaffold"
     period: Annotated[int, Ge(1)] = 1
-    """P, rounds in a period."""
+    """P, the number of rounds in a period."""
     factor: Annotated[float, Ge(0)] = 1.0
-    """gamma, what the way of a period is multiplied by at its end."""
+    """gamma, the factor by which a period's total update is amplified at its end."""
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
-        """Controls are read off the way that SGD took."""
+        """Require SGD, because the control variates are computed from the SGD update."""
         yield from sgd_only(setting, self.name)
 
     def exact(self) -> bool:
-        """As SCAFFOLD is."""
+        """Return True for a positive factor: like SCAFFOLD, the method then converges to the optimum on quadratics."""
         return self.factor > 0.0
 
     def _control(self, lane: Before) -> Rows:
-        """Return c_i as of this period: renewed when a client comes for the first time in it."""
-        # (C, d); at the first visit `next` still holds what the period before came to
+        """Return c_i for this period. It is refreshed at the client's first participation in the period."""
+        # (C, d). At the first participation, `next` still holds the mean from the client's previous period.
         return np.where(lane.numbers["visits"][:, None] == 0, lane.own["next"], lane.own["control"])
 
     def begin(self, lane: Before) -> Given:
@@ -85,12 +92,12 @@ class AmplifiedScaffold(Correction):
         return Given(shift=lane.shared["c"] - self._control(lane))
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Keep c_i, and the mean of the raw gradients in the period so far."""
+        """Store c_i and the running mean of the uncorrected gradients in this period."""
         control, before = self._control(lane), lane.own["next"]
         raw = raw_gradients(trained, lane.shared["c"] - control, before)
-        # (C, 1), of a running mean over the visits
+        # (C, 1) the weight of this round in the running mean
         share = (1.0 / (1.0 + lane.numbers["visits"]))[:, None].astype(raw.dtype)
-        # at a first visit `before + (raw - before)` would be raw but for rounding, and P = 1 has SCAFFOLD's bits
+        # The first participation stores `raw` itself, without rounding, so P = 1 is bitwise identical to SCAFFOLD.
         return {"control": control, "next": np.where(share == 1.0, raw, before + share * (raw - before))}
 
     def start(self, params: Parameters, population: Population) -> Period:
@@ -99,34 +106,34 @@ class AmplifiedScaffold(Correction):
         return Period(zero, zero, zero, np.zeros(population.num_clients, np.int64), population)
 
     def memory_means(self, state: Period) -> dict[str, Vector]:
-        """Return what c will be."""
+        """Return the next period's c, the weighted mean of the next_i."""
         return {"next": state.following}
 
     def regrouped(self, state: Period, audit: Callable[[str, Vector], Vector]) -> Period:
-        """Sum c anew as well, of the c_i as of this period."""
+        """Recompute c from the current c_i after clients have moved between clusters."""
         weights, came = state.population.weights, state.visits > 0
-        # as in `_control`: who has not come yet has c_i in `next`
+        # As in `_control`, a client that has not participated in this period has its c_i in `next`.
         return replace(state, mean=audit("control", weights * came) + audit("next", weights * ~came))
 
     def order(self, state: Period, cohort: Cohort) -> Order:
-        """Send c, and how often each client came in this period."""
+        """Send c and each client's number of participations in this period."""
         return Order({"c": state.mean}, {"visits": state.visits[cohort.clients].astype(np.float64)})
 
     def ask(self, state: Period, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for what the next c gains: sum a_i (next_i+ - next_i)."""
+        """Request the change of the next period's c: sum_S a_i (next_i+ - next_i)."""
         weights = state.population.weights[cohort.clients]
-        # stored: c is the mean of rounded memories
+        # c must be the mean of the memories as they are stored, after rounding.
         return {"gain": LinearSum(weights, -weights, stored=True, of="next")}
 
     def step(self, state: Period, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Period, Vector | None]:
-        """Amplify and renew c at the end of a period."""
+        """At the end of a period, amplify the update and refresh c."""
         visits, following = state.visits.copy(), state.following + sums["gain"]
         visits[cohort.clients] += 1
-        way = state.way if update is None else state.way + update  # before amplification, which must not amplify itself
+        way = state.way if update is None else state.way + update  # excludes the amplification itself
         if cohort.round % self.period:
             return replace(state, following=following, way=way, visits=visits), update
         if self.factor != 1.0 and (update is not None or way.any()):
-            # a period may end in an empty round, and one in which nothing moved ends where it began
+            # A period can end in an empty round. If nothing moved in the whole period, there is no update.
             update = (0.0 if update is None else update) + (self.factor - 1.0) * way
         zero = np.zeros_like(way)
         return Period(following, following, zero, np.zeros_like(visits), state.population), update

@@ -1,17 +1,21 @@
-r"""FedADMM: clients solve their part of an augmented Lagrangian and send how primal and dual together have moved.
+"""FedADMM: clients minimize an augmented Lagrangian and send the combined change of their primal and dual variables.
 
-Gong, Li & Freris, "FedADMM: a robust federated deep learning framework with adaptivity to system heterogeneity", ICDE
-2022, arXiv 2204.03529, Algorithm 1. With y_i the client's dual, w_i its last local model (the first model before it has
-come), x the model it was given and rho = `rho`:
+Gong, Li and Freris, "FedADMM: a robust federated deep learning framework with adaptivity to system heterogeneity", ICDE
+2022, arXiv 2204.03529, Algorithm 1. Let y_i be the client's dual variable, x the global model, and w_i the client's
+last local model, which is the initial model until the client first participates:
 
     every local step   gradient + y_i + rho (w - x)
     then               y_i+ = y_i + rho (w_i+ - x);   the message is (w_i+ - w_i) + (y_i+ - y_i) / rho
-    on the server      update <- update + the mean over S of (message - delta_i), by the weights a_i
+    on the server      update <- update + the mean over S of (message - delta_i), weighted by a_i
 
-With fedavg and `normalise: participants` the update is the paper's mean of messages, and `server_lr` its eta. A client
-keeps y_i and u_i = w_i + y_i / rho, of which the message is the change. State: the first model, O(d), and who has been
-seen, O(N). Empty cohort, or a rule that does not move yet: nothing moves. Departures from the paper: local work starts
-at x and takes the steps of `client:`; the mean may follow examples; the rule may be another one.
+With `fedavg` and `normalise: participants`, the update is the paper's mean of the messages, and `server_lr` is its eta.
+A client stores y_i and u_i = w_i + y_i / rho. The message is the change of u_i.
+
+State: the initial model, O(d), and which clients have participated, O(N). Empty round: the correction adds nothing. If
+the rule produces no update, the model does not change.
+
+Departures from the paper: local training starts at x and takes the steps set in `client:`. The mean can be weighted by
+the number of examples, and any rule can replace FedAvg.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from fedsim.core.sums import LinearSum, Sums, Vector
 
 @dataclass(frozen=True)
 class Known:
-    """The first model (d,), and which clients have been seen (N,): the others' u_i is the first model."""
+    """The initial model (d,), and which clients have participated (N,). For the others, u_i is the initial model."""
 
     first: Vector
     seen: npt.NDArray[np.bool_]
@@ -41,7 +45,7 @@ class Known:
 
 @dataclass(frozen=True, kw_only=True)
 class FedADMM(Correction):
-    """Send how primal and dual variables together have moved (Gong, Li & Freris 2022).
+    """FedADMM: clients send the combined change of their primal and dual variables (Gong, Li & Freris 2022).
 
     >>> rule = FedADMM(rho=2.0)
     >>> state = rule.start(np.ones(1, np.float32), Population(np.ones(2, np.int64), np.array([0.5, 0.5])))
@@ -53,44 +57,44 @@ class FedADMM(Correction):
 
     linear: ClassVar[bool] = False
     memories: ClassVar[tuple[str, ...]] = ("augmented", "dual")
-    one_model: ClassVar[str] = "it adds how messages change, and another model has not heard the ones before"
+    one_model: ClassVar[str] = "it accumulates changes of the clients' variables, and another model lacks earlier ones"
 
     name: Literal["fedadmm"] = "fedadmm"
     rho: Annotated[float, Gt(0)] = 1.0
-    """Strength of the pull towards the model, and step of the dual."""
+    """The strength of the proximal term, and the step size of the dual variable."""
 
     def begin(self, lane: Before) -> Given:
-        """Shift gradients by y_i; the pull is in the order."""
+        """Add y_i to the gradients. `order` sets the proximal term."""
         return Given(shift=lane.own["dual"])
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Keep u_i+ = w_i+ + y_i+ / rho, and y_i+."""
-        dual = lane.own["dual"] + self.rho * trained.delta  # local work starts at x, so w_i+ - x is the delta
+        """Store u_i+ = w_i+ + y_i+ / rho, and y_i+."""
+        dual = lane.own["dual"] + self.rho * trained.delta  # training starts at x, so delta is w_i+ - x
         return {"augmented": lane.params + trained.delta + dual / self.rho, "dual": dual}
 
     def known(self, lane: Before) -> Mapping[str, Rows]:
-        """A client that comes for the first time is known to be at the model that it was given."""
+        """Return the reference vectors for compression. For a new client's u_i, the reference is the global model."""
         return {**lane.own, "augmented": np.where(lane.seen[:, None], lane.own["augmented"], lane.params)}
 
     def start(self, params: Parameters, population: Population) -> Known:
-        """Start with every w_i at the first model and no dual."""
+        """Start with every w_i at the initial model and every y_i at 0."""
         return Known(params.astype(np.float64), np.zeros(population.num_clients, bool), population)
 
     def order(self, state: Known, cohort: Cohort) -> Order:
-        """Pull with strength rho."""
+        """Have the clients add rho (w - x) to every gradient."""
         return Order(pull=self.rho)
 
     def ask(self, state: Known, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for sum a_i (u_i+ - u_i), and for sum a_i delta_i, which is taken out of it."""
+        """Request sum_S a_i (u_i+ - u_i), and sum_S a_i delta_i to subtract from it."""
         weights = state.population.weights[cohort.clients]
         return {"augmented": LinearSum(weights, -weights, stored=True, of="augmented"), "moved": LinearSum(weights)}
 
     def step(self, state: Known, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Known, Vector | None]:
-        """Add the mean of what messages say beyond the deltas."""
-        if len(cohort) == 0:  # no weight to divide by
+        """Add the weighted mean of (message - delta_i) to the update."""
+        if len(cohort) == 0:  # the total weight would be 0
             return state, update
         weights, new = state.population.weights[cohort.clients], ~state.seen[cohort.clients]
-        # a new client's memory reads 0 where u_i is the first model: the server takes that out for it
+        # A new client's stored u_i is 0 but should be the initial model, so the server subtracts that model.
         beyond = sums["augmented"] - weights[new].sum() * state.first - sums["moved"]
         seen = state.seen.copy()
         seen[cohort.clients] = True

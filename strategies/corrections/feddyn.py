@@ -1,17 +1,25 @@
-r"""FedDyn: a linear term for each client and a pull towards the model make the clients' optima meet in the server's.
+"""FedDyn: dynamic regularization, with a linear and a proximal term that align the clients' optima with the global one.
 
-Acar et al., "Federated learning based on dynamic regularization", ICLR 2021, arXiv 2111.04263, Algorithm 1. With l_i
-the gradient that client i remembers, x the model that it was given and a_i = `weights` (the paper's 1/N):
+Acar et al., "Federated learning based on dynamic regularization", ICLR 2021, arXiv 2111.04263, Algorithm 1. Let l_i be
+the gradient that client i stores, x the global model, and a_i = `weights` (1/N in the paper):
 
     every local step   gradient - l_i + alpha (w - x)
     then               l_i <- l_i - alpha delta_i
     on the server      h <- h - alpha sum_S a_i delta_i;     update <- update - h / alpha
 
-With fedavg and `normalise: participants` this is the paper's x = mean_S(local) - h / alpha. State: h, float64, O(d);
-the l_i, N x d, live with the clients' hosts. Empty cohort: x, h and l stay, whatever the rule does in empty rounds
-(stepping by -h / alpha again and again diverges). Where the rule does not move yet x stays, and h learns. Departures
-from the paper: the local objective is approached by the steps of `client:`, not solved; weights a_i may follow
-examples; the rule may be another one.
+With `fedavg` and `normalise: participants`, this is the paper's x = mean_S(local models) - h / alpha.
+
+State: h, float64, O(d). The hosts store the l_i (N x d). Empty round: x, h and the l_i do not change under any rule,
+because repeating the step -h / alpha would diverge. If there are participants but the rule produces no update yet, h is
+updated and x is not.
+
+Departures from the paper: the local objective is minimized approximately, with the steps set in `client:`. The a_i can
+be proportional to the number of examples, and any rule can replace FedAvg.
+
+Departures from the authors' code (alpemreacar/FedDyn, 48a19fa): for clients of unequal size n_i, that code gives client
+i the coefficient alpha mean(n) / n_i, and averages without weights on the server. fedsim uses one alpha for all clients
+and, with `weights: examples`, weighted averages. Both target the example-weighted objective, but their iterates differ
+unless all clients have the same size.
 """
 
 from __future__ import annotations
@@ -39,7 +47,7 @@ class Drift:
 
 @dataclass(frozen=True, kw_only=True)
 class FedDyn(Correction):
-    """Make the clients' optima meet by a linear term and a pull each (Acar et al. 2021).
+    """FedDyn: regularize each client dynamically, so that local and global optima align (Acar et al. 2021).
 
     >>> rule = FedDyn(alpha=2.0)
     >>> state = rule.start(np.zeros(1, np.float32), Population(np.ones(2, np.int64), np.array([0.5, 0.5])))
@@ -54,18 +62,18 @@ class FedDyn(Correction):
     off: ClassVar[str] = "alpha"
     name: Literal["feddyn"] = "feddyn"
     alpha: Annotated[float, Ge(0)] = 1.0
-    """Strength of the pull towards the model, and of the linear term; 0 is the rule alone."""
+    """The strength of the proximal and linear terms; 0 turns the correction off."""
 
     def exact(self) -> bool:
-        """With any pull."""
+        """Return True for alpha > 0: the method then converges to the optimum on quadratics."""
         return self.alpha > 0.0
 
     def begin(self, lane: Before) -> Given:
-        """Shift gradients by -l_i; the pull is in the order."""
+        """Subtract l_i from the gradients. `order` sets the proximal term."""
         return Given(shift=-lane.own["gradient"])
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Keep l_i - alpha delta_i."""
+        """Store l_i - alpha delta_i."""
         return {"gradient": lane.own["gradient"] - self.alpha * trained.delta}
 
     def start(self, params: Parameters, population: Population) -> Drift:
@@ -73,25 +81,25 @@ class FedDyn(Correction):
         return Drift(np.zeros(len(params)), population)
 
     def memory_means(self, state: Drift) -> dict[str, Vector]:
-        """Return h, the mean of the remembered gradients."""
+        """Return h, the weighted mean of the l_i."""
         return {"gradient": state.h}
 
     def order(self, state: Drift, cohort: Cohort) -> Order:
-        """Pull with strength alpha."""
+        """Have the clients add alpha (w - x) to every gradient."""
         return Order(pull=self.alpha)
 
     def ask(self, state: Drift, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for sum_S a_i delta_i, and for what the l_i change by rounding."""
+        """Request sum_S a_i delta_i, and the rounding error from storing the l_i."""
         weights = state.population.weights[cohort.clients]
         return {"moved": LinearSum(weights), "lost": LinearSum(weights, of=f"{LOST}gradient")}
 
     def step(self, state: Drift, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Drift, Vector | None]:
-        """Let h take in what the cohort moved, and step by -h / alpha beside the update."""
+        """Update h, and subtract h / alpha from the update."""
         if self.alpha == 0.0:  # h / alpha would be 0 / 0
             return state, update
         if len(cohort) == 0:
-            return state, None  # not `update`: a rule may move in empty rounds, and h must not push along
+            return state, None  # some rules move in empty rounds, but FedDyn must not
         h = state.h - self.alpha * sums["moved"]
-        if "lost" in sums:  # h must add up the l_i as they are kept, or it drifts away from their mean
+        if "lost" in sums:  # h must include the rounding of the stored l_i, or it drifts away from their mean
             h += sums["lost"]
         return Drift(h, state.population), None if update is None else update - h / self.alpha

@@ -1,16 +1,18 @@
-r"""MimeLite: clients step with the server's momentum, which they hold fixed and do not disturb.
+"""MimeLite: clients apply the server's momentum in every local step, and keep that momentum fixed.
 
 Karimireddy et al., "Breaking the centralized barrier for cross-device federated learning" (Mime), NeurIPS 2021, arXiv
-2008.03606, Algorithm 1, MimeLite with SGD and momentum. With beta = `beta`:
+2008.03606, Algorithm 1, MimeLite with SGD and momentum:
 
     every local step   w <- w - lr ((1 - beta) gradient + beta m)
-    on the server      m <- (1 - beta) (mean over S of the gradient of f_i at x, by the weights a_i) + beta m
+    on the server      m <- (1 - beta) (mean over S of the gradient of f_i at x, weighted by a_i) + beta m
 
-The gradient of f_i at the model x that went down is over all of a client's examples, weight decay included: one more
-pass over them, and a second vector that comes up. The step is taken as rate (1 - beta) lr with beta / (1 - beta) m
-added to the gradient. The model moves as the rule above it says; the paper's is fedavg with `normalise: participants`.
-State: m, float64, O(d); clients keep nothing. Empty cohort: m stays. Departures from the paper: m goes down rounded to
-float32.
+The gradient of f_i at the global model x is over all of the client's examples, and includes weight decay. It costs one
+extra pass over the examples and a second uploaded vector. fedsim implements the local step with the learning rate (1 -
+beta) lr, and adds beta / (1 - beta) m to the gradient. The rule updates the model. The paper's rule is `fedavg` with
+`normalise: participants`.
+
+State: m, float64, O(d). Clients store nothing. Empty round: m does not change. Departures from the paper: clients
+receive m rounded to float32.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from fedsim.strategies.corrections.scaffold import sgd_only
 
 @dataclass(frozen=True)
 class Momentum:
-    """m, (d,)."""
+    """The server's momentum m, (d,)."""
 
     mean: Vector
     population: Population
@@ -39,7 +41,7 @@ class Momentum:
 
 @dataclass(frozen=True, kw_only=True)
 class MimeLite(Correction):
-    """Step with the server's momentum, held fixed (Karimireddy et al. 2021).
+    """MimeLite: apply the server's fixed momentum in every local step (Karimireddy et al. 2021).
 
     >>> rule = MimeLite(beta=0.5)
     >>> state = rule.start(np.zeros(1, np.float32), Population(np.ones(2, np.int64), np.array([0.5, 0.5])))
@@ -52,20 +54,20 @@ class MimeLite(Correction):
     off: ClassVar[str] = "beta"
     name: Literal["mime-lite"] = "mime-lite"
     beta: Annotated[float, Ge(0), Lt(1)] = 0.9
-    """Share of the momentum in every step; 0 is the rule alone."""
+    """The weight of the server's momentum in each local step; 0 turns the correction off."""
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
-        """An optimiser that scales its steps by itself would undo the factor 1 - beta."""
-        yield from sgd_only(setting, self.name, "mixes the server's momentum into the steps of SGD")
+        """Require SGD, because an adaptive optimizer would cancel the factor 1 - beta."""
+        yield from sgd_only(setting, self.name, "adds the server's momentum to SGD steps")
 
     def begin(self, lane: Before) -> Given:
         """Add beta / (1 - beta) m to every gradient."""
         shift = self.beta / (1.0 - self.beta) * lane.shared["m"]
-        return Given(shift=np.broadcast_to(shift, (len(lane.seen), len(shift))))  # (C, d), one row in memory
+        return Given(shift=np.broadcast_to(shift, (len(lane.seen), len(shift))))  # (C, d), without copying
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Send the gradient at x."""
-        assert lane.gradient is not None, "the half asks for gradients"
+        """Return the gradient at x for the client to send."""
+        assert lane.gradient is not None, "`gradients` makes clients compute the full gradient"
         return {"gradient": lane.gradient}
 
     def start(self, params: Parameters, population: Population) -> Momentum:
@@ -73,18 +75,18 @@ class MimeLite(Correction):
         return Momentum(np.zeros(len(params)), population)
 
     def order(self, state: Momentum, cohort: Cohort) -> Order:
-        """Send m, and have rates multiplied by 1 - beta."""
-        # the shift of `begin` is divided by it, and comes out as beta m
+        """Send m, and multiply the learning rate by 1 - beta."""
+        # `begin` divides its shift by the same factor, so the step contains beta m.
         return Order(shared={"m": state.mean}, rate=1.0 - self.beta)
 
     def ask(self, state: Momentum, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for sum a_i times the gradient of f_i at x."""
+        """Request sum_S a_i times the gradient of f_i at x."""
         return {"gradient": LinearSum(state.population.weights[cohort.clients], of="gradient")}
 
     def step(
         self, state: Momentum, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[Momentum, Vector | None]:
-        """Let m take in the mean gradient; the update stays."""
+        """Update m with the mean gradient. Return the update unchanged."""
         if len(cohort) == 0:
             return state, update
         mean = sums["gradient"] / state.population.weights[cohort.clients].sum()

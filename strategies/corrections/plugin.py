@@ -19,11 +19,11 @@ CALLED = (
     "regrouped",
     "known",
 )
-"""What the engine calls of a correction; what fails in there is told with its own file and line."""
+"""The methods that the engine calls on a correction. An error in one is reported with the user's file and line."""
 
 
 def config(door: Door, thing: Thing) -> type:
-    """Return a user's correction as the config class `correction: {name: ...}`: itself, called by its reference."""
+    """Validate a user's correction class and return its config class for `correction: {name: ...}`."""
     cls = derived(door, thing, Correction, "a correction has start and step")
     return made(door, thing, "name", cls, guard=CALLED)
 

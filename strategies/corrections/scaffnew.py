@@ -1,19 +1,21 @@
-r"""Scaffnew: local steps go on until a coin falls heads; only then models are averaged, and controls learn from it.
+"""Scaffnew (ProxSkip): clients take local steps with control variates, and communicate with probability p per step.
 
-Mishchenko, Malinovsky, Stich & Richtarik, "ProxSkip: yes! Local gradient steps provably lead to communication
-acceleration! Finally!", ICML 2022, arXiv 2202.09357, Algorithm 2 (Scaffnew). A round is one iteration: every client
-takes one step of rate lr from where it is, and with probability p = `probability` they meet. With c_i the client's
-control, the paper's h_i:
+Mishchenko, Malinovsky, Stich and Richtarik, "ProxSkip: yes! Local gradient steps provably lead to communication
+acceleration! Finally!", ICML 2022, arXiv 2202.09357, Algorithm 2 (Scaffnew). One round is one iteration: every client
+takes one step from its own model x_i, and the clients communicate with probability p = `probability`. The control
+variate c_i is the paper's h_i.
 
-    x^_i = x_i - lr (gradient - c_i)
-    heads   x = mean_i (x^_i - (lr / p) c_i);     x_i <- x;     c_i <- c_i + (p / lr) (x - x^_i)
-    tails   x_i <- x^_i
+    local step         x^_i = x_i - lr (gradient - c_i)
+    communication      x = mean_i (x^_i - (lr / p) c_i);     x_i <- x;     c_i <- c_i + (p / lr) (x - x^_i)
+    otherwise          x_i <- x^_i
 
-All clients take part in every round, so that sum_i c_i stays 0 and the mean of the x^_i is the new x. The global model
-is that mean in every round, which between two meetings nobody holds: it is evaluated, nothing travels. A client learns
-x in the round after a meeting, and renews c_i then: it keeps c_i and x^_i. State: whether the clients have just met.
-Coins are drawn from the run's seed and the round. Departures from the paper: none; mini-batches are the paper's
-stochastic variant.
+All clients take part in every round, so sum_i c_i stays 0, and the new x is the mean of the x^_i. fedsim evaluates that
+mean as the global model in every round, but counts traffic only in communication rounds. A client stores c_i and x^_i.
+It receives x in the round after a communication, and updates c_i then. The run's seed and the round determine whether
+the clients communicate.
+
+State: whether the clients communicated in the last round. Departures from the paper: none. With mini-batches, this is
+the paper's stochastic variant.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ from fedsim.core.sums import Sums, Vector
 
 @dataclass(frozen=True)
 class Coins:
-    """Whether the last coin fell heads, so that all clients are at the global model."""
+    """Whether the clients communicated in the last round, so that all of them start from the global model."""
 
     met: bool
     population: Population
@@ -42,7 +44,7 @@ class Coins:
 
 @dataclass(frozen=True, kw_only=True)
 class Scaffnew(Correction):
-    """Average when a coin falls heads, and let controls learn from it (Mishchenko et al. 2022).
+    """Scaffnew: take local steps with control variates, and average with probability p (Mishchenko et al. 2022).
 
     >>> lane = Before(2, np.array([1.67]), {"control": np.zeros((1, 1)), "local": np.array([[0.81]])},
     ...               np.array([True]), {}, {"met": np.ones(1)}, 0.1)
@@ -51,56 +53,56 @@ class Scaffnew(Correction):
     """
 
     memories: ClassVar[tuple[str, ...]] = ("control", "local")
-    one_model: ClassVar[str] = "its controls sum to zero over all clients, and over a part of them they do not"
-    everybody: ClassVar[str] = "its controls sum to zero where the model is the mean of all clients in every round"
+    one_model: ClassVar[str] = "its control variates sum to zero over all clients, but not over a cluster"
+    everybody: ClassVar[str] = "its control variates only sum to zero if the model is always the mean of all clients"
 
     name: Literal["scaffnew"] = "scaffnew"
     probability: Annotated[float, Gt(0), Le(1)] = 0.5
-    """p, how often models are averaged."""
+    """p, the probability that the models are averaged after a step."""
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
-        """Every client takes one step in every round, and keeps its own model."""
+        """Require one plain SGD step per round, and float32 memories for the clients' own models."""
         work = setting.client
         if work.local_steps != 1:
             yield "client.local_steps", "scaffnew decides after every step whether to average: write local_steps: 1"
         if work.optimizer != "sgd" or work.momentum or not work.constant_rate:
-            yield "client", "scaffnew takes plain SGD steps of one rate"
+            yield "client", "scaffnew needs plain SGD, without momentum and with a constant learning rate"
         if setting.memory.dtype != "float32":
-            yield "memory.dtype", f"scaffnew keeps the clients' own models, got {setting.memory.dtype}; write float32"
+            yield "memory.dtype", f"scaffnew stores the clients' models and needs float32, got {setting.memory.dtype}"
 
     def _control(self, lane: Before) -> Rows:
-        """Return c_i, renewed where the clients have just met."""
-        # p / lr; at rate 0 nobody has moved, and there is nothing to learn from a meeting
+        """Return c_i, updated if the clients communicated in the last round."""
+        # The scale is p / lr. With a learning rate of 0 no client has moved, so c_i does not change.
         control, scale = lane.own["control"], self.probability / lane.rate if lane.rate else 0.0
-        renewed = lane.seen & (lane.numbers["met"] > 0)  # a round late: only now has the client seen x
+        renewed = lane.seen & (lane.numbers["met"] > 0)  # one round late, because the client only now receives x
         # h_i + (p / lr) (x - x^_i)
         return np.where(renewed[:, None], control + scale * (lane.params - lane.own["local"]), control)
 
     def begin(self, lane: Before) -> Given:
-        """Shift gradients by -c_i, and go on from x^_i unless the clients have just met."""
+        """Subtract c_i from the gradients. Continue from x^_i unless the clients have just communicated."""
         alone = lane.seen & (lane.numbers["met"] == 0)
-        # None, not a row of x for each client: lanes with one start may train in company
+        # Use None rather than one copy of x per client, because lanes with a common start can be batched together.
         start = np.where(alone[:, None], lane.own["local"], lane.params) if alone.any() else None
         return Given(shift=-self._control(lane), start=start)
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Keep c_i and x^_i."""
+        """Store c_i and x^_i."""
         return {"control": self._control(lane), "local": lane.params + trained.delta}
 
     def start(self, params: Parameters, population: Population) -> Coins:
-        """Start where all clients are at the first model."""
+        """Start with all clients at the initial model."""
         return Coins(True, population)
 
     def _heads(self, state: Coins, round: int) -> bool:
-        # a function of the round alone: `order` and `step` both toss, and must see the same coin
+        # The draw depends only on the seed and the round, because `order` and `step` must get the same result.
         return bool(rng.uniforms(rng.digest(state.population.seed, "scaffnew", round), 0) < self.probability)
 
     def order(self, state: Coins, cohort: Cohort) -> Order:
-        """Tell whether the clients have just met; only where they meet again does anything travel."""
+        """Send whether the clients have just communicated, and mark rounds without communication as silent."""
         met: Any = np.full(len(cohort), float(state.met))
-        # tails: sums are formed for the evaluation only
+        # In a silent round, the sums are computed only for evaluation.
         return Order(numbers={"met": met}, silent=not self._heads(state, cohort.round))
 
     def step(self, state: Coins, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Coins, Vector | None]:
-        """Note the coin; the rule has made the mean."""
+        """Record whether the clients communicated. The rule has already computed the mean."""
         return Coins(self._heads(state, cohort.round), state.population), update

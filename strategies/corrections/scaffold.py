@@ -1,18 +1,23 @@
-r"""SCAFFOLD: each client subtracts what its own gradients usually are and adds what everybody's are.
+"""SCAFFOLD: correct client drift with control variates, which estimate the local and the global gradient.
 
 Karimireddy et al., "SCAFFOLD: stochastic controlled averaging for federated learning", ICML 2020, arXiv 1910.06378,
-Algorithm 1 with option II. With c_i the client's control, c the server's, K_i steps at rate lr, a_i = `weights`:
+Algorithm 1 with option II. Let c_i be the client's control variate, c the server's, K_i the number of local steps and
+a_i = `weights`:
 
     every local step   gradient + c - c_i
     then               c_i+ = c_i - c - delta_i / way_i            with way_i = K_i lr
     on the server      c <- c + sum_S a_i (c_i+ - c_i)              so that c = sum_i a_i c_i after every round
 
-The model moves as the rule above it says; the paper's is fedavg with `normalise: participants` and `server_lr`. State:
-c, float64, O(d); the controls c_i, N x d, live with the clients' hosts, and a second vector goes down and comes up.
-Empty cohort: c stays. A client that took no step, or a step of no length, keeps its control. With `strength` s the
-shift is s (c - c_i), and is taken out of what is kept. Momentum takes gradients on into later steps: way_i is then how
-far K_i steps go along a gradient of 1 that stays the same. Departures from the paper: weights a_i may follow examples
-(the paper's are 1/N); the c that goes down is rounded to float32.
+The rule updates the model. The paper's rule is `fedavg` with `normalise: participants` and `server_lr`. With `strength`
+s, clients add s (c - c_i) to their gradients, and subtract the same term when they compute c_i+. With client momentum,
+way_i is the distance that K_i steps move under a constant gradient of 1. A client that took no step, or had a learning
+rate of 0, keeps its c_i.
+
+State: c, float64, O(d). The hosts store the c_i (N x d). Each participant downloads and uploads a second vector. Empty
+round: c does not change.
+
+Departures from the paper: the a_i can be proportional to the number of examples instead of 1/N. Clients receive c
+rounded to float32.
 """
 
 from __future__ import annotations
@@ -40,7 +45,7 @@ class Control:
 
 @dataclass(frozen=True, kw_only=True)
 class Scaffold(Correction):
-    """Subtract what a client's own gradients usually are, add what everybody's are (Karimireddy et al. 2020).
+    """SCAFFOLD: correct client drift with control variates (Karimireddy et al. 2020).
 
     >>> lane = Before(2, np.zeros(1), {"control": np.array([[3.0]])}, np.array([True]), {"c": np.ones(1)}, {})
     >>> Scaffold().begin(lane).shift.tolist()
@@ -54,14 +59,14 @@ class Scaffold(Correction):
     off: ClassVar[str] = "strength"
     name: Literal["scaffold"] = "scaffold"
     strength: Annotated[float, Ge(0)] = 1.0
-    """Share of c - c_i that goes into every gradient; 0 is the rule alone."""
+    """The factor on c - c_i in every gradient; 0 turns the correction off."""
 
     def exact(self) -> bool:
-        """Where all of c - c_i goes into the gradients."""
+        """Return True at full strength: the method then converges to the optimum on quadratics."""
         return self.strength == 1.0
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
-        """Controls are read off the way that SGD took."""
+        """Require SGD, because the control variates are computed from the SGD update."""
         yield from sgd_only(setting, self.name)
 
     def _shift(self, lane: Before) -> Rows:
@@ -73,8 +78,8 @@ class Scaffold(Correction):
         return Given(shift=self._shift(lane))
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Keep c_i+, the mean of the raw gradients."""
-        # None after a failure in the lane: who is left is looked at anew
+        """Store c_i+, the mean of the client's uncorrected gradients."""
+        # The shift is None after a client in the lane has failed, so recompute it for the remaining clients.
         shift = self._shift(lane) if trained.shift is None else trained.shift
         return {"control": raw_gradients(trained, shift, lane.own["control"])}
 
@@ -83,7 +88,7 @@ class Scaffold(Correction):
         return Control(np.zeros(len(params)), population)
 
     def memory_means(self, state: Control) -> dict[str, Vector]:
-        """Return c, the mean of the controls."""
+        """Return c, the weighted mean of the c_i."""
         return {"control": state.mean}
 
     def order(self, state: Control, cohort: Cohort) -> Order:
@@ -91,33 +96,33 @@ class Scaffold(Correction):
         return Order(shared={"c": state.mean})
 
     def ask(self, state: Control, cohort: Cohort) -> dict[str, LinearSum]:
-        """Ask for what c gains: sum a_i (c_i+ - c_i)."""
+        """Request the change of c: sum_S a_i (c_i+ - c_i)."""
         weights = state.population.weights[cohort.clients]
-        # stored: c must add up the controls as they are kept, rounded, or it drifts away from their mean
+        # c must sum the c_i as they are stored, after rounding, or it drifts away from their mean.
         return {"gain": LinearSum(weights, -weights, stored=True, of="control")}
 
     def step(self, state: Control, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Control, Vector | None]:
-        """Let c take in the gain; the update stays."""
+        """Add the change to c. Return the update unchanged."""
         return Control(state.mean + sums["gain"], state.population), update
 
 
 def sgd_only(
-    setting: Setting, name: str, does: str = "reads gradients off the way of SGD, delta / (K lr)"
+    setting: Setting, name: str, does: str = "computes gradients from the SGD update, as delta / (K lr)"
 ) -> Iterator[tuple[str, str]]:
-    """Yield the problem of a method that is made for the steps of SGD."""
+    """Yield an error unless the client optimizer is SGD. `does` says why the method `name` needs SGD."""
     if setting.client.optimizer != "sgd":
-        yield "client.optimizer", f"{name} {does}; {setting.client.optimizer} takes others"
+        yield "client.optimizer", f"{name} {does}, so it needs sgd; got {setting.client.optimizer}"
 
 
 def raw_gradients(trained: Trained, shift: Rows, otherwise: Rows) -> Rows:
-    """Return the mean over a client's local steps of its gradients before the shift, -delta / way - shift.
+    """Return each client's mean uncorrected gradient over its local steps, -delta / way - shift.
 
-    `otherwise` (C, d) is returned for clients that took no step, and for all at rate 0.
+    Clients that took no step, or had a learning rate of 0, get their row of `otherwise` (C, d).
     """
     way: Any = trained.way[:, None]
-    moved = way > 0  # (C, 1); no step, or rate 0, tells nothing of gradients
+    moved = way > 0  # (C, 1); a client that did not move reveals no gradient
     everybody = moved.all()
     inverse = -1.0 / way if everybody else np.divide(-1.0, way, out=np.zeros(way.shape), where=moved)
-    found: Rows = trained.delta * inverse.astype(trained.delta.dtype)  # a float64 factor would double (C, d)
+    found: Rows = trained.delta * inverse.astype(trained.delta.dtype)  # a float64 factor would double the memory
     found -= shift
     return found if everybody else np.where(moved, found, otherwise)

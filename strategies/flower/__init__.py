@@ -1,1 +1,1 @@
-"""The strategies that ship with Flower, which `strategy: {name: stock}` selects."""
+"""Flower's built-in strategies, which `strategy: {name: stock}` selects."""

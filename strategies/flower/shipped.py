@@ -1,4 +1,4 @@
-"""The strategies that ship with Flower: which of them have a meaning here, with which options, and how one is made."""
+"""Validate the options of Flower's built-in strategies, and construct them."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ ALONE: Mapping[str, Any] = {
     "min_train_nodes": 1,
     "min_available_nodes": 1,
 }
-"""Options under which a stock strategy takes whoever is there."""
-TREES = "puts together trees of XGBoost, and clients here send the parameters of a model trained by gradient steps"
+"""Default options that make a stock strategy train on all available clients."""
+TREES = "aggregates XGBoost trees, but fedsim's clients send the parameters of a model trained by gradient descent"
 WITHOUT_MEANING: Mapping[str, str] = {"FedXgbBagging": TREES, "FedXgbCyclic": TREES}
-"""Strategies of Flower that cannot run here, and why."""
+"""Flower strategies that fedsim cannot run, with the reason."""
 INNER = "strategy"
-"""The argument of a wrapper that is another strategy."""
+"""The constructor argument through which a wrapper receives its inner strategy."""
 FUNCTIONS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn", "selection_rule", "accountant")
-"""Arguments that are no values, so that a scenario cannot give them."""
+"""Constructor arguments that take Python objects, which a scenario cannot provide."""
 
 
 def names() -> list[str]:
-    """Return the names of all strategies that ship with Flower."""
+    """Return the names of Flower's built-in strategies."""
     return sorted(name for name in shipped.__all__ if name not in ("Strategy", "Result"))
 
 
@@ -50,7 +50,7 @@ def wraps(name: str) -> bool:
 
 
 def make(config: Stock) -> FlowerStrategy:
-    """Return the strategy that a scenario names, with the one inside it; `problems` has nothing against it."""
+    """Construct the Flower strategy of a validated config, including its inner strategy."""
     with _silent():
         if not wraps(config.flower):
             return _made(config.flower, config.options)
@@ -64,7 +64,7 @@ def _made(name: str, options: Mapping[str, Any]) -> FlowerStrategy:
 
 
 def problems(config: Stock) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for what Flower does not have, what has no meaning here, and options that are refused."""
+    """Yield (key, message) for unknown or unsupported strategies and for invalid options."""
     found = list(_wrong("", config.flower, config.options))
     known = not any(key == "flower" for key, _ in found)
     wrapper = known and wraps(config.flower)
@@ -75,13 +75,13 @@ def problems(config: Stock) -> Iterator[tuple[str, str]]:
             found.append(("inner.flower", f"{inner.flower} is a wrapper itself; give a strategy that aggregates"))
     elif known and config.inner is not None:
         wrappers = ", ".join(name for name in names() if wraps(name))
-        found.append(("inner", f"{config.flower} has no other strategy inside; those that do are {wrappers}"))
+        found.append(("inner", f"{config.flower} does not wrap another strategy; the wrappers are {wrappers}"))
     if not found:
         try:
-            make(config)  # only a constructor knows what it refuses
+            make(config)  # only the constructor knows which values are valid
         except (TypeError, ValueError) as error:
-            # Flower's texts run over several lines, and a problem has one
-            found.append(("options", f"{config.flower} refuses them: {' '.join(str(error).split())}"))
+            # Flower's messages span several lines, but a problem is one line.
+            found.append(("options", f"{config.flower} rejects these options: {' '.join(str(error).split())}"))
     yield from found
 
 
@@ -96,25 +96,25 @@ def _wrong(place: str, name: str, options: Mapping[str, Any]) -> Iterator[tuple[
     parameters = {key: value for key, value in _parameters(name).items() if key not in (INNER, *FUNCTIONS)}
     for key, value in options.items():
         if key == INNER:
-            yield f"{place}options", f"{name} refuses them: the strategy inside is written as `inner: {{flower: ...}}`"
+            yield f"{place}options", f"{name} takes its inner strategy as `inner: {{flower: ...}}`, not as an option"
         elif key in FUNCTIONS and key in _parameters(name):
-            yield f"{place}options", f"{name} refuses them: {key} is no value that a scenario could hold"
+            yield f"{place}options", f"{name} takes a Python object for {key}, which a scenario cannot hold; remove it"
         elif key not in parameters:
-            yield f"{place}options", f"{name} refuses them: it has no '{key}'; it takes {', '.join(parameters)}"
+            yield f"{place}options", f"{name} has no option '{key}'; it takes {', '.join(parameters)}"
         elif isinstance(value, str) != isinstance(parameters[key].default, str):
-            yield f"{place}options", f"{name} refuses them: {key} must be a {_kind(parameters[key])}, got {value!r}"
+            yield f"{place}options", f"{name}: {key} must be a {_kind(parameters[key])}, got {value!r}"
     missing = [key for key, known in parameters.items() if known.default is known.empty and key not in options]
     if missing:
         yield f"{place}options", f"{name} needs {', '.join(missing)}"
 
 
 def _kind(parameter: inspect.Parameter) -> str:
-    return "text" if isinstance(parameter.default, str) else "number"
+    return "string" if isinstance(parameter.default, str) else "number"
 
 
 @contextmanager
 def _silent() -> Iterator[None]:
-    """Keep to itself what a strategy logs about options that are ours."""
+    """Suppress the warnings that a Flower strategy logs about fedsim's default options."""
     logger = logging.getLogger("flwr")
     level = logger.level
     logger.setLevel(logging.ERROR)

@@ -1,1 +1,1 @@
-"""What a strategy without a server is made of: graphs, mixing weights, asynchronous meetings."""
+"""Building blocks of decentralized training: mixing weights and asynchronous messaging."""

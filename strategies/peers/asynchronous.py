@@ -1,7 +1,7 @@
-"""Gossip without rounds: clients train when their own clock says so, and models travel, wait, or get lost.
+"""Asynchronous gossip: clients train on their own clocks, and messages can be delayed or lost.
 
-Time goes in ticks. A client trains every `interval` ticks, drawn anew each time, and sends its model to its
-neighbours; a model arrives after its delay and waits in the receiver's buffer until enough are there to merge.
+Time advances in ticks. A client trains after a random interval and sends its model to its neighbors. The model arrives
+after a delay, and waits in the receiver's buffer until the buffer holds enough models to merge.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ Ticks = Annotated[int, Ge(0)]
 
 @dataclass(frozen=True, kw_only=True)
 class Constant:
-    """Every message takes equally long."""
+    """Every message has the same delay."""
 
     kind: Literal["constant"] = "constant"
     ticks: Ticks = 0
-    """Ticks from sending to arrival; 0 arrives in the tick in which it was sent."""
+    """The delay in ticks. With 0, a message arrives in the tick in which it was sent."""
 
     def draw(self, seed: int, round: int, senders: Ids, receivers: Ids) -> Ids:
         """Return the delays (K,) of the messages of a round."""
@@ -35,7 +35,7 @@ class Constant:
 
 @dataclass(frozen=True, kw_only=True)
 class UniformWait:
-    """Each message's delay is drawn from a range."""
+    """Each message's delay is drawn uniformly from a range."""
 
     kind: Literal["uniform"] = "uniform"
     low: Ticks = 0
@@ -56,16 +56,16 @@ class UniformWait:
 
 @dataclass(frozen=True, kw_only=True)
 class Asynchronous:
-    """Clients train and merge on clocks of their own; a round of the scenario is one tick."""
+    """Clients train and merge on their own clocks. One round of the scenario is one tick."""
 
     interval: Annotated[tuple[Annotated[int, Ge(1)], ...], Len(2, 2)] = (1, 1)
-    """Ticks from one training of a client to its next, [lowest, highest], drawn anew each time."""
+    """The range [lowest, highest] from which the number of ticks until a client's next training is drawn."""
     buffer: Annotated[int, Ge(1)] = 1
-    """A client merges when so many models wait for it."""
+    """A client merges when it has received this many models."""
     delay: Annotated[Constant | UniformWait, Tagged("kind")] = field(default_factory=Constant)
-    """How long a message is under way."""
+    """The delay of a message."""
     loss: Annotated[float, Ge(0), Le(1)] = 0.0
-    """Chance that a message is lost."""
+    """The probability that a message is lost."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for an empty range."""
@@ -74,16 +74,16 @@ class Asynchronous:
 
     def clocks(self, seed: int, num_clients: int) -> Clocks:
         """Return the clocks before the first tick."""
-        # all are due at tick 0, which winds them
+        # All clocks are due at tick 0, which draws their first interval.
         return self._wound(seed, Clocks(np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64)), 0)
 
     def advance(self, seed: int, clocks: Clocks, tick: int) -> tuple[Clocks, Ids]:
-        """Return the clocks after a tick, and whose turn it was; who is absent then waits for the next turn."""
+        """Return the clocks after a tick, and the clients that were due. An absent client misses its turn."""
         return self._wound(seed, clocks, tick), np.flatnonzero(clocks.due == tick)
 
     def _wound(self, seed: int, clocks: Clocks, tick: int) -> Clocks:
         clients = np.arange(len(clocks.due))
-        # by turns, not ticks: who waits keeps its draw
+        # The draw is keyed by the client's turn, not by the tick, so it does not change while the client waits.
         chance = rng.uniforms(rng.digest(seed, "gossip.interval"), clients, clocks.turns)
         low, high = self.interval
         wait = low + np.floor(chance * (high - low + 1)).astype(np.int64)
@@ -93,7 +93,7 @@ class Asynchronous:
 
 @dataclass(frozen=True)
 class Clocks:
-    """When each client trains next, and how often its clock was wound, (N,) each."""
+    """The tick of each client's next training, and the number of intervals drawn so far, each (N,)."""
 
     due: Ids
     turns: Ids
@@ -101,12 +101,13 @@ class Clocks:
 
 @dataclass(frozen=True)
 class Mail:
-    """Messages that were sent and not merged yet, (K,) each, in no particular order.
+    """Messages that were sent but are not merged yet, in no particular order. All arrays are (K,).
 
     Attributes
     ----------
-    senders, receivers, sent, arrival : who, to whom, in which tick, and when it is or was there.
-    out_degrees : how many clients that model was sent to.
+    senders, receivers : client ids.
+    sent, arrival : the ticks at which each message was sent and at which it arrives.
+    out_degrees : the number of clients that the same model was sent to.
     """
 
     senders: Ids
@@ -117,14 +118,14 @@ class Mail:
 
     @staticmethod
     def empty() -> Mail:
-        """Return no messages."""
+        """Return an empty set of messages."""
         return Mail(*(np.zeros(0, np.int64) for _ in range(5)))
 
     def __len__(self) -> int:
         return len(self.senders)
 
     def at(self, chosen: Ids) -> Mail:
-        """Return some of the messages."""
+        """Return the messages at these indices."""
         return Mail(
             self.senders[chosen],
             self.receivers[chosen],
@@ -134,7 +135,7 @@ class Mail:
         )
 
     def and_(self, other: Mail) -> Mail:
-        """Return both lots of messages."""
+        """Return these messages followed by `other`."""
         return Mail(
             np.concatenate([self.senders, other.senders]),
             np.concatenate([self.receivers, other.receivers]),

@@ -1,12 +1,13 @@
-"""Mixing: with which weights a client averages what it hears, and how fast a sequence of such averages agrees.
+"""Mixing weights for gossip averaging, and the spectral gap that measures how fast clients reach consensus.
 
-With d_i the neighbours that client i hears and d_j those that hear j, in the graph as it was realised:
+In the graph of a round, let d_i be the number of models that client i receives, and d_j the number of clients that j
+sends to:
 
-    metropolis   m_ij = 1 / (max(d_i, d_j) + 1), the rest to i itself    (Hastings 1970; Xiao and Boyd 2004)
+    metropolis   m_ij = 1 / (max(d_i, d_j) + 1), and m_ii is the rest    (Hastings 1970; Xiao and Boyd 2004)
     uniform      m_ij = m_ii = 1 / (d_i + 1)
-    self_weight  m_ii = beta, m_ij = (1 - beta) / d_i, whatever the law
+    self_weight  m_ii = beta, m_ij = (1 - beta) / d_i; overrides both of the above
 
-Rows sum to 1; on an undirected graph Metropolis-Hastings is symmetric, hence doubly stochastic.
+Rows sum to 1. On an undirected graph, the Metropolis-Hastings matrix is symmetric and therefore doubly stochastic.
 """
 
 from __future__ import annotations
@@ -23,21 +24,22 @@ from fedsim.core.contracts import Ids, Vector
 Law = Literal["metropolis", "uniform"]
 Target = Literal["all", "neighbours", "self"]
 DENSE = 256
-"""Up to so many clients the spectral gap comes from a full eigenvalue decomposition, beyond from power iteration."""
+"""Up to this many clients, the spectral gap uses a full eigendecomposition. Larger graphs use power iteration."""
 ITERATIONS = 300
 
 
 @dataclass(frozen=True)
 class Rows:
-    """The rows of a mixing matrix that change anything: one for each client that merges, others keep their model.
+    """A sparse mixing matrix with one row for each client that merges. All other clients keep their model.
 
     Attributes
     ----------
-    clients : (M,) who merges, ascending.
-    starts : (M + 1,) row k has the entries starts[k] to starts[k + 1].
-    senders, sent : (K,) whose model, and the round in which it was sent (a client's own: this round); ascending.
+    clients : (M,) the clients that merge, ascending.
+    starts : (M + 1,) row k has the entries from starts[k] up to starts[k + 1].
+    senders, sent : (K,) each model's sender and the round in which it was sent, ascending within a row. A client's own
+        model counts as sent in this round.
     weights : (K,) m_ij, summing to 1 in each row.
-    targets : (K,) weights of the variances in the target s2, summing to 1 in each row.
+    targets : (K,) the weights of the variances in the target s2, summing to 1 in each row.
     """
 
     clients: Ids
@@ -49,17 +51,17 @@ class Rows:
 
     @staticmethod
     def empty() -> Rows:
-        """Return the rows of a round in which nobody merges."""
+        """Return the rows of a round in which no client merges."""
         none, nothing = np.zeros(0, np.int64), np.zeros(0)
         return Rows(none, np.zeros(1, np.int64), none, none, nothing, nothing)
 
     @property
     def receivers(self) -> Ids:
-        """Who merges, once for each entry, (K,)."""
+        """The merging client of each entry, (K,)."""
         return np.repeat(self.clients, np.diff(self.starts))
 
     def of(self, chosen: npt.NDArray[np.bool_]) -> Rows:
-        """Return some of the rows (M,)."""
+        """Return the rows selected by a mask (M,)."""
         entries = np.repeat(chosen, np.diff(self.starts))
         lengths = np.diff(self.starts)[chosen]
         return Rows(
@@ -72,10 +74,11 @@ class Rows:
         )
 
     def matrix(self, num_clients: int) -> npt.NDArray[np.float64]:
-        """Return the whole mixing matrix (N, N): the identity where nobody merges."""
+        """Return the dense mixing matrix (N, N), with identity rows for clients that do not merge."""
         dense = np.eye(num_clients)
-        dense[self.clients, self.clients] = 0.0  # its own weight is among those that follow
-        np.add.at(dense, (self.receivers, self.senders), self.weights)  # `+=` would drop the second model of one sender
+        dense[self.clients, self.clients] = 0.0  # the entries below include each client's own weight
+        # `+=` would drop a second model from the same sender
+        np.add.at(dense, (self.receivers, self.senders), self.weights)
         return dense
 
     def apply(self, values: Vector) -> Vector:
@@ -97,12 +100,12 @@ def rows(
     self_weight: float | None = None,
     target: Target = "all",
 ) -> Rows:
-    """Return the mixing rows for the models (K,) that were heard, in any order.
+    """Return the mixing rows for K received models, given in any order.
 
     Parameters
     ----------
-    out_degrees : (K,) how many clients each model was sent to, d_j.
-    now : the round; a client's own model enters as sent in it.
+    out_degrees : (K,) d_j, the number of clients that each model was sent to.
+    now : the current round, in which a client's own model counts as sent.
     """
     clients, places, counts = np.unique(receivers, return_inverse=True, return_counts=True)
     heard = counts[places]
@@ -115,7 +118,7 @@ def rows(
     who = np.concatenate([receivers, clients])
     whose = np.concatenate([senders, clients])
     when = np.concatenate([sent, np.full(len(clients), now)])
-    order = np.lexsort((when, whose, who))  # by receiver, sender, age: sums do not depend on which model came first
+    order = np.lexsort((when, whose, who))  # a fixed order, so that sums do not depend on the order of arrival
     mixed = np.concatenate([weights, own])[order]
     starts = np.concatenate([[0], np.cumsum(counts + 1)]).astype(np.int64)
     found = Rows(clients.astype(np.int64), starts, whose[order], when[order].astype(np.int64), mixed, mixed)
@@ -123,7 +126,7 @@ def rows(
 
 
 def _aimed(found: Rows, target: Target) -> Rows:
-    """Return the rows with the variances' weights: the client's own alone, or the neighbours' alone, rescaled."""
+    """Set the weights of the variance target: the client alone, or its neighbors with renormalized weights."""
     mine = found.receivers == found.senders
     if target == "self":
         targets = mine.astype(np.float64)
@@ -131,16 +134,16 @@ def _aimed(found: Rows, target: Target) -> Rows:
         others = np.where(mine, 0.0, found.weights)
         sums = np.add.reduceat(others, found.starts[:-1]) if len(others) else others
         spread = np.repeat(sums, np.diff(found.starts))
-        # at self_weight 1 the neighbours have no weight to rescale
+        # With self_weight 1, the neighbors have no weight to renormalize.
         targets = np.where(spread > 0, others / np.where(spread > 0, spread, 1.0), found.weights)
     return Rows(found.clients, found.starts, found.senders, found.sent, found.weights, targets)
 
 
 def spectral_gap(window: Sequence[Rows], num_clients: int) -> float:
-    """Return 1 - |lambda_2|^(1/T) of the product of a window of T mixing matrices: how much a round brings agreement.
+    """Return the spectral gap per round, 1 - |lambda_2|^(1/T), of the product of T mixing matrices.
 
-    lambda_2 is the eigenvalue of second largest modulus, an eigenvalue 1 of the constant vector being the first. For a
-    fixed matrix this is its own gap, whatever T. 0 without a window, and for clients that never hear each other.
+    lambda_2 is the eigenvalue with the second largest modulus; the largest is the eigenvalue 1 of the constant vector.
+    For a fixed matrix, the result is its own gap for any T. The gap is 0 for an empty window or a disconnected graph.
     """
     if not window or num_clients < 2:
         return 0.0 if num_clients > 1 else 1.0
@@ -152,21 +155,21 @@ def _dense(window: Sequence[Rows], num_clients: int) -> float:
     product = np.eye(num_clients)
     for step in window:
         product = step.matrix(num_clients) @ product
-    # modulo constants: every other eigenvalue stays, the 1 of the constant vector becomes 0
+    # Centering turns the eigenvalue 1 of the constant vector into 0, and keeps all other eigenvalues.
     centred = product - product.mean(axis=0)
     return min(1.0, float(np.abs(np.linalg.eigvals(centred)).max()))
 
 
 def _power(window: Sequence[Rows], num_clients: int) -> float:
-    """Estimate the modulus by the growth of a vector, modulo constants, over the second half of many products."""
-    vector = np.cos(np.arange(num_clients) * 2.399963229728653)  # the golden angle: no structure of a graph
+    """Estimate |lambda_2| by power iteration on a centered vector, from its growth in the second half of the steps."""
+    vector = np.cos(np.arange(num_clients) * 2.399963229728653)  # the golden angle avoids any symmetry of the graph
     grown, halfway = 0.0, 0.0
     for product in range(ITERATIONS):
         for step in window:
             vector = step.apply(vector)
         vector = vector - vector.mean()
         length = float(np.linalg.norm(vector))
-        if length < 1e-300:  # one value everywhere: full agreement, and nothing left to scale
+        if length < 1e-300:  # exact consensus; the vector cannot be normalized
             return 0.0
         vector = vector / length
         grown += np.log(length)

@@ -1,14 +1,15 @@
-r"""Amplified SCAFFOLD as its paper has it: fedavg over the participants, corrected and amplified once a period.
+"""Amplified SCAFFOLD: FedAvg with control variates and amplified updates, for periodic participation.
 
-Crawshaw & Liu, "Federated learning under periodic client participation and heterogeneity: a new communication-efficient
-algorithm and analysis", NeurIPS 2024. In periods of `period` rounds:
+Crawshaw and Liu, "Federated learning under periodic client participation and heterogeneity: a new
+communication-efficient algorithm and analysis", NeurIPS 2024. In periods of `period` rounds:
 
     every local step   gradient + c - c_i
     every round        v = (sum_S a_i delta_i) / (sum_S a_i)
-    at a period's end  x <- x + (factor - 1)(x - x_last), then c_i and c are renewed
+    at a period's end  x <- x + (factor - 1)(x - x_last), then c_i and c are refreshed
 
-The word is short for `{name: fedavg, correction: {name: amplified_scaffold}}`; the module of the correction says what
-is kept and where this departs from the paper. Empty cohort: nothing moves, but that a period may end.
+This is short for `{name: fedavg, correction: {name: amplified_scaffold}}`. The correction `amplified_scaffold`
+describes the state and the departures from the paper. Empty round: the model does not change, unless the round ends a
+period.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from fedsim.strategies.shorthands.corrected import CorrectedFedAvg
 
 @dataclass(frozen=True, kw_only=True)
 class AmplifiedScaffoldFedAvg(CorrectedFedAvg):
-    """FedAvg with control variates renewed once a period, and amplified steps (Crawshaw & Liu 2024).
+    """Amplified SCAFFOLD: FedAvg with periodic control variates and amplified updates (Crawshaw & Liu 2024).
 
     >>> AmplifiedScaffoldFedAvg(period=4, factor=1.5).corrected_by()
     AmplifiedScaffold(name='amplified_scaffold', period=4, factor=1.5)
@@ -34,9 +35,9 @@ class AmplifiedScaffoldFedAvg(CorrectedFedAvg):
 
     name: Literal["amplified_scaffold"] = "amplified_scaffold"
     period: Annotated[int, Ge(1)] = 1
-    """P, rounds in a period."""
+    """P, the number of rounds in a period."""
     factor: Annotated[float, Ge(0)] = 1.0
-    """gamma, what the way of a period is multiplied by at its end."""
+    """gamma, the factor by which a period's total update is amplified at its end."""
 
     def corrected_by(self) -> AmplifiedScaffold:
         """Return the correction."""

@@ -141,6 +141,8 @@ def test_options_that_do_not_fit_are_refused_in_the_words_of_a_scenario() -> Non
         fedsim.flower.strategy("fedavg", probabilities=[0.5, 0.5], num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"scaffold has clients do more than train"):
         fedsim.flower.strategy("scaffold", num_clients=3)  # type: ignore[attr-defined]
+    with pytest.raises(ScenarioError, match=r"strategy: fedprox "):
+        fedsim.flower.strategy("fedprox", num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"gossip is no rule with a server model"):
         fedsim.flower.strategy("gossip", num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"fednova divides by the steps"):

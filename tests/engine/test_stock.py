@@ -77,7 +77,7 @@ def test_a_round_with_too_few_clients_for_a_stock_strategy_is_empty(tmp_path: Pa
     ("strategy", "said"),
     [
         ({"name": "stock", "flower": "FedNone"}, "Flower has no strategy 'FedNone'; it has .*FedAdam"),
-        ({"name": "stock", "flower": "FedAdam", "options": {"etta": 1.0}}, "FedAdam refuses them: .*etta"),
+        ({"name": "stock", "flower": "FedAdam", "options": {"etta": 1.0}}, r"strategy\.options: .*etta"),
     ],
 )
 def test_what_flower_does_not_have_is_refused_by_name(strategy: Any, said: str, tmp_path: Path) -> None:

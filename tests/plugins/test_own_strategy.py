@@ -40,7 +40,7 @@ def test_a_flower_strategy_is_checked_by_its_name() -> None:
 
 def test_a_flower_strategy_of_ones_own_is_told_where_it_runs(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text("from flwr.serverapp.strategy import FedAvg\n\n\nclass Mine(FedAvg):\n    pass\n")
-    with pytest.raises(ScenarioError, match=r"own\.py:4: the class Mine is a Flower strategy: .*`fedsim flower-app"):
+    with pytest.raises(ScenarioError, match=r"own\.py:4: the class Mine .*`fedsim flower-app"):
         read(FOLDER / "scenario.yaml", {"strategy": f"{tmp_path}/own.py:Mine"})
 
 

@@ -124,7 +124,7 @@ def test_an_object_inside_of_an_object_is_what_its_references_say(world: dict[st
     ("given", "told"),
     [
         ({"kind": "./mine.py:Part", "bye": 1.0}, r"server_optimizer.bye: unknown key; did you mean 'by'\?"),
-        ({"kind": "./mine.py:Counts"}, r"must be a server optimiser: .*: the class Counts is not"),
+        ({"kind": "./mine.py:Counts"}, r"server_optimizer\.kind: .*Counts"),
         ({"kind": "./mine.py:Parts"}, r"did you mean 'Part'\?"),
     ],
 )

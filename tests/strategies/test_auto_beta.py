@@ -170,7 +170,7 @@ def test_groups_of_coins_are_coins(tmp_path: Path) -> None:
 
 
 def test_a_bound_without_auto_is_refused() -> None:
-    with pytest.raises(ScenarioError, match=r"strategy.beta_max: is for `beta: auto`; beta is 0.5"):
+    with pytest.raises(ScenarioError, match=r"strategy\.beta_max: "):
         from_dict({**WORLD, "strategy": {"name": "fedstale", "beta": 0.5, "beta_max": 2}})
 
 

@@ -257,8 +257,8 @@ def dead(forms: Iterable[Rule]) -> set[str]:
     return options - alive
 
 
-AROUND = {"server_noise", "dp_delta"}
-"""Options that act around a rule, on the sum that it is given and on what is told; test_server_noise.py moves them."""
+AROUND = {"server_noise", "dp_delta", "proximal_mu"}
+"""Options that act outside the aggregation. test_server_noise.py and test_usual_names.py check their effect."""
 
 
 @pytest.mark.slow

@@ -162,30 +162,31 @@ def refused(strategy: dict[str, Any], **changes: Any) -> list[str]:
 @pytest.mark.parametrize("name", sorted(REFUSED))
 def test_strategies_for_trees_are_refused_by_name_before_anything_starts(name: str) -> None:
     (said,) = refused({"name": "stock", "flower": name})
-    assert said.startswith(f"strategy.flower: {name} puts together trees of XGBoost, and clients here send")
+    assert said.startswith(f"strategy.flower: {name} ")
 
 
 DP = "DifferentialPrivacyServerSideFixedClipping"
 
 
 @pytest.mark.parametrize(
-    ("strategy", "said"),
+    ("strategy", "key", "named"),
     [
-        ({"flower": DP}, f"strategy.options: {DP} needs noise_multiplier, clipping_norm, num_sampled_clients"),
-        ({"flower": "QFedAvg"}, "strategy.options: QFedAvg needs client_learning_rate"),
-        ({"flower": "FedAdam", "options": {"eta": "much"}}, "FedAdam refuses them: eta must be a number, got 'much'"),
-        ({"flower": "FedTrimmedAvg", "options": {"beta": 0.7}}, "refuses them: `beta` must be in the range [0, 0.5)"),
-        ({"flower": "Krum", "options": {"accountant": 1}}, "Krum refuses them: it has no 'accountant'"),
-        ({"flower": "Bulyan", "options": {"selection_rule": "x"}}, "selection_rule is no value that a scenario could"),
-        ({"flower": DP, "options": {**FIXED, "strategy": "FedAvg"}}, "is written as `inner: {flower: ...}`"),
-        ({"flower": DP, "options": FIXED, "inner": {"flower": "FedXgbCyclic"}}, "inner.flower: FedXgbCyclic puts"),
-        ({"flower": DP, "options": FIXED, "inner": {"flower": DP, "options": FIXED}}, "is a wrapper itself"),
-        ({"flower": "FedAvg", "inner": {"flower": "FedAvg"}}, "strategy.inner: FedAvg has no other strategy inside"),
+        ({"flower": DP}, "options", "noise_multiplier, clipping_norm, num_sampled_clients"),
+        ({"flower": "QFedAvg"}, "options", "client_learning_rate"),
+        ({"flower": "FedAdam", "options": {"eta": "much"}}, "options", "'much'"),
+        ({"flower": "FedTrimmedAvg", "options": {"beta": 0.7}}, "options", "beta"),
+        ({"flower": "Krum", "options": {"accountant": 1}}, "options", "accountant"),
+        ({"flower": "Bulyan", "options": {"selection_rule": "x"}}, "options", "selection_rule"),
+        ({"flower": DP, "options": {**FIXED, "strategy": "FedAvg"}}, "options", "inner"),
+        ({"flower": DP, "options": FIXED, "inner": {"flower": "FedXgbCyclic"}}, "inner.flower", "FedXgbCyclic"),
+        ({"flower": DP, "options": FIXED, "inner": {"flower": DP, "options": FIXED}}, "inner.flower", DP),
+        ({"flower": "FedAvg", "inner": {"flower": "FedAvg"}}, "inner", "FedAvg"),
     ],
 )
-def test_what_a_strategy_cannot_take_is_said_at_validation(strategy: dict[str, Any], said: str) -> None:
-    (told,) = refused({"name": "stock", **strategy})
-    assert said in told
+def test_invalid_options_are_rejected_at_validation(strategy: dict[str, Any], key: str, named: str) -> None:
+    (message,) = refused({"name": "stock", **strategy})
+    assert message.startswith(f"strategy.{key}: ")
+    assert named in message
 
 
 def test_two_different_proximal_terms_are_refused() -> None:

@@ -1,7 +1,7 @@
-"""How a rate changes from round to round, one kind a file: `{kind: cosine, rounds: 100}`.
+"""Learning rate schedules, such as `{kind: cosine, rounds: 100}`.
 
-A schedule is a pure function of the first rate and of how many rounds (or local steps) there have been; it keeps
-nothing. A new one touches one file.
+A schedule is a pure function of the initial rate and the number of the round (or local step). To add one, create a
+module in this package.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from fedsim.core.schedule import AnySchedule, Schedule
 
 @cache
 def catalogue() -> dict[str, type[Schedule]]:
-    """Return every schedule by the word that chooses it.
+    """Return the schedules by name.
 
     >>> sorted(catalogue())
     ['constant', 'cosine', 'inverse_sqrt', 'linear', 'power', 'step']

@@ -10,7 +10,7 @@ from fedsim.core.schedule import Schedule
 
 @dataclass(frozen=True, kw_only=True)
 class Constant(Schedule):
-    """The same rate in every round.
+    """Keep the learning rate constant.
 
     >>> Constant().rate(0.5, 10)
     0.5

@@ -13,10 +13,10 @@ from fedsim.core.schedule import Schedule
 
 @dataclass(frozen=True, kw_only=True)
 class Cosine(Schedule):
-    """Falls along half a cosine: min + (lr - min) (1 + cos(pi t)) / 2 with t = (r - 1) / rounds in round r, then min.
+    """Cosine decay: min + (lr - min) (1 + cos(pi t)) / 2 in round r, with t = (r - 1) / rounds, and then min.
 
-    Loshchilov and Hutter, "SGDR: stochastic gradient descent with warm restarts", ICLR 2017, eq. 5, without restarts;
-    as torch's CosineAnnealingLR with T_max = rounds and eta_min = min, and constant after T_max.
+    Loshchilov and Hutter, "SGDR: stochastic gradient descent with warm restarts", ICLR 2017, eq. 5, without restarts.
+    It equals PyTorch's CosineAnnealingLR with T_max = rounds and eta_min = min, but stays constant after T_max.
 
     >>> [round(Cosine(rounds=2, min=0.25).rate(0.75, count), 12) for count in (1, 2, 3, 4)]
     [0.75, 0.5, 0.25, 0.25]
@@ -24,9 +24,9 @@ class Cosine(Schedule):
 
     kind: Literal["cosine"] = "cosine"
     rounds: Annotated[int, Ge(1)]
-    """Rounds until the rate is `min`."""
+    """The number of rounds until the rate reaches `min`."""
     min: Annotated[float, Ge(0)] = 0.0
-    """The rate at the end, as it is, and not as a share of lr."""
+    """The final learning rate, as an absolute value."""
 
     def rate(self, first: float, count: int) -> float:
         """Return min + (first - min) (1 + cos(pi t)) / 2 with t = (count - 1) / rounds, at most 1."""

@@ -13,9 +13,9 @@ from fedsim.core.schedule import Schedule
 
 @dataclass(frozen=True, kw_only=True)
 class InverseSqrt(Schedule):
-    """Falls with the square root: lr * sqrt((1 + offset) / (r + offset)) in round r; with offset 0 lr / sqrt(r).
+    """Inverse square root decay: lr * sqrt((1 + offset) / (r + offset)) in round r, or lr / sqrt(r) without offset.
 
-    It starts at lr, and an offset postpones the fall: half of lr is reached in round 4 + 3 offset.
+    The rate starts at lr and reaches half of that in round 4 + 3 offset.
 
     >>> InverseSqrt(offset=2).rate(0.5, 1), InverseSqrt(offset=2).rate(0.5, 10)
     (0.5, 0.25)
@@ -23,7 +23,7 @@ class InverseSqrt(Schedule):
 
     kind: Literal["inverse_sqrt"] = "inverse_sqrt"
     offset: Annotated[float, Ge(0)] = 0.0
-    """Rounds that are counted as gone before the first."""
+    """Added to the round number; a larger offset slows the decay."""
 
     def rate(self, first: float, count: int) -> float:
         """Return first * sqrt((1 + offset) / (count + offset))."""

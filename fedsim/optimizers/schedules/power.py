@@ -12,7 +12,7 @@ from fedsim.core.schedule import Schedule
 
 @dataclass(frozen=True, kw_only=True)
 class Power(Schedule):
-    """Falls as a power: lr * r**(-exponent) in round r; 1 is Robbins and Monro's 1 / r.
+    """Power-law decay: lr * r**(-exponent) in round r. An exponent of 1 gives the Robbins-Monro rate lr / r.
 
     >>> [Power(exponent=2.0).rate(0.5, count) for count in (1, 2, 4)]
     [0.5, 0.125, 0.03125]
@@ -20,7 +20,7 @@ class Power(Schedule):
 
     kind: Literal["power"] = "power"
     exponent: Annotated[float, Ge(0)] = 1.0
-    """How fast it falls: 0 not at all."""
+    """The decay exponent; 0 keeps the rate constant."""
 
     def rate(self, first: float, count: int) -> float:
         """Return first * count**(-exponent)."""

@@ -12,7 +12,7 @@ from fedsim.core.schedule import Schedule
 
 @dataclass(frozen=True, kw_only=True)
 class Step(Schedule):
-    """Falls in steps: lr * factor**floor((r - 1) / every) in round r, as torch's StepLR.
+    """Step decay: lr * factor**floor((r - 1) / every) in round r, like PyTorch's StepLR.
 
     >>> [Step(every=2, factor=0.5).rate(0.8, round) for round in (1, 2, 3, 4, 5)]
     [0.8, 0.8, 0.4, 0.4, 0.2]
@@ -20,9 +20,9 @@ class Step(Schedule):
 
     kind: Literal["step"] = "step"
     every: Annotated[int, Ge(1)]
-    """Rounds with the same rate."""
+    """The number of rounds between two changes of the rate."""
     factor: Annotated[float, Gt(0)] = 0.1
-    """What the rate is multiplied by after them."""
+    """The factor by which the rate is multiplied at each change."""
 
     def rate(self, first: float, count: int) -> float:
         """Return first * factor**floor((count - 1) / every)."""

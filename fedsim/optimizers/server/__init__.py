@@ -1,9 +1,9 @@
-"""Server optimisers: transforms of the update, applied before it is added to the parameters. One a file.
+"""Server optimizers, which transform the rule's update before it is added to the parameters.
 
-Every module here that defines a `Transform` with a field `kind` is discovered by itself, and may stand under
-`strategy.server_optimizer`. After it comes the step of the server, with x the parameters and T the transform:
+A module in this package that defines a `Transform` with a `kind` field is discovered automatically, and can be selected
+in `strategy.server_optimizer`. With x the parameters, v the update and T the transform, the server's step is
 
-    x <- x + rate (T(v) - server_weight_decay x),      rate = server_lr times what server_schedule says of the round
+    x <- x + rate (T(v) - server_weight_decay x),      rate = server_lr, adjusted for the round by server_schedule
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from fedsim.optimizers.server.momentum import Momentum
 
 @cache
 def catalogue() -> dict[str, type[Any]]:
-    """Return every transform by the word that names it in `server_optimizer: {kind: ...}`."""
+    """Return the server optimizers by their name in `server_optimizer: {kind: ...}`."""
     return discover(__name__, __path__, "kind")
 
 

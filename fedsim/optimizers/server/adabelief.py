@@ -1,13 +1,13 @@
-r"""AdaBelief: steps divided by how far updates stray from their own running mean.
+"""AdaBelief: scale the step by how much the updates deviate from their moving average.
 
 Zhuang et al., "AdaBelief optimizer: adapting stepsizes by the belief in observed gradients", NeurIPS 2020, arXiv
-2010.07468, Algorithm 2, with the rule's update v in the role of the negative gradient and k the updates so far:
+2010.07468, Algorithm 2. The rule's update v takes the place of the negative gradient, and k counts the updates:
 
     m <- beta1 m + (1 - beta1) v,   s <- beta2 s + (1 - beta2) (v - m)^2 + eps
     T(v) = [m / (1 - beta1^k)] / (sqrt(s / (1 - beta2^k)) + eps)
 
-State: m and s, float64, (d,) each, and k. A round in which the rule moves nothing is passed over, and not counted in
-k. Departures from the paper: none.
+State: k, and m and s, float64, (d,) each. A round without an update changes none of them. Departures from the paper:
+none.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from fedsim.core.server_optimizer import Counted, Moments, Parameters, Server, T
 
 @dataclass(frozen=True, kw_only=True)
 class AdaBelief(Transform):
-    """Divide the mean update by how far updates stray from it (Zhuang et al. 2020), bias corrected.
+    """AdaBelief: divide the mean update by its standard deviation, with bias correction (Zhuang et al. 2020).
 
     >>> transform, server = AdaBelief(beta1=0.5, beta2=0.0, eps=1.0), Server(1, np.zeros(1, np.float32))
     >>> transform.apply(transform.init(server.params), np.array([2.0]), server)[1].round(6).tolist()
@@ -32,18 +32,18 @@ class AdaBelief(Transform):
 
     kind: Literal["adabelief"] = "adabelief"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.9
-    """What is kept of the running mean of updates."""
+    """The decay rate of the moving average of updates."""
     beta2: Annotated[float, Ge(0), Lt(1)] = 0.999
-    """What is kept of the running mean of squared distances from it."""
+    """The decay rate of the moving average of squared deviations."""
     eps: Annotated[float, Gt(0)] = 1e-8
-    """Added to the mean of squares in every round, and to its root."""
+    """Added to the second moment in every round, and to its square root."""
 
     def init(self, params: Parameters) -> Counted:
-        """Start without updates."""
+        """Start with zero moments."""
         return Counted(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
 
     def apply(self, state: Counted, update: Vector, server: Server) -> tuple[Counted, Vector]:
-        """Divide the corrected mean update by the corrected root."""
+        """Divide the bias-corrected first moment by the square root of the bias-corrected second moment."""
         count = state.count + 1
         first = self.beta1 * state.moments.first + (1 - self.beta1) * update  # m
         # s, from the new m

@@ -1,12 +1,12 @@
-r"""FedAdagrad: steps divided by the root of the sum of all squares so far.
+"""FedAdagrad: divide the update by the square root of the sum of all squared updates so far.
 
-Reddi et al., "Adaptive federated optimization", ICLR 2021, arXiv 2003.00295, Algorithm 2 (FedAdagrad), with the rule's
-update v in the role of Delta_t:
+Reddi et al., "Adaptive federated optimization", ICLR 2021, arXiv 2003.00295, Algorithm 2 (FedAdagrad). The rule's
+update v is the paper's Delta_t:
 
     m <- beta1 m + (1 - beta1) v,   u <- u + v^2,      T(v) = m / (sqrt(u) + tau)
 
-State: m and u, float64, (d,) each. Departures: u starts at 0 (`initial`), where the paper asks for at least tau^2; a
-round in which the rule moves nothing is passed over.
+State: m and u, float64, (d,) each. A round without an update changes neither. Departures from the paper: u starts at
+`initial`, 0 by default, while the paper requires at least tau^2.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ class Adagrad(Transform):
 
     kind: Literal["adagrad"] = "adagrad"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.0
-    """What is kept of the running mean of updates; the paper's is 0."""
+    """The decay rate of the moving average of updates; the paper uses 0."""
     tau: Annotated[float, Gt(0)] = 1e-3
-    """Added to the root; a small one adapts more."""
+    """Added to the square root of the sum of squares. A smaller value makes the optimizer more adaptive."""
     initial: Annotated[float, Ge(0)] = 0.0
-    """Every entry of the sum of squares before round 1."""
+    """The initial value of every entry of the sum of squares."""
 
     def init(self, params: Parameters) -> Moments:
-        """Start without updates."""
+        """Start with m = 0 and u = `initial`."""
         return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
     def apply(self, state: Moments, update: Vector, server: Server) -> tuple[Moments, Vector]:
-        """Divide the mean update by the root of the sum of squares."""
+        """Update m and u, and divide m by the square root of u."""
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         second = state.second + update**2  # u
         return Moments(first, second), first / (np.sqrt(second) + self.tau)

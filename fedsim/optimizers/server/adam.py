@@ -1,12 +1,16 @@
-r"""FedAdam: steps divided by the root of a running mean of squares.
+"""FedAdam: divide the mean update by the square root of a moving average of squared updates.
 
-Reddi et al., "Adaptive federated optimization", ICLR 2021, arXiv 2003.00295, Algorithm 2 (FedAdam), with the rule's
-update v in the role of Delta_t:
+Reddi et al., "Adaptive federated optimization", ICLR 2021, arXiv 2003.00295, Algorithm 2 (FedAdam). The rule's update v
+is the paper's Delta_t:
 
     m <- beta1 m + (1 - beta1) v,   u <- beta2 u + (1 - beta2) v^2,      T(v) = m / (sqrt(u) + tau)
 
-State: m and u, float64, (d,) each. No bias correction, as in the paper. Departures: u starts at 0 (`initial`), where
-the paper asks for at least tau^2; a round in which the rule moves nothing is passed over.
+State: m and u, float64, (d,) each. A round without an update changes neither. Departures from the paper: u starts at
+`initial`, 0 by default, while the paper requires at least tau^2.
+
+As in the paper's algorithm, there is no bias correction. Flower's FedAdam (version 1.41) multiplies the learning rate
+in round t by sqrt(1 - beta2^(t+1)) / (1 - beta1^(t+1)), so its results differ. To run it, use `{name: stock, flower:
+FedAdam}`.
 """
 
 from __future__ import annotations
@@ -32,20 +36,20 @@ class Adam(Transform):
 
     kind: Literal["adam"] = "adam"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.9
-    """What is kept of the running mean of updates."""
+    """The decay rate of the moving average of updates."""
     beta2: Annotated[float, Ge(0), Lt(1)] = 0.99
-    """What is kept of the running mean of their squares."""
+    """The decay rate of the moving average of squared updates."""
     tau: Annotated[float, Gt(0)] = 1e-3
-    """Added to the root; a small one adapts more."""
+    """Added to the square root of the second moment. A smaller value makes the optimizer more adaptive."""
     initial: Annotated[float, Ge(0)] = field(default=0.0, metadata=LATER)
-    """Every entry of the mean of squares before round 1."""
+    """The initial value of every entry of the second moment."""
 
     def init(self, params: Parameters) -> Moments:
-        """Start without updates."""
+        """Start with m = 0 and u = `initial`."""
         return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
     def apply(self, state: Moments, update: Vector, server: Server) -> tuple[Moments, Vector]:
-        """Divide the mean update by the root of the mean square."""
+        """Update both moments, and divide the first by the square root of the second."""
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         second = self.beta2 * state.second + (1 - self.beta2) * update**2  # u
         return Moments(first, second), first / (np.sqrt(second) + self.tau)

@@ -1,17 +1,17 @@
-r"""Amplified updates: what a whole period has moved the model by is moved once more.
+"""Amplified updates: at the end of each period, multiply the model's total change over that period by a factor.
 
-Wang & Ji, "A unified analysis of federated learning with arbitrary client participation", NeurIPS 2022, arXiv
-2205.13648, Algorithm 1 (Generalized FedAvg), with P = `period`, `factor` for the paper's eta and x_0 the parameters
-when the period began:
+Wang and Ji, "A unified analysis of federated learning with arbitrary client participation", NeurIPS 2022, arXiv
+2205.13648, Algorithm 1 (Generalized FedAvg). With P = `period`, `factor` for the paper's eta, and x_0 the parameters at
+the start of the period:
 
     x <- x + v in every round;   at the end of every P-th round   x <- x_0 + factor (x - x_0)
 
-so that T(v) = v + (factor - 1)(x + rate v - x_0) / rate in such a round, and v in the others. factor = 1 is no
-transform.
+So T(v) = v + (factor - 1)(x + rate v - x_0) / rate in the last round of a period, and T(v) = v otherwise. factor = 1
+has no effect.
 
-State: x_0, float32, (d,). In a round in which the rule moves nothing the period goes on, and at its end what it moved
-before is amplified all the same. Departures from the paper: v is multiplied by the server's rate, which the paper has
-not; at a rate of 0 nothing moves.
+State: x_0, float32, (d,). A round without an update still counts toward the period. If it ends the period, the earlier
+updates are still amplified. Departures from the paper: v is multiplied by the server's learning rate, which the paper
+does not have. At a rate of 0 the model does not change.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from fedsim.core.server_optimizer import Parameters, Server, Transform, Vector
 
 @dataclass(frozen=True)
 class Period:
-    """The parameters (d,) when the period began."""
+    """The parameters (d,) at the start of the period."""
 
     origin: Parameters
 
 
 @dataclass(frozen=True, kw_only=True)
 class Amplify(Transform):
-    """Move the model once more by (factor - 1) times what a period has moved it by (Wang & Ji 2022).
+    """Multiply the model's total change over each period by a factor (Wang & Ji 2022).
 
     >>> transform, x = Amplify(period=2, factor=3.0), np.zeros(1, np.float32)
     >>> state, update = transform.apply(transform.init(x), np.array([1.0]), Server(1, x))
@@ -44,9 +44,9 @@ class Amplify(Transform):
 
     kind: Literal["amplify"] = "amplify"
     period: Annotated[int, Ge(1)]
-    """P, the rounds of a period: as many as it takes until everybody has come."""
+    """P, the number of rounds in a period. Choose it so that every client participates within one period."""
     factor: Annotated[float, Ge(1)]
-    """How much longer a period's move becomes; 1 changes nothing."""
+    """The amplification factor; 1 has no effect."""
 
     def init(self, params: Parameters) -> Period:
         """Begin the first period."""
@@ -56,16 +56,16 @@ class Amplify(Transform):
         return Period(server.params) if (server.round - 1) % self.period == 0 else state
 
     def apply(self, state: Period, update: Vector, server: Server) -> tuple[Period, Vector]:
-        """Pass the update on, amplified when the period ends."""
+        """Return the update, amplified if this round ends a period."""
         state = self._begun(state, server)
-        if server.round % self.period or server.rate == 0:  # at rate 0 nothing moves, and `before / rate` has no value
+        if server.round % self.period or server.rate == 0:  # also avoids dividing by a rate of 0
             return state, update
         before = server.params.astype(np.float64) - state.origin
-        # divided by the rate, as the server multiplies by it: x_0 + factor (x + rate v - x_0)
+        # The server multiplies by the rate again, which gives x_0 + factor (x + rate v - x_0).
         return state, self.factor * update + (self.factor - 1) * before / server.rate
 
     def rest(self, state: Period, server: Server) -> tuple[Period, Vector | None]:
-        """Amplify at the end of a period, if it has moved the model."""
+        """Handle a round without an update: amplify if it ends a period in which the model changed."""
         state = self._begun(state, server)
         if server.round % self.period or np.array_equal(server.params, state.origin):
             return state, None

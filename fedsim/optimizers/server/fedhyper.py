@@ -1,15 +1,18 @@
-r"""FedHyper: the server's rate follows whether updates agree with those before.
+"""FedHyper-G: adapt the server's learning rate by the agreement between successive updates.
 
 Wang et al., "FedHyper: a universal and robust learning rate scheduler for federated learning with hypergradient
-descent", ICLR 2024, arXiv 2310.03156 (FedHyper-G), with v_t the rule's update of round t and B = `bound`:
+descent", ICLR 2024, arXiv 2310.03156. With v_t the rule's update in round t, before scaling, and B = `bound`:
 
     a <- clip(a + <v_t, v_{t-1}>, 1/B, B),      T(v_t) = a v_t
 
-a starts at 1, and the first update has no inner product. v is the rule's update before it is multiplied by a. bound = 1
-is no transform.
+a starts at 1, and the first update does not change it. The inner product is not normalized, so small updates barely
+change a. bound = 1 has no effect. The correction `fedhyper` implements the paper's client-side schedulers.
 
-State: a, and v_{t-1}, float64, (d,). A round in which the rule moves nothing is passed over: the next inner product is
-with the last update there was. Departures from the paper: `server_lr` multiplies what comes out.
+State: a, and v_{t-1}, float64, (d,). A round without an update changes neither, so the next inner product uses the most
+recent update.
+
+Departures from the paper: the result is also multiplied by `server_lr`. The authors' code (ATP-1010/FedHyper, d6a57c5)
+clips a to [0.2, 5], which is `bound: 5`.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from fedsim.core.server_optimizer import Parameters, Server, Transform, Vector
 
 @dataclass(frozen=True)
 class HyperState:
-    """The rate a, and the update (d,) before this one; zeros before the first, so that a stays 1."""
+    """The factor a and the previous update (d,). The update starts as zeros, so a stays 1 in the first round."""
 
     rate: float
     last: Vector
@@ -33,7 +36,7 @@ class HyperState:
 
 @dataclass(frozen=True, kw_only=True)
 class FedHyper(Transform):
-    """A rate that grows while updates agree with those before, and shrinks when they turn (Wang et al. 2024).
+    """FedHyper-G: raise the server's learning rate while successive updates agree (Wang et al. 2024).
 
     >>> transform, server = FedHyper(bound=3.0), Server(1, np.zeros(1, np.float32))
     >>> state, update = transform.apply(transform.init(server.params), np.array([2.0]), server)
@@ -43,14 +46,14 @@ class FedHyper(Transform):
 
     kind: Literal["fedhyper"] = "fedhyper"
     bound: Annotated[float, Ge(1)] = 3.0
-    """The rate stays between 1/bound and bound; 1 changes nothing."""
+    """The learning rate factor stays between 1/bound and bound; 1 has no effect."""
 
     def init(self, params: Parameters) -> HyperState:
-        """Start at rate 1."""
+        """Start with a factor of 1."""
         return HyperState(1.0, np.zeros(len(params)))
 
     def apply(self, state: HyperState, update: Vector, server: Server) -> tuple[HyperState, Vector]:
-        """Move the rate by the inner product with the update before, then multiply."""
-        agreement = np.sum(update * state.last)  # not @, whose bits depend on the number of threads
+        """Add the inner product with the previous update to the factor, then scale the update."""
+        agreement = np.sum(update * state.last)  # the rounding of @ depends on the number of threads
         rate = float(np.clip(state.rate + agreement, 1 / self.bound, self.bound))
         return HyperState(rate, update), rate * update

@@ -1,11 +1,11 @@
-r"""Heavy-ball momentum on the server (FedAvgM).
+"""FedAvgM: heavy-ball momentum on the server.
 
-Hsu, Qi & Brown, "Measuring the effects of non-identical data distribution for federated visual classification", 2019,
+Hsu, Qi and Brown, "Measuring the effects of non-identical data distribution for federated visual classification", 2019,
 arXiv 1909.06335. With v the rule's update:
 
     m <- momentum m + v,      T(v) = m
 
-State: m, float64, (d,). A round in which the rule moves nothing leaves m, and the model, where they are.
+State: m, float64, (d,). A round without an update changes neither m nor the model.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ class Momentum(Transform):
 
     kind: Literal["momentum"] = "momentum"
     momentum: Annotated[float, Ge(0), Lt(1)] = 0.9
-    """What is kept of the sum of earlier updates."""
+    """The momentum coefficient."""
 
     def init(self, params: Parameters) -> Moments:
-        """Start without momentum."""
+        """Start with m = 0."""
         return Moments(np.zeros(len(params)), np.zeros(0))
 
     def apply(self, state: Moments, update: Vector, server: Server) -> tuple[Moments, Vector]:
-        """Add the update to what is kept, and move by that."""
+        """Add the update to the decayed m, and return m."""
         first = self.momentum * state.first + update
         return Moments(first, state.second), first

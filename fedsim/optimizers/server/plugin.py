@@ -1,4 +1,4 @@
-"""Server optimisers that are not ours: a user's own frozen dataclass `Transform`."""
+"""Load a custom server optimizer: a user's frozen dataclass derived from `Transform`."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from fedsim.plugins.extension_point import Door, derived, made
 from fedsim.plugins.reference import Thing
 
 CALLED = ("init", "rest")
-"""What the server calls of a transform beside `apply`; what fails in there is told with its own file and line."""
+"""The methods besides `apply` that the server calls. An error in one is reported with the user's file and line."""
 
 
 def config(door: Door, thing: Thing) -> type:
-    """Return a user's transform as the config class under `server_optimizer:`: itself, called by its reference."""
-    cls = derived(door, thing, Transform, "a server optimiser has init and apply")
+    """Validate a user's server optimizer class and return its config class for `server_optimizer:`."""
+    cls = derived(door, thing, Transform, "a server optimizer has init and apply")
     apply = guarded(cls.apply, str(thing.text))
 
     @wraps(cls.apply)
@@ -34,6 +34,6 @@ def config(door: Door, thing: Thing) -> type:
 
 DOOR = Door(
     "fedsim.server_optimizers",
-    "a server optimiser: a frozen dataclass derived from fedsim.optimizers.server.Transform, with init and apply",
+    "a server optimizer: a frozen dataclass derived from fedsim.optimizers.server.Transform, with init and apply",
     config,
 )

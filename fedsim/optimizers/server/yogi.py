@@ -1,12 +1,12 @@
-r"""FedYogi: as FedAdam, but the mean of squares changes by at most (1 - beta2) v^2, whatever it was.
+"""FedYogi: like FedAdam, but the second moment changes by at most (1 - beta2) v^2 per round.
 
-Reddi et al., "Adaptive federated optimization", ICLR 2021, arXiv 2003.00295, Algorithm 2 (FedYogi), after Zaheer et
-al., "Adaptive methods for nonconvex optimization", NeurIPS 2018; with the rule's update v in the role of Delta_t:
+Reddi et al., "Adaptive federated optimization", ICLR 2021, arXiv 2003.00295, Algorithm 2 (FedYogi), based on Zaheer et
+al., "Adaptive methods for nonconvex optimization", NeurIPS 2018. The rule's update v is the paper's Delta_t:
 
     m <- beta1 m + (1 - beta1) v,   u <- u - (1 - beta2) v^2 sign(u - v^2),      T(v) = m / (sqrt(u) + tau)
 
-State: m and u, float64, (d,) each. Departures: u starts at 0 (`initial`), where the paper asks for at least tau^2; a
-round in which the rule moves nothing is passed over.
+State: m and u, float64, (d,) each. A round without an update changes neither. Departures from the paper: u starts at
+`initial`, 0 by default, while the paper requires at least tau^2.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ class Yogi(Transform):
 
     kind: Literal["yogi"] = "yogi"
     beta1: Annotated[float, Ge(0), Lt(1)] = 0.9
-    """What is kept of the running mean of updates."""
+    """The decay rate of the moving average of updates."""
     beta2: Annotated[float, Ge(0), Lt(1)] = 0.99
-    """How little a square moves the mean of squares."""
+    """The closer this is to 1, the more slowly the second moment changes."""
     tau: Annotated[float, Gt(0)] = 1e-3
-    """Added to the root; a small one adapts more."""
+    """Added to the square root of the second moment. A smaller value makes the optimizer more adaptive."""
     initial: Annotated[float, Ge(0)] = 0.0
-    """Every entry of the mean of squares before round 1."""
+    """The initial value of every entry of the second moment."""
 
     def init(self, params: Parameters) -> Moments:
-        """Start without updates."""
+        """Start with m = 0 and u = `initial`."""
         return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
 
     def apply(self, state: Moments, update: Vector, server: Server) -> tuple[Moments, Vector]:
-        """Divide the mean update by the root of the mean square."""
+        """Update both moments, and divide the first by the square root of the second."""
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         square = update**2
         second = state.second - (1 - self.beta2) * square * np.sign(state.second - square)  # u
