@@ -32,6 +32,8 @@ P = (1.0, 0.3, 0.5, 0.9, 0.2)
 A = (0.1, 0.2, 0.3, 0.15, 0.25)
 COHORTS = [[0, 1, 4], [], [2], [0, 3, 4], [1, 2], [0, 1, 2, 3, 4]]
 RULES = {name: cls() for name, cls in catalogue().items() if issubclass(cls, Rule)}
+PROXIMAL = {"fedprox"}
+"""Rules that change the updates that clients send."""
 FORMS: dict[str, Rule] = {
     **RULES,
     "fedavg-population": FedAvg(normalise="population"),
@@ -46,7 +48,9 @@ FORMS: dict[str, Rule] = {
     "fedavg-decay": FedAvg(server_weight_decay=0.1),
     "fedstale-adam": FedStale(server_optimizer=Adam()),
 }
-LINEAR = {name: rule for name, rule in FORMS.items() if rule.linear and rule.corrected_by() is None}
+LINEAR = {
+    name: rule for name, rule in FORMS.items() if rule.linear and rule.corrected_by() is None and name not in PROXIMAL
+}
 EXTRAPOLATING = {"fedexp"}
 """Rules whose steps are longer than FedAvg's also when everybody comes."""
 each_form = pytest.mark.parametrize("rule", FORMS.values(), ids=FORMS.keys())
@@ -141,7 +145,9 @@ ALL = [[0, 1, 2, 3, 4]]
 EVERYBODY = {
     name: rule
     for name, rule in RULES.items()
-    if getattr(rule.corrected_by(), "linear", True) and name not in EXTRAPOLATING and rule.server_optimizer is None
+    if getattr(rule.corrected_by(), "linear", True)
+    and name not in EXTRAPOLATING | PROXIMAL
+    and rule.server_optimizer is None
 }
 
 
@@ -257,8 +263,8 @@ def dead(forms: Iterable[Rule]) -> set[str]:
     return options - alive
 
 
-AROUND = {"server_noise", "dp_delta", "proximal_mu"}
-"""Options that act outside the aggregation. test_server_noise.py and test_usual_names.py check their effect."""
+AROUND = {"server_noise", "dp_delta"}
+"""Options that act outside the aggregation. test_server_noise.py checks their effect."""
 
 
 @pytest.mark.slow
