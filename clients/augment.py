@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -60,7 +61,7 @@ def crop(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
     As torchvision's RandomCrop(h, padding=4), before standardisation: black is what it is there.
     """
     height, width = x.shape[2:]
-    top, left = (torch.from_numpy((u * (2 * PADDING + 1)).astype(np.int64)).to(x.device) for u in draws)
+    top, left = (_beside(x, (u * (2 * PADDING + 1)).astype(np.int64)) for u in draws)
     wide = pad(x, [PADDING] * 4)
     if black is not None:
         # `pad` fills up with 0, which after standardisation is not black
@@ -78,8 +79,14 @@ def crop_mean(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor
 
 def flip(x: Tensor, draws: Sequence[Draws], black: Tensor | None) -> Tensor:
     """Return images (n, c, h, w), each mirrored left to right with probability 1/2."""
-    mirrored = torch.from_numpy(draws[0] < 0.5).to(x.device)
+    mirrored = _beside(x, draws[0] < 0.5)
     return torch.where(mirrored[:, None, None, None], x.flip(3), x)
+
+
+def _beside(x: Tensor, array: npt.NDArray[Any]) -> Tensor:
+    """Return an array as a tensor on the device of `x`, without waiting for a GPU."""
+    tensor = torch.from_numpy(array)
+    return tensor.pin_memory().to(x.device, non_blocking=True) if x.is_cuda else tensor
 
 
 AUGMENTATIONS: dict[str, Callable[[Tensor, Sequence[Draws], Tensor | None], Tensor]] = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -18,6 +19,10 @@ class NondeterministicError(ScenarioError):
 
 FATAL = (CapacityError, NondeterministicError)
 """The errors that stop a run whatever `on_client_error` says, because no client is at fault."""
+
+# An allocation can also fail outside PyTorch's allocator: that of a CUDA context, or one inside cuBLAS or cuDNN.
+_OUT_OF_MEMORY = re.compile(r"CUDA (error: )?out of memory|_STATUS_ALLOC_FAILED")
+_NONDETERMINISTIC = re.compile(r"([^:]+?) does not have a deterministic implementation")
 
 
 def why_unusable() -> str | None:
@@ -76,18 +81,19 @@ def explain(error: BaseException, doing: str = "") -> FedsimError | None:
         seen.add(id(cause))
         if isinstance(cause, FATAL):
             return None
+        # By text, because the error of a Flower app arrives as a message.
         text = _first_line(cause)
-        if isinstance(cause, torch.OutOfMemoryError) or (isinstance(cause, RuntimeError) and _is_out_of_memory(text)):
+        if isinstance(cause, torch.OutOfMemoryError) or _OUT_OF_MEMORY.search(text):
             return CapacityError(
                 f"out of memory on cuda{doing and ' '}{doing} ({text.partition('. GPU')[0]}); lower client.lane_bytes "
                 "or client.batch_size, use fewer engine.hosts on each GPU, or use a smaller model"
             )
-        if isinstance(cause, RuntimeError) and "does not have a deterministic implementation" in text:
+        if operation := _NONDETERMINISTIC.search(text):
             return NondeterministicError(
-                f"engine.deterministic: {text.partition(' does not have')[0]} has no deterministic GPU kernel; set "
+                f"engine.deterministic: {operation[1].strip()} has no deterministic GPU kernel; set "
                 "`engine.deterministic: false` to allow it (results then differ between runs), or replace the operation"
             )
-        if isinstance(cause, RuntimeError) and "no kernel image is available" in text:
+        if "no kernel image is available" in text:
             return CapacityError(
                 f"engine.device: PyTorch {torch.__version__} has no kernels for {name()}, only for "
                 f"{', '.join(torch.cuda.get_arch_list())}; install a build of PyTorch that supports this GPU"
@@ -109,22 +115,17 @@ def explained(doing: str = "") -> Iterator[None]:
 
 
 @contextmanager
-def hidden() -> Iterator[None]:
-    """Make PyTorch report no GPU inside the block, so that user code that looks for one stays on the CPU.
+def hidden_on_cpu(device: object) -> Iterator[None]:
+    """Make PyTorch report no GPU inside the block if `device` is the CPU, as much user code takes any GPU it sees.
 
     Setting CUDA_VISIBLE_DEVICES would not do: CUDA reads it once, and a later run in this process may want the GPU.
     """
     with ExitStack() as stack:
-        for module in (torch.cuda, torch.accelerator):
+        for module in (torch.cuda, torch.accelerator) if str(device) == "cpu" else ():
             for function, answer in (("is_available", lambda: False), ("device_count", lambda: 0)):
                 stack.callback(setattr, module, function, getattr(module, function))
                 setattr(module, function, answer)
         yield
-
-
-def _is_out_of_memory(text: str) -> bool:
-    """Recognize allocations that fail outside PyTorch's allocator: of a CUDA context, or inside cuBLAS or cuDNN."""
-    return "CUDA error: out of memory" in text or "_STATUS_ALLOC_FAILED" in text
 
 
 def _first_line(error: object) -> str:

@@ -1,7 +1,7 @@
-"""The generators that foreign code draws from: seeded by a key while it runs, put back afterwards.
+"""The process-wide random generators that user code draws from: seeded while it runs, and restored afterwards.
 
-Python's `random`, `numpy.random` and torch have one each for the whole process. What asks the system for chance instead
-is refused (`fedsim.plugins.randomness`): its result would not repeat.
+These are the generators of `random`, `numpy.random` and PyTorch, including the GPU's. Code that draws entropy from the
+operating system is rejected (`fedsim.plugins.randomness`), because its results would not repeat.
 """
 
 from __future__ import annotations
@@ -9,17 +9,9 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
 from typing import Any
 
 import numpy as np
-
-
-@cache
-def _accelerated() -> bool:
-    import torch
-
-    return bool(torch.accelerator.is_available())
 
 
 def seed_generators(*key: int) -> None:
@@ -32,26 +24,29 @@ def seed_generators(*key: int) -> None:
     number = int(np.random.SeedSequence(key).generate_state(1)[0])  # 32 bits, the most that np.random.seed takes
     random.seed(number)
     np.random.seed(number)  # noqa: NPY002 - it is the foreign code's generator, not ours
-    if _accelerated():
+    if torch.cuda.is_available() or torch.accelerator.is_available():
         torch.manual_seed(number)
     else:
         torch.default_generator.manual_seed(number)
 
 
-def generators() -> tuple[Any, Any, Any]:
+def generators() -> tuple[Any, Any, Any, Any]:
     """Return the states of the generators of the process."""
     import torch
 
-    return random.getstate(), np.random.get_state(), torch.get_rng_state()  # noqa: NPY002
+    on_gpu = torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None  # type: ignore[no-untyped-call]
+    return random.getstate(), np.random.get_state(), torch.get_rng_state(), on_gpu  # noqa: NPY002
 
 
-def put_back(states: tuple[Any, Any, Any]) -> None:
+def put_back(states: tuple[Any, Any, Any, Any]) -> None:
     """Put the generators into states that `generators` returned."""
     import torch
 
     random.setstate(states[0])
     np.random.set_state(states[1])  # noqa: NPY002
     torch.set_rng_state(states[2])
+    if states[3] is not None:
+        torch.cuda.set_rng_state(states[3])
 
 
 @contextmanager

@@ -42,10 +42,10 @@ def encode(value: Any) -> bytes:
     return b"".join([len(outline).to_bytes(HEAD, "little"), outline, *parts])
 
 
-def decode(data: bytes) -> Any:
-    """Return a fresh copy of the value that `encode` took apart."""
+def decode(data: bytes, device: str = "cpu") -> Any:
+    """Return a new copy of an encoded value. Tensors that were on a GPU are put on `device`; others stay on the CPU."""
     length = int.from_bytes(data[:HEAD], "little")
-    return _filled(json.loads(data[HEAD : HEAD + length]), memoryview(data)[HEAD + length :])
+    return _filled(json.loads(data[HEAD : HEAD + length]), memoryview(data)[HEAD + length :], device)
 
 
 def _outline(value: Any, where: str, parts: list[bytes]) -> Any:
@@ -69,7 +69,7 @@ def _outline(value: Any, where: str, parts: list[bytes]) -> Any:
         import torch
 
         flat = value.detach().cpu().contiguous().reshape(-1)
-        kind, dtype = "tensor", str(value.dtype).removeprefix("torch.")
+        kind, dtype = "gpu tensor" if value.is_cuda else "tensor", str(value.dtype).removeprefix("torch.")
         return [kind, dtype, list(value.shape), *_put(flat.view(torch.uint8).numpy().tobytes(), parts)]
     return _odd(value, where)
 
@@ -87,12 +87,12 @@ def _put(data: bytes, parts: list[bytes]) -> list[int]:
     return [first, len(data)]
 
 
-def _filled(outline: Any, data: memoryview) -> Any:
+def _filled(outline: Any, data: memoryview, device: str) -> Any:
     kind, *rest = outline
     if kind == "dict":
-        return {key: _filled(inner, data) for key, inner in rest[0]}
+        return {key: _filled(inner, data, device) for key, inner in rest[0]}
     if kind in ("list", "tuple"):
-        items = [_filled(inner, data) for inner in rest[0]]
+        items = [_filled(inner, data, device) for inner in rest[0]]
         return items if kind == "list" else tuple(items)
     if kind == "bytes":
         return bytes(data[rest[0] : sum(rest)])
@@ -100,6 +100,8 @@ def _filled(outline: Any, data: memoryview) -> Any:
         dtype, shape, first, count = rest
         found = np.frombuffer(data[first : first + count], np.dtype(dtype)).reshape(shape).copy()
         return found if kind == "array" else found[()]
+    if kind == "gpu tensor":
+        return _filled(["tensor", *rest], data, device).to(device)
     if kind == "tensor":
         import torch
 

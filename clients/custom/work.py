@@ -13,6 +13,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
+from fedsim.clients import gpu
 from fedsim.clients.augment import Augment
 from fedsim.clients.batches import draw
 from fedsim.clients.custom.generators import seeded
@@ -145,7 +146,7 @@ class _Ready:
         params, buffers = start[: self._model.layout.size], self._model.buffers()
         if self._recorded is not None:
             return self._repeated(client, round, batches, params)
-        held = None if state is None else decode(state)
+        held = None if state is None else decode(state, str(self._model.device))
         beside = (
             {SHARED: {name: np.array(vector, np.float32) for name, vector in shared.items()}} if self._shared else {}
         )
@@ -166,7 +167,12 @@ class _Ready:
     def _watched(self, client: int, round: int) -> Iterator[None]:
         """Have the user's code repeat itself and leave the process as it was; tell what goes wrong in its own lines."""
         try:
-            with seeded(self._seed, PURPOSE, round, client), no_unseeded(), unchanged(self._made, self._where):
+            with (
+                gpu.hidden_on_cpu(self._model.device),
+                seeded(self._seed, PURPOSE, round, client),
+                no_unseeded(),
+                unchanged(self._made, self._where),
+            ):
                 yield
         except ForeignError:
             raise

@@ -15,6 +15,7 @@ from fedsim.clients.kernels.module_check import Found
 from fedsim.core import LocalWork
 from fedsim.models import Model
 from fedsim.models.modules.building import trained
+from fedsim.optimizers import chosen
 from fedsim.task import Loss
 
 LANE_BYTES = {"cpu": 8 << 20, "cuda": 8 << 30}
@@ -52,8 +53,9 @@ def plan(
     - Quadratic problems always use the `quadratic` kernel, and `lane: 1` otherwise selects `sequential`.
     - Linear layers with ReLU use `stack` if the loss has a hand-written derivative. Other models use `vmap`.
     - A custom model uses the kernel that its trial found.
-    - `lane: auto` takes as many clients as fit into `lane_bytes`. Each client needs twice the size of the parameters,
-      plus the activations of one batch. On a CPU, `auto` trains convolutional models one client at a time.
+    - `lane: auto` takes as many clients as fit into `lane_bytes`. On a CPU, where the limit stands for a cache,
+      a client counts twice the size of the parameters plus the activations of one batch, and convolutional models
+      train one client at a time. On a GPU, where the limit is memory, a client counts all that it allocates.
     """
     kind = torch.device(device).type
     room = work.lane_bytes or LANE_BYTES[kind]
@@ -72,9 +74,19 @@ def plan(
         return KernelChoice(name, work.lane, f"client.lane is {work.lane}{told}")
     if kind == "cpu" and (config.convolves or (config.brought and convolves(module))):
         return KernelChoice("sequential", 1, "convolutions on a CPU are not faster in batches of clients")
-    # Each client holds its parameters and its update in float32.
-    each = 2 * 4 * size + work.batch_size * kept_bytes(module, input_shape, tokens=tokens)
+    activations = work.batch_size * kept_bytes(module, input_shape, tokens=tokens)
+    each = 2 * 4 * size + activations if kind == "cpu" else _peak_bytes(work, size, activations)
     return KernelChoice(name, fit(room, each), f"{each} bytes a client, {room} bytes a lane on {kind}{told}")
+
+
+def _peak_bytes(work: LocalWork, size: int, activations: int) -> int:
+    """Estimate the GPU memory of one client in a lane, for `size` parameters and a batch's saved `activations`."""
+    # The weights, the update, the gradient, and one temporary of that size: a correction or a clipped gradient.
+    vectors = 4
+    # Each slot of the optimizer is held, and copied into the result.
+    vectors += 2 * chosen(work).slots
+    # The backward pass allocates gradients of the activations while the saved ones are still alive.
+    return 4 * size * vectors + 2 * activations
 
 
 def convolves(module: nn.Module) -> bool:

@@ -45,9 +45,8 @@ class Directions:
                 step = np.zeros_like(local)
                 for _ in range(self.samples):
                     z = rng.standard_normal(len(local), np.float32)
-                    drawn = torch.get_rng_state()
-                    above = batches.loss_at(local + np.float32(self.epsilon) * z, x, y)
-                    torch.set_rng_state(drawn)
+                    with torch.random.fork_rng([x.device] if x.is_cuda else [], device_type="cuda"):
+                        above = batches.loss_at(local + np.float32(self.epsilon) * z, x, y)
                     below = batches.loss_at(local - np.float32(self.epsilon) * z, x, y)
                     # float32, as it is sent
                     slopes.append(np.float32((above - below) / (2 * self.epsilon)))

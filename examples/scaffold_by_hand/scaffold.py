@@ -19,15 +19,15 @@ class Client:
 
     def train(self, module, batches, start, round, rng, state, shared) -> Work:
         """Train one client; `state` is its c_i, `shared["c"]` the server's c."""
-        server = torch.from_numpy(shared["c"])
-        own = torch.zeros_like(server) if state is None else state
         (weight,) = module.parameters()
+        server = torch.from_numpy(shared["c"]).to(weight.device)
+        own = torch.zeros_like(server) if state is None else state
         for center, curvature in batches:  # of `dataset: quadratic`: f_i(w) = curvature / 2 |w - center|^2
             loss = 0.5 * (curvature * module(center)).sum()
             (gradient,) = torch.autograd.grad(loss, [weight])
             with torch.no_grad():
                 weight -= batches.lr * (gradient + server - own)
-        delta = weight.detach() - torch.from_numpy(start)
+        delta = weight.detach() - torch.from_numpy(start).to(weight.device)
         renewed = own - server - delta / (len(batches) * batches.lr)
         return Work(delta, {"loss": loss.item()}, renewed)
 

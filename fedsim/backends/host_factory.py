@@ -10,6 +10,7 @@ from fedsim.backends.host import Host, HostPlan
 from fedsim.clients import gpu, numerics
 from fedsim.clients.kernels.choice import LANE_BYTES
 from fedsim.core import ClientData
+from fedsim.task.plugin import on_device
 
 if TYPE_CHECKING:
     from fedsim.backends.gossip_host import PeerHost
@@ -23,14 +24,19 @@ def create_host(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host 
     CapacityError : the plan needs a GPU, and CUDA is not usable in this process or the model does not fit.
     """
     if plan.device == "cpu":
-        return _create(plan, data, nodes)
+        with gpu.hidden_on_cpu(plan.device):  # a Flower app may choose its device when it is imported
+            return _create(plan, data, nodes)
     gpu.require()
     with gpu.explained("while loading the model and the data"):
         numerics.configure_gpu(deterministic=plan.deterministic)
         # The lane length changes the rounding, so it follows the GPU's total memory and never its free memory.
         lane_bytes = int(min(LANE_BYTES["cuda"], gpu.total_bytes() // 2) * plan.gpu_share)
         work = replace(plan.work, lane_bytes=plan.work.lane_bytes or lane_bytes)
-        return _create(replace(plan, work=work), data, nodes)
+        task = plan.task
+        if task is not None:
+            metrics = task.metrics and tuple(on_device(metric, plan.device) for metric in task.metrics)
+            task = replace(task, loss=on_device(task.loss, plan.device), metrics=metrics)
+        return _create(replace(plan, work=work, task=task), data, nodes)
 
 
 def _create(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host | PeerHost:

@@ -19,6 +19,7 @@ from fedsim.analysis.outcome import RunResult
 from fedsim.core.config.inputs import Input
 from fedsim.scenario import from_dict, to_mapping
 from fedsim.scenario.plugins import objects
+from fedsim.scenario.sections import requested_device
 from fedsim.study.batch import CRASHED, GRACE_S, Batch, Done, Numbered, Planned, RunJob, max_hosts, summary_in
 from fedsim.study.cluster.connection import disconnect
 from fedsim.study.forking import WORTH, WORTH_S, WorkerProcess, processes, start
@@ -77,6 +78,10 @@ def run_all(
     Those that belong on a cluster are dealt to its machines. `here` says that a single process may be this one; runs
     that hold objects without a source can be in no other. While others work, this one will `load` modules for later.
     """
+    for engine in (job.scenario.engine for job in jobs.values() if requested_device(job.scenario.engine) == "cuda"):
+        from fedsim.engine.run.gpu_hosts import require_device  # loads torch
+
+        require_device(engine)  # one error for the study, and not one for each run
     for address in dict.fromkeys(job.cluster for job in jobs.values() if job.cluster is not None):
         from fedsim.study.cluster.dispatch import run_there  # loads torch, as what a machine does with its share does
 

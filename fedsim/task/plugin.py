@@ -9,11 +9,12 @@ torchmetrics with `update` and `compute`. Outputs and targets are as the loss re
 
 from __future__ import annotations
 
+import copy
 import inspect
 import re
 from collections.abc import Callable
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, Any, TypeVar, get_args
 
 import numpy as np
 
@@ -28,6 +29,8 @@ from fedsim.task.usual import usual_loss
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+Part = TypeVar("Part", bound=Loss | TaskMetric | None)
 
 TAKEN = {"loss": "every run reports as test_loss", "distance": "quadratic data report"}
 """Names that an evaluation gives to numbers of its own, which a metric would overwrite."""
@@ -52,7 +55,7 @@ def loss(door: Door, thing: Thing) -> type:
         return _each(thing, found, len(y))
 
     def remembered(self: Any) -> dict[str, bytes]:
-        owner = self.call if isinstance(thing.target, type) else thing.target
+        owner = thing.target if inspect.isroutine(thing.target) else self.call
         found = {f"self.{name}": one for name, one in lasting(getattr(owner, "__dict__", {})).items()}
         return found | behind(owner)
 
@@ -119,6 +122,40 @@ class ForeignMetric(TaskMetric):
     """A metric of the user's own."""
 
     of = ("classes", "yes or no", "numbers", "any")
+
+
+def on_device(part: Part, device: str) -> Part:
+    """Return a loss or a metric whose tensors, such as class weights, are on `device`.
+
+    A custom one is copied, because the driver may go on using the original on the CPU.
+    """
+    if not isinstance(part, ForeignLoss | ForeignMetric):
+        return part
+    moved = copy.copy(part)
+    for name in ("call", "inner"):
+        if hasattr(type(part), name):
+            vars(moved)[name] = _moved(getattr(part, name), device)
+    return moved
+
+
+def _moved(user_object: Any, device: str) -> Any:
+    """Return a copy of an object with its modules and tensor attributes on `device`; or itself if it has none."""
+    import torch
+
+    def movable(owner: Any) -> list[str]:
+        attributes = getattr(owner, "__dict__", {})
+        return [name for name, value in attributes.items() if isinstance(value, torch.Tensor | torch.nn.Module)]
+
+    def move(owner: Any) -> Any:
+        for part in owner.to(device).modules() if isinstance(owner, torch.nn.Module) else (owner,):
+            for name in movable(part):
+                value = vars(part)[name]
+                vars(part)[name] = value.to(device) if isinstance(value, torch.Tensor) else move(value)
+        return owner
+
+    if inspect.isroutine(user_object) or not (isinstance(user_object, torch.nn.Module) or movable(user_object)):
+        return user_object
+    return move(copy.deepcopy(user_object))
 
 
 def _called(door: Door, thing: Thing) -> tuple[Callable[[Any], Any], tuple[Option, ...]]:

@@ -18,6 +18,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from tests.gpu import simulated_cuda
@@ -159,3 +160,14 @@ def pytest_unconfigure(config: pytest.Config) -> None:
 @pytest.fixture(autouse=True)
 def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def data_files() -> None:
+    """Write the small datasets of `tests.gpu.scenarios` into the working directory."""
+    random = np.random.default_rng(0)
+    x = random.normal(size=(90, 5)).astype(np.float32)
+    np.savez("images.npz", x=random.integers(0, 256, (90, 3, 16, 16), np.uint8), y=np.arange(90) % 3)
+    np.savez("numbers.npz", x=x, y=x.sum(1))
+    np.savez("labels.npz", x=x, y=(x[:, :3] > 0).astype(np.int64))
+    Path("text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 30)

@@ -11,6 +11,9 @@ import numpy as np
 import fedsim
 
 OWN = Path(__file__).with_name("user_code.py")
+IMAGES = {"dataset": "npz", "path": "images.npz", "clients": 3, "divide_by": 255, "normalise": "channel"}
+TEXT = {"dataset": "text", "path": "text.txt", "window": 6, "clients": 3}
+NUMBERS = {"dataset": "npz", "path": "numbers.npz", "clients": 3}
 BASE = {
     "name": "gpu",
     "rounds": 3,

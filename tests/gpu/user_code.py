@@ -101,3 +101,33 @@ class Keeps:
                 for weight, velocity, gradient in zip(module.parameters(), kept, gradients, strict=False):
                     weight -= batches.lr * velocity.mul_(0.5).add_(gradient)
         return Work(module, {}, kept)
+
+
+class Scaled:
+    """A loss that is no module and holds a tensor."""
+
+    def __init__(self):
+        self.weight = torch.linspace(0.5, 1.5, 10)
+
+    def __call__(self, output, y):
+        return functional.cross_entropy(output, y, self.weight, reduction="none")
+
+
+class WeightedHits(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("worth", torch.linspace(0, 1, 10))
+
+    def forward(self, output, y):
+        return (output.argmax(1) == y) * self.worth[y]
+
+
+class TakesAnyGpu:
+    def train(self, module, batches, start, round, rng, state):
+        device = "cuda" if torch.cuda.is_available() else "cpu"
+        return Work(torch.ones(len(start), device=device) / 1000)
+
+
+class Hungry:
+    def train(self, module, batches, start, round, rng, state):
+        return Work(torch.zeros(1 << 50, device="cuda")[: len(start)])

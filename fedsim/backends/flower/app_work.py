@@ -23,6 +23,7 @@ from fedsim.backends.flower import legacy_client
 from fedsim.backends.flower.app_folder import App
 from fedsim.backends.flower.app_host import RUN_ID, AppHost
 from fedsim.backends.grid import FIRST_NODE_ID
+from fedsim.clients import gpu
 from fedsim.clients.custom.generators import generators, put_back
 from fedsim.clients.custom.kernel import ForeignResult, Shared, numbers
 from fedsim.clients.custom.model import Loaded
@@ -102,7 +103,8 @@ class _Ready:
         before = generators()  # the generators belong to the whole process, and others draw from them too
         try:
             # client + 1, as when the whole app runs here: there the ServerApp has the 0
-            reply, after = self._host.handle(message, self._context(client, state), (client + 1, round))
+            with gpu.hidden_on_cpu(self._model.device):
+                reply, after = self._host.handle(message, self._context(client, state), (client + 1, round))
         finally:
             put_back(before)
         if after is None:

@@ -184,7 +184,7 @@ class Hosts:
         if not self._zygote.alive:  # killed, and its hosts with it
             self._zygote = self._own = Zygote()
         place = Place(*self._zygote.fork())
-        packed = self.packer.again((self._start, self.nodes_of[host]))
+        packed = self.packer.again((self._start, self.nodes_of[host], self.plan.gpus[host] if self.plan.gpus else None))
         # calls count up from 1, so these numbers are free
         for number, method, given in ((0, "open", packed), (-1, "ready", self.packer.again(()))):
             with suppress(OSError):

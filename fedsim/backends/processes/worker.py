@@ -89,7 +89,9 @@ def serve(connection: Connection, pulse: int) -> None:
         try:
             given = packed.read(reader)  # views of the driver's memory: read-only, and good until its next call
             if method == "open":
-                start, nodes = given
+                start, nodes, own_gpu = given
+                if own_gpu is not None:  # CUDA reads this when it initializes, which the fork server never does
+                    os.environ["CUDA_VISIBLE_DEVICES"] = own_gpu
                 kind, plan, data = start.read(Reader())  # a reader of its own: data stay mapped for good
                 worker, answer = kind(plan, data, nodes), None
             else:

@@ -25,6 +25,7 @@ from fedsim.backends.hosted_grid import PATIENCE_S, LostError, host_name, lighte
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray import version_check
 from fedsim.backends.shared_memory import Posted, Reader, SharedMemory, available
+from fedsim.clients import gpu
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import carried
 from fedsim.system.portable import command_of, free_ram, kills_for_memory
@@ -66,6 +67,10 @@ class HostActor:
         if self._failure is not None:
             raise self._failure
         return self.host.trainer.describe(), os.getpid(), ray.get_runtime_context().get_node_id(), self._free_ram
+
+    def gpu_name(self) -> str:
+        """Return the model name of this host's GPU."""
+        return gpu.name()
 
     def reads_shared_memory(self, posted: Posted, expected: bytes) -> bool:
         """Return whether this host can read the driver's shared memory, where `posted` holds the bytes `expected`."""
@@ -399,5 +404,5 @@ def _free() -> str:
 
 def _plain(error: RayTaskError, where: str) -> FedsimError:
     """Return the exception that a host raised, as a `FedsimError`."""
-    cause = error.cause
+    cause = gpu.explain(error.cause) or error.cause
     return cause if isinstance(cause, FedsimError) else ClusterLostError(f"{where} failed: {cause!r}")

@@ -7,6 +7,8 @@ from typing import Annotated
 
 import typer
 
+from fedsim.cli.options import DeviceOption, overrides
+
 
 def run(
     scenario: Annotated[Path, typer.Argument(help="The scenario file.")],
@@ -14,6 +16,7 @@ def run(
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace the run that is in --out.")] = False,
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print nothing but errors.")] = False,
+    device: DeviceOption = None,
 ) -> None:
     """Run a scenario and leave its results in a folder.
 
@@ -25,7 +28,7 @@ def run(
     from fedsim.core import NonFiniteError
     from fedsim.scenario import load, warnings
 
-    loaded = load(scenario, set_ or [])
+    loaded = load(scenario, overrides(set_, device))
     for warning in () if quiet else warnings(loaded, alone=True):
         typer.echo(str(warning), err=True)
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fedsim.cli.options import DeviceOption, overrides
 from fedsim.cli.study.progress import interruptible, tell, tell_empty, tell_failed, warn
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ def compare(
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat runs that are finished in --out.")] = False,
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print the tables only.")] = False,
+    device: DeviceOption = None,
 ) -> None:
     """Compare strategies on the same data and absences: tables with paired differences, a picture and a page.
 
@@ -76,8 +78,8 @@ def compare(
     with forking.ahead(seeds, parallel):
         from fedsim.study.strategies import read_with_strategies, with_variants
 
-        lines = with_variants(scenario, strategies, variant or [], set_ or [])
-        loaded = read_with_strategies(scenario, lines, set_ or [])
+        lines = with_variants(scenario, strategies, variant or [], overrides(set_, device))
+        loaded = read_with_strategies(scenario, lines, overrides(set_, device))
     if not quiet:
         variants = loaded.origin.variants if loaded.origin is not None else ()
         warn(loaded, ["strategy", *(key for one in variants for key in one.says)] if variants or loaded.compare else ())

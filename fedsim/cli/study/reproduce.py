@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fedsim.cli.options import DeviceOption, overrides
 from fedsim.cli.study.progress import interruptible, warn
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ def reproduce(
     ] = None,
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat runs that are finished in --out.")] = False,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print the verdicts only.")] = False,
+    device: DeviceOption = None,
 ) -> None:
     """Run a paper's set-up and give a verdict on every claim: holds, fails, or undecided at this power.
 
@@ -54,11 +56,11 @@ def reproduce(
     from fedsim.study.seeds import parse_seeds
 
     if not quiet:
-        warn(read_card(card, set_ or [], quick=quick))
+        warn(read_card(card, overrides(set_, device), quick=quick))
     with interruptible():
         found = run(
             card,
-            set_ or [],
+            overrides(set_, device),
             quick=quick,
             seeds=None if seeds is None else parse_seeds(seeds),
             out=out,

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fedsim.cli.options import DeviceOption, overrides
 from fedsim.cli.study.progress import interruptible, tell, tell_empty, tell_failed, warn
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ def sweep(
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat runs that are finished in --out.")] = False,
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print the table only.")] = False,
+    device: DeviceOption = None,
 ) -> None:
     """Run every combination of the values under `sweep:`, or search, and list what each run came to in sweep.csv.
 
@@ -42,13 +44,13 @@ def sweep(
     from fedsim.study.sweep import sweep as run_all
 
     if not quiet:
-        loaded = load(scenario, set_ or [])
+        loaded = load(scenario, overrides(set_, device))
         search = loaded.origin.search if loaded.origin is not None else None
         warn(loaded, [*(loaded.sweep or ()), *(search.axes if search is not None else ())])
     with interruptible():
         found = run_all(
             scenario,
-            set_ or [],
+            overrides(set_, device),
             out=out,
             parallel=parallel,
             lanes=lanes,

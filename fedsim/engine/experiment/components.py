@@ -177,7 +177,9 @@ class Experiment:
         """The driver's own trainer: the layout, the first parameters, predicted costs."""
         numerics.pin()
         scenario, loss = self.scenario, self.task.loss if self.task else None
-        return Trainer(scenario.model, scenario.client, self.data, scenario.seed, loss=loss, foreign=self.foreign)
+        # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
+        with gpu.hidden_on_cpu(self.device):
+            return Trainer(scenario.model, scenario.client, self.data, scenario.seed, loss=loss, foreign=self.foreign)
 
     @cached_property
     def foreign(self) -> Opens | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import torch
 from torch import Tensor, nn
 from torch.func import jacrev, vmap
@@ -25,12 +27,41 @@ def information(module: nn.Module, loss: Loss, weights: dict[str, Tensor], x: Te
         assert found is not None, "checked before a run begins"
         return found.reshape(-1)
 
+    if x.is_cuda and any(isinstance(part, nn.RNNBase) for part in module.modules()):
+        return _by_autograd(scores, weights, x)
     size = sum(weight.numel() for weight in weights.values())
     rows = scores(weights, x[0]).numel()
     part = max(1, ROOM // (size * rows))  # of the module alone, as parts decide how sums are rounded
     each = vmap(jacrev(scores), in_dims=(None, 0))
     total = torch.zeros(size, dtype=torch.float64, device=x.device)
     for first in range(0, len(x), part):
-        found = each(weights, x[first : first + part])  # by name, (B, rows, *shape)
+        try:
+            found = each(weights, x[first : first + part])  # by name, (B, rows, *shape)
+        except torch.OutOfMemoryError:
+            raise
+        except RuntimeError:  # torch.func cannot transform this module
+            return _by_autograd(scores, weights, x)
         total += torch.cat([found[name].square().sum((0, 1)).flatten() for name in weights]).double()
+    return total
+
+
+def _by_autograd(
+    scores: Callable[[dict[str, Tensor], Tensor], Tensor], weights: dict[str, Tensor], x: Tensor
+) -> Tensor:
+    """Compute `information` with one backward pass for each example and score.
+
+    This serves modules that `torch.func` cannot transform, which on a GPU includes all recurrent ones. cuDNN is turned
+    off because it has no backward pass for a recurrent module in eval mode.
+    """
+    leaves = {name: weight.detach().requires_grad_() for name, weight in weights.items()}
+    total = torch.zeros(sum(weight.numel() for weight in weights.values()), dtype=torch.float64, device=x.device)
+    enabled, torch.backends.cudnn.enabled = torch.backends.cudnn.enabled, False
+    try:
+        with torch.enable_grad():
+            for example in x:
+                for score in scores(leaves, example):
+                    parts = torch.autograd.grad(score, [*leaves.values()], retain_graph=True, materialize_grads=True)
+                    total += torch.cat([part.flatten() for part in parts]).square()
+    finally:
+        torch.backends.cudnn.enabled = enabled
     return total

@@ -1,0 +1,28 @@
+"""Options that several commands share."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Annotated
+
+import typer
+
+
+class Device(StrEnum):
+    """The values of `engine.device`."""
+
+    cpu = "cpu"
+    cuda = "cuda"
+    auto = "auto"
+
+
+DeviceOption = Annotated[Device | None, typer.Option(help="Where clients train; auto is a GPU if there is one.")]
+
+
+def overrides(settings: list[str] | None, device: Device | None) -> list[str]:
+    """Return the `--set` options followed by the one that `--device` stands for.
+
+    >>> overrides(["rounds=5"], Device.cuda)
+    ['rounds=5', 'engine.device=cuda']
+    """
+    return [*(settings or []), *([] if device is None else [f"engine.device={device}"])]

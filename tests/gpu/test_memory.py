@@ -1,0 +1,89 @@
+"""What a lane costs on a GPU, and the errors when the GPU is too small."""
+
+import gc
+import re
+
+import numpy as np
+import pytest
+
+from fedsim.core import CapacityError
+from fedsim.engine.experiment import build
+from fedsim.scenario import from_dict
+from tests.gpu import simulated_cuda
+from tests.gpu.scenarios import BASE, IMAGES, ref, run, scenario
+
+pytestmark = [pytest.mark.simulated, pytest.mark.usefixtures("data_files")]
+
+EVERYBODY = {"participation": {"kind": "full"}, "engine": {"kind": "serial", "nodes": 1, "device": "cuda"}}
+WIDE = {"name": "mlp", "hidden": [4096]}
+ADAM = {"optimizer": "adam", "lr": 0.001}
+
+
+def trainer_and_start(source):
+    """Return the trainer of a scenario's GPU host, and the first model."""
+    from fedsim.backends.host_factory import create_host
+
+    experiment = build(from_dict(source))
+    return create_host(experiment.host_plan(), experiment.data, [0]).trainer, experiment.trainer.initial()
+
+
+@pytest.fixture(autouse=True)
+def _restore_settings():
+    from fedsim.clients.numerics import restoring_gpu_settings
+
+    with restoring_gpu_settings():
+        yield
+
+
+def test_a_lane_synchronizes_at_most_twice():
+    client = {"local_steps": 20, "batch_size": 256, "augment": ["crop", "flip"]}
+    trainer, start = trainer_and_start(scenario(client, data=IMAGES, **EVERYBODY))
+    simulated_cuda.reset()
+    (lane,) = trainer.lanes(start, np.arange(3), 1)
+    assert lane.steps.tolist() == [20] * 3
+    assert simulated_cuda.counts()["waits"] <= 2
+
+
+@pytest.mark.parametrize(
+    ("client", "model", "data", "lane_bytes"),
+    [
+        pytest.param({}, WIDE, BASE["data"], 16 << 20, id="mlp"),
+        pytest.param(ADAM, WIDE, BASE["data"], 32 << 20, id="mlp, adam"),
+        pytest.param({"momentum": 0.9, "clip_norm": 1.0}, WIDE, BASE["data"], 24 << 20, id="mlp, momentum, clipping"),
+        pytest.param({"batch_size": 16}, {"name": "cnn"}, IMAGES, 16 << 20, id="cnn"),
+        pytest.param(
+            {"batch_size": 2}, {"name": "resnet18-gn"}, IMAGES, 500 << 20, id="resnet", marks=pytest.mark.full
+        ),
+    ],
+)
+def test_an_automatic_lane_stays_within_lane_bytes(client, model, data, lane_bytes):
+    source = scenario(client | {"lane_bytes": lane_bytes}, model=model, data=data, **EVERYBODY)
+    trainer, start = trainer_and_start(source)
+    assert 1 < trainer.plan.lane <= data["clients"]
+    gc.collect()
+    simulated_cuda.reset()
+    before = simulated_cuda.counts()["live"] + start.nbytes  # the global model is there once for all lanes
+    list(trainer.lanes(start, np.arange(trainer.plan.lane), 1))
+    used = simulated_cuda.counts()["peak"] - before
+    assert lane_bytes / 3 < used <= lane_bytes
+
+
+def test_the_default_lane_follows_the_size_of_the_gpu(monkeypatch):
+    monkeypatch.setenv("SIMULATED_CUDA_BYTES", str(4 << 30))
+    assert re.search(rf"\b{2 << 30} bytes a lane", run(scenario())["engine"]["training"])
+
+
+@pytest.mark.parametrize(
+    ("free_bytes", "source"),
+    [
+        pytest.param(10_000, scenario(), id="data"),
+        pytest.param(2_000_000, scenario(model=WIDE), id="lane"),
+        pytest.param(10_000, scenario({"lane": 1}, model=WIDE), id="model"),
+        pytest.param(2_000_000, scenario(strategy={"name": "fisher"}), id="fisher"),
+        pytest.param(2_000_000, scenario({"work": ref("Hungry")}, on_client_error="drop"), id="custom training"),
+    ],
+)
+def test_running_out_of_memory_is_a_capacity_error(free_bytes, source):
+    gc.collect()  # memory that earlier runs still hold would be freed during this one
+    with simulated_cuda.memory(free_bytes), pytest.raises(CapacityError, match="cuda"):
+        run(source)
