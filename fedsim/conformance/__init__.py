@@ -1,4 +1,7 @@
-"""Laws of rules, corrections, processes, codecs and local work: functions that tell what holds and was seen."""
+"""The property checks behind `fedsim check`, for rules, corrections, participation, codecs and local training.
+
+Each check is a function that returns a `Verdict`: whether the property holds, and what was observed.
+"""
 
 from fedsim.conformance import processes, work
 from fedsim.conformance.codecs import CODEC_LAWS
@@ -23,7 +26,8 @@ from fedsim.conformance.sums import adds_up, is_unbiased, moves_by_its_coefficie
 from fedsim.conformance.symmetries import names_do_not_matter, place_does_not_matter, size_does_not_matter
 
 LAWS: tuple[Law, ...] = (
-    survives_empty_rounds,  # first: what divides by nobody fails in the others too, and is to be named by this
+    # First, so that a division by an empty cohort is reported here and not by the other checks that it also breaks.
+    survives_empty_rounds,
     bits_repeat,
     writes_to_nothing,
     keys_are_fixed,
@@ -36,9 +40,9 @@ LAWS: tuple[Law, ...] = (
     place_does_not_matter,
     size_does_not_matter,
 )
-"""Laws of every rule."""
+"""The checks for every aggregation rule."""
 CORRECTION_LAWS: tuple[Law, ...] = (first_round_is_the_rules, controls_are_means, reaches_the_optimum)
-"""Laws of a correction under a rule, claimed or not."""
+"""The checks for a drift correction, including exact convergence whether or not the correction claims it."""
 CLAIMED: tuple[Law, ...] = (
     first_round_is_the_rules,
     controls_are_means,
@@ -47,7 +51,7 @@ CLAIMED: tuple[Law, ...] = (
     rows_are_apart,
     exact_where_claimed,
 )
-"""Laws of a correction under a rule, as far as it claims them."""
+"""The checks for a drift correction, limited to the properties that it claims."""
 PROCESS_LAWS = (
     processes.repeats,
     processes.order_does_not_matter,
@@ -56,7 +60,7 @@ PROCESS_LAWS = (
     processes.answers_are_its_own,
     processes.frequencies_are_the_probabilities,
 )
-"""Laws of a participation process."""
+"""The checks for a participation process."""
 WORK_LAWS = (
     work.is_seeded,
     work.ignores_generators,
@@ -65,7 +69,7 @@ WORK_LAWS = (
     work.keeps_what_it_was_given,
     work.ignores_company,
 )
-"""Laws of local work."""
+"""The checks for custom local training (`client.work`)."""
 
 __all__ = [
     "CLAIMED",

@@ -1,4 +1,4 @@
-"""Laws of a codec of the uplink: that it is what it says of itself."""
+"""Checks that a compression codec has the properties that it claims."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from math import sqrt
 
 import numpy as np
 
-from fedsim.conformance.play import Verdict, beside
+from fedsim.conformance.play import Verdict, not_applicable
 from fedsim.core import rng
 from fedsim.core.codec import Codec, Row
 
@@ -24,7 +24,7 @@ def _read(codec: Codec, vector: Row, draw: int) -> Row:
 
 
 def is_keyed(codec: Codec) -> Verdict:
-    """Keyed: the same key gives the same bits, in any company, and what is sent is left as it was."""
+    """Keyed: the same random key gives bitwise identical output, and the input vector is not modified."""
     for vector in _vectors():
         given = vector.copy()
         one, two = (np.array(codec.code(given, rng.stream(2, "codec laws", 7))) for _ in range(2))
@@ -38,7 +38,7 @@ def is_keyed(codec: Codec) -> Verdict:
 
 
 def is_finite(codec: Codec) -> Verdict:
-    """Finite: zeros are read as zeros, and what is finite stays so."""
+    """Finite: zeros decode to zeros, and finite input decodes to finite output."""
     zeros = _read(codec, np.zeros(SIZE, np.float32), 1)
     if zeros.any():
         return Verdict("is_finite", False, f"zeros are read as {zeros.tolist()}")
@@ -50,7 +50,7 @@ def is_finite(codec: Codec) -> Verdict:
 
 
 def counts_bytes(codec: Codec) -> Verdict:
-    """Bytes: they are whole numbers above 0 that do not fall with the length."""
+    """Bytes: message sizes are positive integers that do not decrease with the vector's length."""
     sizes = [SIZE, 100, 1000, 10_000]
     found = [codec.nbytes(size) for size in sizes]
     sound = all(isinstance(one, int) and one > 0 for one in found) and found == sorted(found)
@@ -58,16 +58,16 @@ def counts_bytes(codec: Codec) -> Verdict:
 
 
 def passes_whole_vectors(codec: Codec) -> Verdict:
-    """Whole: where it says that vectors arrive whole, they do, bit for bit."""
+    """Whole: if the codec claims to be lossless for a length, the decoded vector is bitwise identical."""
     if not codec.whole(SIZE):
-        return beside("passes_whole_vectors", f"codes vectors of {SIZE}")
+        return not_applicable("passes_whole_vectors", f"the codec is lossy for vectors of length {SIZE}")
     same = all(_read(codec, vector, 1).tobytes() == vector.tobytes() for vector in _vectors())
     return Verdict("passes_whole_vectors", same, "4 vectors")
 
 
 @dataclass(frozen=True)
 class _Moments:
-    """Of many draws: the mean's worst distance in standard errors, and E ||C(x) - x||^2 / ||x||^2 with its error."""
+    """Statistics of many draws: the largest bias in standard errors; E ||C(x) - x||^2 / ||x||^2 and its error."""
 
     off: float
     loss: float
@@ -84,9 +84,9 @@ def _moments(codec: Codec, vector: Row) -> _Moments:
 
 
 def is_unbiased_where_claimed(codec: Codec) -> Verdict:
-    """Unbiased: the mean of what is read is what was sent; 4,000 draws, within 5 standard errors in every entry."""
+    """Unbiased: over 4,000 draws, the mean decoded vector is within 5 standard errors of the input in every entry."""
     if not codec.unbiased:
-        return beside("is_unbiased_where_claimed", "does not claim it")
+        return not_applicable("is_unbiased_where_claimed", "does not claim it")
     worst = max(_moments(codec, vector).off for vector in _vectors())
     return Verdict("is_unbiased_where_claimed", worst < DEVIATIONS, f"{worst:.2f} standard errors at worst")
 
@@ -96,7 +96,7 @@ def has_its_variance(codec: Codec) -> Verdict:
     omega, delta = codec.variance(SIZE), codec.contraction(SIZE)
     bounds = [one for one in (omega, None if delta is None else 1.0 - delta) if one is not None]
     if not bounds:
-        return beside("has_its_variance", "says nothing of it")
+        return not_applicable("has_its_variance", "the codec states no error bound")
     if delta is not None and not 0 < delta <= 1:
         return Verdict("has_its_variance", False, f"delta {delta:g}")
     found = [_moments(codec, vector) for vector in _vectors()]
@@ -116,4 +116,4 @@ CODEC_LAWS = (
     is_unbiased_where_claimed,
     has_its_variance,
 )
-"""Laws of a codec."""
+"""The checks for a codec."""

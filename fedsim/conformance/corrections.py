@@ -1,4 +1,4 @@
-"""Laws of corrections: where they end, what their controls add up to, and what they do before anything is known."""
+"""Checks for drift corrections: convergence, the means of control variates, and behavior in the first round."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.conformance.play import Moment, Problem, Verdict, before, bernoulli, beside, one_by_one, play
+from fedsim.conformance.play import Moment, Problem, Verdict, before, bernoulli, not_applicable, one_by_one, play
 from fedsim.core import Rule
 from fedsim.core.client_hooks import Trained
 
@@ -14,10 +14,10 @@ ROUNDS, NEAR = 1500, 1e-9
 
 
 def reaches_the_optimum(rule: Rule, problem: Problem | None = None) -> Verdict:
-    """*exactness*: heterogeneous quadratics end at their optimum, whoever comes, with several local steps.
+    """*exactness*: heterogeneous quadratics converge to their optimum, with several local steps and absent clients.
 
-    Under Bernoulli p = 0.5 and with one random client a round, both for 1500 rounds. FedAvg ends elsewhere even with
-    everybody: at 2.9142857 instead of 3.
+    The check runs 1,500 rounds with Bernoulli participation (p = 0.5), and 1,500 with one random client per round.
+    FedAvg fails it even with full participation: it converges to 2.9142857 instead of 3.
     """
     problem, seen, holds = problem or Problem(), [], True
     worlds = {"Bernoulli 0.5": bernoulli(ROUNDS, 2, 0.5, 7), "one random client": one_by_one(ROUNDS, 2, 7)}
@@ -31,20 +31,22 @@ def reaches_the_optimum(rule: Rule, problem: Problem | None = None) -> Verdict:
 
 
 def exact_where_claimed(rule: Rule) -> Verdict:
-    """*exactness*: heterogeneous quadratics end at their optimum, whoever comes, with several local steps."""
+    """*exactness*: heterogeneous quadratics converge to their optimum, if the correction claims that they do."""
     correction = rule.corrected_by()
     if correction is None or not correction.exact():
-        return beside("exactness", "there is no correction" if correction is None else "not claimed (`exact`)")
+        return not_applicable("exactness", "there is no correction" if correction is None else "not claimed (`exact`)")
     return reaches_the_optimum(rule)
 
 
 def off_is_the_rule(rule: Rule) -> Verdict:
-    """*off*: a correction at zero strength leaves the rule its own bits."""
+    """*off*: with its strength set to zero, a correction leaves the rule's results bitwise identical."""
     correction = rule.corrected_by()
     if correction is None or correction.off is None:
-        return beside("off", "there is no correction" if correction is None else "no option turns it off (`off`)")
+        return not_applicable(
+            "off", "there is no correction" if correction is None else "no option turns it off (`off`)"
+        )
     if rule.correction is None:
-        return beside("off", "the correction is the rule's own")
+        return not_applicable("off", "the correction is the rule's own")
     cohorts = [*bernoulli(12, 2, 0.5, 3), [], [0, 1]]
     without = replace(rule, correction=None)
     turned = replace(rule, correction=replace(correction, **{correction.off: 0.0}))
@@ -55,22 +57,24 @@ def off_is_the_rule(rule: Rule) -> Verdict:
 
 
 def memories_wait(rule: Rule) -> Verdict:
-    """*delay*: a client that was away for 50 rounds comes back to what it left, and all stays finite."""
+    """*delay*: a client's stored state is unchanged after 50 rounds of absence, and the model stays finite."""
     correction = rule.corrected_by()
     if correction is None or not correction.memories:
-        return beside("delay", "there is no correction" if correction is None else "clients remember nothing for it")
+        return not_applicable(
+            "delay", "there is no correction" if correction is None else "clients remember nothing for it"
+        )
     moments = list(play(rule, Problem(), [[0], *[[1], []] * 25, [0], [0, 1]]))
     kept = {name: {now.memories[name][0].tobytes() for now in moments[1:51]} for name in correction.memories}
     finite = bool(np.isfinite(moments[-1].params).all())
-    seen = f"{', '.join(kept)} of client 0 as left; then at {moments[-1].params.tolist()}"
+    seen = f"compared {', '.join(kept)} of client 0 over 50 rounds; the model ended at {moments[-1].params.tolist()}"
     return Verdict("delay", finite and all(len(found) == 1 for found in kept.values()), seen)
 
 
 def rows_are_apart(rule: Rule) -> Verdict:
-    """*rows*: what a client trains with and remembers is its own affair: alone as among others."""
+    """*rows*: a client's gradient shift, start and stored state do not depend on the other clients in its lane."""
     problem, correction, everybody = Problem(), rule.corrected_by(), np.arange(2)
     if correction is None or correction.idle:
-        return beside("rows", "there is no correction" if correction is None else "clients do nothing for it")
+        return not_applicable("rows", "there is no correction" if correction is None else "clients do nothing for it")
     *_, now = play(rule, problem, [[0], [1], [0, 1]])
     _, lane = before(rule, problem, now, everybody)
     delta = np.array([[0.25], [-1.5]])
@@ -102,26 +106,26 @@ def _last(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> Moment:
 
 
 def controls_are_means(rule: Rule) -> Verdict:
-    """*means*: what a correction says is the mean of a memory is the mean, after every round."""
+    """*means*: after every round, the correction's running mean equals the weighted mean of the stored vectors."""
     correction, problem, worst = rule.corrected_by(), Problem(), 0.0
     cohorts = [*bernoulli(60, 2, 0.5, 3), *one_by_one(60, 2, 3)]
-    weights, told = problem.population.weights, False
+    weights, reported = problem.population.weights, False
     for now in play(rule, problem, cohorts):
         means = {} if correction is None else correction.memory_means(now.correction)
         for name, mean in means.items():
-            told = True
+            reported = True
             with np.errstate(invalid="ignore", over="ignore"):
                 worst = max(worst, float(np.abs(mean - weights @ now.memories[name]).max()))
-    if not told:
-        return beside("means", "it tells of no mean")
+    if not reported:
+        return not_applicable("means", "the correction keeps no running mean")
     return Verdict("means", bool(worst < NEAR), f"at most {worst:.1e} from sum_i a_i m_i in 120 rounds")
 
 
 def first_round_is_the_rules(rule: Rule) -> Verdict:
-    """*first round*: before anything is remembered nothing shifts the gradients, and everybody starts at the model."""
+    """*first round*: before anything is stored, gradients are not shifted and clients start at the global model."""
     problem, correction, everybody = Problem(), rule.corrected_by(), np.arange(2)
     if correction is None:
-        return beside("first round", "there is no correction")
+        return not_applicable("first round", "there is no correction")
     _, lane = before(rule, problem, next(iter(play(rule, problem, []))), everybody)
     given = correction.begin(lane)
     shift = 0.0 if given.shift is None else float(np.abs(given.shift).max())

@@ -1,4 +1,4 @@
-"""Laws of a Flower strategy, played on quadratics with Flower's own messages and no engine."""
+"""Checks for a Flower strategy. They run on quadratics with Flower's own messages, without an engine."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ SHAPES = {"a": (3,), "b": (2, 1)}
 
 
 class _Here(Grid):
-    """A grid that knows its clients and sends nothing: a strategy only says what is to be sent."""
+    """A grid that only lists its clients. The checks answer the strategy's messages directly."""
 
     def set_run(self, run: Any) -> None:
         """Do nothing: there is no run."""
@@ -51,7 +51,7 @@ class _Here(Grid):
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """Keep to itself what Flower logs."""
+    """Silence Flower's log, except for errors."""
     logger, before = logging.getLogger("flwr"), logging.getLogger("flwr").level
     logger.setLevel(logging.ERROR)
     try:
@@ -62,7 +62,7 @@ def quiet() -> Iterator[None]:
 
 @contextmanager
 def _apart() -> Iterator[None]:
-    """Give messages a sender, keep logs quiet, and put global generators back afterwards."""
+    """Give messages a sender, silence the log, and restore the global random generators afterwards."""
     state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
     identity = TaskIdentity._task_id, TaskIdentity._run_id, TaskIdentity._node_id  # the public ones raise when unset
     TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, 1, 1
@@ -85,20 +85,20 @@ def _flat(record: ArrayRecord) -> Vector:
 
 
 def _replies(messages: Iterable[Message]) -> list[Message]:
-    """Return what clients answer: a step of a third towards their centers, clipped by nobody."""
+    """Return the clients' replies: each moves a third of the way to its optimum, without clipping."""
     found = []
     for message in sorted(messages, key=lambda one: one.metadata.dst_node_id):
         client = message.metadata.dst_node_id - 1
         (arrays,) = message.content.array_records.values()
         start = _flat(arrays)
-        told = MetricRecord({"num-examples": client + 1, "train_loss": 1.0 + client})
-        content = RecordDict({"arrays": _record(start + (CENTERS[client] - start) / 3), "metrics": told})
+        reported = MetricRecord({"num-examples": client + 1, "train_loss": 1.0 + client})
+        content = RecordDict({"arrays": _record(start + (CENTERS[client] - start) / 3), "metrics": reported})
         found.append(Message(content, reply_to=message))
     return found
 
 
 def _play(made: Makes, order: Callable[[list[Message]], list[Message]] = list, empty: int = 0) -> list[Any]:
-    """Return the record after each round; None where there is none. In round `empty` nobody replies."""
+    """Return the aggregated record of each round, or None. In round `empty`, no client replies."""
     with _apart():
         strategy, params, found = made(), np.zeros(5), []
         for round in range(1, ROUNDS + 1):
@@ -118,35 +118,35 @@ def _end(found: list[Any]) -> Vector:
 
 
 def repeats(made: Makes) -> Verdict:
-    """*repeatable*: made again, and given the same replies, it gives the same bits (global generators seeded)."""
+    """*repeatable*: with the same replies and global seeds, a new instance gives bitwise identical results."""
     one, other = _end(_play(made)), _end(_play(made))
     same = one.tobytes() == other.tobytes()
     return Verdict("repeatable", same, f"two runs of {ROUNDS} rounds are {float(np.abs(one - other).max()):.1e} apart")
 
 
 def keeps_shapes(made: Makes) -> Verdict:
-    """*fixed keys*: what comes back has the names and shapes of what went in, and is finite."""
+    """*fixed keys*: the aggregated arrays are finite, and have the names and shapes of the model."""
     for round, record in enumerate(_play(made), 1):
         if record is None:
             return Verdict("fixed keys", holds=False, seen=f"round {round}: nothing came back")
         got = {name: array.numpy() for name, array in record.items()}
         good = {name: a.shape for name, a in got.items()} == SHAPES and all(a.dtype.kind == "f" for a in got.values())
         if not good or not all(np.isfinite(a).all() for a in got.values()):
-            told = {name: (str(a.dtype), a.shape) for name, a in got.items()}
-            return Verdict("fixed keys", holds=False, seen=f"round {round}: {told}")
+            reported = {name: (str(a.dtype), a.shape) for name, a in got.items()}
+            return Verdict("fixed keys", holds=False, seen=f"round {round}: {reported}")
         kinds = ", ".join(sorted({str(a.dtype) for a in got.values()}))
     return Verdict("fixed keys", holds=True, seen=f"{len(SHAPES)} arrays, {kinds}, in {ROUNDS} rounds")
 
 
 def order_of_replies(made: Makes) -> Verdict:
-    """*order*: the order in which replies come changes nothing but rounding."""
+    """*order*: the order of the replies affects only rounding."""
     one, other = _end(_play(made)), _end(_play(made, order=lambda replies: replies[::-1]))
     off = float(np.abs(one - other).max())
-    return Verdict("order", off < NEAR, f"with replies backwards the model is {off:.1e} elsewhere")
+    return Verdict("order", off < NEAR, f"with the replies reversed, the model differs by {off:.1e}")
 
 
 def writes_to_nothing(made: Makes) -> Verdict:
-    """*pure*: the model and the replies that it is given are left as they were."""
+    """*pure*: the strategy modifies neither the model nor the replies that it receives."""
     with _apart():
         strategy, model = made(), _record(np.zeros(5))
         replies = _replies(strategy.configure_train(1, model, ConfigRecord({"lr": 0.1}), _Here()))
@@ -160,7 +160,7 @@ def writes_to_nothing(made: Makes) -> Verdict:
 
 
 def survives_an_empty_round(made: Makes) -> Verdict:
-    """*empty rounds*: a round without replies is survived, and everything stays finite."""
+    """*empty rounds*: the strategy handles a round without replies, and the model stays finite."""
     end = _end(_play(made, empty=2))
     return Verdict(
         "empty rounds", bool(np.isfinite(end).all()), f"nobody in round 2; ended at {np.round(end, 4).tolist()}"
@@ -168,4 +168,4 @@ def survives_an_empty_round(made: Makes) -> Verdict:
 
 
 FLOWER_LAWS = (repeats, writes_to_nothing, keeps_shapes, order_of_replies, survives_an_empty_round)
-"""Laws of a Flower strategy."""
+"""The checks for a Flower strategy."""

@@ -1,8 +1,8 @@
-"""A rule on a problem whose optimum is known, in float64 and without messages: what laws look at.
+"""A small reference simulator for the checks: quadratics with a known optimum, in float64 and without messages.
 
-Client i minimises f_i(w) = k_i / 2 ||w - c_i||^2 by K steps of gradient descent; the optimum of sum_i a_i f_i is
-sum_i a_i k_i c_i / sum_i a_i k_i. Everything that nodes do for a rule, its correction and their client halves is done
-here in a few lines: sums over the cohort or all memories, products, memories by name.
+Client i minimizes f_i(w) = k_i / 2 ||w - c_i||^2 with K steps of gradient descent. The optimum of sum_i a_i f_i is
+sum_i a_i k_i c_i / sum_i a_i k_i. The module does in a few lines what nodes do for a rule and its correction: it calls
+the client-side hooks, stores their vectors by name, and computes the requested sums and dot products.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from fedsim.plugins.extension_point import given_to
 
 @dataclass(frozen=True)
 class Problem:
-    """N quadratics and the local work on them: K `steps` at rate `lr`, from `start`."""
+    """N quadratic objectives, and their local training: `steps` gradient steps at rate `lr`, starting from `start`."""
 
     centers: Vector = field(default_factory=lambda: np.array([[0.0], [4.0]]))
     curvature: Vector = field(default_factory=lambda: np.array([1.0, 3.0]))
@@ -33,21 +33,29 @@ class Problem:
 
     @property
     def population(self) -> Population:
-        """Everybody alike."""
+        """The clients, with equal weights and one example each."""
         count = len(self.centers)
         ones = np.ones(count, np.int64)
         return Population(ones, np.full(count, 1 / count), self.probabilities, ones * self.steps)
 
     @property
     def optimum(self) -> Vector:
-        """Where sum_i a_i f_i is least, (d,)."""
+        """The minimizer of sum_i a_i f_i, (d,)."""
         found: Vector = self.curvature @ self.centers / self.curvature.sum()
         return found
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """Whether a law holds, and what was seen. Where it does not `apply` nothing is broken, and `seen` says why."""
+    """The result of one check.
+
+    Attributes
+    ----------
+    law : the name of the check.
+    holds : whether the property holds. True if the check does not apply.
+    seen : what was observed, or why the check does not apply.
+    applies : whether the check applies.
+    """
 
     law: str
     holds: bool
@@ -58,14 +66,23 @@ class Verdict:
 Law = Callable[[Rule], Verdict]
 
 
-def beside(law: str, why: str) -> Verdict:
-    """Return the verdict of a law that does not apply."""
+def not_applicable(law: str, why: str) -> Verdict:
+    """Return the verdict of a check that does not apply, with the reason."""
     return Verdict(law, holds=True, seen=why, applies=False)
 
 
 @dataclass(frozen=True)
 class Moment:
-    """Where a run stands after a round: the model (d,), the states, the clients' memories (N, d), who has some (N,)."""
+    """The state of a simulation after a round.
+
+    Attributes
+    ----------
+    round : the round, or 0 before the first.
+    params : (d,) the global model.
+    rule, correction : the states of the rule and of its correction.
+    memories : the clients' stored vectors (N, d), by name.
+    seen : (N,) whether each client has taken part.
+    """
 
     round: int
     params: Vector
@@ -78,9 +95,24 @@ class Moment:
 def play(
     rule: Rule, problem: Problem, cohorts: Sequence[Sequence[int]], begin: Moment | None = None
 ) -> Iterator[Moment]:
-    """Yield the moments before the first round and after each; server optimisers are left out.
+    """Simulate a rule on a problem, without its server optimizer.
 
-    `begin` is a moment to go on from; `cohorts` are those of the rounds after it.
+    Parameters
+    ----------
+    rule : the aggregation rule, with its correction if it has one.
+    problem : the clients' objectives.
+    cohorts : the ids of the participants in each round.
+    begin : a state to continue from. By default the simulation starts at round 0, and yields that state first.
+
+    Yields
+    ------
+    The state after each round.
+
+    Examples
+    --------
+    >>> from fedsim.strategies.fedavg import FedAvg
+    >>> [moment.round for moment in play(FedAvg(), Problem(), [[0], [0, 1]])]
+    [0, 1, 2]
     """
     correction, people = rule.corrected_by(), problem.population
     halves: list[ClientHalf] = [half for half in (rule, correction) if half is not None and not half.idle]
@@ -99,7 +131,7 @@ def play(
 
 
 def before(rule: Rule, problem: Problem, now: Moment, clients: Ids) -> tuple[Order, Before]:
-    """Return what goes down in the round after a moment, and what its clients know before they train."""
+    """Return what the server sends in the round after `now`, and what the clients know before they train."""
     cohort, correction = Cohort(now.round + 1, clients), rule.corrected_by()
     order = rule.order(now.rule, cohort)
     if correction is not None:
@@ -160,7 +192,7 @@ def _train(problem: Problem, params: Vector, clients: Ids, given: list[Given], p
 
 
 def summed(asked: Asked, clients: Ids, made: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-    """Return what nodes would add up: `made` (C, d) by the cohort, `memories` (N, d) from before the round."""
+    """Compute a requested sum from the cohort's new vectors `made` (C, d) and the stored `memories` (N, d)."""
     if isinstance(asked, Dot):
         one, other = (made[DELTA] if word == DELTA else memories[DELTA][clients] for word in (asked.one, asked.other))
         return np.array([asked.weights @ (one * other).sum(axis=1)])
@@ -176,7 +208,7 @@ def summed(asked: Asked, clients: Ids, made: Mapping[str, Vector], memories: Map
 
 
 def bernoulli(rounds: int, clients: int, p: float, seed: int) -> list[list[int]]:
-    """Return cohorts in which each client comes with probability p."""
+    """Return cohorts in which each client takes part with probability p."""
     drawn = np.random.default_rng(seed).random((rounds, clients)) < p
     return [np.flatnonzero(row).tolist() for row in drawn]
 

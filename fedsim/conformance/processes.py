@@ -1,4 +1,4 @@
-"""Laws of a participation process: a pure function of (seed, round), whose probabilities are what it says."""
+"""Checks that a participation process depends only on (seed, round) and has the probabilities that it reports."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from collections.abc import Callable
 
 import numpy as np
 
-from fedsim.conformance.play import Verdict, beside
+from fedsim.conformance.play import Verdict, not_applicable
 from fedsim.core import Process, World
 
 Builds = Callable[[World], Process]
-"""What makes a process of a world."""
+"""A function that builds a participation process."""
 CLIENTS, ROUNDS, SEEDS = 24, 40, 400
 FAR, SHARE = 5.0, 0.02
-"""How many standard errors a frequency may be off; how far it may where nothing is drawn."""
+"""The allowed error of a frequency: in standard errors, and as an absolute value for a deterministic process."""
 
 
 def _world(seed: int = 3, clients: int = CLIENTS) -> World:
-    """Return a world of clients with three classes each, in other shares."""
+    """Return a test environment whose clients hold three classes in different proportions."""
     counts = np.arange(clients * 3).reshape(clients, 3) % 7 + 1
     return World(seed, clients, lambda: counts)
 
@@ -28,7 +28,7 @@ def _cohorts(process: Process, rounds: range = range(1, ROUNDS + 1)) -> list[lis
 
 
 def repeats(build: Builds) -> Verdict:
-    """*repeatable*: two processes of one seed give the same cohorts, whatever global generators say."""
+    """*repeatable*: two processes with the same seed give the same cohorts, whatever the global random state."""
     state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
     try:
         found = []
@@ -45,7 +45,7 @@ def repeats(build: Builds) -> Verdict:
 
 
 def order_does_not_matter(build: Builds) -> Verdict:
-    """*order*: a round has the same cohort whenever it is asked for, and also alone."""
+    """*order*: a round's cohort does not depend on which rounds were requested before it."""
     whole, backwards = _cohorts(build(_world())), build(_world())
     differ = {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != whole[r - 1]}
     differ |= {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != whole[r - 1]}
@@ -55,7 +55,7 @@ def order_does_not_matter(build: Builds) -> Verdict:
 
 
 def ids_are_clients(build: Builds) -> Verdict:
-    """*ids*: cohorts are ascending int64 ids of clients that there are, each once."""
+    """*ids*: a cohort is an ascending int64 array of valid client ids, without duplicates."""
     for round in range(1, ROUNDS + 1):
         cohort = build(_world()).cohort(round)
         good = cohort.dtype == np.int64 and (np.diff(cohort) > 0).all()
@@ -65,7 +65,7 @@ def ids_are_clients(build: Builds) -> Verdict:
 
 
 def touches_no_generator(build: Builds) -> Verdict:
-    """*generators*: global generators are left as they were."""
+    """*generators*: the process does not draw from the global random generators."""
     before = random.getstate(), np.random.get_state()[1].tolist()  # type: ignore[index]  # noqa: NPY002
     _cohorts(build(_world()))
     after = random.getstate(), np.random.get_state()[1].tolist()  # type: ignore[index]  # noqa: NPY002
@@ -74,7 +74,7 @@ def touches_no_generator(build: Builds) -> Verdict:
 
 
 def answers_are_its_own(build: Builds) -> Verdict:
-    """*schedule*: what is done to a cohort that was given changes no later answer, so every strategy meets the same."""
+    """*schedule*: modifying a returned cohort changes no later result, so all strategies see the same clients."""
     process = build(_world())
     whole = _cohorts(process)
     differ = 0
@@ -87,10 +87,10 @@ def answers_are_its_own(build: Builds) -> Verdict:
 
 
 def frequencies_are_the_probabilities(build: Builds) -> Verdict:
-    """*probabilities*: clients come as often as the process says, by a z-test over seeds that are always the same."""
+    """*probabilities*: observed frequencies match the reported probabilities, by a z-test over fixed seeds."""
     first = build(_world(1))
     if first.probabilities is None:
-        return beside("probabilities", "it tells none")
+        return not_applicable("probabilities", "the process reports no probabilities")
     if _cohorts(first) == _cohorts(build(_world(2))) == _cohorts(build(_world(3))):
         came = np.zeros(CLIENTS)
         for round in range(1, 2001):

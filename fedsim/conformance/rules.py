@@ -1,4 +1,4 @@
-"""Laws of every rule: that it is a pure function of values, and survives rounds without anybody."""
+"""Checks that a rule is a pure function of its state and handles rounds without participants."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ COHORTS = [[0], [], [1], [0, 1], [], [1], [0, 1], [0]]
 
 
 def bits_repeat(rule: Rule) -> Verdict:
-    """*repeatable*: the same inputs give the same bits."""
+    """*repeatable*: the same inputs give bitwise identical results."""
     once, again = (list(play(rule, Problem(), COHORTS)) for _ in range(2))
     for one, other in zip(once, again, strict=True):
         if _bits(one) != _bits(other):
             ends = f"{one.params.tolist()} and {other.params.tolist()}"
             return Verdict("repeatable", holds=False, seen=f"two runs differ in round {one.round}: {ends}")
-    return Verdict("repeatable", holds=True, seen=f"two runs of {len(COHORTS)} rounds have the same bits")
+    return Verdict("repeatable", holds=True, seen=f"two runs of {len(COHORTS)} rounds are bitwise identical")
 
 
 def writes_to_nothing(rule: Rule) -> Verdict:
-    """*pure*: `start`, `ask`, `step` and the like leave all that they are given, and the rule, as it was."""
+    """*pure*: the rule's methods modify neither their arguments nor the rule itself."""
     begun, options = next(play(rule, Problem(), [])), repr(rule)
     for clients in COHORTS:
         before = _bits(begun)
@@ -34,22 +34,22 @@ def writes_to_nothing(rule: Rule) -> Verdict:
         if repr(rule) != options:
             return Verdict("pure", holds=False, seen=f"round {after.round} changed the rule: {options} to {rule!r}")
         begun = after
-    return Verdict("pure", holds=True, seen=f"states and options as they were after {len(COHORTS)} rounds")
+    return Verdict("pure", holds=True, seen=f"states and options are unchanged after {len(COHORTS)} rounds")
 
 
 def keys_are_fixed(rule: Rule) -> Verdict:
-    """*fixed keys*: the state has the names and types that `start` gave it, round after round; arrays may grow."""
+    """*fixed keys*: in every round, the state has the names and dtypes that `start` gave it. Arrays may grow."""
     moments = list(play(rule, Problem(), COHORTS))
     first = _keys(moments[0])
     for now in moments:
         if _keys(now) != first:
             other = sorted(set(_keys(now).items()) ^ set(first.items()))
-            return Verdict("fixed keys", holds=False, seen=f"after round {now.round} other than at the start: {other}")
+            return Verdict("fixed keys", holds=False, seen=f"after round {now.round}, these arrays changed: {other}")
     return Verdict("fixed keys", holds=True, seen=f"{len(first)} arrays")
 
 
 def goes_on_from_its_state(rule: Rule) -> Verdict:
-    """*resumes*: a state taken apart into arrays and put together again goes on to the same bits."""
+    """*resumes*: a state that is saved to arrays and restored continues with bitwise identical results."""
     whole = list(play(rule, Problem(), COHORTS))
     half, first = whole[4], whole[0]
     try:
@@ -64,7 +64,7 @@ def goes_on_from_its_state(rule: Rule) -> Verdict:
 
 
 def survives_empty_rounds(rule: Rule) -> Verdict:
-    """*empty rounds*: nobody comes for a while, and everything stays finite."""
+    """*empty rounds*: the model stays finite through 20 rounds without participants."""
     with np.errstate(invalid="ignore", over="ignore"):
         *_, last = play(rule, Problem(), [[0], [1], *[[]] * 20, *bernoulli(20, 2, 0.5, 5)])
     finite = bool(np.isfinite(last.params).all())

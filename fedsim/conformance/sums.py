@@ -1,4 +1,4 @@
-"""Laws of what a rule asks for: sums that nodes can add up, whose coefficients say what the update is made of."""
+"""Checks on the sums that a rule requests: nodes can compute them separately, and they explain the update."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.conformance.play import Moment, Problem, Verdict, beside, play, summed
+from fedsim.conformance.play import Moment, Problem, Verdict, not_applicable, play, summed
 from fedsim.core import Cohort, Rule
 from fedsim.core.coefficients import coefficients, swapped
 from fedsim.core.contracts import Ids
@@ -21,20 +21,20 @@ NEAR = 1e-9
 
 
 def five() -> Problem:
-    """Return a problem of five clients in three dimensions, no two alike."""
+    """Return a problem with five different clients in three dimensions."""
     drawn = np.random.default_rng(11)
     centers, curvature = drawn.normal(size=(5, 3)), drawn.uniform(0.5, 2.0, size=5)
     return Problem(centers, curvature, probabilities=np.array(CHANCES))
 
 
 def _asked(rule: Rule) -> list[tuple[Moment, Any]]:
-    """Return moments of a run with the cohorts of the rounds after them."""
+    """Return the states of a simulation, each with the cohort of the next round."""
     moments = list(play(rule, five(), COHORTS))
     return [(now, np.array(clients, np.int64)) for now, clients in zip(moments, COHORTS, strict=False)]
 
 
 def adds_up(rule: Rule) -> Verdict:
-    """*adds up*: what is asked are sums that any split of the clients over nodes brings to the same."""
+    """*adds up*: every requested sum has the same value however the clients are split over nodes."""
     worst, count = 0.0, 0
     for now, clients in _asked(rule):
         sums: Mapping[str, Any] = rule.ask(now.rule, Cohort(now.round + 1, clients))
@@ -50,7 +50,7 @@ def adds_up(rule: Rule) -> Verdict:
             if not all(np.isfinite(part).all() for part in given):
                 return Verdict("adds up", holds=False, seen=f"{name!r} has coefficients that are not finite")
             if not isinstance(one, Dot) and one.over != "cohort":
-                continue  # over all memories: a node sums what it holds
+                continue  # a sum over all stored updates: each node sums the ones it holds
             count += 1
             whole = summed(one, clients, made, now.memories)
             split = sum(_part(one, clients, made, now, node) for node in range(3))
@@ -66,7 +66,7 @@ def _part(one: Any, clients: Ids, made: dict[str, Vector], now: Moment, node: in
 
 
 def stands_alone(rule: Rule) -> Verdict:
-    """*who replies*: the coefficient of a client does not depend on who else is asked, or will reply."""
+    """*who replies*: a client's coefficient does not depend on which other clients are selected or reply."""
     compared = 0
     for now, clients in _asked(rule):
         round = now.round + 1
@@ -80,8 +80,8 @@ def stands_alone(rule: Rule) -> Verdict:
                     compared += 1
                     if part not in less or not np.array_equal(expected, less[part]):
                         seen = (
-                            f"round {round}, {name!r}: {_told(expected)} among {clients.tolist()}, "
-                            f"{_told(less.get(part))} without {left_out}"
+                            f"round {round}, {name!r}: {_formatted(expected)} among {clients.tolist()}, "
+                            f"{_formatted(less.get(part))} without {left_out}"
                         )
                         return Verdict("who replies", holds=False, seen=seen)
     return Verdict("who replies", holds=True, seen=f"{compared} vectors of coefficients, each with one client less")
@@ -96,16 +96,16 @@ def _by_cohort(one: Any) -> bool:
     return isinstance(one, Dot) or one.over == "cohort"
 
 
-def _told(values: Vector | None) -> str:
+def _formatted(values: Vector | None) -> str:
     return "nothing" if values is None else str([float(f"{value:.4g}") for value in values])
 
 
 def moves_by_its_coefficients(rule: Rule) -> Verdict:
-    """*linear*: the update is the combination of deltas and memories that the coefficients say."""
+    """*linear*: the update equals the combination of fresh and stored updates that the rule's coefficients give."""
     if not rule.linear:
-        return beside("linear", "not claimed (`linear`)")
+        return not_applicable("linear", "not claimed (`linear`)")
     if rule.corrected_by() is not None:
-        return beside("linear", "said of the rule without its correction")
+        return not_applicable("linear", "checked only for a rule without a correction")
     problem, worst = five(), 0.0
     weights, moments = problem.population.weights, list(play(rule, problem, COHORTS))
     for now, after, clients in zip(moments, moments[1:], COHORTS, strict=False):
@@ -120,11 +120,11 @@ def moves_by_its_coefficients(rule: Rule) -> Verdict:
 
 
 def is_unbiased(rule: Rule) -> Verdict:
-    """*unbiased*: the mean update over all cohorts that may come is that of everybody."""
+    """*unbiased*: the expected update over all possible cohorts equals the update under full participation."""
     if not rule.unbiased():
-        return beside("unbiased", "not claimed (`unbiased`)")
+        return not_applicable("unbiased", "not claimed (`unbiased`)")
     if not rule.linear:
-        return beside("unbiased", "tried for linear rules only")
+        return not_applicable("unbiased", "checked only for linear rules")
     people, drawn = five().population, np.random.default_rng(5)
     deltas, memories = drawn.normal(size=(2, 5, 3))
     state = rule.start(np.zeros(3, np.float32), people)

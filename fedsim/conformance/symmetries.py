@@ -1,4 +1,4 @@
-"""Symmetries of a rule: what it must not notice."""
+"""Checks that a rule is invariant to renumbering the clients, and to translating or scaling the problem."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.conformance.play import Problem, Verdict, beside, play
+from fedsim.conformance.play import Problem, Verdict, not_applicable, play
 from fedsim.conformance.sums import COHORTS, five
 from fedsim.core import Rule
 from fedsim.core.sums import Vector
 
 NEAR = 1e-9
 RENAMED = np.array([3, 0, 4, 1, 2])
-"""The client that has each new name."""
+"""The old id of each client, by new id."""
 
 
 def names_do_not_matter(rule: Rule) -> Verdict:
-    """*names*: clients under other numbers bring the model to the same place."""
+    """*names*: renumbering the clients does not change the model."""
     problem = five()
     assert problem.probabilities is not None
     other = replace(
@@ -28,28 +28,28 @@ def names_do_not_matter(rule: Rule) -> Verdict:
     )
     called = [sorted(int(np.flatnonzero(client == RENAMED)[0]) for client in clients) for clients in COHORTS]
     off = _apart(_way(rule, problem, COHORTS), _way(rule, other, called))
-    return Verdict("names", off < NEAR, f"the model is at most {off:.1e} elsewhere")
+    return Verdict("names", off < NEAR, f"the models differ by at most {off:.1e}")
 
 
 def place_does_not_matter(rule: Rule) -> Verdict:
-    """*translation*: everything moved by 8 ends 8 further: a rule sees deltas, not models."""
+    """*translation*: shifting the problem by 8 shifts the model by 8, because a rule sees only differences."""
     if rule.corrected_by() is not None:
-        return beside("translation", "said of the rule without its correction")
+        return not_applicable("translation", "checked only for a rule without a correction")
     problem = five()
     other = replace(problem, centers=problem.centers + 8.0, start=problem.start + 8.0)
     off = _apart(_way(rule, problem, COHORTS) + 8.0, _way(rule, other, COHORTS))
-    return Verdict("translation", off < NEAR, f"the model is at most {off:.1e} elsewhere")
+    return Verdict("translation", off < NEAR, f"the models differ by at most {off:.1e}")
 
 
 def size_does_not_matter(rule: Rule) -> Verdict:
-    """*scale*: deltas twice as long give updates twice as long."""
+    """*scale*: doubling the clients' updates doubles the server's update."""
     if not rule.linear or rule.corrected_by() is not None:
-        why = "said of linear rules" if not rule.linear else "said of the rule without its correction"
-        return beside("scale", why)
+        why = "checked only for linear rules" if not rule.linear else "checked only for a rule without a correction"
+        return not_applicable("scale", why)
     problem = five()
     other = replace(problem, centers=2.0 * problem.centers, start=2.0 * problem.start)
     off = _apart(2.0 * _way(rule, problem, COHORTS), _way(rule, other, COHORTS))
-    return Verdict("scale", off < NEAR, f"the model is at most {off:.1e} elsewhere")
+    return Verdict("scale", off < NEAR, f"the models differ by at most {off:.1e}")
 
 
 def _way(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> Vector:

@@ -1,4 +1,4 @@
-"""Laws of local work: what a client's training comes to is a function of its arguments, and of nothing else."""
+"""Checks that the result of custom local training depends only on its arguments."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.conformance.play import Verdict, beside
+from fedsim.conformance.play import Verdict, not_applicable
 
 
 @dataclass(frozen=True)
 class Done:
-    """What one client's training came to: the delta (d,), and what it keeps, as bytes."""
+    """The result of one client's training: its update (d,) and its serialized state."""
 
     delta: npt.NDArray[np.float32]
     state: bytes | None
@@ -25,10 +25,15 @@ Trains = Callable[[Sequence[int], int, Mapping[int, bytes]], Mapping[int, Done]]
 
 @dataclass(frozen=True)
 class Bench:
-    """A host for work: `open` gives it afresh, as another process would have it.
+    """A test fixture for local training.
 
-    What is opened is called with clients, a round, and what clients have kept. `size` is d; `again` takes what was
-    kept apart and puts it together.
+    Attributes
+    ----------
+    open : returns a fresh training function, as a new process would have it. That function takes the clients, the round
+        and the clients' serialized states.
+    size : d, the number of parameters.
+    again : deserializes a client's state and serializes it again.
+    clients : the clients to train.
     """
 
     open: Callable[[], Trains]
@@ -52,13 +57,13 @@ def _differ(law: str, one: Mapping[int, Done], other: Mapping[int, Done], what: 
 
 
 def is_seeded(bench: Bench) -> Verdict:
-    """*seeded*: two runs of the same round give the same bits."""
+    """*seeded*: two runs of the same round give bitwise identical results."""
     one, other = (bench.open()(bench.clients, 1, {}) for _ in range(2))
     return _differ("seeded", one, other, "two runs")
 
 
 def ignores_generators(bench: Bench) -> Verdict:
-    """*generators*: global generators are neither followed nor moved."""
+    """*generators*: the training neither depends on the global random state nor changes it."""
     state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
     try:
         found, moved = [], False
@@ -76,14 +81,14 @@ def ignores_generators(bench: Bench) -> Verdict:
 
 
 def has_a_shape(bench: Bench) -> Verdict:
-    """*shape*: every delta is a finite number for each parameter."""
+    """*shape*: every update has one finite number per parameter."""
     done = bench.open()(bench.clients, 1, {})
     good = all(one.delta.shape == (bench.size,) and bool(np.isfinite(one.delta).all()) for one in done.values())
     return Verdict("shape", good, f"{len(done)} deltas of shape ({bench.size},)")
 
 
 def goes_on_from_its_state(bench: Bench) -> Verdict:
-    """*resumes*: what clients keep, taken apart and put together elsewhere, goes on to the same bits."""
+    """*resumes*: client state that is saved and restored in another host continues with identical results."""
     here = bench.open()
     kept = _kept(here(bench.clients, 1, {}))
     straight = here(bench.clients, 2, kept)
@@ -92,16 +97,16 @@ def goes_on_from_its_state(bench: Bench) -> Verdict:
 
 
 def keeps_what_it_was_given(bench: Bench) -> Verdict:
-    """*keeps*: a second message for a round is answered as the first one was."""
+    """*keeps*: repeating a round with the same client state gives the same result."""
     here = bench.open()
     kept = _kept(here(bench.clients, 1, {}))
     if not kept:
-        return beside("keeps", "its clients keep nothing")
+        return not_applicable("keeps", "its clients keep nothing")
     return _differ("keeps", here(bench.clients, 2, kept), here(bench.clients, 2, kept), "the same round twice")
 
 
 def ignores_company(bench: Bench) -> Verdict:
-    """*company*: a client's result does not depend on who trains before it or beside it."""
+    """*company*: a client's result does not depend on which other clients train on the same host."""
     together = bench.open()(bench.clients, 1, {})
     alone = {client: bench.open()((client,), 1, {})[client] for client in bench.clients}
     return _differ("company", together, alone, "alone")

@@ -12,7 +12,7 @@ from fedsim.plugins.reference import Thing
 
 
 def config(door: Door, thing: Thing) -> type:
-    """Return a user's class as the config class `client: {work: {name: ...}}`."""
+    """Build the config class for `client: {work: {name: ...}}` from a user's class."""
     target, train = thing.target, getattr(thing.target, "train", None)
     if inspect.isroutine(target) or not callable(train):
         raise refuse(door, thing)
@@ -34,4 +34,4 @@ def config(door: Door, thing: Thing) -> type:
 
 
 DOOR = Door("fedsim.client_work", f"local work: a class with train({', '.join(ARGUMENTS)})", config)
-"""How a reference stands under `client: {work: ...}`."""
+"""The extension point for `client.work`."""

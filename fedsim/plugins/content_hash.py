@@ -1,4 +1,4 @@
-"""What examples hold, as a hash: arrays, tensors, tables and datasets of any library, without importing one."""
+"""Hash the contents of arrays, tensors, tables and datasets, without importing the libraries that they come from."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def is_array(value: Any) -> bool:
 
 
 def is_items(value: Any) -> bool:
-    """Return whether a value is a map-style dataset: a length, and an item at each place."""
+    """Return whether a value is a map-style dataset, with `__len__` and `__getitem__`."""
     named = isinstance(value, type | str | bytes | list | tuple | Mapping)
     return not (named or is_array(value) or is_frame(value)) and all(
         hasattr(value, name) for name in ("__len__", "__getitem__")
@@ -39,12 +39,12 @@ def is_items(value: Any) -> bool:
 
 
 def is_dataset(value: Any) -> bool:
-    """Return whether a value is a table or a dataset, of whatever library."""
+    """Return whether a value is a table or a dataset of any supported library."""
     return is_frame(value) or is_hub(value) or is_items(value)
 
 
 def as_array(value: Any) -> npt.NDArray[Any]:
-    """Return a tensor, a picture, numbers or lists of them as an array."""
+    """Convert a tensor, an image, a number or nested lists of numbers to an array."""
     if hasattr(value, "detach"):
         value = value.detach().cpu()
         value = value.float() if str(value.dtype) in ("torch.bfloat16", "torch.float16") else value
@@ -53,7 +53,7 @@ def as_array(value: Any) -> npt.NDArray[Any]:
 
 
 def digest_of(target: Any) -> str:
-    """Return a hash of what examples hold, empty for what holds none, or holds what has no bytes of its own."""
+    """Return a hash of the examples in a value, or an empty string if it holds none or they cannot be hashed."""
     if not (isinstance(target, Mapping | list | tuple) or is_dataset(target)) or not len(target):
         return ""
     known = is_items(target) and getattr(type(target), "__hash__", None) == object.__hash__
@@ -62,19 +62,19 @@ def digest_of(target: Any) -> str:
         if inside and inside == inside_of(target):
             return digest
     found = sha256()
-    with keyed(0):  # items may be drawn
+    with keyed(0):  # items may use random transforms
         digest = found.hexdigest()[:16] if _add(found, target) else ""
     if known:
-        _known[target] = inside_of(target), digest  # looked into last: it may have kept items that it made
+        _known[target] = inside_of(target), digest  # last, because the dataset may have cached items meanwhile
     return digest
 
 
 _known: WeakKeyDictionary[Any, tuple[str, str]] = WeakKeyDictionary()
-"""Of datasets, whose items may take long to make, with what they held in themselves at that time."""
+"""The cached hash of each dataset, whose items may be slow to load, with a hash of the object's state at that time."""
 
 
 def _add(found: Any, value: Any) -> bool:
-    """Add a value to a hash; return whether that can be done."""
+    """Add a value to a hash. Return False if the value cannot be hashed."""
     if isinstance(value, Mapping):
         return all(isinstance(name, str) for name in value) and all(
             _named(found, name, value[name]) for name in sorted(value)
@@ -91,7 +91,7 @@ def _add(found: Any, value: Any) -> bool:
         array = np.array([str(one.tolist() if isinstance(one, np.ndarray) else one) for one in array])
     if array.dtype.hasobject:
         return False
-    found.update(f"{array.dtype.str} {array.shape} ".encode())  # equal bytes may be other arrays
+    found.update(f"{array.dtype.str} {array.shape} ".encode())  # different arrays can have the same bytes
     found.update(np.ascontiguousarray(array).tobytes())
     return True
 

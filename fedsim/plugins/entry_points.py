@@ -1,4 +1,4 @@
-"""The words that installed packages have registered as entry points."""
+"""The plugin names that installed packages register as entry points."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from importlib import metadata
 
 
 def entry_points(group: str) -> dict[str, metadata.EntryPoint]:
-    """Return what is registered in a group, by its word; also by a package that was installed a moment ago."""
+    """Return the entry points of a group by name, including those of packages installed since this process started."""
     places = []
     for place in sys.path:
         with suppress(OSError):
@@ -20,5 +20,5 @@ def entry_points(group: str) -> dict[str, metadata.EntryPoint]:
 
 @lru_cache(maxsize=64)
 def _read(group: str, places: tuple[tuple[str, int], ...]) -> metadata.EntryPoints:
-    """Ask all packages; anew only when one of the `places` where they lie has changed."""
+    """Read the entry points. `places` is part of the cache key, so that a change on `sys.path` is noticed."""
     return metadata.entry_points(group=group)

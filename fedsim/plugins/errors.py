@@ -1,4 +1,4 @@
-"""What is said when foreign code fails: one line with the user's own file and line, whoever raised in the end."""
+"""Errors in user code. Each is reported in one line, with the user's own file and line number."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from fedsim.plugins.source_files import is_library
 
 
 class RefusedError(Exception):
-    """What a scenario names cannot be used there; the text is for the user, and says where in which file."""
+    """A plugin cannot be used where the scenario names it. The message is for the user and gives the file and line."""
 
 
 class ForeignError(FedsimError):
-    """Foreign code raised while the run went on, or gave what cannot be used. `details` is the whole traceback."""
+    """User code raised an exception during a run, or returned an unusable value. `details` holds the traceback."""
 
     exit_code = 3
     kind = "raised"
-    """How a client is told that failed by it; see `fedsim.core.messages.Failure`."""
+    """The kind of client failure that this error is reported as; see `fedsim.core.messages.Failure`."""
 
     def __init__(self, text: str, details: str = "") -> None:
         self.details = details
@@ -33,14 +33,14 @@ class ForeignError(FedsimError):
 
 
 class ForeignNumbersError(ForeignError):
-    """Foreign code gave numbers that are not finite: it diverged, as our own may."""
+    """User code returned values that are not finite. This counts as divergence."""
 
     exit_code = NonFiniteError.exit_code
     kind = "non-finite"
 
 
 def place_of_error(error: BaseException) -> str:
-    """Return FILE:LINE of the innermost line of a user's file in an error's traceback, empty when there is none."""
+    """Return FILE:LINE of the innermost user code in an error's traceback, or an empty string if there is none."""
     if isinstance(error, SyntaxError) and error.filename and not is_library(error.filename):
         return f"{error.filename}:{error.lineno or 1}"
     seen = [f for f in traceback.extract_tb(error.__traceback__) if not is_library(f.filename)]
@@ -48,7 +48,7 @@ def place_of_error(error: BaseException) -> str:
 
 
 def told(error: BaseException) -> str:
-    """Return what an error says: FILE:LINE: Type: text, in one line.
+    """Format an error as one line: `FILE:LINE: Type: message`.
 
     >>> told(ValueError("no"))
     'ValueError: no'
@@ -61,9 +61,10 @@ def told(error: BaseException) -> str:
 
 @contextmanager
 def blamed(what: str, *key: int) -> Iterator[None]:
-    """Turn whatever foreign code raises into a ForeignError that begins with `what`; errors of ours go through.
+    """Turn any exception of user code into a ForeignError whose message starts with `what`.
 
-    What takes chance from the system is refused in there; with a `key` the global generators are set to it.
+    fedsim's own errors pass through. Inside the block, unseeded random generators are rejected. If a `key` is given,
+    the global generators are seeded with it.
     """
     try:
         with no_unseeded(), keyed(*key) if key else nullcontext():
@@ -75,12 +76,12 @@ def blamed(what: str, *key: int) -> Iterator[None]:
 
 
 def failed(what: str, error: BaseException) -> ForeignError:
-    """Return the error of a run that foreign code has ended."""
+    """Wrap an exception of user code in the error that ends the run."""
     return ForeignError(f"{what}: {told(error)}", "".join(traceback.format_exception(error)))
 
 
 def guarded(method: Callable[..., Any], what: str) -> Callable[..., Any]:
-    """Return a method that blames its own file for what it raises."""
+    """Wrap a method of user code so that its exceptions are reported with the user's file and line."""
 
     @wraps(method)
     def calling(*given: Any, **named: Any) -> Any:

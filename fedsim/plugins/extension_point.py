@@ -1,12 +1,12 @@
-"""Doors: how what a reference means becomes a config class like any other.
+"""Extension points: build an ordinary config class from a plugin reference such as `./file.py:Name`.
 
-A place in a scenario that takes foreign things says so in one word more:
+A scenario key accepts plugins if its type names an extension point:
 
-    AnyStrategy = Annotated[Any, OneOf("name", catalogue, door=Door("fedsim.strategies", WHAT, config))]
+    AnyStrategy = Annotated[Any, OneOf("name", catalogue, Door("fedsim.strategies", WHAT, config))]
 
-`config` turns a `Thing` into a frozen dataclass with the place's key and the options that the scenario may give, most
-simply by `made`, or raises `RefusedError` and says what is wrong where. Reading, checks with line and column, hashes,
-`--set`, sweeps, schema and lists, copies in the run folder and other machines need nothing else.
+`config` turns a resolved reference (`Thing`) into a frozen dataclass whose fields are the key and the plugin's options,
+usually by calling `made`. If the plugin is unsuitable, it raises `RefusedError`. Validation, hashing, `--set`, sweeps,
+the schema, and sending the code to other machines then work as they do for a built-in.
 """
 
 from __future__ import annotations
@@ -32,27 +32,27 @@ from fedsim.plugins.reference import Object, Thing, find, is_reference, of_objec
 
 T = TypeVar("T")
 UNREADABLE = (NameError, AttributeError, SyntaxError)
-"""What a type raises that means nothing while the program runs, such as one imported under TYPE_CHECKING."""
+"""The errors of an annotation that cannot be resolved at run time, such as one imported under TYPE_CHECKING."""
 WORD = Annotated[str, "reference"]
-"""The type of the key at which a reference stands."""
+"""The type of the key that holds the reference."""
 NAME_OR_PATH = Annotated[str, Reads(or_name=True)]
 LISTS = (Sequence, Collection, Iterable, set, frozenset)
-"""Types of options that a file holds as a list."""
+"""The types of options that are written as a YAML list."""
 
 
 @dataclass(frozen=True)
 class Option:
-    """A key that may stand beside a reference."""
+    """An option of a plugin: a key next to the reference in the scenario."""
 
     name: str
     annotation: Any
-    default: Any = field(default_factory=lambda: MISSING)  # MISSING itself would say that there must be one
+    default: Any = field(default_factory=lambda: MISSING)  # a plain MISSING default would make this field required
     loose: bool = False
-    """Whether it is one of `**kwargs`, which takes what the section itself has no key for."""
+    """Whether it goes to `**kwargs`, which receives the keys that the section itself does not have."""
 
 
 class Foreign:
-    """Mixed into every config class that stands for foreign code."""
+    """The mixin of every config class that was built from a plugin."""
 
     thing: ClassVar[Thing]
     door: ClassVar[Door]
@@ -60,22 +60,22 @@ class Foreign:
     passed: ClassVar[tuple[Option, ...]] = ()
 
     def options(self) -> dict[str, Any]:
-        """Return what foreign code is called with: its own options by name; paths start at the scenario's folder."""
+        """Return the plugin's options by name, with paths resolved from the scenario's folder."""
         return {one.name: placed(getattr(self, one.name), one.annotation, self.thing.folder) for one in self.passed}
 
     def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
-        """Return the files of the code, beside those that the options name."""
+        """Return the plugin's source files, in addition to the input files that its options name."""
         above = getattr(super(), "inputs", None)
         return {**({} if above is None else above(folder)), self.key: self.thing.files}
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # every door is a dataclass, which a mix-in cannot say to the type checker
+        # Every class with this mixin is a dataclass, but the type checker cannot know that.
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.init and f.name != self.key}  # type: ignore[arg-type]
         return _revived, (self.door, self.thing, values)
 
 
 def given_to(part: object, given: T) -> T:
-    """Return what a part is given: to foreign code a copy, as it may write there in place, and others read on."""
+    """Return `given`, or a deep copy if `part` is a plugin, which might modify it in place."""
     return deepcopy(given) if isinstance(part, Foreign) else given
 
 
@@ -89,16 +89,15 @@ def _none(value: Any) -> Collection[str]:
 
 @dataclass(frozen=True)
 class Door:
-    """What foreign things a place takes.
+    """An extension point: the kind of plugin that a scenario key accepts.
 
     Attributes
     ----------
-    group : the entry point group in which installed packages register such things.
-    what : what such a thing must be, in words, as in "must be {what}".
-    config : makes the config class of a thing; raises RefusedError when it is something else.
-    takes : whether a Python value that a file could hold too, such as a mapping of arrays, is meant as such a thing;
-        None where none is.
-    beside : the keys of a section that go on holding when such a value alone comes in its place.
+    group : the entry point group in which installed packages register such plugins.
+    what : a description of a valid plugin, for the error "must be {what}".
+    config : builds the config class of a plugin, or raises RefusedError.
+    takes : says whether a plain Python value, such as a mapping of arrays, is meant as a plugin; None if none is.
+    beside : returns the keys of the section that are kept when such a value replaces the section.
     """
 
     group: str
@@ -108,27 +107,27 @@ class Door:
     beside: Callable[[Any], Collection[str]] = field(default=_none, repr=False)
 
     def words(self) -> Collection[str]:
-        """Return the words that installed packages have registered."""
+        """Return the names that installed packages have registered."""
         return entry_points(self.group)
 
     def opens(self, word: Any) -> bool:
-        """Return whether a word, which is no built-in's, means something foreign."""
+        """Return whether a name that is not a built-in refers to a plugin."""
         return isinstance(word, Object) or (isinstance(word, str) and (is_reference(word) or word in self.words()))
 
     def choose(self, word: Any, folder: str, keys: Sequence[str] = ()) -> type:
-        """Return the config class of a word or object with some keys beside it.
+        """Return the config class for a reference or an object; `keys` are the other keys of its section.
 
         Raises
         ------
-        RefusedError : there is no such thing, its module cannot be imported, or it is not what stands here.
+        RefusedError : the plugin does not exist, cannot be imported, or is of the wrong kind.
         """
         thing = of_object(word.target) if isinstance(word, Object) else find(word, folder, self.group)
         return self.config_of(thing.beside(tuple(keys), folder))
 
     def config_of(self, thing: Thing) -> type:
-        """Return the config class of a thing, the same one as long as somebody has it: until others come at least."""
-        kept = thing.given if _takes_any(thing.target) else ()  # with **kwargs the keys beside it are its options
-        # an id is its target's here: the class holds the target
+        """Return the config class of a plugin. The same class is returned for as long as it is in use."""
+        kept = thing.given if _takes_any(thing.target) else ()  # with **kwargs, the section's keys are its options
+        # The id cannot be reused, because the cached class keeps the target alive.
         files = tuple(thing.files.items())
         known = (self.group, str(thing.text), id(thing.target), tuple(sorted(kept)), files, thing.folder)
         made = _made.get(known)
@@ -151,16 +150,16 @@ def _takes_any(target: Any) -> bool:
 
 
 def refuse(door: Door, thing: Thing, why: str = "") -> RefusedError:
-    """Return the error for a thing that is not what stands at a place."""
+    """Return the error for a plugin that does not fit its extension point."""
     kind = "class" if isinstance(thing.target, type) else "function" if inspect.isroutine(thing.target) else "object"
     called = f"{thing.place}: the {kind} {thing.name or thing.text}"
     return RefusedError(f"{called} {why}" if why else f"must be {door.what}; {called} is not")
 
 
 def derived(door: Door, thing: Thing, bases: type | tuple[type, ...], needs: str) -> type[Any]:
-    """Return a user's own config class: a frozen dataclass derived from one of `bases`, with nothing left abstract.
+    """Return a user's class after checking that it is a concrete frozen dataclass derived from one of `bases`.
 
-    `needs` says what it must define, as in "a rule has start, ask and step".
+    `needs` names the required methods for the error message, as in "a rule has start, ask and step".
     """
     cls = thing.target
     if not isinstance(cls, type) or not issubclass(cls, bases):
@@ -196,13 +195,15 @@ def made(
     guard: Sequence[str] = (),
     yields: Collection[str] = (),
 ) -> type:
-    """Return a config class for a thing: `base`, with the thing's options as keys.
+    """Build the config class of a plugin: a subclass of `base` with the plugin's options as fields.
 
     Parameters
     ----------
-    key : the key at which the reference stands. options : what foreign code is called with.
-    methods : what the class does, in place of the base's. guard : its methods that blame the user's file.
-    yields : keys of the base that make way for an option of the same name.
+    key : the key that holds the reference.
+    options : the arguments of the user's code.
+    methods : methods that override those of `base`.
+    guard : methods of `base` whose exceptions are reported with the user's file and line.
+    yields : keys of `base` that a plugin's option of the same name may replace.
     """
     own = {f.name for f in fields(base)} if is_dataclass(base) else set()
     options = [option for option in options if not (option.loose and option.name in own)]
@@ -214,7 +215,7 @@ def made(
     parts: list[Any] = [(key, WORD, field(default=thing.text))]
     for option in options:
         default = option.default
-        # lists are refused as defaults
+        # A factory, because dataclasses reject a list as a default.
         given = field() if default is MISSING else field(default_factory=partial(_same, default))
         parts.append((option.name, option.annotation, given))
     namespace: dict[str, Any] = {"thing": thing, "door": door, "key": key, "passed": tuple(options)}
@@ -225,7 +226,7 @@ def made(
     namespace |= {name: guarded(getattr(base, name), str(thing.text)) for name in guard}
     namespace |= methods or {}
     name = (thing.name or "Foreign").rpartition(".")[2].strip("<>")
-    name = name[:1].upper() + name[1:]  # a class, also where a function or a tuple is meant
+    name = name[:1].upper() + name[1:]  # a class name, even if the plugin is a function or a tuple
     try:
         cls: type = make_dataclass(name, parts, bases=(Foreign, base), frozen=True, kw_only=True, namespace=namespace)
         get_type_hints(cls, include_extras=True)
@@ -235,12 +236,12 @@ def made(
 
 
 def _does(base: type, name: str) -> bool:
-    """Return whether a config of this class has something else by this name: what it does, or says of itself."""
+    """Return whether a config class already has a method or attribute of this name."""
     return any(name in vars(one) or name in inspect.get_annotations(one) for one in (*base.__mro__, Foreign))
 
 
 def _doc(target: Any) -> str:
-    """Return the text that somebody wrote under a class or function: none that is inherited, or made by Python."""
+    """Return the docstring of a class or function, unless it is inherited or generated by `dataclass`."""
     whose = target if hasattr(target, "__qualname__") else type(target)
     text = inspect.cleandoc(vars(whose).get("__doc__") or "") if isinstance(whose, type) else inspect.getdoc(whose)
     return "" if not text or (is_dataclass(whose) and text.startswith(f"{whose.__name__}(")) else text
@@ -253,11 +254,14 @@ def _same(value: Any) -> Any:
 def options_of(
     door: Door, thing: Thing, *, without: Collection[str] = (), target: Any = None
 ) -> tuple[tuple[Option, ...], frozenset[str]]:
-    """Return the options of a class or function, and those names of `without` that its signature has.
+    """Return the options of a class or function, and which of the names in `without` its signature has.
 
-    A dataclass has its fields, everything else the parameters of its signature; one without annotation takes any plain
-    value, `**kwargs` any key. `without` are parameters that the run itself gives. Types that a file cannot hold take
-    any plain value; a parameter whose default is no plain value keeps it.
+    The options are the fields of a dataclass, or else the parameters of the signature. `without` lists the parameters
+    that fedsim supplies itself.
+
+    - A parameter without an annotation, or with a type that YAML cannot express, accepts any plain value.
+    - `**kwargs` accepts any key.
+    - A parameter whose default is not a plain value is not an option, and keeps its default.
     """
     target = thing.target if target is None else target
     try:
@@ -302,9 +306,9 @@ def _hints(target: Any) -> dict[str, Any]:
 
 
 def _one_by_one(whose: Any) -> dict[str, Any]:
-    """Return the types of a class or function; one that cannot be resolved, as it is imported for a checker, is Any.
+    """Resolve the annotations of a class or function one at a time, using Any for those that cannot be resolved.
 
-    A class has it written down, for others ask the class itself.
+    For a class, Any is written back to its annotations, because other code resolves them from the class.
     """
     found: dict[str, Any] = {}
     for one in reversed(whose.__mro__) if isinstance(whose, type) else (inspect.unwrap(whose),):
@@ -341,7 +345,7 @@ def is_plain(value: Any) -> bool:
 
 
 def _written(value: Any) -> Any:
-    """Return a default with its paths as a file would hold them."""
+    """Return a default value with its paths as strings, as a scenario file would have them."""
     if isinstance(value, Mapping):
         return {key: _written(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
@@ -350,7 +354,7 @@ def _written(value: Any) -> Any:
 
 
 def _plain(annotation: Any) -> Any:
-    """Return what of a type a file can hold: a path is an input file, what no file holds is any plain value."""
+    """Adapt a type to YAML: a path becomes an input file, and a type that YAML cannot express becomes Any."""
     annotation = {list: list[Any], tuple: tuple[Any, ...], dict: Mapping[str, Any]}.get(annotation, annotation)
     return _with_inputs(annotation) if _holdable(annotation) else Any
 
@@ -362,7 +366,7 @@ def _with_inputs(annotation: Any) -> Any:
         return InputPath
     if origin is Annotated:
         return Annotated[(_with_inputs(parts[0]), *parts[1:])]
-    if origin in (Union, UnionType):  # where a text is taken too, it need not be a file
+    if origin in (Union, UnionType):  # if a string is accepted too, the value need not be a file
         return reduce(or_, (NAME_OR_PATH if part is Path and str in parts else _with_inputs(part) for part in parts))
     if origin in (None, Literal):
         return annotation

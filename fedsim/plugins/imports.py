@@ -1,4 +1,4 @@
-"""What a Python text imports, read from the text alone: nothing is executed."""
+"""Find the imports of Python source code by parsing it, without executing it."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ LISTING = ("iter_modules", "walk_packages")
 
 @lru_cache(maxsize=1024)
 def imports(text: bytes, here: str) -> tuple[str, ...]:
-    r"""Return the dotted names that a text imports, also inside functions; a text that is no Python imports nothing.
+    r"""Return the dotted names that source code imports, also inside functions. Invalid code imports nothing.
 
-    `here` is the package in which its module stands. A relative name is given as seen from the top of the folder,
-    with a dot before it. Where a name is put together while the code runs, what is known of it stands before a star: it
-    may be any module whose name begins so.
+    `here` is the package of the module. A relative import is resolved from the top of the folder and keeps one leading
+    dot. A name that is computed at run time is returned as its known prefix followed by `*`.
 
     >>> imports(b"import numpy as np\nfrom ..layers import head", "pkg.sub")
     ('numpy', '.pkg.layers', '.pkg.layers.head')
@@ -42,11 +41,11 @@ def _named(node: ast.AST, here: str) -> Iterator[str]:
         name = _called(node)
         if name.startswith("."):
             name = _from_top(name, here)
-        yield from ([name] if name.strip(".*") else [])  # of a script's folder not simply everything
+        yield from ([name] if name.strip(".*") else [])  # a bare `*` would match everything in a script's folder
 
 
 def _from_top(name: str, here: str) -> str:
-    """Return a relative name as seen from the top of its folder, still with a dot before it."""
+    """Resolve a relative name from the top of its folder, keeping one leading dot."""
     rest = name.lstrip(".")
     parts = here.split(".") if here else []
     above = parts[: len(parts) - (len(name) - len(rest)) + 1]
@@ -54,7 +53,7 @@ def _from_top(name: str, here: str) -> str:
 
 
 def _called(call: ast.Call) -> str:
-    """Return what a call imports by a name, or lists in order to import it; nothing for other calls."""
+    """Return the name that a call to `import_module`, `iter_modules` or the like imports; empty for other calls."""
     function = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
     given = [*call.args, *(keyword.value for keyword in call.keywords)]
     if function in LISTING and given:
@@ -63,14 +62,14 @@ def _called(call: ast.Call) -> str:
         return ""
     name, whole = _known(given[:1])
     if name.startswith(".") and function == "import_module":
-        name = _known(given[1:2])[0] + name  # relative to the package that is named beside it
+        name = _known(given[1:2])[0] + name  # relative to the `package` argument
     return name if whole else f"{name or '.'}*"
 
 
 def _known(parts: Sequence[ast.expr]) -> tuple[str, bool]:
-    """Return how a text begins that is put together of parts, and whether that is all of it.
+    """Return the known prefix of a string expression, and whether that prefix is the whole string.
 
-    The name of the module itself is left out: `__name__ + ".small"` is the relative `.small`.
+    The module's own name is left out: `__name__ + ".small"` gives the relative name `.small`.
     """
     found = ""
     for part in parts:

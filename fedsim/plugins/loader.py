@@ -1,8 +1,8 @@
-"""Importing a user's files: under names of our own, so that nothing of theirs collides and `sys.path` stays as it is.
+"""Import a user's files under a private package name, so that names never collide and `sys.path` stays unchanged.
 
-A file `net.py` in a folder becomes the module `fedsim_code.<folder>.net`. What it imports from its own folder is found
-there first, as if it were a script; everything else is imported as ever. Its functions may be pickled by reference:
-another machine that has been given the same sources knows the same names.
+The file `net.py` in a folder becomes the module `fedsim_code.<folder>.net`. Its imports are looked up in its own folder
+first, as for a script, and then in the usual places. Its functions can be pickled by reference, because another machine
+that receives the same sources gives them the same names.
 """
 
 from __future__ import annotations
@@ -30,10 +30,13 @@ PACKAGE = "fedsim_code"
 
 @dataclass(frozen=True)
 class Source:
-    """The text of one module, and where it was read.
+    """The source code of one module.
 
-    `package` is the folder of a module that may hold others (empty where it has none), None for one that may not.
-    `beside` is the package whose modules it finds by their bare names, as a script does its neighbours; empty for none.
+    Attributes
+    ----------
+    path, text : the file and its contents.
+    package : the folder of a package (empty if it has no folder), or None for a plain module.
+    beside : the package whose modules this one may import by bare name, as a script does; empty if there is none.
     """
 
     path: str
@@ -47,26 +50,26 @@ Sources = Mapping[str, Source]
 
 
 class _Loader:
-    """Executes a source; what it imports goes through its folder first."""
+    """Executes a module's source, with imports resolved in its own folder first."""
 
     def __init__(self, name: str, source: Source) -> None:
         self._name, self._source = name, source
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Leave the making of the module to Python."""
+        """Use Python's default module creation."""
 
     def exec_module(self, module: ModuleType) -> None:
         """Execute the source in a module."""
         module.__file__ = self._source.path or None
         root = ".".join(self._name.split(".")[:2])
         if self._name.startswith(f"{PACKAGE}.") and self._name != root:
-            # builtins of their own: only what these modules import looks into their folder first
+            # Separate builtins, so that only these modules get the changed import order.
             module.__dict__["__builtins__"] = {**vars(builtins), "__import__": _importer(root, self._source.beside)}
         exec(self.get_code(self._name), module.__dict__)
 
     def get_code(self, name: str) -> CodeType:
         """Return the compiled source."""
-        # dont_inherit: the `from __future__` of this file is not theirs
+        # dont_inherit: this file's `from __future__` must not apply to user code.
         return compile(self._source.text, self._source.path or f"<{name}>", "exec", dont_inherit=True)
 
     def get_source(self, name: str) -> str:
@@ -74,28 +77,26 @@ class _Loader:
         return self._source.text.decode("utf-8", "replace")
 
     def is_package(self, name: str) -> bool:
-        """Return whether the module may hold others."""
+        """Return whether the module is a package."""
         return self._source.package is not None
 
 
 class _Finder:
-    """Finds what stands under `fedsim_code`, and what another machine was given."""
+    """Finds the modules under `fedsim_code`, and modules whose sources were received from another machine."""
 
     def __init__(self) -> None:
         self.given: dict[str, Source] = {}
         self.roots: dict[str, Folder] = {}
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
-        """Return how to load a module, None when it is not ours."""
+        """Return the spec of a module, or None if it is not user code known to this finder."""
         source = self._source(name)
         if source is None:
             return None
         loader: Any = _Loader(name, source)
         spec = spec_from_loader(name, loader, origin=source.path or None, is_package=source.package is not None)
         if spec is not None and source.package:
-            spec.submodule_search_locations = [
-                source.package
-            ]  # `__path__`, in which a package looks for its own modules
+            spec.submodule_search_locations = [source.package]  # becomes the package's `__path__`
         return spec
 
     def _source(self, name: str) -> Source | None:
@@ -127,11 +128,11 @@ class _Listing:
         return [(f"{prefix}{name}", source.package is not None) for name, source in sorted(inside.items())]
 
     def find_spec(self, name: str, target: object = None) -> None:
-        """Leave the finding to `_Finder`."""
+        """Find nothing: `_Finder` loads these modules."""
 
 
 def _importer(root: str, beside: str) -> Any:
-    """Return what stands for `__import__` in the modules of a folder: names of its own come first."""
+    """Return the `__import__` for the modules of a folder, which prefers that folder's own modules."""
 
     def importing(
         name: str,
@@ -152,7 +153,7 @@ def _importer(root: str, beside: str) -> Any:
 
 
 class _Importlib(ModuleType):
-    """`importlib` as the modules of a folder see it: `import_module` finds what is theirs first, as `import` does."""
+    """`importlib` for user modules: `import_module` prefers their own folder, as `import` does."""
 
     def __init__(self, root: str, beside: str) -> None:
         super().__init__(importlib.__name__, importlib.__doc__)
@@ -169,7 +170,7 @@ class _Importlib(ModuleType):
 
 
 def _own(root: str, beside: str, first: str) -> str | None:
-    """Return the full name of what a bare name means in a folder's modules, None where it is not of the folder."""
+    """Return the full module name for a bare name in a user folder, or None if the folder has no such module."""
     folder = _finder.roots.get(root.rpartition(".")[2])
     if folder is not None:
         dotted = folder.meant(first)
@@ -179,9 +180,9 @@ def _own(root: str, beside: str, first: str) -> str | None:
 
 
 class Folder:
-    """A folder from which modules are imported.
+    """A folder from which user modules are imported.
 
-    `prefix` is what stands before their names, empty for plain ones; `beside` is as of `Source`.
+    `prefix` is prepended to their names, and is empty for an ordinary import. For `beside`, see `Source`.
     """
 
     def __init__(self, path: str, prefix: str = "", beside: str = "") -> None:
@@ -193,8 +194,8 @@ class Folder:
         return f"{self.prefix}.{dotted}" if self.prefix else dotted
 
     def has(self, first: str) -> bool:
-        """Return whether a top-level name is one of this folder's; a folder without `__init__.py` comes last."""
-        if first == "fedsim":  # a folder of that name beside a user's file must not hide ours
+        """Return whether this folder has a top-level name. An installed package wins over a plain subfolder."""
+        if first == "fedsim":  # a user's folder with this name must not hide fedsim itself
             return False
         return self._holds(first, first)
 
@@ -205,7 +206,7 @@ class Folder:
         return os.path.isdir(base) and any(n.endswith(".py") for n in os.listdir(base)) and not _elsewhere(first)
 
     def meant(self, first: str) -> str | None:
-        """Return which module of this folder a bare name means, None where it is none of them."""
+        """Return the dotted name of the module in this folder that a bare name refers to, or None."""
         near = f"{self.beside}.{first}"
         if self.beside and first != "fedsim" and self._holds(near, first) and not _installed(first):
             return near
@@ -217,7 +218,7 @@ class Folder:
         return next((f for f in (os.path.join(base, "__init__.py"), f"{base}.py") if os.path.isfile(f)), None)
 
     def read(self, dotted: str) -> Source | None:
-        """Read a module's source and keep what was read; None when there is none."""
+        """Read a module's source and remember it. Return None if there is no such module."""
         source = self._source(dotted)
         if source is not None and source.path:
             self.loaded[dotted] = source
@@ -231,11 +232,11 @@ class Folder:
             return Source(file, stream.read(), None if file == f"{base}.py" else base, self.beside)
 
     def changed(self) -> bool:
-        """Return whether a file that was imported holds something else by now."""
+        """Return whether any imported file has changed since it was imported."""
         return bool(self.others())
 
     def others(self) -> list[str]:
-        """Return the files that hold something else by now than when they were imported."""
+        """Return the files that have changed since they were imported."""
         return [source.path for source in self.loaded.values() if not _unchanged(source)]
 
     def closure(self, dotted: str) -> dict[str, Source]:
@@ -257,7 +258,7 @@ class Folder:
         found = []
         for name in imports(source.text, dotted.rpartition(".")[0] if source.package is None else dotted):
             first, dot, rest = name.partition(".")
-            # a relative name begins with its dot; of `net_*` no part is whole
+            # A relative name starts with a dot. A pattern such as `net_*` has no complete first part.
             own = self.meant(first) if first and "*" not in first else first
             used = "" if own is None else f"{own}{dot}{rest}".lstrip(".")
             found += self._all(used[:-1]) if used.endswith("*") else [used] if used else []
@@ -273,7 +274,7 @@ class Folder:
         return [name for one in found for name in ([one] if self.file(one) else []) + self._all(f"{one}.")]
 
     def is_script(self, dotted: str) -> bool:
-        """Return whether a module, or one that it imports, finds a neighbour by its bare name as only a script does."""
+        """Return whether a module, or one it imports, imports a sibling by bare name, which works only in a script."""
         known = self.closure(dotted)
         bare = {name.partition(".")[0] for source in known.values() for name in imports(source.text, "")}
         return any(self.meant(first) not in (first, None) for first in bare if first)
@@ -313,7 +314,7 @@ def _above(dotted: str) -> list[str]:
 
 
 def folder_of(file: str) -> tuple[str, str]:
-    """Return the folder in which a file is a module, and its dotted name there: packages are left by their top."""
+    """Return the import root of a file and its dotted name. The root is the folder above its top-level package."""
     folder, name = os.path.split(file)
     parts = [name.removesuffix(".py")]
     if parts == ["__init__"]:
@@ -330,13 +331,13 @@ _current: dict[str, Folder] = {}
 
 
 def opened(path: str, beside: str = "") -> Folder:
-    """Return a folder of a user's files; one of which a file has changed since it was imported begins anew."""
+    """Return the `Folder` for a path. If one of its imported files has changed, return a new `Folder`."""
     path = os.path.abspath(path)
     place = f"{path}:{beside}" if beside else path
     folder = _current.get(place)
     if folder is None or folder.changed():
         _listen()
-        # a new name, as objects of the old modules may live on
+        # Use a new package name, because objects from the old modules may still exist.
         number = _generations[place] = _generations.get(place, 0) + 1
         words = re.sub(r"\W", "_", os.path.basename(path)) or "root"
         root = f"{words}_{sha256(place.encode()).hexdigest()[:8]}" + (f"_{number}" if number > 1 else "")
@@ -345,10 +346,10 @@ def opened(path: str, beside: str = "") -> Folder:
 
 
 def opened_for(file: str) -> tuple[Folder, str]:
-    """Return the folder in which a file is a module, and its dotted name there.
+    """Return the `Folder` from which a file is imported, and the file's dotted name in it.
 
-    In a package it may import its neighbours as a package's module does, by the package's name or a dot, or as a script
-    does, by their bare names. The folder of the latter is one of its own: there the same name may mean another file.
+    A file inside a package may import its siblings as a module does (absolute or relative), or as a script does (by
+    bare name). A script gets a separate `Folder`, because a bare name can mean a different file there.
     """
     where, dotted = folder_of(file)
     beside = os.path.relpath(os.path.dirname(file), where).replace(os.sep, ".").strip(".")
@@ -357,7 +358,7 @@ def opened_for(file: str) -> tuple[Folder, str]:
 
 
 def imported(folder: Folder, dotted: str) -> ModuleType:
-    """Import a module of a folder, once; its errors go through, and it may not ask the system for chance."""
+    """Import a module of a folder, once. Its exceptions pass through, and unseeded generators are rejected."""
     with no_unseeded():
         return importlib.import_module(folder.named(dotted))
 
@@ -376,7 +377,7 @@ def received(sources: Sources) -> None:
 
 def _listen() -> None:
     if _finder not in sys.meta_path:
-        # first, as Python's own finders would take a module from a package's `__path__` under plain rules
+        # First, or Python's own finders would load submodules from `__path__` with the ordinary import order.
         sys.meta_path.insert(0, _finder)
         sys.path_hooks.append(_Listing)
 

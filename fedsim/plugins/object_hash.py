@@ -1,4 +1,4 @@
-"""What a Python object holds in this process, as a hash: another one as soon as the object is changed in place."""
+"""Hash the state of a Python object, to detect that it was modified in place."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 PROTOCOL = 5
-"""Of pickle: the first that writes arrays without copying them."""
+"""The first pickle protocol that writes arrays without copying them."""
 
 
 def inside_of(target: Any) -> str:
-    """Return a hash of all that an object holds: values, arrays, and the code and surroundings of functions.
+    """Return a hash of everything an object holds: values, arrays, and the code and closures of functions.
 
-    It has a meaning in this process alone, as what cannot be looked into, such as an open file, counts by which object
-    it is. Empty for an object that nobody can look at.
+    The hash is valid only in this process, because opaque objects such as open files count by their identity. It is
+    empty if the object cannot be inspected.
     """
     found = _Hash()
     try:
         _Teller(found, protocol=PROTOCOL).dump(target)
-    except Exception:  # whatever somebody's own object raises
+    except Exception:  # a user's object can raise anything
         return ""
     return found.sum.hexdigest()
 
 
 class _Hash:
-    """A file that keeps nothing of what is written but a hash."""
+    """A file-like object that hashes what is written to it."""
 
     def __init__(self) -> None:
         self.sum = sha256()
@@ -41,10 +41,10 @@ class _Hash:
 
 
 class _Teller(pickle.Pickler):
-    """Writes objects to be told apart, never to be read: also those that nobody can import."""
+    """Pickles objects only to compare them, so it also accepts classes and functions that cannot be imported."""
 
     def reducer_override(self, value: Any) -> Any:
-        """Return what is written of an object; the last part may lead back to the object itself."""
+        """Return what to write for an object. The state comes last, because it may refer back to the object."""
         if isinstance(value, ModuleType):
             return str, (value.__name__,)
         if isinstance(value, FunctionType | type):
@@ -69,7 +69,7 @@ def _importable(value: Any) -> bool:
 
 
 def _around(function: FunctionType) -> Iterator[tuple[str, Any]]:
-    """Yield what a function does and hangs on: its code, defaults, attributes, and what it names outside of itself."""
+    """Yield what a function depends on: its code, defaults, attributes, closure and the globals that it uses."""
     yield "code", marshal.dumps(function.__code__)
     yield "given", (function.__defaults__, function.__kwdefaults__, vars(function))
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):

@@ -1,7 +1,7 @@
-"""What foreign objects keep from one call to the next, told apart by its value.
+"""Detect state that user code keeps between calls, by hashing its objects and module variables.
 
-In another process, where other clients were before, it would be something else: whatever a result may depend on has to
-be known to fedsim, as a buffer, a parameter or a client's state.
+Such state depends on which clients a process trained before, so results would differ between engines. Anything that a
+result depends on must be a parameter, a buffer or client state.
 """
 
 from __future__ import annotations
@@ -25,21 +25,20 @@ import numpy as np
 from fedsim.plugins.source_files import is_library
 
 LARGEST = 1 << 20
-"""Of a value that takes more bytes beside its arrays, its length and its beginning are looked at."""
+"""If a value takes more bytes than this, not counting its arrays, only its length and its beginning are hashed."""
 PLAIN = (
     *(bool, int, float, complex, str, bytes, type(None)),
     *(list, tuple, dict, set, frozenset, deque, SimpleNamespace, count),
 )
-"""Types whose values are data; so are arrays, tensors, modules and generators."""
+"""The types that count as data, in addition to arrays, tensors, modules and generators."""
 CODE = (FunctionType, BuiltinFunctionType, MethodType, ModuleType, type)
 
 
 def lasting(values: Mapping[str, Any], known: Collection[int] = ()) -> dict[str, bytes]:
     """Return a digest of each value by name.
 
-    Arrays count whole, what nobody can look into, such as an open file, by its type alone.
-
-    `known` are ids of objects, such as a module's parameters, whose values do not count.
+    Arrays count by their whole contents. Opaque objects, such as open files, count only by their type. `known` holds
+    the ids of objects whose values are ignored, such as a module's parameters.
 
     >>> one, other = lasting({"a": [1, 2], "b": None}), lasting({"a": [1, 3], "b": None})
     >>> one["a"] == other["a"], one["b"] == other["b"]
@@ -49,19 +48,19 @@ def lasting(values: Mapping[str, Any], known: Collection[int] = ()) -> dict[str,
 
 
 def differing(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> list[str]:
-    """Return the names of what is new or no longer the same."""
+    """Return the names of the values that are new or have changed."""
     return [name for name, value in after.items() if before.get(name) != value]
 
 
 def behind(owner: Any) -> dict[str, bytes]:
-    """Return digests of the variables of the files behind an object or a function, by name."""
+    """Return digests of the module variables in the user files that an object or a function depends on."""
     return {f"{name} in {file}": one for file, held in _variables(owner) for name, one in lasting(held).items()}
 
 
 def _variables(owner: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yield (name, variables) of the file that an object's class, or a function, is written in, and of all it imports.
+    """Yield (file name, variables) for the file that defines an object's class or a function, and for its imports.
 
-    Only a user's own files count; the attributes of their classes are variables, too.
+    Only the user's own files count. Class attributes count as variables.
     """
     first = getattr(owner if isinstance(owner, FunctionType) else type(owner), "__module__", None)
     waiting, seen = [first], set()
@@ -72,7 +71,7 @@ def _variables(owner: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
         seen.add(name)
         held = dict(vars(sys.modules[name]))
         classes = (one for one in held.values() if isinstance(one, type) and one.__module__ == name)
-        # an enumeration notes combinations of its members as it meets them
+        # Skip enumerations: they cache combinations of their members on first use.
         spaces = {f"{one.__name__}.": vars(one) for one in classes if not isinstance(one, EnumType)}
         yield (
             os.path.basename(file),
@@ -91,7 +90,7 @@ def _variables(owner: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
 
 
 def is_data(value: Any) -> bool:
-    """Return whether a value is plain, or an array, a tensor, a module or a generator of numbers."""
+    """Return whether a value is a plain value, an array, a tensor, a module or a random generator."""
     if isinstance(value, (*PLAIN, np.ndarray, np.generic, np.random.Generator, Random)):
         return True
     torch = sys.modules.get("torch")
@@ -111,20 +110,20 @@ def _digest(value: Any, known: Collection[int]) -> bytes:
     for fast in (True, False):
         sink = _Sink()
         reader = _Reader(sink, known)
-        # without the memo equal values give equal bytes, whoever else holds their parts; circles need it
+        # Without pickle's memo, equal values give equal bytes even if they share parts. Cycles need the memo.
         reader.fast = fast
         try:
             reader.dump(value)
         except _LargeError:
             sink.digest.update(str(len(value) if hasattr(value, "__len__") else "").encode())
-        except Exception:  # a circle
+        except Exception:  # a reference cycle
             continue
         return sink.digest.digest()
     return b""
 
 
 class _LargeError(Exception):
-    """A value has more bytes than are looked at."""
+    """A value is too large to hash completely."""
 
 
 class _Sink:
@@ -139,7 +138,7 @@ class _Sink:
 
 
 class _Reader(pickle.Pickler):
-    """Reads a value as pickle does, but code by where it is written, and arrays and tensors by a checksum."""
+    """A pickler that represents code by its location, and arrays and tensors by a checksum."""
 
     def __init__(self, sink: _Sink, known: Collection[int]) -> None:
         super().__init__(sink, protocol=5)
@@ -147,13 +146,13 @@ class _Reader(pickle.Pickler):
         self._read: dict[int, tuple[Any, int]] = {}
 
     def reducer_override(self, value: Any) -> Any:
-        """Return what is read of an object; pickle asks for none of the plain ones, which makes these fast."""
-        if value is tuple or type(value) in dispatch_table:  # of tuples the answers below are made
+        """Return what to hash for an object. pickle does not call this for plain values, which keeps them fast."""
+        if value is tuple or type(value) in dispatch_table:  # the results below are built with `tuple`
             return NotImplemented
         if id(value) in self._known:
             return tuple, (("same", id(value)),)
         if isinstance(value, CODE):
-            # a function that is made anew in every call is the same one
+            # A function that is redefined in every call counts as the same function.
             code = getattr(value, "__code__", None)
             place = None if code is None else (code.co_filename, code.co_firstlineno)
             return tuple, ((getattr(value, "__qualname__", value.__name__), place),)
@@ -164,7 +163,7 @@ class _Reader(pickle.Pickler):
         return (tuple, ((found,),)) if isinstance(found, str) else found
 
     def _held(self, value: Any) -> Any:
-        if isinstance(value, np.memmap) and not value.flags.writeable:  # nobody can change it, and it may be huge
+        if isinstance(value, np.memmap) and not value.flags.writeable:  # read-only, and possibly huge
             return "mapped"
         if isinstance(value, np.ndarray) and not value.dtype.hasobject:
             return tuple, ((value.dtype.str, value.shape, self._sum(value)),)
@@ -174,7 +173,7 @@ class _Reader(pickle.Pickler):
         if torch is not None and isinstance(value, torch.Generator):
             return tuple, ((_checksum(value.get_state().numpy()),),)
         if torch is not None and isinstance(value, torch.nn.Module):
-            # without its mode, which is set before it is used, and a dozen empty tables
+            # Leave out the training mode, which is set before each use, and the many empty hook tables.
             kept = {n: v for n, v in vars(value).items() if n != "training" and (not isinstance(v, dict) or v)}
             return tuple, ((kept,),)
         return value.__reduce_ex__(5)
@@ -184,7 +183,7 @@ class _Reader(pickle.Pickler):
             held = value
             if not isinstance(value, np.ndarray):
                 held = value.detach().cpu().contiguous().reshape(-1).view(self._torch.uint8).numpy()
-            self._read[id(value)] = value, _checksum(held)  # held, as another may get its id
+            self._read[id(value)] = value, _checksum(held)  # keep a reference, or its id could be reused
         return self._read[id(value)][1]
 
 

@@ -1,9 +1,9 @@
-"""Chance in foreign code: global generators are keyed while it runs, and what asks the system is refused.
+"""Randomness in user code: seed the global generators while it runs, and reject unseeded generators.
 
-`numpy.random.default_rng()` and `random.Random()` without a seed and `torch.seed()` are told with the user's own line.
-The functions by which the libraries ask are replaced once, when foreign code first runs, and pass everything on unless
-foreign code is running in this context and one of its own lines asks. What draws from `os.urandom` by itself, or calls
-`seed()` of a torch generator of its own, is not seen.
+`numpy.random.default_rng()` and `random.Random()` without a seed, and `torch.seed()`, raise an error that names the
+user's line. To detect them, the functions through which these libraries get entropy are wrapped once, when user code
+first runs. The wrappers act only inside `no_unseeded` and only on calls made directly by user code. Direct use of
+`os.urandom`, and `seed()` on a user's own `torch.Generator`, are not detected.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import numpy as np
 from fedsim.plugins.source_files import is_library
 
 ENTROPY = "randbits"
-"""The function by which numpy's generators ask the system, in their module."""
+"""The function through which NumPy's generators get entropy from the operating system."""
 
 _watching: ContextVar[bool] = ContextVar("watching", default=False)
 _replaced: set[tuple[str, Any]] = set()
@@ -35,16 +35,16 @@ _one_at_a_time = RLock()
 
 
 class UnseededError(RuntimeError):
-    """Code asked the system for chance."""
+    """User code created or seeded a random generator without giving a seed."""
 
 
 @contextmanager
 def no_unseeded() -> Iterator[None]:
-    """Refuse, inside this block, what would take chance from the system.
+    """Reject unseeded random generators inside this block.
 
     Raises
     ------
-    UnseededError : where it is asked for.
+    UnseededError : at the line that uses one.
     """
     _install()
     token = _watching.set(True)
@@ -56,9 +56,9 @@ def no_unseeded() -> Iterator[None]:
 
 @contextmanager
 def lent() -> Iterator[None]:
-    """Put the global generators of `random`, numpy and torch, where it is loaded, back behind this block.
+    """Restore the global generators of `random`, NumPy and PyTorch (if it is loaded) after this block.
 
-    They belong to the process, in which an evaluation may go on in another thread: one block at a time has them.
+    The block holds a lock, because the generators belong to the process and another thread may be evaluating.
     """
     with _one_at_a_time:
         python, legacy, torch = random.getstate(), np.random.get_state(), sys.modules.get("torch")  # noqa: NPY002
@@ -75,22 +75,22 @@ def lent() -> Iterator[None]:
 
 @contextmanager
 def keyed(*key: int) -> Iterator[None]:
-    """Set the global generators to a key for a block."""
+    """Seed the global generators from a key for the duration of a block."""
     number = int(np.random.SeedSequence(key).generate_state(1)[0])
     with lent():
         random.seed(number)
-        np.random.seed(number)  # noqa: NPY002 - it is the foreign code's generator, not ours
+        np.random.seed(number)  # noqa: NPY002 - user code draws from the global generator
         if (generator := getattr(sys.modules.get("torch"), "default_generator", None)) is not None:
             generator.manual_seed(number)
         yield
 
 
 def _install() -> None:
-    """Replace what is not replaced yet; torch only where it has been imported."""
+    """Wrap the entropy functions that are not wrapped yet. PyTorch's are wrapped only once it has been imported."""
     torch: Any = sys.modules.get("torch")
     places: list[tuple[Any, str, Callable[[Any], Any]]] = [
         (random.Random, "seed", _seeding),
-        (random, "seed", lambda bound: bound.__self__.seed),  # it is bound to the method that was there before
+        (random, "seed", lambda bound: bound.__self__.seed),  # rebind it to the wrapped method
         (np.random.bit_generator, ENTROPY, partial(_asking, what="a numpy generator without a seed")),
     ]
     if hasattr(torch, "seed"):
@@ -120,7 +120,7 @@ def _asking(ask: Any, what: str) -> Any:
 
 
 def _foreign(frame: FrameType) -> bool:
-    """Return whether code that is no library's asks; numpy's Philox asks even when it is given a key."""
+    """Return whether a frame is user code that gave no seed. NumPy's Philox gets entropy even when given a key."""
     if frame.f_back and frame.f_code is random.Random.__init__.__code__:
         frame = frame.f_back
     file = frame.f_code.co_filename

@@ -1,6 +1,6 @@
-"""References: `./file.py:Name`, `package.module:Name`, a word that an installed package registered, or an object.
+"""Resolve plugin references: `./file.py:Name`, `package.module:Name`, an entry point's name, or a Python object.
 
-A reference becomes a `Thing`: the class or function that is meant, where it stands, and of which files it is made.
+A reference resolves to a `Thing`: the class or function, its location, and the source files that it depends on.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from fedsim.plugins.stale_modules import edited
 from fedsim.plugins.suggestions import did_you_mean
 
 OBJECT = "object"
-"""How the text of an object without a source begins: `object:Net`."""
+"""The prefix of the reference to an object that has no source file, as in `object:Net`."""
 
 
 class Object:
-    """A Python object that stands where a scenario otherwise names something."""
+    """A Python object passed in a scenario in place of a name."""
 
     def __init__(self, target: Any) -> None:
         self.target = target
@@ -44,7 +44,7 @@ class Object:
 
 
 class ObjectText(str):
-    """The text that stands for an object in a scenario. The object comes along as long as nobody writes it down."""
+    """The reference string for a Python object. It carries the object until it is written to a file."""
 
     __slots__ = ("target",)
     target: Any
@@ -64,15 +64,18 @@ class ObjectText(str):
 
 @dataclass(frozen=True, eq=False)
 class Thing:
-    """What a reference means.
+    """A resolved plugin reference.
 
     Attributes
     ----------
-    text : as it stands in the scenario. target : the class, function or object.
-    files : what identifies it, by a name that holds on every machine (`rule.py:Fading`, `helpers.py`).
-    module, name : by what it is imported on another machine; empty when it can only be sent itself.
-    given : the keys beside it in the scenario. content : its text names what it holds, as that of arrays does.
-    folder : where paths among its options start.
+    text : the reference as written in the scenario.
+    target : the class, function or object.
+    files : the source files that identify it, by names that are the same on every machine (`rule.py:Fading`).
+    module, name : how another machine imports it; empty if the object itself must be sent.
+    given : the other keys of its section in the scenario.
+    home : the user folder that it was imported from, if any.
+    content : whether `text` includes a hash of its contents, as for arrays.
+    folder : the folder that relative paths in its options start from.
     """
 
     text: str
@@ -87,21 +90,21 @@ class Thing:
 
     @property
     def hashed(self) -> bool:
-        """Whether its source is part of what a run is."""
+        """Whether its source or contents are part of the run's hash."""
         return self.content or not self.needed
 
     @property
     def needed(self) -> bool:
-        """Whether nobody can find it by its text: who goes on with the run must give it again."""
+        """Whether it cannot be imported from its reference, so that resuming the run needs the same object again."""
         return str(self.text).startswith(f"{OBJECT}:")
 
     @property
     def place(self) -> str:
-        """FILE:LINE where it is defined; its text where nobody knows."""
+        """FILE:LINE of its definition, or the reference if the source is unknown."""
         return defined(self.target) or str(self.text)
 
     def fresh(self) -> Any:
-        """Return a copy of an object that was given: each run has it as it was, whatever another run did to its own."""
+        """Return a deep copy of the object, so that one run's changes to it do not affect another run."""
         try:
             return deepcopy(self.target)
         except Exception as error:
@@ -109,7 +112,7 @@ class Thing:
             raise ForeignError(f"{self.text}: {why}; give its class") from error
 
     def beside(self, keys: tuple[str, ...], folder: str) -> Thing:
-        """Return the same with keys beside it, whose relative paths start at `folder`."""
+        """Return a copy with the other keys of its section, whose relative paths start at `folder`."""
         return replace(self, given=keys, folder=os.path.abspath(folder))
 
     def sources(self) -> dict[str, Source]:
@@ -121,7 +124,7 @@ class Thing:
         return {self.home.named(name): known.get(name, source) for name, source in self.home.closure(inside).items()}
 
     def edited(self) -> list[str]:
-        """Return its files that were edited since Python imported them by itself, not as a file of a scenario."""
+        """Return its files that were edited after an ordinary import. Files loaded from a scenario are reloaded."""
         return [] if whereabouts(self.module) else edited([str(file) for file in self.files.values()])
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -146,7 +149,7 @@ def _arrived(
 
 
 class Carried:
-    """A value for another machine, with the sources of its own class: it arrives as the value itself."""
+    """Wraps a value for another machine with the source of its class. It unpickles as the plain value."""
 
     def __init__(self, value: Any, sources: Mapping[str, Source]) -> None:
         self._value, self._sources = value, sources
@@ -156,7 +159,7 @@ class Carried:
 
 
 class Sources(dict[str, Source]):
-    """Sources that make themselves importable where they are unpickled, before what comes after them."""
+    """Sources that become importable when they are unpickled, before the objects that need them."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _made_known, (dict(self),)
@@ -171,7 +174,7 @@ def _unpacked(_: None, value: Any) -> Any:
 
 
 def carried(value: Any) -> Any:
-    """Return a value so that it can be sent: with the sources of its class, where that is a user's own."""
+    """Prepare a value for sending to another machine: add the source of its class if that is user code."""
     cls = type(value)
     if cls.__module__.partition(".")[0] in ("fedsim", "builtins", "numpy"):
         return value
@@ -189,7 +192,7 @@ def defined(target: Any) -> str:
 
 
 def is_reference(word: str) -> bool:
-    """Return whether a word is a reference by its form; other words may be entry points.
+    """Return whether a name has the form of a reference. Other names may be entry points.
 
     >>> [is_reference(word) for word in ("./rule.py:Fading", "pkg.rules:Fading", "rule.py", "fedavg")]
     [True, True, True, False]
@@ -202,11 +205,11 @@ def _is_file(path: str) -> bool:
 
 
 def find(word: str, folder: str, group: str) -> Thing:
-    """Return what a word means, with files relative to `folder`; `group` is where packages register such words.
+    """Resolve a reference. Files are relative to `folder`, and plain names are looked up in the entry point `group`.
 
     Raises
     ------
-    RefusedError : it is not there, or its module cannot be imported.
+    RefusedError : the target does not exist, or its module cannot be imported.
     """
     if isinstance(word, ObjectText):
         return of_object(word.target, word)
@@ -225,13 +228,13 @@ def find(word: str, folder: str, group: str) -> Thing:
 
 def _in_file(word: str, path: str, file: str, name: str) -> Thing:
     if not os.path.isfile(file):
-        what = "is a folder" if os.path.isdir(file) else "is not there"
+        what = "is a folder" if os.path.isdir(file) else "does not exist"
         beside = [n for n in _listed(os.path.dirname(file)) if n.endswith(".py")]
         raise RefusedError(f"{file} {what}{did_you_mean(os.path.basename(file), beside)}")
     if not file.endswith(".py"):
-        raise RefusedError(f"{file} is no Python file; write file.py:Name")
+        raise RefusedError(f"{file} is not a Python file; write file.py:Name")
     if "." in os.path.basename(file).removesuffix(".py"):
-        raise RefusedError(f"{file}: a module's name has no dots but that of .py; rename the file")
+        raise RefusedError(f"{file}: Python cannot import a file with a dot in its name before .py; rename the file")
     folder, dotted = _carefully(partial(opened_for, file), file)
     module = _carefully(partial(imported, folder, dotted), file)
     target = _attribute(module, name, file, path)
@@ -241,7 +244,7 @@ def _in_file(word: str, path: str, file: str, name: str) -> Thing:
 def _of_module(word: str, folder: str) -> Thing:
     dotted, _, name = word.partition(":")
     if not all(part.isidentifier() for part in dotted.split(".")):
-        raise RefusedError(f"{word!r} is no reference; write ./file.py:Name or package.module:Name")
+        raise RefusedError(f"{word!r} is not a plugin reference; write ./file.py:Name or package.module:Name")
     top = dotted.partition(".")[0]
     for beside in (folder, os.getcwd()) if top not in sys.modules and not _importable(top) else ():
         if Folder(beside).has(top):
@@ -283,12 +286,12 @@ def _attribute(module: ModuleType, name: str, where: str, path: str = "") -> Any
     ]
     if not name:
         example = f"; for instance {path}:{own[0]}" if own else ""
-        raise RefusedError(f"{where}: say what is meant in it{example}")
+        raise RefusedError(f"{where}: add the name of a class or function after a colon{example}")
     found: Any = module
     for part in name.split("."):
         if not hasattr(found, part):
             holds = f"; it defines {', '.join(own[:5])}" if own else ""
-            there = [n for n in dir(module) if not n.startswith("_")]  # also what a package only passes on
+            there = [n for n in dir(module) if not n.startswith("_")]  # includes names that a package re-exports
             raise RefusedError(
                 f"{where} has no {name!r}{did_you_mean(name, own) or did_you_mean(name, there) or holds}"
             )
@@ -315,7 +318,7 @@ def _files(folder: Folder, dotted: str, name: str) -> dict[str, Path]:
 
 
 def _home(module: ModuleType) -> Folder | None:
-    """Return the folder of a module that belongs to no installed package; None for one that does, and for ours."""
+    """Return the import root of a user's module, or None for an installed package or fedsim itself."""
     file = getattr(module, "__file__", None)
     if not file or not file.endswith(".py") or is_installed(file) or module.__name__.startswith("fedsim."):
         return None
@@ -325,9 +328,9 @@ def _home(module: ModuleType) -> Folder | None:
 
 
 def _installed(dotted: str, name: str) -> dict[str, Path]:
-    """Return what tells an installed package's version: its METADATA."""
+    """Return the METADATA file of an installed package, which identifies its version."""
     top = dotted.partition(".")[0]
-    # by sys.path, as what is installed hangs on it
+    # The cache key is sys.path, which determines what is installed.
     names = _distributions(tuple(sys.path)).get(top, ()) if top != "fedsim" else ()
     found = {}
     for one in names:
@@ -344,7 +347,7 @@ def _distributions(_: tuple[str, ...]) -> Mapping[str, list[str]]:
 
 
 def of_object(target: Any, text: str | None = None) -> Thing:
-    """Return the thing that a Python object is: by its source where it has one, else as it is."""
+    """Resolve a Python object: by its source file if it has one, otherwise as the object itself."""
     name = getattr(target, "__qualname__", type(target).__qualname__)
     module = sys.modules.get(getattr(target, "__module__", None) or "")
     direct = inspect.isclass(target) or inspect.isfunction(target)

@@ -1,4 +1,4 @@
-"""Whose a source file is: Python's, a package's, ours, or a user's own."""
+"""Distinguish a user's source files from those of Python, installed packages and fedsim."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ def is_installed(file: str) -> bool:
 
 @lru_cache(maxsize=4096)
 def is_library(file: str) -> bool:
-    """Return whether a file is Python's, an installed package's or ours: not one that a user wrote for a run."""
+    """Return whether a file belongs to Python, an installed package or fedsim, and so is not user code."""
     whole = os.path.abspath(file)
     return (
         file.startswith("<")
-        or file.endswith(".pyx")  # compiled code names such files in tracebacks, by paths that are not here
+        or file.endswith(".pyx")  # Cython tracebacks name paths that do not exist here
         or whole.startswith(OURS + os.sep)
         or is_installed(whole)
         or _editable(file)
@@ -30,7 +30,7 @@ def is_library(file: str) -> bool:
 
 
 def _editable(file: str) -> bool:
-    """Return whether a file is one of ours in a checkout, where two of our packages stand beside `fedsim`."""
+    """Return whether a file is in `strategies/` or `clients/` of a fedsim checkout."""
     there = os.path.realpath(file)
     ours = (os.path.realpath(os.path.join(OURS, name)) for name in ("strategies", "clients"))
     return there.startswith(tuple(f"{folder}{os.sep}" for folder in ours))

@@ -1,7 +1,7 @@
-"""Whether a module that Python imported by itself is still what its file holds.
+"""Detect modules whose file was edited after Python imported them.
 
-An editor's next save does not reach a notebook that has imported the file: its classes are those of the old text. Texts
-are compared by what they compile to, and never with live functions, which decorators may have changed.
+A notebook that has imported a file keeps using the old classes after the file is saved again. Sources are compared by
+the code that they compile to, and never with live functions, which decorators may have changed.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 _seen: WeakKeyDictionary[ModuleType, tuple[Any, bytes]] = WeakKeyDictionary()
-"""What the files of modules held when they were first asked for, with the spec, which is a new one after a reload."""
+"""Each module's source when it was first checked, with its spec, which is replaced on a reload."""
 
 
 def edited(files: Collection[str]) -> list[str]:
-    """Return those of some files that were edited after this process had imported them."""
+    """Return those of the given files that were edited after this process imported them."""
     modules = [m for m in list(sys.modules.values()) if isinstance(m, ModuleType)]
     found = (
         str(vars(module).get("__file__"))
@@ -36,7 +36,7 @@ def _is_old(module: ModuleType) -> bool:
         with open(str(module.__file__), "rb") as stream:
             text, written = stream.read(), int(os.fstat(stream.fileno()).st_mtime)
     except OSError:
-        return False  # gone, or on another machine: what is hashed was read there
+        return False  # deleted, or on another machine, where it was hashed
     spec, before = _seen.get(module, (None, None))
     if before is not None and spec is module.__spec__:
         return text != before and _code(text) != _code(before)
@@ -55,12 +55,12 @@ def _code(text: bytes) -> CodeType | None:
 
 
 def _kept(module: ModuleType, written: int, size: int) -> CodeType | None:
-    """Return the code that Python kept in `__pycache__` when it imported a module, if that was of another file.
+    """Return the code in `__pycache__` from the module's import, if the file has changed since.
 
-    None where the file is as it was by time and size, and where Python may have kept nothing.
+    Return None if the file's time and size are unchanged, or if Python may not have written the cache.
     """
     spec = module.__spec__
-    # other loaders change what they compile, as pytest does
+    # Other loaders, such as pytest's, rewrite the code that they compile.
     if spec is None or type(spec.loader) is not SourceFileLoader or not spec.cached or sys.dont_write_bytecode:
         return None
     try:
@@ -75,6 +75,6 @@ def _kept(module: ModuleType, written: int, size: int) -> CodeType | None:
 
 
 def _bare(code: CodeType) -> CodeType:
-    """Return code that does not know in which lines it stands: a comment makes no other."""
+    """Return the code without line numbers, so that editing a comment does not count as a change."""
     inside = tuple(_bare(one) if isinstance(one, CodeType) else one for one in code.co_consts)
     return code.replace(co_firstlineno=1, co_linetable=b"", co_filename="", co_consts=inside)

@@ -1,4 +1,4 @@
-"""The near miss: which of the allowed words was probably meant."""
+"""Suggest the allowed name that a misspelled one probably meant."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Check a rule, process, codec or local work against every law that applies to it; what it is tells which these are.
+"""`fedsim check`: find out what kind of component a name refers to, and run the conformance checks for that kind.
 
-What is checked is written as on the command line: a name or a reference, with options as name:option=value.
+The component is written as on the command line: a name or a plugin reference, with options as `name:option=value`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from fedsim.compression import Codec
 from fedsim.compression import catalogue as codecs
 from fedsim.conformance import CLAIMED, CODEC_LAWS, LAWS, PROCESS_LAWS, WORK_LAWS, Verdict
 from fedsim.conformance.flower import FLOWER_LAWS, quiet
-from fedsim.conformance.play import beside
+from fedsim.conformance.play import not_applicable
 from fedsim.conformance.work import Bench, Done
 from fedsim.core import FedsimError, Rule, ScenarioError
 from fedsim.core.client_work import OwnWork
@@ -49,14 +49,14 @@ TINY: dict[str, Any] = {
     "participation": {"kind": "bernoulli", "probabilities": 0.5},
     "checkpoint": {"every": 3},
 }
-"""The world in which a rule is played by the engine."""
+"""The scenario in which the engine runs a rule."""
 SURROUNDINGS: tuple[dict[str, Any], ...] = (
     {},
     {"participation": {"kind": "full"}},
     {"participation": {"kind": "full"}, "client": {"local_steps": 1, "lr": 0.1}},
     {"checkpoint": None},
 )
-"""Worlds that are tried in turn, for rules that refuse the first."""
+"""Changes to that scenario, tried in turn for rules that reject it."""
 LEARNT: dict[str, Any] = {
     **{key: TINY[key] for key in ("name", "seed", "rounds", "participation")},
     "data": {"dataset": "synthetic", "clients": 6},
@@ -64,12 +64,12 @@ LEARNT: dict[str, Any] = {
     "client": {"local_steps": 3, "batch_size": 8, "lr": 0.1},
     "strategy": {"name": "fedavg"},
 }
-"""The world in which local work is tried."""
+"""The scenario in which custom local training is checked."""
 
 
 @dataclass(frozen=True)
 class Row:
-    """One law: its name, what it says, `holds`, `fails` or `does not apply`, and what was seen."""
+    """One check: its name, its property, the outcome (`holds`, `fails` or `does not apply`) and what was observed."""
 
     law: str
     says: str
@@ -79,7 +79,7 @@ class Row:
 
 @dataclass(frozen=True)
 class Checked:
-    """What was checked, as what, and how each law fared."""
+    """The result of `fedsim check`: the component, its kind, and one row per check."""
 
     what: str
     kind: str
@@ -87,25 +87,25 @@ class Checked:
 
     @property
     def failed(self) -> tuple[str, ...]:
-        """The names of the laws that do not hold."""
+        """The names of the checks that failed."""
         return tuple(row.law for row in self.rows if row.outcome == "fails")
 
     def as_json(self) -> str:
-        """Return it as JSON."""
+        """Return the result as JSON."""
         return json.dumps(asdict(self) | {"failed": self.failed}, indent=2)
 
 
 def check(text: str, folder: str | None = None) -> Checked:
-    """Check what `text` names, as `./rule.py:Fading:fade=0.05` or `fedstale:beta=0.3`; files start at `folder`.
+    """Check a component, such as `./rule.py:Fading:fade=0.05` or `fedstale:beta=0.3`. Paths are relative to `folder`.
 
     Raises
     ------
-    ScenarioError : nothing of this name is there, an option is wrong, or it is none of the things that have laws.
+    ScenarioError : the name is unknown, an option is invalid, or there are no checks for this kind of component.
     """
     folder = folder or os.getcwd()
     found = parse(text)
     if len(found) != 1:
-        raise ScenarioError(f"{text}: one thing at a time")
+        raise ScenarioError(f"{text}: names several components; check one at a time")
     ((name, written),) = found
     options = {key: plain_text(value) for key, value in written.items()}
     kind, subject, laws = _subject(name, options, folder)
@@ -113,7 +113,7 @@ def check(text: str, folder: str | None = None) -> Checked:
 
 
 def _subject(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Law]]:
-    """Return what a name means: the kind of thing, the thing, and its laws."""
+    """Return the kind of component that a name refers to, the component itself, and its checks."""
     door = _door(name, folder)
     if isinstance(door, Thing):
         return "Flower strategy", _flower(door, options), FLOWER_LAWS
@@ -137,12 +137,12 @@ def _subject(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, A
         return "Flower strategy", partial(shipped.make, rule), FLOWER_LAWS
     if not isinstance(rule, Rule):
         what = "has no server model" if rule.rule is None else "has several server models"
-        raise ScenarioError(f"{name}: {what}; laws are for rules that have one")
+        raise ScenarioError(f"{name}: {what}; only strategies with exactly one server model can be checked")
     return "rule", rule, (*LAWS, *CLAIMED, partial_named(played_again, scenario))
 
 
 def _door(name: str, folder: str) -> Door | Thing:
-    """Return through which door a name goes; a Flower strategy comes as the thing itself."""
+    """Return the extension point that a name belongs to, or the plugin itself if it is a Flower strategy."""
     known: dict[str, Door] = dict.fromkeys(participation.catalogue(), PROCESSES)
     known |= dict.fromkeys((*strategies.catalogue(), *corrections.catalogue()), RULES)
     known |= {word: CODECS for word in codecs() if word not in known}
@@ -155,7 +155,7 @@ def _door(name: str, folder: str) -> Door | Thing:
 
         if name not in names():
             hint = did_you_mean(name, [*known, *names()])
-            raise ScenarioError(f"{name!r} is no rule, process, codec or work, and no reference{hint}")
+            raise ScenarioError(f"{name!r} is not a strategy, participation process, codec, local work or plugin{hint}")
         name = f"flwr.serverapp.strategy:{name}"
     try:
         thing = find(name, folder, RULES.group)
@@ -175,9 +175,9 @@ def _door(name: str, folder: str) -> Door | Thing:
 
 
 def _flower(thing: Thing, options: Mapping[str, Any]) -> Callable[[], Any]:
-    """Return what makes a user's Flower strategy."""
+    """Return a function that creates the user's Flower strategy."""
     if not isinstance(thing.target, type):
-        raise ScenarioError(f"{thing.place}: {thing.name} is an object, which cannot be made anew; name its class")
+        raise ScenarioError(f"{thing.place}: {thing.name} is an object, but the checks need new ones; name its class")
     from fedsim.strategies.flower.shipped import ALONE
 
     names = inspect.signature(thing.target).parameters
@@ -196,7 +196,7 @@ def _flower(thing: Thing, options: Mapping[str, Any]) -> Callable[[], Any]:
 
 
 def _read(mapping: Mapping[str, Any], folder: str) -> Scenario:
-    """Read a tiny scenario; problems name what was written on the command line."""
+    """Validate a small scenario. Errors refer to the command line instead of a file."""
     try:
         return from_dict(mapping, folder=folder)
     except ScenarioError as error:
@@ -211,12 +211,12 @@ def _first_that_fits(block: Mapping[str, Any], folder: str) -> Scenario:
             return _read({**TINY, **other, "strategy": dict(block)}, folder)
         except ScenarioError as error:
             refused.append(error)
-    # where the least is wrong, the problems are the rule's own
+    # The scenario with the fewest problems shows the ones that the rule itself causes.
     raise min(refused, key=lambda error: len(error.problems) or 1)
 
 
 def _bench(scenario: Scenario) -> Bench:
-    """Return a bench on which the local work of a scenario can be tried."""
+    """Return the test fixture for a scenario's custom local training."""
     from fedsim.clients.custom.kernel import Carried
     from fedsim.clients.custom.states import decode, encode
     from fedsim.clients.custom.work import ClassWork
@@ -245,7 +245,7 @@ def _bench(scenario: Scenario) -> Bench:
 
 
 def played_again(scenario: Scenario, _: Rule) -> Verdict:
-    """*engine*: a run from a checkpoint on ends with the bits of the run without a break."""
+    """*engine*: a run resumed from a checkpoint is bitwise identical to the uninterrupted run."""
     import tempfile
     from pathlib import Path
 
@@ -260,7 +260,7 @@ def played_again(scenario: Scenario, _: Rule) -> Verdict:
 
 
 def partial_named(law: Callable[[Scenario, Any], Verdict], scenario: Scenario) -> Law:
-    """Return a law of a rule in a scenario, which says what it said."""
+    """Bind a check to a scenario, keeping its docstring."""
 
     def bound(rule: Any) -> Verdict:
         return law(scenario, rule)
@@ -270,20 +270,20 @@ def partial_named(law: Callable[[Scenario, Any], Verdict], scenario: Scenario) -
 
 
 def said(law: Law) -> tuple[str, str]:
-    """Return a law's name and what it says, from its docstring.
+    """Return a check's name and property, from the first line of its docstring.
 
     >>> from fedsim.conformance import bits_repeat
     >>> said(bits_repeat)
-    ('repeatable', 'the same inputs give the same bits')
+    ('repeatable', 'the same inputs give bitwise identical results')
     """
     name, _, text = (inspect.getdoc(law) or "").partition("\n")[0].partition(": ")
     return name.strip("*"), text.rstrip(".")
 
 
 def _judged(laws: Sequence[Law], subject: Any) -> Iterator[Row]:
-    """Yield how each law fares.
+    """Run the checks and yield one row for each.
 
-    Code that fails breaks the law that it failed in, once: the same failure again says nothing of the laws after it.
+    An exception fails the first check in which it occurs. Later checks with the same exception do not apply.
     """
     failures: set[str] = set()
     for law in laws:
@@ -291,7 +291,7 @@ def _judged(laws: Sequence[Law], subject: Any) -> Iterator[Row]:
         try:
             verdict = law(subject)
         except ScenarioError as error:
-            verdict = beside(name, f"not in the world of this law: {_line(error)}")
+            verdict = not_applicable(name, f"the component rejects this check's scenario: {_line(error)}")
         except FedsimError as error:
             verdict = _failing(name, _line(error), failures)
         except Exception as error:
@@ -302,7 +302,7 @@ def _judged(laws: Sequence[Law], subject: Any) -> Iterator[Row]:
 
 def _failing(name: str, text: str, failures: set[str]) -> Verdict:
     if text in failures:
-        return beside(name, "it fails as above")
+        return not_applicable(name, "the same error as above")
     failures.add(text)
     return Verdict(name, holds=False, seen=text)
 

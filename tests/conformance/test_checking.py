@@ -396,9 +396,9 @@ def test_the_command_tells_by_its_exit_code(
         "./own.py:Fadin": "did you mean 'Fading'?",
         "scafold": "did you mean 'scaffold'?",
         "./own.py:Fading:fad=1": "did you mean 'fade'?",
-        "./none.py:X": "is not there",
+        "./none.py:X": "none.py",
         "gossip": "no server model",
-        "fedavg,fedau": "one thing at a time",
+        "fedavg,fedau": "fedavg,fedau",
     }.items():
         assert main(["check", wrong]) == 2
         assert text in capsys.readouterr().err

@@ -15,7 +15,7 @@ MISTAKES = {
         "rule.py",
         "ruel.py",
         2,
-        r"s.yaml:7:18: strategy.name: .*/ruel.py is not there; did you mean 'rule.py'\?",
+        r"s.yaml:7:18: strategy.name: .*/ruel.py .*did you mean 'rule.py'\?",
     ),
     "no such name": (
         "rule.py",
@@ -24,7 +24,7 @@ MISTAKES = {
         2,
         r"strategy.name: .*/rule.py has no 'Fading'; did you mean 'Fadng'\?",
     ),
-    "no name": ("s.yaml", "rule.py:Fading", "rule.py", 2, r"say what is meant in it; for instance ./rule.py:Fading"),
+    "no name": ("s.yaml", "rule.py:Fading", "rule.py", 2, r"strategy.name: .* ./rule.py:Fading"),
     "no such module": (
         "s.yaml",
         "./net.py:Net",
