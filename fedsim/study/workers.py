@@ -25,6 +25,7 @@ from fedsim.study.cluster.connection import disconnect
 from fedsim.study.forking import WORTH, WORTH_S, WorkerProcess, processes, start
 from fedsim.study.lanes import grouping, run_together
 from fedsim.system.portable import cores_here
+from fedsim.system.remote_folder import CheckpointURL, is_url
 from fedsim.system.signals import Signals, Stopped, listener
 
 
@@ -82,6 +83,9 @@ def run_all(
         from fedsim.engine.run.gpu_hosts import require_device  # loads torch
 
         require_device(engine)  # one error for the study, and not one for each run
+    paths = (job.scenario.checkpoint.path for job in jobs.values() if job.scenario.checkpoint)
+    for url in filter(is_url, dict.fromkeys(filter(None, paths))):
+        CheckpointURL(url).check().check_access()  # one error for the study instead of one per run
     for address in dict.fromkeys(job.cluster for job in jobs.values() if job.cluster is not None):
         from fedsim.study.cluster.dispatch import run_there  # loads torch, as what a machine does with its share does
 

@@ -1,11 +1,12 @@
-"""Checkpoints in a place that fsspec knows by its URL: no renames there, so the manifest, written last, commits.
+"""A folder behind an fsspec URL, such as `s3://bucket/prefix`, that holds checkpoints.
 
-A folder without a manifest is not a checkpoint. Hosts carry their nodes' files there themselves, from whichever
-machine they are on, and tell their sha256.
+Object stores cannot rename atomically. A checkpoint therefore counts only once its manifest exists, and the manifest is
+written last. Each host uploads the files of its own nodes and reports their SHA-256 digests to the driver.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -14,17 +15,26 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import fsspec
-
 from fedsim.core import DiskError, ScenarioError
 
 Digests = dict[str, tuple[str, int]]
-"""File name -> sha256 and size."""
+"""The SHA-256 digest and the size of each file, by name."""
+CHECK_ACCESS = "check_access"
+"""The name under which `called` tests a host's access to a URL."""
+
+
+def is_url(path: str) -> bool:
+    """Return whether a path is a URL other than `file://`.
+
+    >>> is_url("s3://lab/checkpoints"), is_url("file:///data"), is_url("runs/a")
+    (True, False, False)
+    """
+    return "://" in path and not path.startswith("file://")
 
 
 @dataclass(frozen=True)
 class CheckpointURL:
-    """A folder by its URL."""
+    """A remote folder. Its methods raise `DiskError` if the store cannot be reached, read or written."""
 
     url: str
 
@@ -34,67 +44,126 @@ class CheckpointURL:
     def __truediv__(self, name: str) -> CheckpointURL:
         return CheckpointURL(f"{self.url.rstrip('/')}/{name}")
 
+    @property
+    def name(self) -> str:
+        """The last part of the URL."""
+        return self.url.rstrip("/").rpartition("/")[2]
+
+    @property
+    def parent(self) -> CheckpointURL:
+        """The folder that contains this one."""
+        return CheckpointURL(self.url.rstrip("/").rpartition("/")[0])
+
     def check(self) -> CheckpointURL:
-        """Return itself, when there is such a kind of place.
+        """Check that the URL's protocol is supported, without contacting the store, and return this folder.
 
         Raises
         ------
         ScenarioError : fsspec does not know the protocol, or the package for it is not installed.
         """
         try:
-            fsspec.core.url_to_fs(self.url)
+            _file_system(self.url)
         except (ValueError, ImportError) as error:
             raise ScenarioError(f"checkpoint.path: {self.url}: {error}") from error
         return self
 
-    def names(self) -> list[str]:
-        """Return the names of all folders inside, ascending."""
-        with self._told() as (files, root):
-            found = files.ls(root, detail=True) if files.exists(root) else []
-            return sorted(
-                entry["name"].rstrip("/").rpartition("/")[2] for entry in found if entry["type"] == "directory"
-            )
+    def check_access(self) -> None:
+        """Write, list, read and delete a small test file, as saving and pruning checkpoints will.
+
+        Raises
+        ------
+        ScenarioError : one of the four operations fails, for example because the bucket does not exist.
+        """
+        name = f".fedsim-access-{secrets.token_hex(8)}"
+        try:
+            with self._opened() as (files, root):
+                _make_folder(files, root)
+                files.pipe_file(f"{root}/{name}", b"test")
+                try:
+                    files.ls(root)
+                    files.cat_file(f"{root}/{name}")
+                finally:
+                    files.rm_file(f"{root}/{name}")
+        except DiskError as error:
+            raise ScenarioError(
+                f"checkpoint.path: {error}; the bucket must already exist, and every machine needs credentials to "
+                "list, read, write and delete its objects"
+            ) from error
+
+    def names(self, kind: str = "directory") -> list[str]:
+        """Return the sorted names of the subfolders, or with `kind="file"` of the files."""
+        with self._opened() as (files, root):
+            try:
+                found = files.ls(root, detail=True)
+            except FileNotFoundError:
+                return []
+            return sorted(entry["name"].rstrip("/").rpartition("/")[2] for entry in found if entry["type"] == kind)
 
     def has(self, name: str) -> bool:
-        """Return whether there is such a file."""
-        with self._told() as (files, root):
+        """Return whether the folder contains a file."""
+        with self._opened() as (files, root):
             return bool(files.exists(f"{root}/{name}"))
 
+    def put(self, file: Path, name: str) -> None:
+        """Upload one local file under the given name."""
+        with self._opened() as (files, root):
+            _make_folder(files, root)
+            files.put_file(str(file), f"{root}/{name}")
+
+    def get(self, name: str, file: Path) -> None:
+        """Download one file."""
+        with self._opened() as (files, root):
+            files.get_file(f"{root}/{name}", str(file))
+
     def upload(self, folder: Path) -> Digests:
-        """Copy the files of a local folder here."""
+        """Upload the files of a local folder, and return their digests."""
         digests = digests_of(folder)
-        with self._told() as (files, root):
-            files.makedirs(root, exist_ok=True)
-            for name in digests:
-                files.put_file(str(folder / name), f"{root}/{name}")
+        for name in digests:
+            self.put(folder / name, name)
         return digests
 
     def download(self, folder: Path, stem: str = "") -> None:
-        """Copy the files whose names begin with `stem` into a local folder."""
-        with self._told() as (files, root):
+        """Download the files whose names begin with `stem` into a local folder."""
+        with self._opened() as (files, root):
             for path in files.ls(root, detail=False):
                 name = path.rpartition("/")[2]
                 if name.startswith(stem):
                     files.get_file(path, str(folder / name))
 
     def remove(self, first: str | None = None) -> None:
-        """Remove the folder with all that is in it; the file `first` before any other."""
-        with self._told() as (files, root):
+        """Remove the folder and its contents, beginning with the file `first`."""
+        with self._opened() as (files, root):
             if first is not None and files.exists(f"{root}/{first}"):
                 files.rm_file(f"{root}/{first}")
             if files.exists(root):
                 files.rm(root, recursive=True)
 
     @contextmanager
-    def _told(self) -> Iterator[tuple[Any, str]]:
+    def _opened(self) -> Iterator[tuple[Any, str]]:
         try:
-            yield fsspec.core.url_to_fs(self.url)
-        except Exception as error:  # whatever a store's own library raises
-            raise DiskError(f"{self.url}: cannot be reached or written: {error}") from error
+            files, root = _file_system(self.url)
+            files.invalidate_cache()  # other processes write here too
+            yield files, root.rstrip("/")
+        except Exception as error:  # each store's library has exceptions of its own
+            raise DiskError(f"{self.url}: cannot be reached or written: {error or type(error).__name__}") from error
+
+
+def _file_system(url: str) -> tuple[Any, str]:
+    from fsspec.core import url_to_fs  # imported here, because most runs and studies use no URL
+
+    files, root = url_to_fs(url)
+    return files, root
+
+
+def _make_folder(files: Any, root: str) -> None:
+    """Create a folder, but never a bucket, which `makedirs` of an object store would create if it is missing."""
+    bucket = root.partition("/")[0]  # empty on file systems with absolute paths
+    if not bucket or files.exists(bucket):
+        files.makedirs(root, exist_ok=True)
 
 
 def digests_of(folder: Path) -> Digests:
-    """Return sha256 and size of every file in a folder."""
+    """Return the SHA-256 digest and the size of every file in a folder."""
     found: Digests = {}
     for path in sorted(folder.iterdir()):
         with path.open("rb") as file:
@@ -103,13 +172,15 @@ def digests_of(folder: Path) -> Digests:
 
 
 def called(node: Any, method: str, arguments: Sequence[Any]) -> Any:
-    """Call a method of a node; `save` and `restore` work on a local folder where they are told of a remote one."""
+    """Call a method of a node. If `save` or `restore` is given a URL, the node works on a temporary local copy."""
     if not arguments or not isinstance(arguments[0], CheckpointURL):
         return getattr(node, method)(*arguments)
     place, *rest = arguments
+    if method == CHECK_ACCESS:
+        return place.check().check_access()
     with TemporaryDirectory(prefix="fedsim-") as name:
         if method == "restore":
-            place.download(Path(name), f"node-{node.index}.")  # with the dot: node-1 is not node-10
+            place.download(Path(name), f"node-{node.index}.")  # the dot keeps node-1 from matching node-10
             node.restore(Path(name), *rest)
             return None
         getattr(node, method)(Path(name), *rest)
