@@ -1,1 +1,1 @@
-"""What a process needs of its machine: files that are whole or not there, signals, the terminal, versions."""
+"""Operating system services: atomic files, signals, resource limits, the terminal and software versions."""

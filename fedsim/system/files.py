@@ -1,4 +1,4 @@
-"""Files that are either whole or not there: write under a temporary name, sync, rename once."""
+"""Atomic writes of files and folders: write under a temporary name, sync, then rename."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from pathlib import Path
 from fedsim.core.errors import DiskError, ScenarioError
 
 TEMPORARY = ".tmp"
-"""Ending of every temporary name; what carries it is never a result."""
+"""The suffix of every temporary name. A file with this suffix is never a result."""
 
 
 LONGEST = 255
-"""Bytes that a file system gives a name."""
+"""The maximum length of a file name in bytes."""
 
 
 def possible(path: Path, what: str) -> Path:
-    """Return a path that there can be, whether anything is there or not; `what` says where it was given.
+    """Check that `path` is a valid path, whether or not it exists, and return it. `what` names its option or key.
 
     Raises
     ------
-    ScenarioError : the system takes no such name: one that is too long, or holds a zero byte.
+    ScenarioError : the name is too long, contains a zero byte, or leads into a loop of links.
     """
     try:
-        if any(len(os.fsencode(name)) > LONGEST for name in path.parts):  # the system sees that only in folders it has
+        if any(len(os.fsencode(name)) > LONGEST for name in path.parts):  # `os.stat` misses it in a missing folder
             raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
         os.stat(path)
     except (OSError, ValueError) as error:
@@ -40,7 +40,7 @@ def possible(path: Path, what: str) -> Path:
 
 @contextmanager
 def told_plainly(path: Path) -> Iterator[None]:
-    """Turn an operating system's refusal inside this block into a `DiskError`."""
+    """Convert an `OSError` inside this block into a `DiskError` about `path`."""
     try:
         yield
     except OSError as error:
@@ -48,7 +48,7 @@ def told_plainly(path: Path) -> Iterator[None]:
 
 
 def unwritable(path: Path, error: OSError) -> DiskError:
-    """Return what an operating system's refusal to write means: the path, the reason and the room left."""
+    """Return the error for a failed write, with the path, the reason and the free space."""
     return DiskError(f"{path}: cannot be written: {error.strerror or error} ({_room(path)})")
 
 
@@ -57,11 +57,11 @@ def _room(path: Path) -> str:
     try:
         return f"{shutil.disk_usage(folder).free} bytes free in {folder}"
     except OSError:
-        return f"{folder} does not say how much is free"
+        return f"the free space in {folder} is unknown"
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the names inside a folder durable (files are synced one by one)."""
+    """Flush a folder's entries to disk. This does not flush the contents of its files."""
     handle = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(handle)
@@ -70,10 +70,11 @@ def sync_folder(folder: Path) -> None:
 
 
 def atomic_write(path: str | Path, content: bytes) -> None:
-    """Write a file so that a reader, or a crash at any moment, finds the old content or the new, never a part.
+    """Write a file so that a reader, even after a crash, finds either the old or the new content.
 
-    A link stays one, and a pipe or device is written to. Raises `DiskError` when the disk is full or the folder cannot
-    be written; no temporary file is left then.
+    A symbolic link is followed, and a pipe or device is written to directly. Raises `DiskError` if the disk is full or
+    the
+    folder is not writable, and leaves no temporary file in that case.
     """
     with told_plainly(Path(path)):
         if os.path.exists(path) and not os.path.isfile(path):
@@ -86,7 +87,7 @@ def atomic_write(path: str | Path, content: bytes) -> None:
                 file.write(content)
                 file.flush()
                 os.fsync(file.fileno())
-            os.replace(temporary, final)  # after the sync: after a crash a name must not stand for half a file
+            os.replace(temporary, final)  # only after the sync, or a crash could leave a partial file
         except BaseException:
             temporary.unlink(missing_ok=True)
             raise
@@ -95,15 +96,16 @@ def atomic_write(path: str | Path, content: bytes) -> None:
 
 @contextmanager
 def atomic_folder(path: str | Path) -> Iterator[Path]:
-    """Yield a fresh temporary folder; on a clean exit every file in it is synced and the folder gets its final name.
+    """Yield a new temporary folder. If the block succeeds, sync its files and rename it to `path`.
 
-    The rename is the commit: before it there is nothing under `path`, after it everything. `path` must not exist.
-    Raises `DiskError` when the disk is full or the parent cannot be written; the temporary folder is removed then.
+    `path` must be missing or empty, and it gets all files at once. Raises `DiskError` if the disk is full or the parent
+    is
+    not writable, and removes the temporary folder in that case.
     """
     final = Path(path)
     temporary = final.with_name(f".{final.name}.{os.getpid()}{TEMPORARY}")
     with told_plainly(final):
-        shutil.rmtree(temporary, ignore_errors=True)  # a killed process of this number may have left one
+        shutil.rmtree(temporary, ignore_errors=True)  # left by a killed process with the same ID
         temporary.mkdir(parents=True)
         try:
             yield temporary
@@ -124,7 +126,7 @@ def _sync_file(path: Path) -> None:
 
 
 def remove_temporaries(folder: str | Path) -> list[Path]:
-    """Remove what a killed process left under temporary names in a folder that nobody else is writing."""
+    """Remove the temporary files that a killed process left in a folder. No other process may be writing there."""
     found = list(Path(folder).glob(f".*{TEMPORARY}"))
     for item in found:
         if item.is_dir() and not item.is_symlink():

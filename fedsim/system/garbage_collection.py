@@ -1,7 +1,7 @@
-"""Python's collector in processes that are ours alone; a program that imports fedsim keeps its own settings.
+"""Tune Python's garbage collector in fedsim's own processes. A program that imports fedsim keeps its settings.
 
-torch and the other libraries are some 400,000 objects that live as long as the process. To search them for cycles
-again and again takes a quarter of a start, and to take them apart at the end as long once more.
+PyTorch and the other libraries create about 400,000 objects that live as long as the process. Searching them for
+reference cycles takes a quarter of the start-up time, and freeing them at exit takes as long again.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from contextlib import contextmanager
 from fedsim.system.portable import writes_files
 
 YOUNG = 10_000
-"""New objects between two collections; Python's own number is 700, and 2,000 from 3.13 on."""
+"""The number of new objects between two collections. Python's default is 700, or 2,000 from version 3.13."""
 
 
 def collect_seldom() -> None:
-    """Have cycles looked for less often; what is in none is freed at once, as ever."""
+    """Search for reference cycles less often. Objects outside cycles are still freed immediately."""
     gc.set_threshold(YOUNG)
 
 
 @contextmanager
 def lasting() -> Iterator[None]:
-    """Load what lives as long as the process: it is searched for cycles neither meanwhile nor later.
+    """Exclude all objects that exist at the end of this block from garbage collection, during the block and later.
 
-    A forked child then does not touch, and so copy, its pages either.
+    Use it around imports. A forked child then does not write to the pages of these objects, so they stay shared.
     """
     collecting = gc.isenabled()
     gc.disable()
@@ -38,23 +38,24 @@ def lasting() -> Iterator[None]:
 
 
 class Litter:
-    """Bytes that were let go of in cycles. The collector counts objects, and leaves a few large arrays for long."""
+    """Counts the bytes released in reference cycles. The collector counts only objects, not their sizes."""
 
     def __init__(self) -> None:
         self.nbytes = 0
 
     def clear_above(self, most: int) -> None:
-        """Collect, where there is more than `most`; that takes a tenth of a second."""
+        """Run a collection if more than `most` bytes were released. A collection takes about 0.1 s."""
         if self.nbytes > most:
             gc.collect()
             self.nbytes = 0
 
 
 def leave_to_the_system() -> None:
-    """Spare a process that is about to end its last collections.
+    """Skip the final garbage collections of a process that is about to exit.
 
-    Not where a file is still open for writing: a user's code may count on these to flush it. Otherwise what is
-    still in a cycle gets no `__del__`, which Python does not promise either; `atexit` and `weakref.finalize` run.
+    They are not skipped while a file is open for writing, because user code may rely on them to flush it. Objects in
+    cycles
+    get no `__del__` call, which Python does not guarantee anyway. `atexit` and `weakref.finalize` still run.
     """
     if not writes_files():
         gc.freeze()

@@ -1,4 +1,4 @@
-"""How pictures look, wherever they are drawn: the colours of ink, and what matplotlib is told."""
+"""The colors and matplotlib settings that all figures share."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ STYLE: dict[Any, Any] = {
 
 
 def plain_ticks(axis: Any) -> None:
-    """Label a logarithmic axis with plain numbers: its own labels are TeX, which `STYLE` leaves as it is written."""
+    """Label a logarithmic axis with plain numbers. Its default labels are TeX, which `STYLE` does not render."""
 
     def between(value: float, _: int) -> str:
         low, high = axis.get_view_interval()
-        return f"{value:g}" if high < 10 * low and f"{value:e}"[0] in "25" else ""  # where no power of ten may be seen
+        return f"{value:g}" if high < 10 * low and f"{value:e}"[0] in "25" else ""  # for an axis narrower than a decade
 
     axis.set_major_formatter(lambda value, _: f"{value:g}")
     axis.set_minor_formatter(between)

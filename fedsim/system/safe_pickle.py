@@ -1,4 +1,4 @@
-"""Pickles of others, of which nothing is believed but lists, mappings, text, numbers and arrays of them."""
+"""Load untrusted pickles that contain only lists, dicts, strings, numbers and NumPy arrays."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ _RECONSTRUCT, _SCALAR = np.empty(0, np.uint8).__reduce__()[0], np.float64(0).__r
 
 
 def _latin1(text: str, encoding: str) -> bytes:
-    """Stand in for `_codecs.encode`, as which Python 3 writes bytes for Python 2."""
+    """Replace `_codecs.encode`, which Python 3 uses to store bytes in pickles for Python 2."""
     if encoding != "latin1":
-        raise pickle.UnpicklingError(f"it encodes text as {encoding}")
+        raise pickle.UnpicklingError(f"the pickle uses the encoding {encoding}; only latin1 is allowed")
     return text.encode("latin1")
 
 
@@ -28,18 +28,18 @@ _ALLOWED = {
 
 
 class _Unpickler(pickle.Unpickler):
-    """Knows arrays and nothing else: a pickle that names any other class or function is refused before it is called."""
+    """Rejects every class and function that is not needed to rebuild an array, before it can be called."""
 
     def find_class(self, module: str, name: str) -> Any:
-        """Return what arrays are made of."""
+        """Return an allowed class or function, or raise UnpicklingError."""
         found = _ALLOWED.get((module, name))
         if found is None:
-            raise pickle.UnpicklingError(f"it asks for {module}.{name}, which no array needs")
+            raise pickle.UnpicklingError(f"the pickle refers to {module}.{name}; only arrays are allowed")
         return found
 
 
 def unpickled(content: bytes) -> Any:
-    """Return what a pickle holds; text of Python 2 as bytes. Raises any Exception for one that is damaged or refused.
+    """Return the content of a pickle, with Python 2 strings as bytes. A bad pickle can raise any exception.
 
     >>> unpickled(pickle.dumps({"a": [1, 2.5]}))
     {'a': [1, 2.5]}
@@ -48,5 +48,5 @@ def unpickled(content: bytes) -> Any:
 
 
 def word(key: object) -> str:
-    """Return a key as text; Python 2's are bytes."""
+    """Return a dict key as a string. Keys written by Python 2 are loaded as bytes."""
     return key.decode("latin1") if isinstance(key, bytes) else str(key)

@@ -1,4 +1,4 @@
-"""Ctrl-C, SIGTERM and a terminal that hangs up: stop at once, but never in the middle of a write."""
+"""Handle Ctrl-C, SIGTERM and SIGHUP: stop as soon as possible, but never in the middle of a write."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from types import FrameType
 from typing import Any
 
 EXIT_CODES = {signal.SIGINT: 130, signal.SIGTERM: 143, signal.SIGHUP: 143}
-"""What ends a run in order, and its exit code; a terminal that closes (SIGHUP) ends it as SIGTERM does."""
+"""The signals that stop a run cleanly, and their exit codes. A closed terminal (SIGHUP) is treated like SIGTERM."""
 
 
 class Stopped(KeyboardInterrupt):
     """The user or the system asked this process to stop.
 
-    A `KeyboardInterrupt`, because libraries let that pass from inside their own calls, and nothing else.
+    It derives from `KeyboardInterrupt`, because that is the only exception that libraries reliably let through.
     """
 
     def __init__(self, signum: int) -> None:
@@ -30,11 +30,13 @@ class Stopped(KeyboardInterrupt):
 
 
 class Signals:
-    """Turns the first signal into `Stopped`, held back while `shielded`; the second one ends the process at once.
+    """Raises `Stopped` on the first signal, deferred inside `shielded`. A second signal ends the process at once.
 
-    Handlers belong to the process, so that there is one of these in it: `listener()`. Where the process is `led` by
-    another one, which kills it when it takes too long, the second signal changes nothing: a scheduler that ends a whole
-    group of processes reaches it once by itself and once through its leader.
+    Signal handlers are global, so each process has one instance, returned by `listener()`.
+
+    Set `led` in a child process whose parent kills it if it takes too long. It then ignores the second signal, because
+    a
+    scheduler that stops a process group reaches the child twice: directly and through its parent.
     """
 
     def __init__(self) -> None:
@@ -50,14 +52,14 @@ class Signals:
         if self._received is not None:
             if self.led:
                 return
-            os._exit(EXIT_CODES.get(signal.Signals(signum), 130))  # no cleaning up: that may be what hangs
+            os._exit(EXIT_CODES.get(signal.Signals(signum), 130))  # no cleanup, because it may be what hangs
         self._received = signum
         self._held_back = self._depth > 0
         if not self._held_back:
             raise Stopped(signum)
 
     def _dropped(self, found: sys.UnraisableHookArgs) -> None:
-        """Hold back a signal that came inside a finaliser, out of which Python lets nothing be raised."""
+        """Defer a signal that arrived inside a finalizer, where Python discards exceptions."""
         if isinstance(found.exc_value, Stopped):
             self._held_back = True
         else:
@@ -65,9 +67,9 @@ class Signals:
 
     @contextmanager
     def caught(self) -> Iterator[None]:
-        """Listen to SIGINT, SIGTERM and SIGHUP inside this block (in the main thread; elsewhere nothing changes).
+        """Handle SIGINT, SIGTERM and SIGHUP inside this block. Has no effect outside the main thread.
 
-        Blocks may be nested; the outermost one installs the handlers and puts back what was there before.
+        Blocks may be nested. The outermost one installs the handlers and restores the previous ones.
         """
         outermost = not self._before and threading.current_thread() is threading.main_thread()
         if outermost:
@@ -79,7 +81,7 @@ class Signals:
             yield
         except Stopped:
             raise
-        except KeyboardInterrupt:  # what a library made of it
+        except KeyboardInterrupt:  # a library replaced `Stopped` with its base class
             raise Stopped(self._received or signal.SIGINT) from None
         finally:
             if outermost:
@@ -88,14 +90,14 @@ class Signals:
                 self._before, sys.unraisablehook = {}, self._hook
 
     def listen_again(self) -> None:
-        """Take the signals back from a library that has put its own handlers in place of these."""
+        """Reinstall the handlers after a library has replaced them."""
         if threading.current_thread() is threading.main_thread():
             for number in self._before:
                 signal.signal(number, self._handle)
 
     @contextmanager
     def shielded(self) -> Iterator[None]:
-        """Hold a signal back until this block is left; in the main thread, as no other is ever interrupted."""
+        """Defer signals until this block ends. Has no effect outside the main thread, which alone receives signals."""
         if threading.get_ident() != self._thread:
             yield
             return
@@ -108,18 +110,18 @@ class Signals:
                 self.let_through()
 
     def let_through(self) -> None:
-        """Raise what is held back; inside a shielded block, where that can be left in order after all."""
+        """Raise a deferred signal now. Call this inside a shielded block at a point where stopping is safe."""
         if self._held_back and self._received is not None:
             self._held_back = False
             raise Stopped(self._received)
 
 
 def _under_nohup() -> bool:
-    """Whether who started this process wants it to outlive the terminal."""
+    """Return whether SIGHUP is ignored, as under `nohup`."""
     return signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
 
 
 @cache
 def listener() -> Signals:
-    """Return the one listener of this process."""
+    """Return this process's `Signals` instance."""
     return Signals()

@@ -1,4 +1,4 @@
-"""The rim of the console: text that strangers named cannot steer a terminal."""
+"""Escape control characters in console output, so that names from input files cannot control the terminal."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from typing import Any, TextIO
 
 _STEERING = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2066-\u2069]")
-"""Control characters but for tab and end of line, and marks that turn the direction of writing."""
+"""Control characters except tab and newline, and the marks that change the direction of text."""
 
 
 def visible(text: str) -> str:
-    r"""Return text with every character that steers a terminal written out.
+    r"""Return text with every terminal control character replaced by its escape sequence.
 
     >>> print(visible("\x1b[2Jgone"))
     \x1b[2Jgone
@@ -22,30 +22,32 @@ def visible(text: str) -> str:
 
 
 class Rim:
-    """Stands before standard output or error and writes out what would steer the terminal.
+    """Wraps standard output or standard error and escapes control characters.
 
     Attributes
     ----------
-    rich_proxied_file : where rich writes instead; it makes escapes of its own and is given names made visible.
+    rich_proxied_file : the wrapped stream. rich writes to it directly, because it emits escape sequences of its own.
+        Text
+        for rich must be passed through `visible` first.
     """
 
     def __init__(self, stream: TextIO) -> None:
         self.rich_proxied_file = stream
 
     def __getattr__(self, name: str) -> Any:
-        if name == "buffer":  # where click writes past this rim, when a terminal's encoding is not to its liking
+        if name == "buffer":  # click would bypass this wrapper through it for some encodings
             raise AttributeError(name)
         return getattr(self.rich_proxied_file, name)
 
     def write(self, text: str) -> int:
-        """Write text, made visible."""
+        """Write text with its control characters escaped."""
         self.rich_proxied_file.write(visible(text))
         return len(text)
 
 
 @contextmanager
 def as_written() -> Iterator[None]:
-    """Let a program of the user's own write past the rim: it may colour what it says."""
+    """Turn off escaping inside this block, so that a user's program can print in color."""
     out, err = (stream.rich_proxied_file if isinstance(stream, Rim) else stream for stream in (sys.stdout, sys.stderr))
     with redirect_stdout(out), redirect_stderr(err):
         yield

@@ -1,4 +1,4 @@
-"""Which software a run used: what its bits may depend on."""
+"""The versions of the software that can change a run's results."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from functools import cache
 from importlib import metadata
 
 PACKAGES = {"fedsim": "fedsim-lab", "flwr": "flwr", "ray": "ray", "torch": "torch", "numpy": "numpy"}
-"""The packages that can change a result, each with the name that it is installed under."""
+"""The packages that can change a result, each with its distribution name."""
 
 
 @cache

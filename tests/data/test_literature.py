@@ -252,7 +252,7 @@ class Evil:
     [
         (
             pickle.dumps({b"data": Evil()}, protocol=2),
-            r"it asks for (io|__builtin__|builtins)\.open, which no array needs",
+            r"(io|__builtin__|builtins)\.open",
         ),
         (pickle.dumps([1]), "expected `data`, bytes of shape"),
         (pickle.dumps({b"data": np.zeros((2, 3072), np.uint8), b"labels": [1]}), "expected `labels`, a list of 2"),

@@ -57,7 +57,7 @@ def test_such_a_trace_can_be_fitted(tmp_path: Path) -> None:
     [
         (b"\x80\x04broken", "cannot be read as a device file of FedScale"),
         (pickle.dumps([1]), "expected a mapping with a mapping for each device"),
-        (pickle.dumps(Path("a")), "it asks for pathlib"),
+        (pickle.dumps(Path("a")), "pathlib"),
         ({7: {"active": [1], "finish_time": 4}}, "entry '7' has no numbers `active`, `inactive` and `finish_time`"),
         ({7: {"active": [3], "inactive": [1], "finish_time": 4}}, "must have an `inactive` that is no earlier"),
         ({7: {"active": [], "inactive": [], "finish_time": 4}}, "no device is ever there"),

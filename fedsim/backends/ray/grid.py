@@ -20,7 +20,7 @@ from fedsim.core.errors import ClusterLostError, HostLostError
 
 
 class _HostActor(HostActor):
-    """A host inside a Ray actor: puts each message together from what came apart, and takes the replies apart."""
+    """A host inside a Ray actor. It reassembles incoming messages and detaches the large records of its replies."""
 
     def handle_all(
         self, calls: Sequence[Call], num_large: int, *given: Any
@@ -40,12 +40,12 @@ class _HostActor(HostActor):
         return replies, seconds, [ray.put(offers)] if offers else [], posted
 
     def alone(self, call: Call, client: int, *given: Any) -> None:
-        """Train one client of a task by itself, to find out whether it brings its host down."""
+        """Train one client of a task on its own, to find out whether that client crashes its host."""
         self.host.alone(*transport.unpack(call, given, self.reader), client)
 
 
 class RayGrid(HostedGrid):
-    """Nodes on Ray actors; see `HostedGrid`. A host takes CPUs, GPUs and what its class says of its machine."""
+    """Runs nodes on Ray actors; see `HostedGrid`. Each host reserves CPUs, GPUs and its class's custom resources."""
 
     kind = "ray"
     actor_type: ClassVar[type[HostActor]] = _HostActor
@@ -78,7 +78,7 @@ class RayGrid(HostedGrid):
         )
 
     def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, RecordDict]]]]) -> Iterable[NodeJob]:
-        """Take the large records out of the messages; they go through shared memory to the hosts beside the driver."""
+        """Detach the large records from the messages, and put them in shared memory for hosts on this machine."""
         large: dict[int, Large] = {}
         jobs = [transport.pack(host, round, contents, large) for host, (round, contents) in shares.items()]
         if large and self.hosts.beside:
@@ -109,11 +109,11 @@ class RayGrid(HostedGrid):
         return [large.to(job.host in self.hosts.beside) for large in job.large]
 
     def whole(self, job: NodeJob, answer: Any) -> Any:
-        """Put replies together with what their host posted.
+        """Reattach the large records that a host left in shared memory to its replies.
 
         Raises
         ------
-        LostError : the host ended after it had replied, and its memory with it.
+        LostError : the host died after it replied, and its shared memory is gone.
         """
         replies, taken, published, posted = answer
         try:

@@ -1,10 +1,13 @@
-"""Ends what a local Ray session leaves behind, whatever became of the process that started it.
+"""Clean up the processes and files of a local Ray session, even if the driver was killed.
 
-It runs beside the session as a process of its own, with the session's folder as its argument, and acts when its
-standard input closes: when the driver lets go of it, and just as well when the driver is killed. What belongs to the
-session carries the folder's name in its environment. Ray's Python processes write their titles over the place where the
-system shows it, wholly or in part; those are known by their logs, which they hold open in that folder. It is run by its
-path, so it imports the standard library only, and psutil where there is no /proc.
+The reaper is a separate process with the session's folder as its argument. It acts when its standard input closes,
+which
+happens when the driver finishes or dies.
+
+A session's processes have the folder's name in their environment. Ray's Python workers overwrite that memory with their
+process title, so they are recognized by the log files that they hold open in the folder.
+
+This file is run by path. It imports only the standard library, and psutil on systems without /proc.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 MARK = "FEDSIM_SESSION"
-"""Environment variable that every process of a local Ray session inherits: the session's folder."""
+"""The environment variable that holds the session's folder. Every process of a local Ray session inherits it."""
 PATIENCE_S = 10.0
 PROC = Path("/proc")
 
@@ -31,12 +34,12 @@ def processes(folder: str) -> Iterator[int]:
         try:
             if int(place.name) != os.getpid() and _belongs(place, folder):
                 yield int(place.name)
-        except OSError:  # it ended while we looked, or is somebody else's
+        except OSError:  # the process has just ended, or belongs to another user
             continue
 
 
 def _elsewhere(folder: str) -> Iterator[int]:
-    """Yield the same as psutil knows them, on systems without /proc."""
+    """Yield the Ray processes of the session by using psutil, on systems without /proc."""
     import psutil
 
     for one in psutil.process_iter():
@@ -52,7 +55,7 @@ def _elsewhere(folder: str) -> Iterator[int]:
 def _belongs(process: Path, folder: str) -> bool:
     command = (process / "cmdline").read_bytes()
     marked = f"{MARK}={folder}".encode() in (process / "environ").read_bytes().split(b"\0")
-    if Path(__file__).name.encode() in command:  # whatever the path to it holds
+    if Path(__file__).name.encode() in command:  # the reaper itself, whose path contains "ray"
         return False
     return b"ray" in command and (marked or (command.startswith(b"ray::") and _holds_a_file_in(folder, process)))
 
@@ -62,9 +65,9 @@ def _holds_a_file_in(folder: str, process: Path) -> bool:
 
 
 def clear(folder: str) -> None:
-    """Kill what is left of a session, then remove its folder."""
+    """Kill the remaining processes of a session, then remove its folder."""
     deadline = time.monotonic() + PATIENCE_S
-    while time.monotonic() < deadline:  # until none is found: one that is killed may just have started another
+    while time.monotonic() < deadline:  # repeated, because a process may start another before it is killed
         found = list(processes(folder))
         for process in found:
             try:

@@ -1,8 +1,8 @@
-"""What goes to a host and what comes back: one call and one reply a round, what is large apart from the messages.
+"""Transport messages between the driver and the Ray hosts, with one call and one reply per round.
 
-Small records travel inside the call. A large one goes through the driver's shared memory to the hosts beside it, and
-through Ray's object store, once for all hosts of a machine, to the others; a host beside the driver leaves the large
-records of its replies in shared memory of its own.
+Small records are sent inside the call. A large record goes through the driver's shared memory to hosts on the same
+machine. It goes through Ray's object store to other hosts, once per machine. A host on the driver's machine puts the
+large records of its replies in its own shared memory.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from fedsim.backends.hosted_grid import NodeJob
 from fedsim.backends.shared_memory import Posted, Reader, SharedMemory
 
 INLINE_BYTES = 100_000
-"""Records up to this size travel inside the call."""
+"""Records up to this size are sent inside the call."""
 
 Call = tuple[int, RecordDict, dict[str, int]]
-"""A node, its message without the large records, and where those are among the call's arguments."""
+"""A node, its message without the large records, and the positions of those records among the call's arguments."""
 PostedRecord = dict[str, Posted]
 
 
 class Large:
-    """A record that travels apart from the messages, once for all that hold it."""
+    """A large record that is sent separately, once for all messages that contain it."""
 
     def __init__(self, record: ArrayRecord) -> None:
         self.record = record
@@ -36,7 +36,7 @@ class Large:
         self._reference: Any = None
 
     def to(self, beside: bool) -> Any:
-        """Return what a host is given of it."""
+        """Return the argument for a host: a place in shared memory if it is `beside` the driver, else a reference."""
         if beside and self.posted:
             return self.posted
         if self._reference is None:
@@ -46,13 +46,13 @@ class Large:
 
 @dataclass(kw_only=True)
 class RayJob(NodeJob):
-    """What one host was asked in one round, and the large records apart from its calls."""
+    """One host's calls in one round, and the large records detached from them."""
 
     large: list[Large]
 
 
 def pack(host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], known: dict[int, Large]) -> RayJob:
-    """Make one call of a host's messages; `known` are the large records of the round, by identity."""
+    """Combine a host's messages into one job. `known` collects the round's large records by `id`."""
     keys = sorted(share, key=lambda key: share[key][0])
     calls: list[tuple[Any, ...]] = []
     large: list[Large] = []
@@ -64,7 +64,7 @@ def pack(host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], kno
             if not _is_large(record):
                 light[name] = record
                 continue
-            if id(record) not in places:  # by identity: a record that many messages share travels once
+            if id(record) not in places:  # a record that several messages share is sent once
                 places[id(record)] = len(large)
                 large.append(known.setdefault(id(record), Large(record)))
             apart[name] = places[id(record)]
@@ -73,7 +73,7 @@ def pack(host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], kno
 
 
 def unpack(call: Call, given: Sequence[ArrayRecord | PostedRecord], reader: Reader) -> tuple[int, RecordDict]:
-    """Return a call's node and whole message."""
+    """Return a call's node and its message with the large records reattached."""
     node, content, apart = call
     for name, place in apart.items():
         content[name] = _open(given[place], reader)
@@ -88,7 +88,7 @@ def post(shared: SharedMemory, large: Iterable[Large]) -> None:
 
 
 def detach(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[str, PostedRecord]]:
-    """Move the large records of replies to the host's shared memory; return where they are, reply by reply."""
+    """Move the large records of replies to the host's shared memory, and return their places for each reply."""
     names = [[name for name, record in content.items() if _is_large(record)] for content in contents]
     taken = [content.pop(name) for content, mine in zip(contents, names, strict=True) for name in mine]
     posted = iter(_write(shared, taken) if taken else [])
@@ -96,7 +96,7 @@ def detach(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[st
 
 
 def attach(contents: Sequence[RecordDict], posted: Sequence[Mapping[str, PostedRecord]], reader: Reader) -> None:
-    """Give replies back what `detach` took; it holds until the host is called again."""
+    """Reattach the records that `detach` removed. They stay valid until the host is called again."""
     for content, mine in zip(contents, posted, strict=True):
         for name, record in mine.items():
             content[name] = _open(record, reader)
