@@ -1,4 +1,4 @@
-"""Draw the README's figure: who comes, what it costs, and what remembering buys.
+"""Draw the README's figure: client availability, test accuracy and the variance of the update.
 
     python benchmarks/figure.py [docs/figures/coming-and-going.png]
 
@@ -34,7 +34,7 @@ FEDAVG = {"name": "fedavg"}
 UNBIASED = {"name": "fedavg", "normalise": "inverse_probability"}
 FEDSTALE = {"name": "fedstale", "beta": 0.5}
 CURVES = (
-    ("FedAvg, mean of who came", FEDAVG, GREY),
+    ("FedAvg, mean of participants", FEDAVG, GREY),
     ("FedAvg, weighted by 1/p", UNBIASED, ORANGE),
     ("FedStale", FEDSTALE, BLUE),
 )
@@ -60,7 +60,7 @@ def variances(folder: Path) -> pd.DataFrame:
 
 
 def draw_presence(axes: Axes) -> None:
-    """Who is there, round by round; the most frequent clients on top."""
+    """Draw the participants of each round, with the most frequent clients on top."""
     experiment = build(read(SCENARIO, {}))
     there = np.zeros((experiment.population.num_clients, SHOWN_ROUNDS), bool)
     for round in range(1, SHOWN_ROUNDS + 1):
@@ -69,25 +69,25 @@ def draw_presence(axes: Axes) -> None:
     order = np.argsort(-experiment.population.probabilities, kind="stable")
     axes.imshow(there[order], aspect="auto", interpolation="none", cmap=ListedColormap(["#f4f6f8", BLUE]),
                 extent=(0.5, SHOWN_ROUNDS + 0.5, 100.5, 0.5))  # fmt: skip
-    axes.set(xlabel="round", ylabel="clients, by how often they can come", yticks=[])
-    axes.set_title("Who comes")
+    axes.set(xlabel="round", ylabel="clients, sorted by availability", yticks=[])
+    axes.set_title("Client participation")
 
 
 def draw_accuracy(axes: Axes, folder: Path) -> None:
-    """Test accuracy of three strategies over the same absences."""
+    """Draw the test accuracy of three strategies with the same participants."""
     for label, strategy, color in CURVES:
         found = accuracy(folder, strategy)
         axes.fill_between(found.index, found.min(axis=1), found.max(axis=1), color=color, alpha=0.15, linewidth=0)
         axes.plot(found.index, found.mean(axis=1), color=color, linewidth=2, label=label)
     ceiling = fedsim.run(CENTRALISED, out=folder / "ceiling").final["test_accuracy"]
-    axes.axhline(ceiling, color=INK, linewidth=1, linestyle=(0, (4, 3)), label="all data in one place")
+    axes.axhline(ceiling, color=INK, linewidth=1, linestyle=(0, (4, 3)), label="centralized training")
     axes.set(xlabel="round", ylabel="test accuracy", ylim=(0.6, 1.0), xlim=(0, found.index[-1]))
     axes.legend(loc="lower right", frameon=False, fontsize=9)
-    axes.set_title("What is learnt: mean and range of 5 seeds")
+    axes.set_title("Accuracy: mean and range of 5 seeds")
 
 
 def draw_variance(axes: Axes, folder: Path) -> None:
-    """Variance of the server's update, measured at the same models and memories."""
+    """Draw the variance of each strategy's update, for the same models and stored updates."""
     found = variances(folder)
     for tag, label, color in VARIANCES:
         axes.plot(found.index, found[tag], color=color, linewidth=2, label=label)
@@ -95,11 +95,11 @@ def draw_variance(axes: Axes, folder: Path) -> None:
     axes.set(xlabel="round", ylabel="variance of the update", yscale="log", xlim=(0, found.index[-1]))
     axes.minorticks_off()
     axes.legend(loc="upper right", frameon=False, fontsize=9)
-    axes.set_title(f"Chance in an update: {ratio:.0f} times less")
+    axes.set_title(f"Update variance: {ratio:.0f} times lower with FedStale")
 
 
 def main(path: str) -> None:
-    """Run what is shown and draw it."""
+    """Run the experiments and save the figure."""
     plt.rcParams |= {
         "font.family": "DejaVu Sans", "font.size": 10, "axes.titlesize": 11, "axes.titleweight": "bold",
         "axes.titlelocation": "left", "axes.spines.top": False, "axes.spines.right": False, "text.color": INK,
