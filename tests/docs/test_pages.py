@@ -53,7 +53,6 @@ def test_the_paper_reproductions_page_is_current() -> None:
     assert papers.page() == papers.PAGE.read_text()
 
 
-@pytest.mark.slow
 def test_the_architecture_diagram_is_current() -> None:
     spec = spec_from_file_location("architecture", ROOT / "docs" / "architecture.py")
     assert spec is not None
@@ -83,6 +82,8 @@ def test_the_tutorial_strategy_also_works_as_a_built_in(strategy_folder: Path) -
     code, (text,) = blocks(page, "python")[0], blocks(page, "yaml")
     (strategy_folder / "fading.py").write_text(code)
     assert "fading" in strategies.catalogue()
+    # The tests of built-in strategies require that the defaults reduce to FedAvg under full participation.
+    assert vars(strategies.catalogue()["fading"]())["fade"] == 0
     scenario, out = yaml.safe_load(text.replace("./fading.py:Fading", "fading")), strategy_folder / "runs"
     run = fedsim.run(scenario, out=out / "fading")
     unfaded = fedsim.run(scenario, out=out / "unfaded", strategy__fade=0)
