@@ -1,4 +1,4 @@
-"""Floor 1: who is there, round by round. A seeded process of the world, the same for every strategy of a comparison."""
+"""Client availability and sampling. The process is seeded, so all strategies of a comparison see the same clients."""
 
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import laws

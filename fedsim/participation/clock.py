@@ -1,7 +1,7 @@
-"""The virtual clock: what a round would have taken, and whose reply would have come in time.
+"""The virtual clock: how long a round would take, and which clients would miss the deadline (stragglers).
 
-Nothing waits here. A client's completion time is bytes_down / down + steps / steps_per_s + bytes_up / up, times
-exp(jitter z) with a fresh standard normal z for each round and client.
+No real time passes. A client's completion time is bytes_down / down + steps / steps_per_s + bytes_up / up, multiplied
+by exp(jitter z), where z is a new standard normal draw for each round and client.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from fedsim.core.rng import Mask, digest, uniforms
 
 @dataclass(frozen=True, eq=False)
 class Arrivals:
-    """What became of a round's invitations; ids ascending, every invited client in exactly one of the three.
+    """The outcome for the clients selected in a round. Each client is in exactly one array; ids are ascending.
 
     Attributes
     ----------
-    kept : the clients whose reply counts.
-    late : those that missed the deadline.
-    surplus : those that were in time, but after enough others.
-    seconds : virtual time until the round could close; 0 when nobody was invited.
+    kept : the clients whose replies count.
+    late : the clients that missed the deadline.
+    surplus : the clients that met the deadline, but replied after the server had enough replies.
+    seconds : the virtual duration of the round; 0 if no client was selected.
     """
 
     kept: Ids
@@ -35,9 +35,9 @@ class Arrivals:
 
 @dataclass(frozen=True, eq=False)
 class Clock:
-    """The virtual clock of a population of devices; all speeds (N,). A pure function of (seed, round).
+    """The virtual clock of a population of devices. Speeds have shape (N,); results depend only on (seed, round).
 
-    `size` is how many replies a round wants, where a process invites by number.
+    `size` is the number of replies that a round needs, if the process selects a fixed number of clients.
     """
 
     seed: int
@@ -51,7 +51,7 @@ class Clock:
 
     @property
     def selects(self) -> bool:
-        """Whether somebody invited may be left out: then the process's own p_i are not those of the run."""
+        """Whether a selected client can be dropped. If so, the process's p_i are not the run's actual probabilities."""
         return self.deadline_s is not None or self.invite > 1
 
     def completion_s(
@@ -62,7 +62,7 @@ class Clock:
         bytes_down: npt.ArrayLike,
         bytes_up: npt.ArrayLike,
     ) -> Vector:
-        """Return how long each client takes from invitation to reply (|clients|,); the work is per client or common."""
+        """Return each client's seconds from selection to reply. Steps and bytes are per client, or one number."""
         seconds = (
             np.asarray(bytes_down, dtype=np.float64) / self.down_bytes_per_s[clients]
             + np.asarray(steps, dtype=np.float64) / self.steps_per_s[clients]
@@ -73,7 +73,7 @@ class Clock:
         return np.asarray(seconds, dtype=np.float64)
 
     def wanted(self, num_invited: int) -> int:
-        """Return how many replies close a round: `size`, else floor(invited / invite), at least one.
+        """Return how many replies end a round: `size`, or else floor(invited / invite), and at least one.
 
         >>> Clock(1, *[np.ones(20)] * 3, invite=1.3).wanted(13)
         10
@@ -82,7 +82,7 @@ class Clock:
         """
         if self.size is not None:
             return min(num_invited, self.size)
-        # rounded before it is cut off, for 33 / 1.1 is 29.999...
+        # Round before truncating, because 33 / 1.1 is 29.999...
         return min(num_invited, max(1, int(round(num_invited / self.invite, 9))))
 
     def realise(
@@ -94,9 +94,10 @@ class Clock:
         bytes_up: npt.ArrayLike,
         silent: Mask | None = None,
     ) -> Arrivals:
-        """Return whose replies count. Ties in time go to the smaller id; a reply at the deadline is in time.
+        """Decide whose replies count. Ties go to the smaller id, and a reply exactly at the deadline counts.
 
-        From the `silent` (|invited|,) none arrives. They stand among those kept, where what strikes them is counted.
+        `silent` masks the invited clients whose reply never arrives. They are returned in `kept`, so that the engine
+        counts their faults.
         """
         needed = self.completion_s(round, invited, steps, bytes_down, bytes_up)
         in_time = needed <= (np.inf if self.deadline_s is None else self.deadline_s)
@@ -106,7 +107,7 @@ class Clock:
         first = order[: self.wanted(len(invited))]
         kept = gone.copy()
         kept[first] = True
-        # the last reply that counts closes the round; where too few came the server has waited until the deadline
+        # The last reply that counts ends the round. With too few replies, the server waits until the deadline.
         if len(first) == self.wanted(len(invited)) or self.deadline_s is None:
             seconds = float(needed[first].max(initial=0.0))
         else:
@@ -115,6 +116,6 @@ class Clock:
 
 
 def _normals(seed: int, round: int, clients: Ids) -> Vector:
-    """Return one standard normal for each client (Box and Muller 1958), the same in every company."""
+    """Return a standard normal draw per client (Box and Muller 1958), independent of the other clients given."""
     radius, angle = (uniforms(digest(seed, "devices.jitter", round), clients, part) for part in (0, 1))
     return np.asarray(np.sqrt(-2.0 * np.log1p(-radius)) * np.cos(2.0 * np.pi * angle), dtype=np.float64)

@@ -1,4 +1,4 @@
-"""What every entry under `participation:` is: a frozen config that turns a world into a process."""
+"""The base class of the section `participation:`: a frozen config that builds a participation process."""
 
 from __future__ import annotations
 
@@ -19,52 +19,74 @@ from fedsim.participation.select import Select
 
 @dataclass(frozen=True, kw_only=True)
 class Participation(ABC):
-    """The options of one kind of process. Concrete classes carry `kind: Literal["..."]`, the word in the scenario."""
+    """The options of a participation process. Each subclass has a field `kind` with its name in the scenario.
+
+    A subclass implements `bare`. `process` then applies `modulate` and `select`.
+    """
 
     kind: str
-    """The word that chooses this kind of process."""
+    """The name of this process."""
 
     modulate: AnyModulation | None = field(default=None, metadata=LATER, repr=False)
-    """How the probabilities of this process change from round to round; null: not at all."""
+    """How the participation probabilities vary from round to round; null keeps them constant."""
     select: Select | None = field(default=None, metadata=LATER, repr=False)
-    """How many of those who are available the server takes; null: all of them."""
+    """How many of the available clients the server samples; null takes all of them."""
 
     def process(self, world: World) -> Process:
-        """Return the process in a world, modulated and selected from; raises ScenarioError when they do not fit."""
+        """Build the process, with modulation and client sampling applied.
+
+        Parameters
+        ----------
+        world : the seed, the number of clients and their labels.
+
+        Returns
+        -------
+        A process whose `cohort(round)` gives the participants of a round.
+
+        Raises
+        ------
+        ScenarioError : the options do not fit these clients.
+
+        Examples
+        --------
+        >>> from fedsim.participation.processes.uniform import Uniform
+        >>> len(Uniform(size=3).process(World(seed=0, num_clients=10)).cohort(1))
+        3
+        """
         for key, message in self.modifier_problems_in(world):
             raise ScenarioError(f"participation.{key}: {message}")
         found = self.bare(world)
         if isinstance(self.modulate, Modulation):
-            found = self.modulate.over(found, world)  # before selection: the server takes from those who are there
+            found = self.modulate.over(found, world)  # first, because the server samples from the available clients
         return self.select.over(found, world) if isinstance(self.select, Select) else found
 
     def bare(self, world: World) -> Process:
-        """Return the process of this kind alone, which is what a kind defines; raises ScenarioError as `process`."""
+        """Build the process without `modulate` and `select`. Raise ScenarioError if the options do not fit."""
         raise NotImplementedError(f"{type(self).__name__} defines no bare(world)")
 
     @property
     def in_turn(self) -> bool:
-        """Whether clients come one after the other, so that hosts have nothing to share in a round."""
+        """Whether clients take part one at a time, so that a round cannot be split over hosts."""
         return False
 
     @property
     def modified(self) -> bool:
-        """Whether it is modulated or selected from."""
+        """Whether `modulate` or `select` is set."""
         return isinstance(self.modulate, Modulation) or isinstance(self.select, Select)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that are wrong whatever the world; keys may be dotted (parts included)."""
+        """Yield (key, message) for options that are invalid for any population. Keys of nested options are dotted."""
         yield from ()
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that do not fit this number of clients, or a file that is not usable.
+        """Yield (key, message) for options that do not fit the number of clients, and for unusable files.
 
-        It looks at `world.num_clients` and `world.folder` only, never at labels.
+        This method may use `world.num_clients` and `world.folder`, but not the labels, because no data is loaded yet.
         """
         yield from ()
 
     def modifier_problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for more clients to select than there are, and for a modulation that needs the p_i."""
+        """Yield (key, message) if `select` exceeds the number of clients, or `modulate` does not fit the p_i."""
         if isinstance(self.select, Select) and self.select.size > world.num_clients:
             text = f"must not exceed the number of clients ({world.num_clients}), got {self.select.size}"
             yield "select.size", text
@@ -72,40 +94,40 @@ class Participation(ABC):
             yield from self._unfit(self.modulate, world)
 
     def misfits(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for everything that does not fit a world: the kind's options and the modifiers."""
+        """Yield (key, message) for every option that does not fit the clients, including `modulate` and `select`."""
         yield from self.problems_in(world)
         yield from self.modifier_problems_in(world)
 
     def _unfit(self, modulation: Modulation, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) where the modulation does not fit the p_i; what a law draws is looked at in a run."""
+        """Yield (key, message) if the modulation does not fit the p_i. Randomly drawn p_i are checked at run time."""
         try:
             found = self.bare(world)
-        except ScenarioError:  # a process that cannot be made has problems of its own
+        except ScenarioError:  # the process's own problems are reported elsewhere
             return
         if found.probabilities is not None and isinstance(getattr(self, "probabilities", None), Law):
             return
         yield from modulation.unfit(found.probabilities)
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return why nobody can be there in any of rounds 1..`rounds`, None when somebody may. `check` has passed."""
+        """Return why no client can take part in rounds 1..`rounds`, or None if some can. Called after `check`."""
         return None
 
     def check(self, world: World) -> None:
-        """Raise one ScenarioError that names everything that is wrong."""
+        """Raise one ScenarioError that lists all invalid options, if there are any."""
         found = [*self.problems(), *self.problems_in(world)]
         if found:
             raise ScenarioError("\n".join(f"participation.{key}: {message}" for key, message in found))
 
 
 def prefixed(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
-    """Yield a part's problems with the keys as seen from the whole."""
+    """Yield the problems of a nested section, with `key` prepended to their keys."""
     return ((f"{key}.{inner}", message) for inner, message in problems)
 
 
 def part_of(world: World, place: int, first: int = 0, size: int | None = None) -> World:
-    """Return the world of one part of a composition: its own draws, and `size` clients counted from `first`.
+    """Return the `World` for one part of a composite process: its own seed, and `size` clients from `first` on.
 
-    The part's seed is a hash of the whole's seed and the part's place, so that no two parts share a draw.
+    The seed is a hash of the parent's seed and the part's position, so that the parts are independent.
     """
     size = world.num_clients if size is None else size
     counts = world.label_counts

@@ -1,8 +1,8 @@
-"""Participation probabilities p_i: a number, a list, or a law that draws one for each client.
+"""Participation probabilities p_i: a number, a list, or a distribution (`law:`) that draws one for each client.
 
-Every law draws from a stream keyed by the seed, clients in order, so that the draws of a run are the same in every
-comparison and one more client changes nobody else's. p_i = 0 is refused everywhere: a client that can never come is
-not part of the objective, and no method can correct for it.
+Distributions draw for the clients in order, from a stream keyed by the seed. All strategies of a comparison therefore
+get the same p_i, and adding a client does not change those of the others. p_i = 0 is rejected, because no method can
+correct for a client that never takes part.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Probability = Annotated[float, Gt(0), Le(1)]
 
 @dataclass(frozen=True, kw_only=True)
 class Law(ABC):
-    """A way to give each client its p_i. Concrete classes carry `law: Literal["..."]`."""
+    """A distribution of the clients' p_i. Each subclass has a field `law` with its name in the scenario."""
 
     @abstractmethod
     def draw(self, world: World) -> Vector:
@@ -38,20 +38,20 @@ class Law(ABC):
 
 @dataclass(frozen=True, kw_only=True)
 class LabelDirichlet(Law):
-    """Clients rich in a lucky class come often: p_i = clip(mean * C * <kappa_i, q>, min, 1).
+    """Participation depends on a client's labels: p_i = clip(mean * C * <kappa_i, q>, min, 1).
 
-    kappa_i (C,) is client i's realised label histogram, summing to 1 (zero for a client without examples), and q one
-    draw of Dirichlet(alpha 1_C). Wang and Ji, "A lightweight method for tackling unknown participation statistics in
-    federated averaging", ICLR 2024, section 6. A small alpha correlates participation with labels strongly.
+    kappa_i (C,) is client i's label histogram, which sums to 1 (or is zero for a client without examples). q is one
+    draw of Dirichlet(alpha 1_C). A small alpha correlates participation strongly with the labels. See Wang and Ji, "A
+    lightweight method for tackling unknown participation statistics in federated averaging", ICLR 2024, section 6.
     """
 
     law: Literal["label_dirichlet"] = "label_dirichlet"
     alpha: Annotated[float, Gt(0)] = 0.1
-    """Concentration of the luck of the classes; small means that few classes have it all."""
+    """The concentration of the class weights q; with a small value, a few classes get most of the weight."""
     mean: Probability = 0.1
-    """The probability that a client with average luck gets."""
+    """The probability of a client whose classes have average weight."""
     min: Probability = 0.02
-    """Nobody comes more seldom than this."""
+    """The lower bound of p_i."""
 
     def draw(self, world: World) -> Vector:
         """Return the probabilities (N,); needs the world's label counts."""
@@ -97,7 +97,7 @@ class Beta(Law):
     b: Annotated[float, Gt(0)] = 5.0
     """Second shape parameter."""
     min: Probability = 0.02
-    """Nobody comes more seldom than this."""
+    """The lower bound of p_i."""
 
     def draw(self, world: World) -> Vector:
         """Return the probabilities (N,)."""
@@ -129,12 +129,12 @@ Probabilities = Probability | Annotated[tuple[Probability, ...], MinLen(1)] | An
 
 
 def laws() -> dict[str, type[Law]]:
-    """Return the probability laws by name."""
+    """Return the distributions of participation probabilities by name."""
     return {"label_dirichlet": LabelDirichlet, "two_level": TwoLevel, "beta": Beta, "uniform": UniformLaw}
 
 
 def probability_problems(probabilities: Probabilities) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for probabilities that are wrong whatever the number of clients."""
+    """Yield (key, message) for probabilities that are invalid for any number of clients."""
     if isinstance(probabilities, Law):
         yield from ((f"probabilities.{key}", message) for key, message in probabilities.problems())
         return

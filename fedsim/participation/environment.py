@@ -1,6 +1,6 @@
-"""Who is there in a round, and whose reply counts: the participation process, and the clients' devices if any.
+"""The participants of each round, from the participation process and the device speeds, and the schedule's hash.
 
-And one number for who was scheduled when: sha256 over the bit-packed rows of rounds 1, 2, ..., R.
+The hash is the sha256 of the bit-packed cohorts of rounds 1, 2, ..., R.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from fedsim.participation.clock import Arrivals, Clock
 
 @dataclass(frozen=True)
 class Attendance:
-    """Who was there in a round: asked to train, and, where time is simulated, how long each took.
+    """The clients scheduled in a round and, if time is simulated, which of them replied in time.
 
-    `model_bytes` : bytes of the parameters, each way.
+    `model_bytes` is the size of the model in each direction.
     """
 
     round: int
@@ -32,21 +32,24 @@ class Attendance:
 
     @property
     def present(self) -> Ids:
-        """The clients whose replies count, ascending; the late ones' work is not even simulated."""
+        """The clients whose replies count, ascending. The training of late clients is not simulated."""
         return self.scheduled if self.arrivals is None else self.arrivals.kept
 
 
 @dataclass
 class Environment:
-    """The world as the server meets it: a pure function of the round.
+    """Availability and timing as the server sees them. Results depend only on the round.
 
     Parameters
     ----------
-    process : who is scheduled. clock : how long each would take, None when time is not simulated.
-    steps : (N,) local steps of each client's round. model_bytes : bytes of the parameters, each way.
-    up_bytes : bytes of what comes up, where a codec makes it another number; a first, whole message counts as the rest.
-    silent : (round, clients) -> from whom no reply arrives, where clients fail.
-    beside : round -> bytes beside model and delta, down and up; None when nothing travels. A codec shortens all alike.
+    process : decides which clients are scheduled.
+    clock : gives each client's duration; None if time is not simulated.
+    steps : (N,) each client's local steps per round.
+    model_bytes : the size of the model in each direction.
+    up_bytes : the size of a compressed update. An uncompressed first message is counted at this size too.
+    silent : (round, clients) -> mask of the clients whose reply never arrives, if faults are injected.
+    beside : round -> extra bytes (down, up) besides model and update, or None if nothing is sent. Compression shrinks
+        the extra upload by the same ratio.
     """
 
     process: Process
@@ -59,7 +62,7 @@ class Environment:
     _last: Attendance | None = field(default=None, init=False, repr=False)
 
     def attend(self, round: int) -> Attendance:
-        """Return who is there in a round; the last answer is kept, for a round is asked for more than once."""
+        """Return the attendance of a round. The last result is cached, because each round is requested repeatedly."""
         if self._last is None or self._last.round != round:
             scheduled, size = self.process.cohort(round), self.model_bytes
             up = size if self.up_bytes is None else self.up_bytes
@@ -94,7 +97,7 @@ def packed_row(cohort: Ids, num_clients: int) -> npt.NDArray[np.uint8]:
 
 
 class ScheduleHash:
-    """The hash of a schedule, fed round by round in order.
+    """The hash of a schedule, updated one round at a time.
 
     >>> process_hash = ScheduleHash(3)
     >>> process_hash.update(np.array([0, 2]))
@@ -116,7 +119,7 @@ class ScheduleHash:
 
 
 def hash_so_far(process: Process, rounds: int) -> ScheduleHash:
-    """Return the hash after rounds 1..`rounds`, ready for more: what a resumed run goes on with."""
+    """Return the hash object after rounds 1..`rounds`, from which a resumed run continues."""
     found = ScheduleHash(process.num_clients)
     for round in range(1, rounds + 1):
         found.update(process.cohort(round))

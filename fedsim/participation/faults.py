@@ -1,6 +1,6 @@
-"""Injected faults: what goes wrong on purpose, by the same keyed generators as everything else.
+"""Injected client faults, drawn from keyed generators like all other randomness.
 
-A fault is not an absence: the client was scheduled, was invited, and failed. The engine injects what is drawn here.
+A fault differs from an absence: the client was selected and then failed. The engine injects the faults drawn here.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ FAULTS: tuple[Fault, ...] = ("crash", "message_loss", "nan")
 class Faults:
     """Probabilities with which a participating client fails in a round, independently over clients and rounds.
 
-    A client has at most one fault a round: a crash comes before a lost message, and that before a NaN. So a message
-    is lost with probability (1 - crash) * message_loss, and so on.
+    A client has at most one fault per round. A crash takes precedence over a lost message, and a lost message over a
+    NaN. A message is therefore lost with probability (1 - crash) * message_loss, and so on.
     """
 
     crash: Annotated[float, Ge(0), Le(1)] = 0.0
@@ -35,23 +35,23 @@ class Faults:
 
     @property
     def replying(self) -> float:
-        """The probability that nothing strikes a client that takes part."""
+        """The probability that a participating client has no fault."""
         return (1 - self.crash) * (1 - self.message_loss) * (1 - self.nan)
 
     def silent(self, seed: int, round: int, clients: Ids) -> Mask:
-        """Return from which of the clients no reply arrives (|clients|,)."""
+        """Return the mask of the clients whose reply never arrives."""
         struck = self.events(seed, round, clients)
         return struck["crash"] | struck["message_loss"]
 
     def spared(self, seed: int, round: int, clients: Ids) -> Ids:
-        """Return those of the clients whom nothing strikes."""
+        """Return the ids of the clients that have no fault."""
         spared: Ids = clients[~np.logical_or.reduce([*self.events(seed, round, clients).values()])]
         return spared
 
     def events(self, seed: int, round: int, clients: Ids) -> dict[Fault, Mask]:
-        """Return, for each kind of fault, which of the clients it strikes (|clients|,).
+        """Return, for each kind of fault, the mask of the clients that have it.
 
-        What strikes a client depends on (seed, round, client) only, not on who else takes part.
+        A client's fault depends only on (seed, round, client), not on the other participants.
         """
         sound = np.ones(len(clients), bool)
         struck: dict[Fault, Mask] = {}

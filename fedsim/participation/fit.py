@@ -1,4 +1,4 @@
-"""Processes fitted to recorded presence, rounds x clients: closed forms where they exist, and their errors."""
+"""Fit a participation process to a recorded availability matrix (rounds x clients), with error estimates."""
 
 from __future__ import annotations
 
@@ -25,16 +25,18 @@ from fedsim.participation.table import read_table
 
 Presence = npt.NDArray[np.bool_]
 MOST_ROUNDS, LONGEST, LOOKED_AT = 100_000, 500, 200
-"""Rounds of a trace that are read, the longest period that is tried, the clients whose stretches are looked at."""
+"""The most rounds read from a trace, the longest period tried, and the clients sampled for the cyclic fit."""
 
 
 @dataclass(frozen=True)
 class Fitted:
-    """A process with fitted numbers.
+    """A fitted participation process.
 
     Attributes
     ----------
-    config : the process. yaml : its block under `participation:`. errors : standard error or misfit, by what it is of.
+    config : the process.
+    yaml : the same process as the value of `participation:`.
+    errors : the standard error or misfit of each fitted quantity.
     """
 
     config: Participation
@@ -43,10 +45,10 @@ class Fitted:
 
 
 def markov(there: Presence) -> Fitted:
-    """Fit one two-state chain to all clients, by maximum likelihood given the first round.
+    """Fit one two-state Markov chain to all clients, by maximum likelihood given the first round.
 
-    A = came / (came + stayed away) and D = left / (left + stayed), as counted, p = A / (A + D); standard errors are
-    sqrt(A (1 - A) / n), and p's by the delta method.
+    A = P(away -> present) and D = P(present -> away) are the observed transition frequencies, and p = A / (A + D). The
+    standard error of A is sqrt(A (1 - A) / n); that of p follows by the delta method.
     """
     now, after = there[:-1], there[1:]
     away, present = int((~now).sum()), int(now.sum())
@@ -63,10 +65,10 @@ def markov(there: Presence) -> Fitted:
 
 
 def cyclic(there: Presence) -> Fitted:
-    """Fit periodic stretches by least squares: the period with the fewest client-rounds that do not fit.
+    """Fit periodic availability by least squares: choose the period with the fewest mismatched client-rounds.
 
-    For each period L clients have the realised share on / L, and each the best place of its stretch. The error is the
-    share of client-rounds that differ, and the smallest period within a thousandth of the best one is taken.
+    For each period L, all clients get the observed share on / L, and each client gets its best offset. The error is the
+    share of client-rounds that differ. The smallest period whose error is within 0.001 of the best is chosen.
     """
     rounds = len(there)
     periods = np.arange(2, min(rounds // 2, LONGEST) + 1)
@@ -83,7 +85,7 @@ def cyclic(there: Presence) -> Fitted:
 
 
 def _misfit(there: Presence, period: int) -> tuple[float, int]:
-    """Return the share of client-rounds that the best stretches of a period miss, and their length."""
+    """Return the share of client-rounds that the best offsets for a period get wrong, and the rounds present."""
     rounds, clients = there.shape
     on = min(max(1, round(period * float(there.mean()))), period)
     folded = np.zeros((period, clients))
@@ -91,8 +93,8 @@ def _misfit(there: Presence, period: int) -> tuple[float, int]:
         part = there[first : first + period]
         folded[: len(part)] += part
     times = np.bincount(np.arange(rounds) % period, minlength=period)
-    gain = 2 * folded - times[:, None]  # what one more round of presence at a place explains
-    # running sums, so that a stretch is a difference; the head comes again behind, as a stretch may cross the end
+    gain = 2 * folded - times[:, None]  # the gain from predicting presence at each position
+    # Cumulative sums make each window a difference. The start is appended, because a window can wrap around.
     summed = np.concatenate([np.zeros((1, clients)), np.cumsum(np.concatenate([gain, gain[:on]]), axis=0)])
     best = (summed[on : on + period] - summed[:period]).max(axis=0)
     return float((there.sum() - best.sum()) / (rounds * clients)), on
@@ -112,14 +114,17 @@ def sine(there: Presence) -> Fitted:
     (swing, level), errors = fits[place][1], fits[place][2]
     if swing <= 0:
         raise ScenarioError("--kind sine: presence does not rise from round 1 on as the sine does; cut the trace there")
-    # noise may lift both beyond what the process takes
+    # Noise can push both estimates above their allowed range.
     p, amplitude = min(swing + level, 1.0), min(swing / (swing + level), 0.5)
     period = int(periods[place])
     config = Bernoulli(probabilities=p, modulate=Sine(period=period, amplitude=amplitude))
     inner = f"{{kind: sine, period: {period}, amplitude: {amplitude:.6g}}}"
     yaml = f"{{kind: bernoulli, probabilities: {p:.6g}, modulate: {inner}}}"
-    told = {"p": hypot(*errors), "amplitude": hypot(level * errors[0], swing * errors[1]) / (swing + level) ** 2}
-    return Fitted(config, yaml, told)
+    standard_errors = {
+        "p": hypot(*errors),
+        "amplitude": hypot(level * errors[0], swing * errors[1]) / (swing + level) ** 2,
+    }
+    return Fitted(config, yaml, standard_errors)
 
 
 def _line(share: Vector, period: int) -> tuple[float, tuple[float, float], tuple[float, float]]:
@@ -137,7 +142,7 @@ KINDS: Mapping[str, Callable[[Presence], Fitted]] = {"markov": markov, "cyclic":
 
 
 def presence(process: Process, rounds: int) -> Presence:
-    """Return who is there in rounds 1..`rounds`, (rounds, N)."""
+    """Return the availability matrix (rounds, N) of rounds 1..`rounds`."""
     there = np.zeros((rounds, process.num_clients), bool)
     for round in range(1, rounds + 1):
         there[round - 1, process.cohort(round)] = True
@@ -145,11 +150,10 @@ def presence(process: Process, rounds: int) -> Presence:
 
 
 def recorded(path: Path, round_s: float | None = None) -> tuple[Presence, str]:
-    """Return the presence in a trace, (rounds, N), and in words how it was read.
+    """Return the availability matrix (rounds, N) of a trace, and a description of how it was read.
 
-    A trace is a CSV of client,start_s,end_s, FedScale's availability file, or a schedule file of `fedsim schedule`.
-    Without `round_s` a round is the largest whole number of seconds that divides all times, or a thousandth of the
-    trace where there is none.
+    A trace is a CSV file with client,start_s,end_s, FedScale's availability file, or a file from `fedsim schedule`. By
+    default a round lasts the largest whole number of seconds that divides all times, or else a thousandth of the trace.
     """
     if path.suffix.lower() == ".npz":
         if round_s is not None:
@@ -163,7 +167,7 @@ def recorded(path: Path, round_s: float | None = None) -> tuple[Presence, str]:
         table = read_table(path, ("client", "start_s", "end_s"))
         table.refuse([])
         clients = max(int(table.columns["client"].max()) + 1, 1)
-        Trace(file=str(path.absolute()), round_s=1.0).process(World(0, clients))  # tells every line that is wrong
+        Trace(file=str(path.absolute()), round_s=1.0).process(World(0, clients))  # reports every invalid line
         times = np.concatenate([table.columns["start_s"], table.columns["end_s"]])
         length = float(table.columns["end_s"].max())
     if round_s is None:
@@ -178,14 +182,14 @@ def recorded(path: Path, round_s: float | None = None) -> tuple[Presence, str]:
 
 
 def fitted(kind: str, there: Presence) -> Fitted:
-    """Fit a process of a kind; raises ScenarioError for a kind that cannot be fitted, and where there is nothing to."""
+    """Fit a process of the given kind. Raise ScenarioError if the kind is unknown or the trace does not allow a fit."""
     if kind not in KINDS:
         raise ScenarioError(f"--kind: must be one of {', '.join(KINDS)}, got {kind!r}")
     return KINDS[kind](there)
 
 
 def draw(path: Path, title: str, there: Presence, found: Fitted, seed: int = 0) -> None:
-    """Write a picture of the trace beside a run of the fitted process: who is there, and how many."""
+    """Save a figure that compares the trace with a sample of the fitted process: availability and cohort sizes."""
     from io import BytesIO
 
     from matplotlib.backends.backend_agg import FigureCanvasAgg

@@ -1,4 +1,4 @@
-"""Processes that are not ours: who comes, by `cohort(round)` of a class that is built from the world."""
+"""Custom participation processes: a user's class with `cohort(round)`, built from a `World`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CHECKED = ("problems", "problems_in", "nobody_comes")
 
 @dataclass(frozen=True, eq=False)
 class ForeignProcess:
-    """A user's process, whose answers are checked: ids of clients that there are, each once."""
+    """Wraps a user's process and checks that its cohorts are valid client ids without duplicates."""
 
     num_clients: int
     inner: Any
@@ -44,7 +44,7 @@ class ForeignProcess:
 
     @property
     def probabilities(self) -> Vector | None:
-        """The marginal probabilities (N,), None when the process tells none."""
+        """The marginal probabilities (N,), or None if the process does not provide them."""
         with blamed(self.text):
             known = getattr(self.inner, "probabilities", None)
             found = None if known is None else np.asarray(known, dtype=np.float64)
@@ -54,17 +54,17 @@ class ForeignProcess:
 
     @property
     def period(self) -> int | None:
-        """Rounds after which p_i(t) repeats: 1, or any number beside `expected`; None when the process does not say."""
-        told = getattr(self.inner, "period", None)  # which may be an option of another meaning
-        return told if isinstance(told, int) and (told == 1 or (told > 1 and self._expects)) else None
+        """The period of p_i(t) in rounds, or None if unknown. A period above 1 counts only with a method `expected`."""
+        value = getattr(self.inner, "period", None)  # this may also be an unrelated option of the user's
+        return value if isinstance(value, int) and (value == 1 or (value > 1 and self._expects)) else None
 
     def expected(self, round: int) -> Vector | None:
-        """Return p_i(t) of a round (N,), None when the process does not say."""
+        """Return p_i(t) of a round (N,), or None if the process does not provide it."""
         if not self._expects:
             return self.probabilities if self.period == 1 else None
         with blamed(self.text, self.seed, round):
-            told = self.inner.expected(round)
-            found = None if told is None else np.asarray(told, dtype=np.float64)
+            value = self.inner.expected(round)
+            found = None if value is None else np.asarray(value, dtype=np.float64)
         if found is not None and (found.shape != (self.num_clients,) or not ((found >= 0) & (found <= 1)).all()):
             raise self._wrong(f"expected({round}) must be {self.num_clients} numbers in [0, 1], or None")
         return found
@@ -78,7 +78,7 @@ class ForeignProcess:
 
 
 def config(door: Door, thing: Thing) -> type:
-    """Return a user's class as the config class `participation: {kind: ...}`."""
+    """Build the config class for `participation: {kind: ...}` from a user's class, function or object."""
     target = thing.target
     if isinstance(target, type) and callable(getattr(target, "process", None)):
         options, named = options_of(door, thing)
@@ -121,7 +121,7 @@ def config(door: Door, thing: Thing) -> type:
 
 
 def _seeded(world: World) -> World:
-    """Return a world with a seed as scenarios have it: parts of a composition have 128 bits, too many for torch."""
+    """Reduce the seed to 63 bits. Parts of a composite process get 128-bit seeds, which PyTorch rejects."""
     return replace(world, seed=world.seed % 2**63)
 
 
@@ -150,4 +150,4 @@ DOOR = Door(
     "a process: a class with cohort(round), which is built from the world",
     config,
 )
-"""How a reference stands under `participation: {kind: ...}`."""
+"""The extension point for `participation.kind`."""

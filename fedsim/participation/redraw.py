@@ -1,8 +1,8 @@
-"""Other cohorts that a round could have had: the same law, independent seeds. What the variance probe draws.
+"""Draw alternative cohorts for a round, with independent seeds. The probe uses them to estimate bias and variance.
 
-The law of the clients stays (probabilities that came from a seed or from labels are kept); only who comes is drawn
-anew. A chain is drawn from its stationary law, since its past is not the probe's to change; under a separation, whose
-rounds depend on all before them, it stays a chain.
+The clients' probabilities stay fixed, even if they were drawn from the seed or from labels; only the cohort is redrawn.
+A Markov chain is sampled from its stationary distribution. Inside `separation`, whose rounds depend on all earlier
+ones, it stays a chain.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ from fedsim.participation.processes.trace import Trace
 from fedsim.participation.processes.walk import Walk
 
 REFUSED = (Schedule, Trace)
-"""Processes that are one fixed history: there is no other cohort to draw."""
+"""The processes that replay a fixed history, and so have no alternative cohorts."""
 
 
 def redraws(config: Participation, world: World, faults: Faults | None = None) -> Callable[[int, int], Ids]:
-    """Return the function (round, draw) -> cohort, without those that faults strike.
+    """Return a function (round, draw) -> cohort. Clients with an injected fault are left out.
 
     Raises
     ------
-    ScenarioError : for a process with a single history.
+    ScenarioError : the process replays a fixed history.
     """
     _refuse_histories(config)
     law = settled(config, world)
 
     def cohort(round: int, draw: int) -> Ids:
-        seed = digest(world.seed, "probe", round, draw) % 2**63  # as a scenario's own seeds are
+        seed = digest(world.seed, "probe", round, draw) % 2**63  # the range of a scenario's seed
         there = law.process(replace(world, seed=seed)).cohort(round)
         return there if faults is None else faults.spared(seed, round, there)
 
@@ -61,16 +61,16 @@ def _refuse_histories(config: Participation) -> None:
 
 
 def settled(config: Participation, world: World, *, chained: bool = False) -> Participation:
-    """Return the config with what it draws once resolved in this world, so that another seed changes only who comes.
+    """Return the config with its one-time draws (p_i, graphs) fixed, so that another seed changes only the cohorts.
 
-    Its chains become coins, which have the same law in one round, unless rounds are to be `chained`.
+    Unless `chained` is set, Markov chains become Bernoulli processes, which have the same distribution in one round.
     """
     if isinstance(config, Markov):
         listed = _listed(resolve(config.probabilities, world))
         if chained:
             return replace(config, probabilities=listed)
         return Bernoulli(probabilities=listed, modulate=config.modulate, select=config.select)
-    if isinstance(config, Bernoulli | Cyclic):  # turns take a number, and no list
+    if isinstance(config, Bernoulli | Cyclic):  # `phase: turns` accepts a number but not a list
         drawn = isinstance(config.probabilities, Law)
         return replace(config, probabilities=_listed(resolve(config.probabilities, world))) if drawn else config
     if isinstance(config, Separation):
@@ -93,7 +93,7 @@ def settled(config: Participation, world: World, *, chained: bool = False) -> Pa
 
 
 def independent(config: Participation, world: World) -> Vector | None:
-    """Return p_i (N,) when clients come independently of each other (a chain: by its stationary law), else None."""
+    """Return p_i (N,) if clients take part independently of each other in a round, otherwise None."""
     if config.modified:
         return None
     if isinstance(config, Full):
@@ -104,7 +104,7 @@ def independent(config: Participation, world: World) -> Vector | None:
 
 
 def coins(config: Participation) -> bool:
-    """Return whether each client comes or stays by a coin of its own, independently of others and of earlier rounds.
+    """Return whether participation is independent across both clients and rounds.
 
     >>> coins(Bernoulli(probabilities=0.5)), coins(AllOf(processes=(Full(), Markov(probabilities=0.5))))
     (True, False)

@@ -1,8 +1,8 @@
-"""How often clients come where presence follows the round: the mean of p_i(t) over the rounds until it repeats.
+"""Participation probabilities of periodic processes: the mean of p_i(t) over one period.
 
-A process whose `probabilities` hold in every round says `period = 1`. Another one says after how many rounds its p_i(t)
-repeat, and `expected(round)`: P(i in S_t) for each client, given what was drawn once for the whole run, such as where a
-stretch begins. Of a process that says neither nobody knows what it does in which round.
+A process whose `probabilities` hold in every round has `period = 1`. A periodic process has a longer `period` and a
+method `expected(round)`, which returns P(i in S_t) given the run's one-time draws, such as each client's offset. For a
+process with neither, the probabilities of single rounds are unknown.
 """
 
 from __future__ import annotations
@@ -15,34 +15,34 @@ from fedsim.core import Process
 from fedsim.core.contracts import Ids, Vector
 
 LONGEST, MOST = 100_000, 200_000_000
-"""Rounds, and rounds times clients, that are gone through to take the mean: some twenty seconds at most."""
+"""The limits on rounds, and on rounds times clients, for computing the mean. They keep it to about 20 seconds."""
 
 
 def period(process: Process) -> int | None:
-    """Return after how many rounds a process's p_i(t) repeat, None when it does not say."""
+    """Return the period of a process's p_i(t) in rounds, or None if it is unknown."""
     found: int | None = getattr(process, "period", None)
     return found
 
 
 def common(periods: list[int | None]) -> int | None:
-    """Return after how many rounds all of several repeat, None when that of one is not known."""
+    """Return the least common multiple of the periods, or None if one of them is unknown."""
     known = [one for one in periods if one is not None]
     return lcm(*known) if len(known) == len(periods) else None
 
 
 def expected(process: Process, round: int) -> Vector | None:
     """Return p_i(t) of a round (N,), None when it is not known."""
-    told = getattr(process, "expected", None)
-    if told is None:
+    value = getattr(process, "expected", None)
+    if value is None:
         return process.probabilities if period(process) == 1 else None
-    found: Vector | None = told(round)
+    found: Vector | None = value(round)
     return found
 
 
 def apart(periods: list[int | None]) -> bool:
-    """Return whether independent factors of these periods multiply in the mean as they do in each round.
+    """Return whether the mean of a product of factors with these periods equals the product of their means.
 
-    They do when every pair of their rounds comes up equally often, or when all but one are the same in every round.
+    This holds if the periods are pairwise coprime, or if at most one factor varies.
 
     >>> apart([1, 20, 7]), apart([20, 15]), apart([1, None, 1]), apart([20, None])
     (True, False, True, False)
@@ -54,9 +54,9 @@ def apart(periods: list[int | None]) -> bool:
 
 
 def mean(process: Process, closed: Vector | None = None) -> Vector | None:
-    """Return the mean of p_i(t) over a period (N,), None when that is not known or takes too long.
+    """Return the mean of p_i(t) over a period (N,), or None if it is unknown or too slow to compute.
 
-    `closed` is what it would be if the factors did not keep time; where it is right it stands, free of rounding.
+    `closed` is the closed form for uncorrelated factors. Where it agrees, it is used, because it has no rounding error.
     """
     rounds = period(process)
     if rounds is None or rounds > LONGEST or rounds * process.num_clients > MOST:
@@ -70,12 +70,12 @@ def mean(process: Process, closed: Vector | None = None) -> Vector | None:
     counted = total / rounds
     if closed is None:
         return counted
-    # whole numbers add up without rounding
+    # Sums of whole numbers are already exact.
     return np.where((total != np.rint(total)) & np.isclose(counted, closed, rtol=1e-12, atol=0), closed, counted)
 
 
 def certain(cohort: Ids, num_clients: int) -> Vector:
-    """Return the p_i(t) of a round in which no chance is left (N,): 1 in the cohort, else 0.
+    """Return p_i(t) of a deterministic round (N,): 1 for the cohort and 0 for all other clients.
 
     >>> certain(np.array([0, 2]), 4).tolist()
     [1.0, 0.0, 1.0, 0.0]

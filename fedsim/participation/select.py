@@ -1,4 +1,4 @@
-"""`select:` of a process: the server takes some of those who are available."""
+"""Client sampling (`select:`): the server picks some of the available clients."""
 
 from __future__ import annotations
 
@@ -17,28 +17,28 @@ from fedsim.participation import rhythm
 
 @dataclass(frozen=True, kw_only=True)
 class Select:
-    """The server samples among those who are available, e.g. {size: 10, how: uniform}: never more than there are.
+    """The server samples from the available clients, for example {size: 10, how: uniform}.
 
-    With `cyclic` this is cyclic client participation: Cho et al., "On the convergence of federated averaging with
-    cyclic client participation", ICML 2023. Where no chance decides how many are available (`full`, `uniform`,
-    `cyclic`) the p_i are counted exactly and known; elsewhere a process with `select` does not know them.
+    With `cyclic`, this is the cyclic client participation of Cho et al., "On the convergence of federated averaging
+    with cyclic client participation", ICML 2023. The p_i are known exactly if the number of available clients is not
+    random (`full`, `uniform`, `cyclic`). For other processes, `select` makes the p_i unknown.
     """
 
     size: Annotated[int, Ge(1)]
-    """Clients a round; all who are available where these are fewer."""
+    """The number of clients per round. If fewer are available, all of them are taken."""
     how: Literal["uniform"] = "uniform"
-    """Every subset of the size is equally likely."""
+    """The sampling method; `uniform` makes every subset equally likely."""
 
     def over(self, process: Process, world: World) -> SelectedProcess:
-        """Return a process of which some are selected."""
+        """Return the process that samples from `process`."""
         return SelectedProcess(world.seed, process, self.size)
 
 
 @dataclass(frozen=True, eq=False)
 class SelectedProcess:
-    """The `size` clients with the smallest keyed uniform numbers of those that a process has in the round.
+    """Selects the `size` available clients with the smallest keyed uniform numbers.
 
-    So cohorts nest: a larger size with the same seed selects the same clients and more.
+    Cohorts are nested: with the same seed, a larger size selects the same clients and more.
     """
 
     seed: int
@@ -60,7 +60,7 @@ class SelectedProcess:
 
     @property
     def _fixed(self) -> int | None:
-        """Clients of every round, where the process has as many exchangeable ones in each."""
+        """The cohort size of the inner process, if it is constant and the clients are exchangeable."""
         found: int | None = getattr(self.inner, "fixed_size", None)
         return found
 
@@ -70,18 +70,18 @@ class SelectedProcess:
         return rhythm.period(self.inner)
 
     def expected(self, round: int) -> Vector | None:
-        """Return p_i(t) (N,), None where it depends on who else comes by chance."""
+        """Return p_i(t) (N,), or None if the set of available clients is random."""
         if self._fixed is not None:
             return self.probabilities
         there = rhythm.expected(self.inner, round)
         if there is None or not ((there == 0) | (there == 1)).all():
             return None
-        taken: Vector = there * min(1.0, self.size / max(there.sum(), 1))  # each of them with this chance
+        taken: Vector = there * min(1.0, self.size / max(there.sum(), 1))  # the probability of being sampled
         return taken
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """The share of rounds of each client (N,), None where it depends on who else comes by chance."""
+        """The share of rounds in which each client takes part (N,), or None if it has no closed form."""
         own = self.inner.probabilities
         if own is not None and self._fixed is not None:
             return np.asarray(own * (min(self.size, self._fixed) / self._fixed), np.float64)

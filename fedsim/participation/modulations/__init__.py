@@ -1,4 +1,4 @@
-"""How a process's probabilities change from round to round: `modulate: {kind: ...}`. A new one touches one file."""
+"""Time-varying participation probabilities, `modulate: {kind: ...}`. Each kind is one file."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fedsim.participation.modulations.config import Modulation
 
 @cache
 def catalogue() -> dict[str, type[Modulation]]:
-    """Return every modulation by the word that chooses it.
+    """Return every modulation by name.
 
     >>> sorted(catalogue())
     ['interleaved', 'sine', 'staircase']

@@ -1,4 +1,4 @@
-"""What stands under `modulate:` of a process, and the process that it makes."""
+"""The base class of `modulate:`, and the process that applies a modulation."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ UNKNOWN = "compares p_i(t) with its cutoff, and this process does not know its p
 
 @dataclass(frozen=True, kw_only=True)
 class Modulation(ABC):
-    """p_i(t), periodic in the round t, from a process's own p_i. Concrete classes carry `kind: Literal["..."]`."""
+    """A periodic p_i(t), derived from a process's p_i. Each subclass has a field `kind` with its name."""
 
     kind: str
-    """The word that chooses this kind of modulation."""
+    """The name of this modulation."""
     period: Annotated[int, Ge(3), Le(10**6)] = 20
     """Rounds after which the modulation repeats."""
 
     @abstractmethod
     def factor(self, round: int) -> float:
-        """Return by what the probabilities of a round (1-based) are multiplied, in (0, 1]."""
+        """Return the factor, in (0, 1], that multiplies the probabilities in a round (1-based)."""
 
     def kept(self, probabilities: Vector | None, round: int) -> Any:
         """Return p_i(t) / p_i of a round: one number for all clients, or (N,)."""
@@ -38,7 +38,7 @@ class Modulation(ABC):
 
     @property
     def needs_probabilities(self) -> bool:
-        """Whether it has no meaning where the process does not know its p_i."""
+        """Whether this modulation works only with a process whose p_i are known."""
         return False
 
     def known(self, probabilities: Vector) -> Vector:
@@ -46,7 +46,7 @@ class Modulation(ABC):
         return np.asarray(probabilities * np.mean([self.factor(t) for t in range(1, self.period + 1)]))
 
     def unfit(self, own: Vector | None) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when a process's p_i are needed and not known, or leave a client that never comes."""
+        """Yield (key, message) if the p_i are needed but unknown, or if a client could never take part."""
         if own is None and self.needs_probabilities:
             yield "modulate.kind", f"{self.kind} {UNKNOWN}"
         never = np.zeros(0, np.int64) if own is None else np.flatnonzero(self.known(own) == 0)
@@ -62,7 +62,7 @@ class Modulation(ABC):
 
         Raises
         ------
-        ScenarioError : the p_i are needed and not known, or leave a client that could never come.
+        ScenarioError : the p_i are needed but unknown, or a client could never take part.
         """
         for key, message in self.unfit(process.probabilities):
             raise ScenarioError(f"participation.{key}: {message}")
@@ -71,9 +71,9 @@ class Modulation(ABC):
 
 @dataclass(frozen=True, eq=False)
 class ModulatedProcess:
-    """Who is there by a process and by a coin of its own that shows heads with probability p_i(t) / p_i <= 1.
+    """Keeps each client of the inner process with probability p_i(t) / p_i <= 1, by an independent draw.
 
-    So P(i in S_t) = p_i(t) whatever the process is, and independent clients stay independent.
+    So P(i in S_t) = p_i(t) for any inner process, and independent clients stay independent.
     """
 
     seed: int
@@ -86,10 +86,10 @@ class ModulatedProcess:
         return self.inner.num_clients
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids that the process has and whose coin shows heads."""
+        """Return the clients of the inner cohort that are kept in this round."""
         there = self.inner.cohort(round)
         kept = self.modulation.kept(self._own, round)
-        # by id: a coin is the same in every company
+        # Keyed by client id, so that a draw does not depend on the other available clients.
         numbers = uniforms(digest(self.seed, "participation.modulate", round), there)
         there = there[numbers < (kept if np.ndim(kept) == 0 else kept[there])]
         return np.asarray(there, np.int64)
@@ -110,10 +110,10 @@ class ModulatedProcess:
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """The mean of p_i(t) (N,), None when the process does not know its p_i.
+        """The mean of p_i(t) (N,), or None if the inner process does not know its p_i.
 
-        Of one that follows the round itself it is counted, as who has the high rounds comes more often; None where that
-        takes too long, or the process does not say whom it has when.
+        If the inner process is periodic too, the mean is computed round by round, because the two can be correlated. It
+        is None if that would take too long, or if the inner p_i(t) are unknown.
         """
         if self._own is None:
             return None

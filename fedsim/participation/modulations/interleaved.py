@@ -1,4 +1,4 @@
-"""Presence that swings like a sine and is cut off where it is small."""
+"""Sinusoidal participation probabilities that drop to zero below a cutoff."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ class Interleaved(Modulation):
 
     kind: Literal["interleaved"] = "interleaved"
     amplitude: Annotated[float, Gt(0), Le(0.5)] = 0.3
-    """Half of the swing, as a share of p_i."""
+    """The amplitude of the sine, as a fraction of p_i."""
     cutoff: Annotated[float, Gt(0), Lt(1)] = 0.1
-    """A probability: below it p_i(t) is 0."""
+    """The probability below which p_i(t) is set to 0."""
 
     def factor(self, round: int) -> float:
         """Return amplitude sin(2 pi t / period) + 1 - amplitude."""
@@ -32,13 +32,13 @@ class Interleaved(Modulation):
 
     def kept(self, probabilities: Vector | None, round: int) -> Any:
         """Return p_i(t) / p_i of a round (N,)."""
-        assert probabilities is not None, "told when the process is made"
+        assert probabilities is not None, "checked when the process is built"
         factor = self.factor(round)
         return np.where(probabilities * factor < self.cutoff, 0.0, factor)
 
     @property
     def needs_probabilities(self) -> bool:
-        """It compares p_i(t) with the cutoff."""
+        """True, because p_i(t) is compared with the cutoff."""
         return True
 
     def known(self, probabilities: Vector) -> Vector:

@@ -1,4 +1,4 @@
-"""Presence that swings like a sine."""
+"""Sinusoidal participation probabilities."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ class Sine(Modulation):
 
     kind: Literal["sine"] = "sine"
     amplitude: Annotated[float, Gt(0), Le(0.5)] = 0.3
-    """Half of the swing, as a share of p_i."""
+    """The amplitude of the sine, as a fraction of p_i."""
 
     def factor(self, round: int) -> float:
         """Return amplitude sin(2 pi t / period) + 1 - amplitude."""
-        # modulo first, so that every period has the same bits
+        # Take the modulus first, so that every period gives bitwise identical factors.
         return 1.0 - self.amplitude * (1.0 - sin(2 * pi * (round % self.period) / self.period))
 
     def known(self, probabilities: Vector) -> Vector:

@@ -1,4 +1,4 @@
-"""Presence that falls to a lower step and comes back."""
+"""Participation probabilities that alternate between a high and a low level."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Staircase(Modulation):
 
     kind: Literal["staircase"] = "staircase"
     low: Annotated[float, Gt(0), Le(1)] = 0.4
-    """What p_i is multiplied by in the second half."""
+    """The factor that multiplies p_i in the second half of each period."""
 
     def factor(self, round: int) -> float:
         """Return 1 in the first half of a period, low in the second."""

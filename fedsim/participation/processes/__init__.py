@@ -1,4 +1,4 @@
-"""Processes: who is there, one law a file. A new one touches one file."""
+"""The built-in participation processes. Each is one file, discovered automatically."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fedsim.participation.plugin import DOOR
 
 @cache
 def catalogue() -> dict[str, type[Participation]]:
-    """Return every process by the word that chooses it in `participation: {kind: ...}`."""
+    """Return every process by its name in `participation: {kind: ...}`."""
     return discover(__name__, __path__, "kind")
 
 

@@ -1,4 +1,4 @@
-"""A client takes part when every one of several processes lets it."""
+"""The intersection of several participation processes."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ class AllOfProcess:
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """The product of the parts' probabilities (N,), None when one does not know its own.
+        """The product of the parts' probabilities (N,), or None if one of them is unknown.
 
-        Of parts that follow the round it is the share of rounds in which they meet: with their phases drawn, that is no
-        product, unless the periods are coprime. It is None where counting would take too long.
+        For periodic parts whose periods are not coprime, the rounds in which they overlap are counted instead. The
+        result is None if counting would take too long.
         """
         if rhythm.apart([rhythm.period(part) for part in self.parts]):
             return _product([part.probabilities for part in self.parts])
@@ -64,10 +64,10 @@ def _product(shares: list[Vector | None]) -> Vector | None:
 
 @dataclass(frozen=True, kw_only=True)
 class AllOf(Participation):
-    """A client takes part in the rounds in which all of several independent processes have it.
+    """A client takes part in a round only if each of several independent processes includes it.
 
-    Each part draws its own numbers, so p_i is the product of theirs; of several that follow the round, as `cyclic` and
-    what is modulated do, it is counted.
+    p_i is the product of the parts' probabilities. For several periodic parts, such as `cyclic` or modulated processes,
+    p_i is counted over their common period.
     """
 
     kind: Literal["all_of"] = "all_of"
@@ -75,28 +75,28 @@ class AllOf(Participation):
     """The processes, each over all clients."""
 
     def bare(self, world: World) -> AllOfProcess:
-        """Return the process in a world."""
+        """Build the process."""
         self.check(world)
         parts = (config.process(inner) for config, inner in zip(self.processes, self.inner(world), strict=True))
         return AllOfProcess(world.num_clients, tuple(parts))
 
     def inner(self, world: World) -> list[World]:
-        """Return each part's own world: the same clients, other numbers."""
+        """Return each part's `World`: the same clients with a different seed."""
         return [part_of(world, k) for k in range(len(self.processes))]
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for what is wrong in the parts."""
+        """Yield (key, message) for invalid options of the parts."""
         if not self.processes:
             yield "processes", "needs at least one process"
         for k, config in enumerate(self.processes):
             yield from prefixed(f"processes.{k}", config.problems())
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for parts that do not fit the world."""
+        """Yield (key, message) for parts that do not fit the clients."""
         for k, config in enumerate(self.processes):
             yield from prefixed(f"processes.{k}", config.misfits(world))
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return why a part has nobody: then the whole has nobody."""
+        """Return why one part is always empty, which makes the intersection empty too."""
         why = (part.nobody_comes(inner, rounds) for part, inner in zip(self.processes, self.inner(world), strict=True))
         return next((text for text in why if text is not None), None)

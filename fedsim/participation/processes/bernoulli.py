@@ -1,4 +1,4 @@
-"""Every client tosses its own coin in every round."""
+"""Independent participation: one Bernoulli draw per client and round."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ class BernoulliProcess:
 
     @cached_property
     def chances(self) -> Chances:
-        """The p_i as limits for coins."""
+        """The p_i as thresholds for the random draws."""
         return Chances.of(self.probabilities)
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids whose coin shows heads."""
-        coins = toss(self.seed, "participation.bernoulli", round, len(self.probabilities))
-        return np.flatnonzero(coins.below(self.chances)).astype(np.int64)
+        """Return the clients whose draw in this round is below their p_i."""
+        draws = toss(self.seed, "participation.bernoulli", round, len(self.probabilities))
+        return np.flatnonzero(draws.below(self.chances)).astype(np.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,10 +46,10 @@ class Bernoulli(Participation):
 
     kind: Literal["bernoulli"] = "bernoulli"
     probabilities: Probabilities
-    """p_i: a number in (0, 1], a list with one entry per client, or a law."""
+    """p_i: a number in (0, 1], a list with one entry per client, or a distribution (`law:`)."""
 
     def bare(self, world: World) -> BernoulliProcess:
-        """Return the process in a world."""
+        """Build the process."""
         self.check(world)
         return BernoulliProcess(world.seed, resolve(self.probabilities, world))
 

@@ -1,4 +1,4 @@
-"""Clients come and go like day and night."""
+"""Periodic availability, such as a day and night cycle."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from fedsim.participation.distributions import Probabilities, probability_proble
 
 @dataclass(frozen=True, eq=False)
 class CyclicProcess:
-    """Client i is there in round r iff (r - 1 - offset_i) mod period < on_i."""
+    """Client i is available in round r if and only if (r - 1 - offset_i) mod period < on_i."""
 
     period: int
     on: npt.NDArray[np.int32]
@@ -32,13 +32,13 @@ class CyclicProcess:
         return len(self.on)
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids inside their stretch of presence."""
+        """Return the clients whose window of availability includes this round."""
         since = np.int32((round - 1) % self.period) - self.offset
-        # inside the stretch of this period, or still in that of the one before
+        # Inside this period's window, or still inside the previous period's.
         return np.flatnonzero(((since >= 0) & (since < self.on)) | (since + self.period < self.on)).astype(np.int64)
 
     def expected(self, round: int) -> Vector:
-        """Return 1 for who is there, else 0 (N,)."""
+        """Return 1 for the available clients and 0 for the others (N,)."""
         return rhythm.certain(self.cohort(round), self.num_clients)
 
     @property
@@ -49,26 +49,27 @@ class CyclicProcess:
 
 @dataclass(frozen=True, kw_only=True)
 class Cyclic(Participation):
-    """Each client is there for on = max(1, round(period * p_i)) rounds in a row, once in every period.
+    """Each client is available for on = max(1, round(period * p_i)) consecutive rounds in every period.
 
-    With `phase: uniform` the stretch begins anywhere in the period; with `phase: inactive` (as in the code of FedAU)
-    it never covers the last round of a period, which is then an empty round (but for clients that are always there).
-    With `phase: turns` period // on groups of clients with consecutive numbers come one group after the other, as in
-    the code of Crawshaw and Liu (NeurIPS 2024): of N clients and K groups the group of client i is floor(i K / N), and
-    a draw of 0..on-1 rounds has passed of the first stretch when round 1 begins.
+    `phase` sets where each client's window starts:
+
+    - `uniform`: anywhere in the period.
+    - `inactive` (as in FedAU's code): the window never covers the last round of a period. That round is empty, except
+      for clients that are always available.
+    - `turns` (as in the code of Crawshaw and Liu, NeurIPS 2024): K = period // on groups take turns. Client i of N is
+      in group floor(i K / N). When round 1 starts, a random 0..on-1 rounds of the first window have passed.
     """
 
     kind: Literal["cyclic"] = "cyclic"
     probabilities: Probabilities
-    """p_i: a number in (0, 1], a list with one entry per client, or a law; rounded to whole rounds of a period."""
+    """p_i: a number in (0, 1], a list with one entry per client, or a distribution; rounded to whole rounds."""
     period: Annotated[int, Ge(1), Le(10**9)] = 100
-    """Rounds after which everything repeats."""
+    """The length of the cycle in rounds."""
     phase: Literal["uniform", "inactive", "turns"] = "uniform"
-    """Where a client's stretch begins: uniform on 0..period-1, or on 0..period-on-1, or where that of the group before
-    ends."""
+    """Where a client's window starts: uniformly in 0..period-1, in 0..period-on-1, or after the previous group's."""
 
     def bare(self, world: World) -> CyclicProcess:
-        """Return the process in a world."""
+        """Build the process."""
         self.check(world)
         on = np.maximum(1, np.rint(self.period * resolve(self.probabilities, world))).astype(np.int32)
         if self.phase == "turns":
@@ -78,7 +79,7 @@ class Cyclic(Participation):
         return CyclicProcess(self.period, on, offset.astype(np.int32))
 
     def _turns(self, on: int, world: World) -> npt.NDArray[np.int32]:
-        """Return where each client's stretch begins, (N,), when groups take turns."""
+        """Return the start of each client's window (N,) when groups take turns."""
         groups = np.arange(world.num_clients) * (self.period // on) // world.num_clients
         passed = int(stream(world.seed, "participation.cyclic").random() * on)
         return ((groups * on - passed) % self.period).astype(np.int32)

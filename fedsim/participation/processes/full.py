@@ -1,4 +1,4 @@
-"""Everybody, always."""
+"""Full participation."""
 
 from __future__ import annotations
 
@@ -36,5 +36,5 @@ class Full(Participation):
     kind: Literal["full"] = "full"
 
     def bare(self, world: World) -> FullProcess:
-        """Return the process in a world."""
+        """Build the process."""
         return FullProcess(world.num_clients)

@@ -1,4 +1,4 @@
-"""Parts of the population, each with a process of its own, that may join late and leave early."""
+"""Groups of clients that have their own participation processes, and that may join late or leave early."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from fedsim.participation.processes import AnyParticipation
 
 @dataclass(frozen=True, kw_only=True)
 class Group:
-    """One group: how many clients, their process, and the rounds between which they exist.
+    """One group of clients: its size, its process, and the rounds in which it exists.
 
-    The clients of a group have consecutive ids, groups in the order in which they are listed. Inside, the group's
-    process numbers them from 0: a list of probabilities, or a schedule, speaks of the group's own clients.
+    Groups get consecutive client ids in the order in which they are listed. A group's process numbers its clients from
+    0, so a list of probabilities or a schedule refers to the group's own clients.
     """
 
     process: AnyParticipation
     """The process of the group's clients."""
     share: Annotated[float, Gt(0), Le(1)] | None = None
-    """Share of all clients; give share or size, or neither in one group, which then has the rest."""
+    """The fraction of all clients. Give `share` or `size`; one group may give neither and gets the rest."""
     size: Annotated[int, Ge(1)] | None = None
     """Number of clients."""
     joins_at: Annotated[int, Ge(1)] = 1
     """First round in which the group exists."""
     leaves_at: Annotated[int, Ge(1)] | None = None
-    """First round in which it is gone; null means never."""
+    """The first round in which the group no longer exists; null means that it never leaves."""
 
     def exists(self, round: int) -> bool:
         """Return whether the group has joined and not left."""
@@ -55,10 +55,10 @@ class GroupsProcess:
         return self.starts[-1]
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids of all groups that exist in the round and have them."""
+        """Return the participants of all groups that exist in this round."""
         places = zip(self.groups, self.parts, self.starts[:-1], strict=True)
         found = [start + part.cohort(round) for group, part, start in places if group.exists(round)]
-        # before all groups have joined there may be nothing to join
+        # The list is empty before any group has joined.
         return np.concatenate([np.zeros(0, np.int64), *found])
 
     @property
@@ -87,10 +87,10 @@ def _joined(parts: list[Vector | None]) -> Vector | None:
 
 @dataclass(frozen=True, kw_only=True)
 class Groups(Participation):
-    """The population falls into groups, each with its own process and its own time to join and to leave.
+    """The clients are split into groups, each with its own process and its own rounds of joining and leaving.
 
-    Groups are given by share or by size; one group may give neither and takes the rest. With shares, group
-    boundaries lie at round(N * cumulative share). A round counts from the start of the run for every group.
+    Give the groups by share or by size; one group may give neither and gets the rest. With shares, the boundaries are
+    at round(N * cumulative share). Rounds are counted from the start of the run for every group.
     """
 
     kind: Literal["groups"] = "groups"
@@ -98,7 +98,7 @@ class Groups(Participation):
     """The groups in the order of their clients' ids."""
 
     def bare(self, world: World) -> GroupsProcess:
-        """Return the process in a world."""
+        """Build the process."""
         self.check(world)
         starts = self.starts(world.num_clients)
         parts = tuple(group.process.process(inner) for group, inner in zip(self.groups, self.inner(world), strict=True))
@@ -152,7 +152,7 @@ class Groups(Participation):
             yield from prefixed(f"groups.{k}.process", group.process.misfits(self.inner(world)[k]))
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return why no group has anybody: it joins after the last round, or its own process has nobody."""
+        """Return why all groups are empty: they join after the last round, or their processes are always empty."""
         late = [group.joins_at for group in self.groups if group.joins_at > rounds]
         if len(late) == len(self.groups):
             return f"the first group joins in round {min(late)}, after the last round {rounds}: lower joins_at"
@@ -161,6 +161,6 @@ class Groups(Participation):
         return None if None in why else why[0]
 
     def inner(self, world: World) -> list[World]:
-        """Return each group's own world."""
+        """Return each group's `World`."""
         starts = self.starts(world.num_clients)
         return [part_of(world, k, starts[k], starts[k + 1] - starts[k]) for k in range(len(self.groups))]

@@ -1,4 +1,4 @@
-"""A two-state chain for each client: who is there tends to stay, who is away tends to stay away."""
+"""Availability that is correlated over time: a two-state Markov chain for each client."""
 
 from __future__ import annotations
 
@@ -17,24 +17,23 @@ from fedsim.participation.distributions import Probabilities, probability_proble
 
 
 class MarkovProcess:
-    """The chain of each client as a function of keyed numbers, so that any round can be had without the others.
+    """The clients' chains, as a function of keyed random numbers, so that any round can be computed directly.
 
-    One uniform number u per (round, client) says where both states go: away -> present iff u < A, present -> present
-    iff u < 1 - D. The composition of these maps from some earlier round on soon forgets where it began (both states
-    lead to the same place), for all clients after about log(N)/(A + D) rounds. So a round is found by walking back
-    until the map is constant, or until the round asked for last, or round 1. Asked in order, a round costs one step.
-    (The argument is that of coupling from the past: Propp and Wilson 1996.)
+    One uniform number u per (round, client) decides both transitions: away -> present if u < A, and present -> present
+    if u < 1 - D. After about log(N)/(A + D) rounds, the composition of these maps no longer depends on the starting
+    state. A round is therefore computed by going back until the map is constant, or to the last requested round, or to
+    round 1. Requested in order, each round costs one step. This is coupling from the past (Propp and Wilson 1996).
     """
 
     def __init__(self, seed: int, probabilities: Vector, rise: Vector, fall: Vector) -> None:
         self.seed = seed
         self.probabilities = probabilities
-        # who changes in every round, for certain, keeps time with whatever follows the round
+        # A client that switches in every round is periodic, so its p_i does not hold for single rounds.
         self.period = None if ((rise == 1) & (fall == 1)).any() else 1
         self._rise, self._stay = Chances.of(rise), Chances.of(1.0 - fall)
         start = toss(seed, "participation.markov.start", 1, len(probabilities)).below(Chances.of(probabilities))
         self._start: tuple[int, Mask] = (1, start)
-        self._memo = self._start  # the last round asked for: it changes no answer
+        self._memo = self._start  # the last requested round; only a cache
 
     @property
     def num_clients(self) -> int:
@@ -47,17 +46,17 @@ class MarkovProcess:
         if round > known:
             if_away, if_present = self._maps(round)
             for step in range(round - 1, known, -1):
-                if np.array_equal(if_away, if_present):  # whatever came before, it leads here
+                if np.array_equal(if_away, if_present):  # earlier rounds no longer matter
                     break
                 comes, stays = self._maps(step)
-                # the older step goes first, then all that is known of those after it
+                # Apply the earlier step first, then the composition of the later ones.
                 if_away, if_present = np.where(comes, if_present, if_away), np.where(stays, if_present, if_away)
             state = np.where(state, if_present, if_away)
         self._memo = (round, state)
         return np.flatnonzero(state).astype(np.int64)
 
     def _maps(self, round: int) -> tuple[Mask, Mask]:
-        """Return where the step into a round leads from away and from present (N,) each."""
+        """Return the state in this round for a client that was away, and for one that was present, (N,) each."""
         numbers = toss(self.seed, "participation.markov", round, self.num_clients)
         return numbers.below(self._rise), numbers.below(self._stay)
 
@@ -66,19 +65,20 @@ class MarkovProcess:
 class Markov(Participation):
     """Each client switches between present and away by its own two-state Markov chain.
 
-    p_i is the stationary probability; A = P(away -> present) = activation and D = P(present -> away) = A (1/p_i - 1).
-    Where D would exceed 1, both are divided by it, which keeps p_i. Starts from the stationary law. The mean run
-    lengths are 1/D rounds present and 1/A away; presence k rounds apart correlates as (1 - A - D)**k.
+    p_i is the stationary probability. A = P(away -> present) is `activation`, and D = P(present -> away) = A (1/p_i -
+    1). If D would exceed 1, both are divided by D, which preserves p_i. The chain starts from its stationary
+    distribution. A client stays present for 1/D rounds and away for 1/A rounds on average, and its states k rounds
+    apart have correlation (1 - A - D)**k.
     """
 
     kind: Literal["markov"] = "markov"
     probabilities: Probabilities
-    """Stationary p_i: a number in (0, 1], a list with one entry per client, or a law."""
+    """The stationary p_i: a number in (0, 1], a list with one entry per client, or a distribution (`law:`)."""
     activation: Annotated[float, Gt(0), Le(1)] = 0.05
     """A = P(away -> present)."""
 
     def bare(self, world: World) -> MarkovProcess:
-        """Return the process in a world."""
+        """Build the process."""
         self.check(world)
         probabilities = resolve(self.probabilities, world)
         rise, fall = self.rates(probabilities)

@@ -1,4 +1,4 @@
-"""Now and then a random group of clients vanishes together for a while."""
+"""Correlated outages: a random group of clients becomes unavailable for several rounds."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import Chances, digest, toss, uniforms
 from fedsim.participation.config import Participation
 
-_BEFORE = 2**40  # moves the rounds before round 1, whose outages may still last, into the non-negative numbers
+_BEFORE = 2**40  # makes the rounds before round 1, whose outages may still last, non-negative
 
 
 @dataclass(frozen=True)
 class OutageProcess:
-    """A client is away in round r iff an outage that hits it began in one of the rounds r - duration + 1 .. r.
+    """A client is away in round r if an outage that affects it began in rounds r - duration + 1 .. r.
 
-    Only these rounds are looked at, so any round can be had without the others; outages that began before round 1
-    count, so that round 1 is like every other round.
+    Only these rounds matter, so any round can be computed directly. Outages that began before round 1 count too, which
+    makes the process stationary.
     """
 
     seed: int
@@ -39,7 +39,7 @@ class OutageProcess:
         there = np.ones(self.num_clients, bool)
         hit = Chances.of(self.share)
         for start in starts[begins].tolist():
-            # drawn for the round in which it began: the same group is away until it ends
+            # Keyed by the outage's first round, so that the same clients stay away until it ends.
             there &= ~toss(self.seed, "participation.outage.group", start, self.num_clients).below(hit)
         return np.flatnonzero(there).astype(np.int64)
 
@@ -51,11 +51,11 @@ class OutageProcess:
 
 @dataclass(frozen=True, kw_only=True)
 class Outage(Participation):
-    """Everybody is there, but now and then a random group of clients vanishes together for a while.
+    """All clients are available, except during random outages that affect a group of them.
 
-    In every round an outage begins with probability `rate`; it hits each client with probability `share` and lasts
-    `duration` rounds. Outages may overlap. A client is there with probability (1 - rate * share)**duration. Meant as
-    a part of `all_of`, beside a process for the everyday.
+    In each round, an outage begins with probability `rate`. It affects each client with probability `share` and lasts
+    `duration` rounds. Outages may overlap. A client is available with probability (1 - rate * share)**duration. Use
+    `all_of` to combine outages with another process.
     """
 
     kind: Literal["outage"] = "outage"
@@ -67,11 +67,11 @@ class Outage(Participation):
     """Expected share of the clients that one outage hits."""
 
     def bare(self, world: World) -> OutageProcess:
-        """Return the process in a world."""
+        """Build the process."""
         self.check(world)
         return OutageProcess(world.seed, world.num_clients, self.rate, self.duration, self.share)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when nobody could ever come."""
+        """Yield (key, message) if no client could ever take part."""
         if self.rate * self.share >= 1:
             yield "rate", "with rate 1 and share 1 nobody could ever come; lower one of them"

@@ -1,4 +1,4 @@
-"""Who comes when is written down: typed as cohorts, or saved by `fedsim schedule`."""
+"""An explicit schedule: cohorts listed in the scenario, or saved by `fedsim schedule`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class ListedProcess:
     probabilities: None = None
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids written down for the round."""
+        """Return the clients listed for the round."""
         return self.cohorts[(round - 1) % len(self.cohorts)].copy()  # a caller may write into its cohort
 
 
@@ -48,7 +48,7 @@ class SavedProcess:
 
 @dataclass(frozen=True, kw_only=True)
 class Schedule(Participation):
-    """The cohorts are written down round by round and cycled: typed here, or in a file of `fedsim schedule`."""
+    """Replays a list of cohorts, from the scenario or from a file of `fedsim schedule`, and repeats it at its end."""
 
     kind: Literal["schedule"] = "schedule"
     cohorts: tuple[tuple[Annotated[int, Ge(0)], ...], ...] | None = None
@@ -57,7 +57,7 @@ class Schedule(Participation):
     """A schedule file (.npz with matrix, rounds, clients, hash), relative to the scenario."""
 
     def bare(self, world: World) -> Process:
-        """Return the process in a world."""
+        """Build the process."""
         if self.file is not None and self.cohorts is None:
             saved, problem = self._read(world)
             if saved is None:
@@ -68,7 +68,7 @@ class Schedule(Participation):
         return ListedProcess(world.num_clients, tuple(np.sort(np.array(c, dtype=np.int64)) for c in cohorts))
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for cohorts that make no sense."""
+        """Yield (key, message) for invalid cohorts."""
         if (self.cohorts is None) == (self.file is None):
             yield "cohorts", "give either cohorts or a file"
         if self.cohorts is not None and not self.cohorts:
@@ -88,7 +88,7 @@ class Schedule(Participation):
             yield from () if problem is None else [("file", problem)]
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return that every cohort which is written down for these rounds is empty."""
+        """Return a message if all cohorts of these rounds are empty."""
         if self.cohorts is not None:
             empty = not any(self.cohorts[:rounds])
         else:

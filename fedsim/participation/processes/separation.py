@@ -1,4 +1,4 @@
-"""Between two visits of a client lie at least so many rounds."""
+"""Minimum separation: a client waits a number of rounds between two participations."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from fedsim.participation.processes import AnyParticipation
 from fedsim.participation.processes.full import Full, FullProcess
 
 ESTIMATED_ROUNDS = 4096
-"""Rounds of another seed from which frequencies are counted where no closed form is known."""
-_NEVER = -(2**62)  # longer ago than any `rounds`, and `now` minus it still fits into 64 bits
+"""The number of rounds, simulated with another seed, that estimate the frequencies if there is no closed form."""
+_NEVER = -(2**62)  # earlier than any `rounds`, and `now` minus this value still fits in 64 bits
 FULL = Full()
-"""Everybody may come."""
+"""The default: all clients are available."""
 
 
 @dataclass(eq=False)
 class SeparationProcess:
-    """Of those who may come and were last there at least `rounds` rounds ago, the `size` with the smallest numbers.
+    """Samples `size` of the available clients that last took part at least `rounds` rounds ago.
 
-    A round depends on the ones before. The state is the last visit of each client; a round that lies behind is found
-    from round 1 anew, so asked in order a round costs one step.
+    The state is each client's last round. Requested in order, each round costs one step; an earlier round is recomputed
+    from round 1.
     """
 
     seed: int
@@ -74,25 +74,25 @@ class SeparationProcess:
 
     @property
     def period(self) -> int | None:
-        """`rounds` where everybody is back after as many; else 1, or None where chance may not mix the rounds."""
+        """`rounds` if all clients return after exactly that many; 1 if the process is stationary; otherwise None."""
         if isinstance(self.inner, FullProcess):
             return self.rounds if self.size * self.rounds >= self.num_clients else 1
         may_stay_away = self.inner.probabilities is not None and (self.inner.probabilities < 1).all()
         return 1 if rhythm.period(self.inner) == 1 and may_stay_away else None
 
     def expected(self, round: int) -> Vector | None:
-        """Return p_i(t) (N,): the share of all rounds, or 1 and 0 where everybody is back after `rounds`."""
+        """Return p_i(t) (N,): the long-run share, or 1 and 0 if all clients return after exactly `rounds` rounds."""
         if self.period == 1:
             return self.probabilities
         return None if self.period is None else rhythm.certain(self.cohort(round), self.num_clients)
 
     @cached_property
     def probabilities(self) -> Vector | None:
-        """The share of rounds of each client in the long run (N,).
+        """The long-run share of rounds in which each client takes part (N,).
 
-        Where everybody may come it is min(size / N, 1 / rounds), exactly: the cohorts have `size` clients if size *
-        rounds <= N, else everybody is back after exactly `rounds` rounds. Elsewhere it is estimated by a run of
-        ESTIMATED_ROUNDS rounds under another seed, after as many to settle as `rounds`; None if somebody never came.
+        If all clients are available, it is exactly min(size / N, 1 / rounds). Otherwise it is estimated from
+        ESTIMATED_ROUNDS rounds with another seed, after a burn-in of `rounds` rounds. It is None if a client never took
+        part in that simulation.
         """
         if isinstance(self.inner, FullProcess):
             return np.full(self.num_clients, min(self.size / self.num_clients, 1.0 / self.rounds))
@@ -105,44 +105,44 @@ class SeparationProcess:
 
 @dataclass(frozen=True, kw_only=True)
 class Separation(Participation):
-    """Up to `size` clients a round, drawn from those who were last there at least `rounds` rounds ago.
+    """Up to `size` clients per round, sampled from those that last took part at least `rounds` rounds ago.
 
-    So t' - t >= rounds for any two visits t < t' of a client, the participation schema of Choquette-Choo et al.,
-    "(Amplified) banded matrix factorization: a unified approach to private training", NeurIPS 2023. Where everybody may
-    come each client has the share min(size / N, 1 / rounds) of the rounds; under another process in `of` the shares are
-    estimated by a long run under another seed, and listed by `fedsim participation`.
+    Any two participations t < t' of a client satisfy t' - t >= rounds. This is the participation schema of
+    Choquette-Choo et al., "(Amplified) banded matrix factorization: a unified approach to private training", NeurIPS
+    2023. If all clients are available, each takes part in min(size / N, 1 / rounds) of the rounds. With another process
+    in `of`, the shares are estimated by simulation; `fedsim participation` lists them.
     """
 
     kind: Literal["separation"] = "separation"
     rounds: Annotated[int, Ge(1), Le(10**9)]
-    """Least number of rounds from one visit of a client to its next; 1 is no restriction."""
+    """The minimum number of rounds between two participations of a client; 1 means no restriction."""
     size: Annotated[int, Ge(1)]
-    """Clients a round; fewer where fewer may come."""
+    """The number of clients per round, or fewer if fewer are eligible."""
     of: AnyParticipation = FULL
-    """Who may come at all, a process of its own."""
+    """The process that decides which clients are available."""
 
     def bare(self, world: World) -> SeparationProcess:
-        """Return the process in a world."""
+        """Build the process."""
         self.check(world)
         inner = self.of.process(part_of(world, 0))
         if isinstance(inner, FullProcess):
             return SeparationProcess(world.seed, inner, self.rounds, self.size)
         other = digest(world.seed, "participation.separation.frequencies")
-        # who may come stays, as its p_i may be drawn by the seed; only who is taken is drawn anew
+        # Keep the inner process, whose p_i may depend on the seed, and redraw only the selection.
         again = SeparationProcess(other, inner, self.rounds, self.size)
-        # a process of its own: they are fast where rounds are asked for in order
+        # A second instance of the inner process, because processes are fast only when rounds are requested in order.
         return SeparationProcess(world.seed, self.of.process(part_of(world, 0)), self.rounds, self.size, again)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for what is wrong in the process of who may come."""
+        """Yield (key, message) for invalid options of the inner process."""
         yield from prefixed("of", self.of.problems())
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for more clients a round than there are, and for what does not fit in the process."""
+        """Yield (key, message) if `size` exceeds the number of clients, or the inner process does not fit them."""
         if self.size > world.num_clients:
             yield "size", f"must not exceed the number of clients ({world.num_clients}), got {self.size}"
         yield from prefixed("of", self.of.misfits(part_of(world, 0)))
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return why nobody may come."""
+        """Return why the inner process is always empty."""
         return self.of.nobody_comes(part_of(world, 0), rounds)

@@ -31,7 +31,7 @@ class UniformProcess:
     def cohort(self, round: int) -> Ids:
         """Return exactly `size` ids, every subset equally likely."""
         numbers = stream(self.seed, "participation.uniform", round).random(self.num_clients)
-        # Only numbers below this limit can be among the smallest, but for less than one round in 10**9.
+        # Only numbers below this limit can be among the smallest, except in fewer than one round in 10**9.
         limit = (self.size + 6 * sqrt(self.size) + 20) / self.num_clients
         able = np.flatnonzero(numbers < limit)
         if able.size < self.size:
@@ -41,7 +41,7 @@ class UniformProcess:
 
     @property
     def fixed_size(self) -> int:
-        """Clients of every round, exchangeable ones."""
+        """The constant cohort size. The clients are exchangeable."""
         return self.size
 
     @property
@@ -59,7 +59,7 @@ class Uniform(Participation):
     """Clients per round."""
 
     def bare(self, world: World) -> UniformProcess:
-        """Return the process in a world."""
+        """Build the process."""
         self.check(world)
         return UniformProcess(world.seed, world.num_clients, self.size)
 

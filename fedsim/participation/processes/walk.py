@@ -37,19 +37,19 @@ from fedsim.graphs.topology import AnyTopology, Edges, Ring
 from fedsim.participation.config import Participation, prefixed
 
 BLOCK = 1024
-"""Steps whose draws are made together; where the walk stood at the start of each block is kept."""
+"""The number of steps whose random numbers are drawn together. The state at the start of each block is cached."""
 NEVER = np.finfo(np.float64).tiny
-"""What is left of x where the token has not been for so long that nothing is."""
+"""The lower bound of x, for clients whose visit frequency has underflowed to zero."""
 
 
 class Steps:
-    """The walk of self-repellence `alpha` on a graph, for any number of walkers at once."""
+    """The transitions of a walk with self-repellence `alpha` on a graph, vectorized over walkers."""
 
     def __init__(self, graph: Graph, alpha: float) -> None:
         degrees = graph.in_degrees
         places = np.arange(len(graph.receivers)) - np.repeat(np.cumsum(degrees) - degrees, degrees)
         width = int(degrees.max(initial=0)) + 1
-        # each row: the neighbours, ascending, then the client itself; what is beyond has probability 0
+        # Each row lists the neighbors in ascending order, then the client itself. Padding has probability 0.
         self.neighbours = np.repeat(np.arange(graph.num_clients)[:, None], width, axis=1)
         self.neighbours[graph.receivers, places] = graph.senders
         chances = np.zeros((graph.num_clients, width))
@@ -70,16 +70,16 @@ class Steps:
         return row
 
     def move(self, x: Vector, at: npt.NDArray[np.int64], numbers: Vector) -> npt.NDArray[np.int64]:
-        """Return where walkers go by uniform numbers (...)."""
+        """Return the walkers' next positions, given one uniform random number each."""
         reached = np.cumsum(self.row(x, at), axis=-1)
-        # the sum of a row may end just below 1: the last place with a chance is the last that may be chosen
+        # A row may sum to just below 1, so limit the choice to its last entry with positive probability.
         limit = (self.chances[at] > 0) * np.arange(1, self.chances.shape[1] + 1)
         step = np.minimum((reached <= numbers[..., None]).sum(axis=-1), limit.max(axis=-1) - 1)
         return np.take_along_axis(self.neighbours[at], step[..., None], axis=-1)[..., 0]
 
 
 class WalkProcess:
-    """Where the tokens are in a round: found from the nearest earlier round whose state is known."""
+    """The tokens' positions in each round, computed from the nearest earlier round whose state is cached."""
 
     probabilities: None = None
 
@@ -98,11 +98,11 @@ class WalkProcess:
         return len(self._steps.chances)
 
     def cohort(self, round: int) -> Ids:
-        """Return the clients that the tokens have come to."""
+        """Return the clients that hold a token."""
         return np.unique(self.state(round)[1])
 
     def state(self, round: int) -> tuple[Vector, Ids]:
-        """Return x (N,) and the tokens' places after a round; after round 0, as they start."""
+        """Return x (N,) and the tokens' positions after a round. Round 0 gives the initial state."""
         block = min(max(0, round - 1) // BLOCK, len(self._starts) - 1)
         known, (x, at) = block * BLOCK, self._starts[block]
         if known <= self._memo[0] <= round:
@@ -129,25 +129,26 @@ class WalkProcess:
 
 @dataclass(frozen=True, kw_only=True)
 class Walk(Participation):
-    """A token walks from neighbour to neighbour on a graph, and avoids where it has been often (SA-SRRW).
+    """A token does a random walk on a graph and avoids clients that it has visited often (SA-SRRW).
 
-    The client where it arrives is alone in the round: with `strategy: {name: fedavg, normalise: participants}` and a
-    `client.schedule` of kind power this is the paper's algorithm. alpha = 0 is the plain Metropolis walk. Nobody's
-    probability of a round is known, only that all clients are visited equally often in the long run.
+    The client that holds the token is the only participant of the round. With `strategy: {name: fedavg, normalise:
+    participants}` and a `client.schedule` of kind `power`, this is the paper's algorithm. alpha = 0 gives the plain
+    Metropolis walk. The probabilities of single rounds are unknown, but in the long run all clients are visited equally
+    often.
     """
 
     kind: Literal["walk"] = "walk"
     topology: AnyTopology = field(default_factory=Ring)
     """The graph: `{kind: ring}`, `{kind: regular, degree: 8}`, `{kind: edges, pairs: [[0, 1], ...]}`, as for gossip."""
     alpha: Annotated[float, Ge(0)] = 5.0
-    """How much the token avoids clients that it has visited often; 0 for not at all."""
+    """How strongly the token avoids frequently visited clients; 0 turns this off."""
     tokens: Annotated[int, Ge(1)] = 1
-    """How many tokens walk."""
+    """The number of tokens."""
     gamma: Annotated[float, Gt(0.5), Le(1)] = 0.8
-    """Visit n moves what is remembered by (n + 1)^-gamma; 1 makes it the share of all visits."""
+    """Step n updates the visit frequencies at rate (n + 1)^-gamma; 1 gives the plain share of all visits."""
 
     def bare(self, world: World) -> WalkProcess:
-        """Return the process in a world."""
+        """Build the process."""
         self.check(world)
         return WalkProcess(world.seed, Steps(self._graph(world), self.alpha), self.tokens, self.gamma)
 
@@ -163,14 +164,14 @@ class Walk(Participation):
             raise ScenarioError(f"participation.topology: {error}") from error
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a graph that is another one in each round."""
+        """Yield (key, message) for a graph that changes from round to round."""
         yield from prefixed("topology", self.topology.problems())
         if self.topology.changes:
             text = f"a token walks on one graph, and {self.topology.kind} is another one in each round"
             yield "topology.kind", text
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a graph that does not fit the clients, or that the token cannot walk all over."""
+        """Yield (key, message) for a graph that does not fit the clients or is disconnected."""
         found = [*prefixed("topology", self.topology.problems_in(world))]
         yield from found
         if self.tokens > world.num_clients:

@@ -1,1 +1,1 @@
-"""What a process comes to, round by round: written to a file, hashed, summed up, drawn."""
+"""Schedules: the cohorts that a process produces, saved to a file, summarized or plotted."""

@@ -1,4 +1,4 @@
-"""The summary of a process in words and numbers: rows of a table, and plain facts for a file."""
+"""Format the summary of a schedule as table rows and as plain values for JSON."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, c
 
 
 def facts(found: ScheduleSummary, label_counts: Counts | None = None, rates: Vector | None = None) -> dict[str, Any]:
-    """Return what a summary says as plain numbers; None where it is unknown or undefined."""
+    """Return a summary as plain numbers, with None for values that are unknown or undefined."""
     asked = found.probabilities
     realised = found.rates
     gap_places = np.flatnonzero(found.gaps)
@@ -48,7 +48,7 @@ def facts(found: ScheduleSummary, label_counts: Counts | None = None, rates: Vec
 
 
 def rows(known: dict[str, Any]) -> list[tuple[str, str, str]]:
-    """Return the facts as rows of (quantity, asked or expected, realised)."""
+    """Return the result of `facts` as table rows: (quantity, expected, observed)."""
     rounds, clients = known["rounds"], known["clients"]
     table = [
         (

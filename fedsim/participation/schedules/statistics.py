@@ -1,4 +1,4 @@
-"""What a process does over a number of rounds, summarised in one pass: O(N + R) memory, O(|S_r|) work a round."""
+"""Statistics of a participation process, in one pass with O(N + R) memory and O(|S_r|) work per round."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ class ScheduleSummary:
     Attributes
     ----------
     sizes : (R,) cohort sizes.
-    taken : (N,) rounds in which each client took part.
-    gaps : (R + 1,) how often g rounds lay from one participation of a client to its next (g = 1: the very next round).
-    mean_age, worst_age : (R,) rounds since the last participation, after each round, over all clients; a client that
-        was never there has the age r.
-    stayed, left, came : how often a client was there in round r and r + 1, only in r, only in r + 1.
-    presence : (bands, columns) share of client-rounds present; bands of consecutive ids, columns of consecutive
-        rounds. One client a band and one round a column as long as they are at most 240 and 480.
-    probabilities : (N,) what the process says of itself, or None.
-    empty_probability : P(empty round) in closed form, where clients are independent or the size is fixed; else None.
+    taken : (N,) the number of rounds in which each client took part.
+    gaps : (R + 1,) the histogram of rounds between consecutive participations; 1 means the very next round.
+    mean_age, worst_age : (R,) the mean and maximum over clients of the rounds since the last participation. A client
+        that has not taken part by round r has age r.
+    stayed, left, came : how often a client was present in rounds r and r + 1, only in r, and only in r + 1.
+    presence : (bands, columns) the share of client-rounds present, binned to at most 240 bands of consecutive clients
+        and 480 columns of consecutive rounds.
+    probabilities : (N,) the probabilities that the process reports, or None.
+    empty_probability : P(empty round), if clients are independent or the cohort size is fixed; otherwise None.
     """
 
     sizes: Counts
@@ -66,15 +66,15 @@ class ScheduleSummary:
 
     @property
     def mean_run_present(self) -> float:
-        """Mean rounds that a client stays: 1 / P(present -> away) as counted; nan when nobody ever left.
+        """The mean length of a presence, 1 / P(present -> away); NaN if no client ever left.
 
-        Counting transitions instead of finished runs, long runs that the horizon cuts off do not bias it.
+        It is estimated from transitions, so that presences cut off by the last round do not bias it.
         """
         return (self.stayed + self.left) / self.left if self.left else float("nan")
 
     @property
     def mean_run_away(self) -> float:
-        """Mean rounds that a client stays away: 1 / P(away -> present) as counted; nan when nobody ever came back."""
+        """The mean length of an absence, 1 / P(away -> present); NaN if no client ever returned."""
         away = self.num_clients * (self.rounds - 1) - self.stayed - self.left
         return away / self.came if self.came else float("nan")
 
@@ -91,12 +91,12 @@ def summarise(process: Process, rounds: int) -> ScheduleSummary:
     for round in range(1, rounds + 1):
         cohort = process.cohort(round)
         before = last[cohort]
-        since = round - before[before > 0]  # 0: never there before, and no gap
+        since = round - before[before > 0]  # 0 marks a first participation, which has no gap
         if since.size:
             gaps[: since.max() + 1] += np.bincount(since)
         stayed += int(np.count_nonzero(since == 1))
         sum_last += round * len(cohort) - int(before.sum(dtype=np.int64))
-        # The smallest last round only grows: count down those who still have it, look again when none is left.
+        # The oldest last round only grows. Count the clients that have it, and search again when none is left.
         oldest_left -= int(np.count_nonzero(before == oldest))
         taken[cohort] += 1
         last[cohort] = round
@@ -138,7 +138,7 @@ def correlations(rates: Vector, label_counts: Counts) -> Vector:
 
 
 def label_shares(rates: Vector, label_counts: Counts) -> tuple[Vector, Vector]:
-    """Return each label's share of all examples, and of the examples of those who come (weighted by p_i), (C,) each."""
+    """Return each label's share of all examples, and of the participants' examples (weighted by p_i), (C,) each."""
     total = label_counts.sum(axis=0)
     seen = rates @ label_counts
     return total / max(total.sum(), 1), seen / max(seen.sum(), 1e-300)
@@ -152,7 +152,7 @@ def _share_sizes(total: int, parts: int) -> Vector:
 
 def _empty_probability(process: Process) -> float | None:
     if isinstance(process, SelectedProcess):
-        return _empty_probability(process.inner)  # who is there is selected from: nobody, where nobody is
+        return _empty_probability(process.inner)  # the sample is empty only if no client is available
     if isinstance(process, FullProcess | UniformProcess):
         return 0.0
     if isinstance(process, BernoulliProcess | MarkovProcess):
