@@ -1,0 +1,129 @@
+"""Heavy evaluations are shared between CPU hosts, with bitwise the results of the driver."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import fedsim
+from fedsim.api import read
+from fedsim.backends.serial import SerialGrid
+from fedsim.clients.evaluation import Evaluator
+from fedsim.engine.experiment import build, host_evaluation
+from fedsim.engine.experiment.client_evaluation import evaluated
+from fedsim.engine.experiment.host_evaluation import HostEvaluation
+from fedsim.plugins.errors import ForeignError
+
+MODELS = """
+import torch
+from torch import nn
+
+class Noisy(nn.Linear):
+    def __init__(self):
+        super().__init__(6, 3)
+
+    def forward(self, x):
+        return super().forward(x if self.training else x + torch.randn_like(x))
+
+class Drifting(nn.Linear):
+    def __init__(self):
+        super().__init__(6, 3)
+        self.register_buffer("seen", torch.zeros(6))
+
+    def forward(self, x):
+        self.seen += x.mean(0)
+        return super().forward(x + self.seen)
+
+class Broken(Noisy):
+    def forward(self, x):
+        if len(x) > 100:
+            raise ValueError("too many")
+        return super().forward(x)
+"""
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> dict[str, Any]:
+    """A scenario with five test batches, four batches of the clients' examples, and three groups of clients."""
+    stream = np.random.default_rng(0)
+    x, y = stream.standard_normal((4100, 6), np.float32), stream.integers(0, 3, 4100)
+    np.savez(tmp_path / "data.npz", x=x[:2000], y=y[:2000], x_test=x[2000:], y_test=y[2000:])
+    (tmp_path / "models.py").write_text(MODELS)
+    return {
+        "name": "shared",
+        "rounds": 2,
+        "data": {"dataset": "npz", "path": str(tmp_path / "data.npz"), "clients": 40, "partition": {"kind": "iid"}},
+        "model": {"name": "mlp", "hidden": [8]},
+        "task": {"metrics": ["f1", "accuracy"]},
+        "client": {"local_steps": 1, "batch_size": 8, "lr": 0.1, "lane": 6},
+        "participation": {"kind": "uniform", "size": 4},
+        "strategy": {"name": "fedavg"},
+        "evaluate": {"every": 1, "clients": "all", "personal_epochs": 1},
+        "engine": {"kind": "serial", "nodes": 8},
+    }
+
+
+def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, HostEvaluation, list[int]]:
+    """Return an experiment, its evaluation with each node posing as a host, and the hosts that each call reached."""
+    experiment, reached = build(read(source, {})), []
+
+    class Grid(SerialGrid):
+        def one_node_per_host(self) -> list[int]:
+            return [*range(hosts)]
+
+        def each(self, method: str, arguments: Any) -> dict[int, Any]:
+            reached.append(len(arguments))
+            return super().each(method, arguments)
+
+    return experiment, HostEvaluation(experiment, Grid(experiment.host_plan(), experiment.data, 8)), reached
+
+
+def evaluate(experiment: Any, run: Any = None) -> dict[str, float]:
+    models = [(experiment.trainer.initial(), None)]
+    return evaluated(experiment.evaluator, experiment.judge, experiment.population, models, 1, run)
+
+
+@pytest.mark.parametrize(("hosts", "calls"), [(2, [2, 2, 2]), (8, [5, 4, 3])])
+def test_the_result_does_not_depend_on_the_number_of_hosts(
+    source: dict[str, Any], hosts: int, calls: list[int]
+) -> None:
+    experiment, shared, reached = on_hosts(source, hosts)
+    assert evaluate(experiment, shared.run) == evaluate(experiment)
+    assert reached == calls
+
+
+@pytest.mark.parametrize("model", ["Noisy", "Drifting"])
+def test_a_model_with_state_between_batches_is_not_split(source: dict[str, Any], model: str, tmp_path: Path) -> None:
+    changed = {"model": {"name": f"{tmp_path}/models.py:{model}"}, "client": source["client"] | {"lane": 1}}
+    experiment, shared, reached = on_hosts(source | changed, 2)
+    assert evaluate(experiment, shared.run) == evaluate(experiment)
+    assert reached == [2, 1, 1, 1]
+
+
+def test_an_error_in_the_model_names_its_line(source: dict[str, Any], tmp_path: Path) -> None:
+    changed = {"model": {"name": f"{tmp_path}/models.py:Broken"}, "client": source["client"] | {"lane": 1}}
+    experiment, shared, _ = on_hosts(source | changed, 2)
+    with pytest.raises(ForeignError, match=r"models\.py:\d+: ValueError"):
+        evaluate(experiment, shared.run)
+
+
+def test_only_heavy_evaluations_are_shared(source: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    assert not on_hosts(source, 2)[1].is_used(hidden=False)
+    monkeypatch.setattr(host_evaluation, "HEAVY_FLOPS", 0)
+    assert not on_hosts(source, 1)[1].is_used(hidden=False)
+    assert on_hosts(source, 2)[1].is_used(hidden=True)
+    rare = on_hosts(source | {"evaluate": source["evaluate"] | {"every": 1000}}, 2)[1]
+    assert (rare.is_used(hidden=True), rare.is_used(hidden=False)) == (False, True)
+
+
+def test_a_run_on_two_hosts_reports_what_the_serial_run_reports(
+    source: dict[str, Any], two_hosts: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    serial = fedsim.run(source, out=tmp_path / "serial").summary
+    monkeypatch.setattr(host_evaluation, "HEAVY_FLOPS", 0)
+    monkeypatch.setattr(Evaluator, "run", lambda *_: pytest.fail("the driver evaluated"))
+    hosted = fedsim.run(source | {"engine": two_hosts | {"nodes": 8}}, out=tmp_path / "hosted").summary
+    assert (hosted["final"], hosted["params_sha256"]) == (serial["final"], serial["params_sha256"])

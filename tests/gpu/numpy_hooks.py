@@ -1,0 +1,32 @@
+"""User code that works only with real NumPy arrays."""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedsim.core.client_hooks import Given
+from fedsim.strategies.corrections.scaffold import Scaffold
+
+
+def _require_numpy(*arrays):
+    if not all(type(array) is np.ndarray for array in arrays):
+        raise TypeError(f"expected NumPy arrays, got {[type(array).__name__ for array in arrays]}")
+
+
+@dataclass(frozen=True, kw_only=True)
+class InPlaceScaffold(Scaffold):
+    """SCAFFOLD, written so that it modifies its arguments."""
+
+    def begin(self, lane):
+        shift = lane.own["control"]
+        _require_numpy(shift, lane.params, lane.shared["c"])
+        np.subtract(lane.shared["c"], shift, out=shift)
+        return Given(shift=shift)
+
+    def remember(self, lane, trained):
+        _require_numpy(trained.delta, trained.shift, lane.own["control"])
+        return super().remember(lane, trained)
+
+    def known(self, lane):
+        _require_numpy(lane.own["control"])
+        return lane.own
