@@ -217,13 +217,15 @@ class DeviceArray(NDArrayOperatorsMixin):
         """Return an array or a number as a tensor of `dtype` on this array's device."""
         wanted, device = _TORCH_DTYPES[np.dtype(dtype)], self.tensor.device
         if isinstance(value, DeviceArray):
-            return value.tensor.to(wanted)
+            return value.tensor if value.tensor.dtype == wanted else value.tensor.to(wanted)
         array = np.asarray(value)
         if not array.ndim:
             return torch.full((), array.astype(dtype).item(), dtype=wanted, device=device)
         return upload(array if array.dtype in _TORCH_DTYPES else array.astype(dtype), device).to(wanted)
 
     def _index(self, key: Any) -> Any:
+        if isinstance(key, int | slice):
+            return key
         if isinstance(key, tuple):
             return tuple(map(self._index, key))
         if isinstance(key, DeviceArray):

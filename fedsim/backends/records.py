@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import accumulate, pairwise
 from typing import Any
@@ -15,7 +15,7 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from fedsim.backends import arrays
 from fedsim.core import Failure, Reply, Task
 from fedsim.core.client_hooks import NOTHING, Order
-from fedsim.core.sums import Asked, Dot, LinearSum
+from fedsim.core.sums import restored
 
 MODEL = "model"
 TASK = "task"
@@ -41,15 +41,12 @@ def encode_task(task: Task, model: Any) -> RecordDict:
         "round": task.round,
         "attempt": task.attempt,
         "remember": task.remember,
-        "sums": [_words(name, asked) for name, asked in task.sums.items()],
+        "sums": [[name, *asked.options] for name, asked in task.sums.items()],
     }
     # first, where `clients` looks for them
     columns: list[npt.NDArray[Any]] = [task.clients.astype(np.int64, copy=False)]
     for asked in task.sums.values():
-        if isinstance(asked, Dot):
-            columns += [asked.weights]
-        else:
-            columns += [asked.fresh] if asked.stale is None else [asked.fresh, asked.stale]
+        columns += asked.coefficients
     if not task.order.empty:
         order = task.order
         words["order"] = [list(order.numbers), order.pull, order.rate, order.silent]
@@ -60,19 +57,6 @@ def encode_task(task: Task, model: Any) -> RecordDict:
     words["lengths"] = [len(column) for column in columns]
     raw = b"".join(column.tobytes() for column in columns)
     return RecordDict({MODEL: model, TASK: ConfigRecord({WORDS: json.dumps(words), RAW: raw})})
-
-
-def _words(name: str, asked: Asked) -> list[Any]:
-    if isinstance(asked, Dot):
-        return [name, asked.one, asked.other]
-    return [name, asked.stale is not None, asked.stored, asked.of, asked.over]
-
-
-def _asked(words: list[Any], columns: Iterator[npt.NDArray[np.float64]]) -> Asked:
-    if len(words) == 3:  # a Dot is written as three words, a LinearSum as five
-        return Dot(next(columns), *words[1:])
-    _, stale, stored, of, over = words
-    return LinearSum(next(columns), next(columns) if stale else None, stored, of, over)
 
 
 def is_task(asked: Task | RecordDict) -> bool:
@@ -109,7 +93,7 @@ def decode_task(content: RecordDict) -> Task:
     words, block = _opened(content)
     columns = iter(block)
     clients = next(columns).view(np.int64)
-    sums = {asked[0]: _asked(asked, columns) for asked in words["sums"]}
+    sums = {name: restored(options, columns) for name, *options in words["sums"]}
     order = NOTHING
     if "order" in words:
         shared = {name.removeprefix(SHARED): each.numpy() for name, each in model.items() if name != PARAMS}

@@ -16,7 +16,7 @@ import numpy as np
 from fedsim.core import ClientHalf, Cohort, Correction, Population, Rule
 from fedsim.core.client_hooks import Before, Given, Order, Trained
 from fedsim.core.contracts import Ids
-from fedsim.core.sums import DELTA, LOST, Asked, Dot, Vector
+from fedsim.core.sums import DELTA, Vector
 from fedsim.plugins.extension_point import given_to
 
 
@@ -163,13 +163,13 @@ def _round(
     }
     statistics = {"clients": float(len(clients)), "steps": float(steps.sum())}
     who = replace(cohort, statistics=statistics)
-    sums = {name: summed(asked, clients, made, now.memories) for name, asked in rule.ask(now.rule, cohort).items()}
+    sums = {name: asked.compute(clients, made, now.memories) for name, asked in rule.ask(now.rule, cohort).items()}
     state, update = rule.step(now.rule, who, sums)
     own = now.correction
     if correction is not None:
         asked = correction.ask(own, cohort)
         own, update = correction.step(
-            own, who, {name: summed(one, clients, made, now.memories) for name, one in asked.items()}, update
+            own, who, {name: one.compute(clients, made, now.memories) for name, one in asked.items()}, update
         )
     memories, seen = {name: rows.copy() for name, rows in now.memories.items()}, now.seen.copy()
     for name in memories:
@@ -189,22 +189,6 @@ def _train(problem: Problem, params: Vector, clients: Ids, given: list[Given], p
     for _ in range(problem.steps):
         local -= lr * (curvature * (local - centers) + pull * (local - start) + shift)
     return local - params
-
-
-def summed(asked: Asked, clients: Ids, made: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
-    """Compute a requested sum from the cohort's new vectors `made` (C, d) and the stored `memories` (N, d)."""
-    if isinstance(asked, Dot):
-        one, other = (made[DELTA] if word == DELTA else memories[DELTA][clients] for word in (asked.one, asked.other))
-        return np.array([asked.weights @ (one * other).sum(axis=1)])
-    if asked.of.startswith(LOST):  # memories are float64 here
-        return np.zeros(made[DELTA].shape[1])
-    memory: Any = memories.get(asked.of)
-    if asked.over == "cohort":
-        total: Vector = asked.fresh @ made[asked.of]
-        return total if asked.stale is None or memory is None else total + asked.stale @ memory[clients]
-    total = asked.fresh[clients] @ made[asked.of]
-    absent = np.setdiff1d(np.arange(len(memory)), clients)
-    return total if asked.stale is None else total + asked.stale[absent] @ memory[absent]
 
 
 def bernoulli(rounds: int, clients: int, p: float, seed: int) -> list[list[int]]:

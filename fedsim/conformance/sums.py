@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.conformance.play import Moment, Problem, Verdict, not_applicable, play, summed
+from fedsim.conformance.play import Moment, Problem, Verdict, not_applicable, play
 from fedsim.core import Cohort, Rule
 from fedsim.core.coefficients import coefficients, swapped
 from fedsim.core.contracts import Ids
@@ -44,15 +44,12 @@ def adds_up(rule: Rule) -> Verdict:
             if not isinstance(one, LinearSum | Dot):
                 seen = f"{name!r} is a {type(one).__name__}, neither LinearSum nor Dot"
                 return Verdict("adds up", holds=False, seen=seen)
-            given = (
-                [one.weights] if isinstance(one, Dot) else [part for part in (one.fresh, one.stale) if part is not None]
-            )
-            if not all(np.isfinite(part).all() for part in given):
+            if not all(np.isfinite(part).all() for part in one.coefficients):
                 return Verdict("adds up", holds=False, seen=f"{name!r} has coefficients that are not finite")
-            if not isinstance(one, Dot) and one.over != "cohort":
+            if one.over != "cohort":
                 continue  # a sum over all stored updates: each node sums the ones it holds
             count += 1
-            whole = summed(one, clients, made, now.memories)
+            whole = one.compute(clients, made, now.memories)
             split = sum(_part(one, clients, made, now, node) for node in range(3))
             worst = max(worst, float(np.abs(whole - split).max()))
     return Verdict("adds up", worst < NEAR, f"{count} sums over three nodes are at most {worst:.1e} off the whole")
@@ -62,7 +59,7 @@ def _part(one: Any, clients: Ids, made: dict[str, Vector], now: Moment, node: in
     here = np.flatnonzero(clients % 3 == node)
     cut = {name: None if (v := getattr(one, name, None)) is None else v[here] for name in ("fresh", "stale", "weights")}
     some = replace(one, **{name: value for name, value in cut.items() if value is not None})
-    return summed(some, clients[here], {name: rows[here] for name, rows in made.items()}, now.memories)
+    return some.compute(clients[here], {name: rows[here] for name, rows in made.items()}, now.memories)
 
 
 def stands_alone(rule: Rule) -> Verdict:
@@ -92,8 +89,8 @@ def _of_each(one: Any) -> dict[str, Vector]:
     return {name: value for name, value in found.items() if value is not None}
 
 
-def _by_cohort(one: Any) -> bool:
-    return isinstance(one, Dot) or one.over == "cohort"
+def _by_cohort(one: LinearSum | Dot) -> bool:
+    return one.over == "cohort"
 
 
 def _formatted(values: Vector | None) -> str:
@@ -136,7 +133,7 @@ def is_unbiased(rule: Rule) -> Verdict:
         clients = np.flatnonzero(present)
         cohort = Cohort(3, clients)
         sums = {
-            name: summed(asked, clients, {DELTA: deltas[clients]}, {DELTA: memories})
+            name: asked.compute(clients, {DELTA: deltas[clients]}, {DELTA: memories})
             for name, asked in rule.ask(state, cohort).items()
         }
         _, update = rule.step(state, cohort, sums)

@@ -1,8 +1,8 @@
 """The sums that a rule requests from the clients. Nodes compute them in float64, so no client's vector travels.
 
-A request is a `LinearSum` or a `Dot`. Each knows its length, how a node adds a batch of clients to it, and its value
-when all vectors are at hand. `plan` decides which requests are sent, `share` splits them by node, and `reduce` adds
-the nodes' replies.
+A request is a `LinearSum` or a `Dot`. Each knows its length, its serialized form, how a node adds a batch of clients
+to it, and its value when all vectors are at hand. `plan` decides which requests are sent, `share` splits them by node,
+and `reduce` adds the nodes' replies.
 
 Vectors have names. `delta` is a client's update, and its memory h_i is the last update that the client sent. Client
 hooks (`fedsim.core.client_hooks`) can produce other vectors, such as SCAFFOLD's `control`, and store them under the
@@ -13,7 +13,7 @@ Nodes also report statistics: mappings from names to numbers that are added name
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from math import fsum
@@ -95,6 +95,11 @@ class LinearSum:
     def coefficients(self) -> tuple[Vector, ...]:
         """All arrays of coefficients."""
         return (self.fresh,) if self.stale is None else (self.fresh, self.stale)
+
+    @property
+    def options(self) -> list[Any]:
+        """Everything but the coefficients, as JSON values. `restored` puts both together again."""
+        return [self.stale is not None, self.stored, self.of, self.over]
 
     def length(self, size: int, buffers: int = 0) -> int:
         """Return the length of the result for a model with `size` parameters and `buffers` buffer entries."""
@@ -189,6 +194,11 @@ class Dot:
         """The weights."""
         return (self.weights,)
 
+    @property
+    def options(self) -> list[Any]:
+        """The two factors."""
+        return [self.one, self.other]
+
     def length(self, size: int, buffers: int = 0) -> int:
         """Return 1."""
         return 1
@@ -237,6 +247,19 @@ class Dot:
 
 Asked = LinearSum | Dot
 """A request for a sum."""
+
+
+def restored(options: Sequence[Any], coefficients: Iterator[Vector]) -> Asked:
+    """Rebuild a request from its `options`, taking its `coefficients` from an iterator.
+
+    >>> request = LinearSum(np.ones(1), np.zeros(1), of="control")
+    >>> restored(request.options, iter(request.coefficients)).same(request, coarse=True)
+    True
+    """
+    if len(options) == 2:  # A Dot has two options, and a LinearSum four.
+        return Dot(next(coefficients), *options)
+    stale, stored, of, over = options
+    return LinearSum(next(coefficients), next(coefficients) if stale else None, stored, of, over)
 
 
 def add_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:

@@ -7,6 +7,7 @@ under way is then saved as after any interrupt. A worker whose parent is killed 
 
 from __future__ import annotations
 
+import os
 import signal
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -29,16 +30,25 @@ from fedsim.system.remote_folder import CheckpointURL, is_url
 from fedsim.system.signals import Signals, Stopped, listener
 
 
-def run_jobs(groups: Sequence[Numbered], parallel: int, signals: Signals, done: Done, load: Sequence[str] = ()) -> None:
-    """Run groups of jobs, `parallel` at a time, in order; call `done` with place and outcome of each job as it ends.
+def run_jobs(
+    groups: Sequence[Numbered],
+    parallel: int,
+    signals: Signals,
+    done: Done,
+    load: Sequence[str] = (),
+    gpus: Sequence[str] = (),
+) -> None:
+    """Run groups of jobs in order, `parallel` at a time, and call `done` with each job's number and result.
 
-    The jobs of a group advance together in one process. When that dies, what it had not finished is run again, each
-    job by itself, so that only the one that is to blame fails. Meanwhile this one has time to `load` modules.
+    The jobs of a group advance together in one worker. If the worker dies, its unfinished jobs run again one by one,
+    so that only the job that caused it fails. While the workers run, this process imports the modules in `load`.
+    `gpus` are values of CUDA_VISIBLE_DEVICES, which are assigned to the workers in turn.
 
     Raises Stopped after a signal, when all workers have ended.
     """
     hosts = max_hosts([job.scenario for group in groups for job in group.values()])
-    workers = [_Worker(signals, hosts) for _ in range(min(parallel, len(groups)))]
+    count = min(parallel, len(groups))
+    workers = [_Worker(signals, hosts, gpus[number % len(gpus)] if gpus else None) for number in range(count)]
     waiting = deque(groups)
     try:
         with signals.caught():
@@ -98,6 +108,9 @@ def run_all(
     places = list(jobs)
     bound = any(objects(job.scenario) for job in jobs.values())
     batch = Batch(signals, max_hosts([job.scenario for job in jobs.values()]))
+    gpus = _gpus([*jobs.values()])
+    if parallel is None and gpus:
+        parallel = len(gpus)  # Each worker is a host that keeps its GPU, and the data on it, from run to run.
     if parallel is None and not bound and _few_but_heavy([*jobs.values()], batch, here=here):
         parallel = cores_here()
     found = grouping([job.scenario for job in jobs.values()], 1 if bound else parallel, lanes=lanes)
@@ -106,7 +119,7 @@ def run_all(
         say(str(found))
     if not bound and not (here and found.parallel == 1):
         del batch  # and its data: workers load their own
-        run_jobs(groups, found.parallel, signals, done, load)
+        run_jobs(groups, found.parallel, signals, done, load, gpus)
         return
     with signals.caught(), batch:
         for group in groups:
@@ -155,6 +168,16 @@ def _try(sent: Sequence[tuple[Any, str, Sequence[Input]]], connection: Connectio
     return 0
 
 
+def _gpus(jobs: Sequence[RunJob]) -> list[str]:
+    """Return this machine's GPUs if the jobs train on them in the workers themselves, and not on hosts of their own."""
+    engines = [job.scenario.engine for job in jobs]
+    if any(engine.kind != "serial" for engine in engines) or {*map(requested_device, engines)} == {"cpu"}:
+        return []
+    from fedsim.clients import gpu  # This loads PyTorch.
+
+    return gpu.visible()
+
+
 def _load(modules: Sequence[str], signals: Signals) -> None:
     for name in modules:
         with signals.shielded():  # half a library would stay in a notebook
@@ -193,9 +216,9 @@ def _ready(workers: Sequence[_Worker]) -> list[_Worker]:
 class _Worker:
     """One process and the jobs it has; a new process when the last one died."""
 
-    def __init__(self, signals: Signals, hosts: int) -> None:
+    def __init__(self, signals: Signals, hosts: int, gpu: str | None = None) -> None:
         self._signals = signals
-        self._hosts = hosts
+        self._hosts, self._gpu = hosts, gpu
         self._process: WorkerProcess | None = None
         self._jobs: Numbered = {}
         self._many = False
@@ -219,7 +242,7 @@ class _Worker:
         self.connection.send(sent)
 
     def _start(self) -> None:
-        self._process = WorkerProcess(partial(_work, self._hosts), "fedsim-worker", GRACE_S)
+        self._process = WorkerProcess(partial(_work, self._hosts, self._gpu), "fedsim-worker", GRACE_S)
         self.connection = self._process.connection
 
     def results(self) -> tuple[list[tuple[int, RunResult]], Numbered]:
@@ -266,8 +289,10 @@ class _Worker:
         self._process = None
 
 
-def _work(hosts: int, connection: Connection) -> None:
+def _work(hosts: int, gpu: str | None, connection: Connection) -> None:
     """Run the jobs that arrive on the connection until the study closes it."""
+    if gpu is not None:
+        os.environ["CUDA_VISIBLE_DEVICES"] = gpu  # The fork server has not initialized CUDA, which reads this once.
     signals = listener()  # the one that a Ray session hands signals back to
     signals.led = True
 

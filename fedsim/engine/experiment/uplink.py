@@ -9,7 +9,6 @@ from fedsim.compression import Codec
 from fedsim.compression.none import Nothing
 from fedsim.core import ClientData, Cohort, Population, Rule, ScenarioError
 from fedsim.core.codec import VALUE_BYTES
-from fedsim.core.sums import LinearSum
 from fedsim.engine.experiment import smoothness
 from fedsim.scenario import Scenario
 
@@ -51,7 +50,7 @@ def changes(rule: Rule, population: Population) -> bool:
     for part in (rule, rule.corrected_by()):
         if part is not None and part.memories:
             asked = part.ask(part.start(empty, population), nobody).values()
-            if any(isinstance(one, LinearSum) and one.of in part.memories for one in asked):
+            if any(one.vector in part.memories for one in asked):
                 return True
     return False
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import Cohort, FedsimError, Population, Rule
-from fedsim.core.sums import DELTA, LOST, Dot
+from fedsim.core.sums import DELTA, LOST
 from fedsim.scenario.checks.triggers import Found, about, crowd
 
 
@@ -18,7 +18,7 @@ def ungathered(rule: Any, population: Population) -> str | None:
     asked = [*rule.ask(rule.start(empty, population), nobody).values()]
     if correction is not None and not correction.linear:
         asked += correction.ask(correction.start(empty, population), nobody).values()
-    if all(isinstance(one, Dot) or one.of == DELTA or one.of.startswith(LOST) for one in asked):
+    if all(one.of == DELTA or one.of.startswith(LOST) for one in asked):
         return None
     text = f"{rule.name} makes its update of other vectors than what clients send and sent last"
     return f"{text}, and a probe gathers no others"

@@ -16,6 +16,7 @@ from fedsim.analysis.outcome import RunResult
 from fedsim.clients.kernels.update import Update
 from fedsim.engine.round.suspension import Play
 from fedsim.scenario import Scenario, to_mapping
+from fedsim.scenario.sections import is_deterministic, requested_device
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.forking import processes
 from fedsim.system.garbage_collection import Litter
@@ -32,9 +33,10 @@ Done = Callable[[int, RunResult], None]
 
 
 def lane_key(scenario: Scenario) -> Hashable:
-    """Return what runs of one stream have in common; None for a run whose clients gain nothing from company.
+    """Return what runs must have in common to be batched, or None for a run that cannot be batched.
 
-    Strategies, seeds and worlds may differ, and learning rates; data, model, task and all other local work may not.
+    Strategies, seeds, participation and learning rates may differ. Data, model, task, device and the rest of local
+    training may not. GPU runs are batched only with `engine.deterministic: false`; see `stream.spans`.
     """
     work, task = scenario.client, scenario.task
     if (
@@ -47,10 +49,13 @@ def lane_key(scenario: Scenario) -> Hashable:
         return None
     if task is not None and task.loss is not None and task.loss.kind != "cross_entropy":
         return None
+    device, deterministic = requested_device(scenario.engine), is_deterministic(scenario.engine)
+    if device == "cuda" and deterministic:
+        return None
     plain = to_mapping(scenario)
     client = {key: value for key, value in plain["client"].items() if key not in ("lr", "lr_decay", "schedule")}
     kept = {key: plain.get(key) for key in ("data", "validation", "model", "task", "folder", "rounds")}
-    return repr((sorted(client.items()), sorted(kept.items(), key=lambda item: item[0])))
+    return repr((sorted(client.items()), sorted(kept.items(), key=lambda item: item[0]), device, deterministic))
 
 
 @dataclass(frozen=True)
