@@ -1,1 +1,1 @@
-"""The database of runs, filled by idempotent keys (run, round, metric)."""
+"""The store: a database of runs and their metrics, in SQLite or PostgreSQL."""

@@ -1,8 +1,7 @@
-"""Whether the store holds all that rounds.csv knows; what it lacks can be told again from there.
+"""Find the rounds in rounds.csv that are missing from the store, so that they can be written again.
 
-A store's file, or the log beside it, may be removed, damaged or replaced while a run goes on or between two of its
-sessions. The rows in the run's folder are enough to fill in every metric of every round; the evaluation before round 1
-and the vectors per client are in the store alone.
+The store's file or its write-ahead log may be removed, damaged or replaced during a run or before a resume. rounds.csv
+can restore the metrics of every round. The initial evaluation and the per-client vectors exist only in the store.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from fedsim.store.schema import StoreError
 
 
 def rounds_of(run: str, path: Path) -> list[RoundDone]:
-    """Return the rounds in a rounds.csv as events."""
+    """Return the rows of a rounds.csv file as events."""
     rows = read_rows(path)
     names = [name for name in (rows[0] if rows else ()) if name != "round" and metric_of(name)]
     return [
@@ -35,27 +34,27 @@ def rounds_of(run: str, path: Path) -> list[RoundDone]:
 
 
 def lacking(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) -> list[RoundDone] | None:
-    """Return the rounds of which the store lacks something; None when it cannot be asked now.
+    """Return the rounds for which the store lacks a metric, or None if the store is unavailable now.
 
-    A file that is gone, or no store of fedsim's any more, lacks all of them.
+    If the file is gone or is no longer a fedsim store, all rounds are returned.
     """
     try:
         with _reader(address, get_ident()).open() as store:
             known = bool(store.runs([run]))
             wanted = Counter(name for event in rounds for name in event.values)
-            # a store holds nothing that was not told, so that as many are the same
+            # The store holds only values that the run reported, so equal counts mean that nothing is missing.
             if known and wanted.items() <= store.counts(run, len(rounds)).items():
                 return []
-            told = {(metric, round) for _, round, metric, _ in store.values([run])}
-    except OperationalError:  # locked, or a server that is away: what it did not take waits in the spool
+            stored = {(metric, round) for _, round, metric, _ in store.values([run])}
+    except OperationalError:  # locked or unreachable: the unwritten events are in the spool
         return None
     except (DBAPIError, StoreError, ScenarioError, ValueError):
         return list(rounds)
-    return [event for event in rounds if not known or any((name, event.round) not in told for name in event.values)]
+    return [event for event in rounds if not known or any((name, event.round) not in stored for name in event.values)]
 
 
 @lru_cache(maxsize=1)
 def _reader(address: str | Path | URL, thread: int) -> Store:
-    """Return the store that a thread asked last, closed: the runs of a study ask the same one after the other."""
+    """Return a closed store for reuse. The runs of a study query the same store, one after another."""
     with Store(address, create=False) as store:
         return store

@@ -1,4 +1,4 @@
-"""What pages and reports ask the store: runs, one page at a time, and series by way of the primary key."""
+"""Queries for the dashboard and for reports: paginated lists of runs, and series of metrics."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SHORT = [RUNS[name] for name in ("run", "name", "strategy", "seed", "num_clients
 TIMES = [RUNS.started, RUNS.updated, RUNS.ended]
 
 Unreachable = SQLAlchemyError
-"""What every function here raises when the database cannot be asked."""
+"""The exception that every function here raises when the database is unavailable."""
 
 Pair = tuple[str, str]
 """A run and a metric."""
@@ -30,7 +30,7 @@ Series = tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]
 
 
 def listed(store: Store, which: Filter, limit: int, offset: int) -> tuple[list[dict[str, Any]], int]:
-    """Return one page of runs, the latest first, and how many there are in all."""
+    """Return one page of runs, newest first, and the total number of matching runs."""
     every = found(store, which)
     page = every[offset : offset + limit]
     query = select(*SHORT, *TIMES, RUNS.summary).where(RUNS.run.in_([one.run for one in page]))
@@ -48,12 +48,12 @@ def _short(row: Row[*tuple[Any, ...]]) -> dict[str, Any]:
 
 
 def _timed(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a row whose times are finite, or None: JSON has no name for others, and an old store may hold some."""
+    """Replace non-finite times by None. An old store may hold them, and JSON cannot represent them."""
     return {**row, **{name: finite(row[name]) for name in ("started", "updated", "ended") if name in row}}
 
 
 def detailed(store: Store, run: str) -> dict[str, Any] | None:
-    """Return everything about a run but its measurements, None when there is no such run."""
+    """Return all fields of a run, without its metrics, or None if the run does not exist."""
     with store.reading() as connection:
         row = connection.execute(select(schema.runs).where(RUNS.run == run)).one_or_none()
     if row is None:
@@ -64,14 +64,14 @@ def detailed(store: Store, run: str) -> dict[str, Any] | None:
 
 
 def standing(store: Store, run: str) -> tuple[str, int, float] | None:
-    """Return a run's status, last round and last change: what a watcher asks for again and again."""
+    """Return a run's status, last round and time of last update. This is cheap enough for polling."""
     with store.reading() as connection:
         row = connection.execute(select(RUNS.status, RUNS.round, RUNS.updated).where(RUNS.run == run)).one_or_none()
     return None if row is None else (row[0], row[1], row[2])
 
 
 def changed(store: Store) -> tuple[int, float, int]:
-    """Return numbers that change whenever any run begins, ends or goes on."""
+    """Return a fingerprint that changes whenever a run starts, advances or ends."""
     query = select(func.count(), func.coalesce(func.max(RUNS.updated), 0.0), func.coalesce(func.sum(RUNS.round), 0))
     with store.reading() as connection:
         count, updated, rounds = connection.execute(query.select_from(schema.runs)).one()
@@ -79,7 +79,7 @@ def changed(store: Store) -> tuple[int, float, int]:
 
 
 def names(store: Store, run: str) -> list[str]:
-    """Return the metrics that a run has reported, hopping from one to the next along the primary key."""
+    """Return the names of a run's metrics. The query skips from name to name in the index instead of scanning it."""
     first = select(func.min(METRICS.metric).label("metric")).where(METRICS.run == run)
     hops = first.cte("hops", recursive=True)
     following = (
@@ -99,9 +99,10 @@ _SERIES = (
 
 
 def series(store: Store, wanted: Mapping[Pair, int], most: int = 10**9) -> dict[Pair, Series]:
-    """Return the first `most` (rounds, values) of each (run, metric) beyond the round given for it, if there are any.
+    """Return up to `most` (rounds, values) for each (run, metric) in `wanted`, after the round that it maps to.
 
-    Rows come straight from the driver's cursor: wrapping each would take longer than reading it.
+    Pairs without values are omitted. Rows come from the driver's cursor, because creating Row objects would take longer
+    than the query.
     """
     found = {}
     with store.reading() as connection:
@@ -115,7 +116,7 @@ def series(store: Store, wanted: Mapping[Pair, int], most: int = 10**9) -> dict[
 
 
 def rounds_of(store: Store, run: str, since: int, limit: int) -> list[dict[str, Any]]:
-    """Return rounds beyond `since` that have been reported, ascending, each with all its values by name."""
+    """Return up to `limit` rounds after `since`, in order, each with its values by metric name."""
     parts = series(store, {(run, metric): since for metric in names(store, run)}, limit)
     found: dict[int, dict[str, Any]] = {}
     for (_, metric), (rounds, measured) in parts.items():
@@ -125,7 +126,7 @@ def rounds_of(store: Store, run: str, since: int, limit: int) -> list[dict[str, 
 
 
 def latest(store: Store, pairs: Iterable[Pair]) -> dict[Pair, float]:
-    """Return the last value of each (run, metric) that there is."""
+    """Return the last value of each (run, metric). Pairs without values are omitted."""
     query = select(METRICS.value).where(METRICS.run == bindparam("of"), METRICS.metric == bindparam("name"))
     query = query.order_by(METRICS.round.desc()).limit(1)
     found = {}
@@ -138,7 +139,7 @@ def latest(store: Store, pairs: Iterable[Pair]) -> dict[Pair, float]:
 
 
 def averages(store: Store, run: str, metrics: Sequence[str]) -> dict[str, float]:
-    """Return the means of metrics over all rounds but the first, which also warms up."""
+    """Return the mean of each metric over all rounds except the first, which includes warm-up time."""
     query = select(METRICS.metric, func.avg(METRICS.value)).where(METRICS.run == run, METRICS.metric.in_(metrics))
     with store.reading() as connection:
         rows = connection.execute(query.where(METRICS.round > 1).group_by(METRICS.metric)).all()
@@ -158,9 +159,10 @@ def headlines(store: Store, runs: Iterable[str]) -> dict[str, str]:
 
 
 def sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dict[str, list[float | None]]:
-    """Return about `points` values of one metric each, at rounds evenly spaced, the last one among them.
+    """Return `points` values for each run in `chosen`, which maps a run to a metric.
 
-    Each is one step down the primary key: the last value at or before a round.
+    The rounds are evenly spaced and include the last round. Each value is the latest one at or before its round, which
+    takes one index lookup.
     """
     found: dict[str, list[float | None]] = {run: [] for run in chosen}
     place = select(literal(0).label("place")).cte("places", recursive=True)
@@ -178,5 +180,5 @@ def sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dict[str
 
 
 def finite(value: float | None) -> float | None:
-    """Return a value for a chart: None where there is nothing to draw."""
-    return None if value is None or value - value != 0 else value  # true of NaN and of both infinities
+    """Return `value`, or None if it is not finite and so cannot be drawn."""
+    return None if value is None or value - value != 0 else value  # true for NaN and both infinities

@@ -1,4 +1,4 @@
-"""From events to rows: what each event does to the tables, as idempotent upserts in one transaction."""
+"""Convert events to idempotent upserts on the tables of the store."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDon
 from fedsim.store import schema
 
 Row = tuple[Any, ...]
-"""Cells in the order of a table's columns."""
+"""The values of a row, in the order of the columns."""
 MOST_CELLS = 999
-"""What one statement may hold in any SQLite."""
+"""The most parameters per statement that every version of SQLite accepts."""
 
 
 @dataclass
 class _Batch:
-    """Rows that wait for one upsert each, by key: a later value of the same key replaces the earlier one."""
+    """Pending rows by primary key. A later row replaces an earlier row with the same key."""
 
     metrics: dict[tuple[str, str, int], Row] = field(default_factory=dict)
     blobs: dict[tuple[str, str, int], Row] = field(default_factory=dict)
@@ -47,7 +47,7 @@ class _Batch:
 
 
 def apply(connection: Connection, events: Iterable[Event]) -> None:
-    """Write events in their order."""
+    """Write events in order, inside the caller's transaction."""
     batch = _Batch()
     for event in events:
         match event:
@@ -55,9 +55,9 @@ def apply(connection: Connection, events: Iterable[Event]) -> None:
                 _measure(batch, event)
             case Notice():
                 row = _notice(event)
-                batch.notices[row[:6]] = row  # its key: all but text and time
+                batch.notices[row[:6]] = row  # the key is every column except text and time
             case RunStarted():
-                batch.write(connection)  # what waits was told before this, and order counts
+                batch.write(connection)  # earlier events must be written first
                 _start(connection, event)
             case RolledBack():
                 batch.write(connection)
@@ -69,11 +69,11 @@ def apply(connection: Connection, events: Iterable[Event]) -> None:
 
 
 def upsert(connection: Connection, table: Table, keep: tuple[str, ...] = ()) -> Any:
-    """Return an insert that overwrites a row of the same key, but for the columns to `keep`."""
+    """Return an INSERT that overwrites the row with the same key, except for the columns in `keep`."""
     return _upsert(connection.dialect.name, table, keep)
 
 
-# statements are made once: to build and compile one takes longer than to write a round
+# Cached, because building and compiling a statement takes longer than writing a round.
 @cache
 def _upsert(dialect: str, table: Table, keep: tuple[str, ...]) -> Any:
     statement = schema.inserting(dialect, table)
@@ -82,10 +82,10 @@ def _upsert(dialect: str, table: Table, keep: tuple[str, ...]) -> Any:
 
 
 def _upsert_all(connection: Connection, table: Table, rows: Sequence[Row]) -> None:
-    """Write rows of different keys, many in each statement.
+    """Upsert rows with distinct keys, many per statement.
 
-    For `executemany` sqlite3 gives Python's lock away at every row, and waits to get it back from the thread that
-    trains, with the store locked all the while. SQLAlchemy would compile a statement of many rows anew each time.
+    With `executemany`, sqlite3 releases the GIL for every row and waits to get it back from the training thread, while
+    the store stays locked. The SQL is written by hand because SQLAlchemy would recompile it for every call.
     """
     names, key = table.columns.keys(), table.primary_key.columns.keys()
     marks = ", ".join(["?" if connection.dialect.paramstyle == "qmark" else "%s"] * len(names))
@@ -104,13 +104,13 @@ def _upsert_all(connection: Connection, table: Table, rows: Sequence[Row]) -> No
 def _progressing() -> Any:
     done = schema.runs.c.round
     statement = update(schema.runs).where(schema.runs.c.run == bindparam("of"))
-    # an event that is told again takes no progress back
+    # A repeated event must not lower the progress.
     reached = case((done < bindparam("reached"), bindparam("reached")), else_=done)
     return statement.values(round=reached, updated=bindparam("time"))
 
 
 def text(value: object, limit: int | None = None) -> str:
-    """Return what every database takes as text: no NUL, no lone surrogate, at most `limit` characters."""
+    """Return text that every database accepts: no NUL, no lone surrogate, at most `limit` characters."""
     return str(value).encode("utf-8", "replace").decode().replace("\0", "\ufffd")[:limit]
 
 
@@ -137,7 +137,7 @@ def _notice(event: Notice) -> Row:
 
 
 def _start(connection: Connection, event: RunStarted) -> None:
-    # a run that is started again keeps when it began and how far it got
+    # A resumed run keeps its start time and its progress.
     connection.execute(
         upsert(connection, schema.runs, keep=("started", "round")),
         {

@@ -1,4 +1,4 @@
-"""Finding runs again: by words, by tag, and by the folder that the runs of a comparison or sweep share."""
+"""Search for runs by text, by tag, or by the comparison or sweep that they belong to."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ from fedsim.store.tags import tags_of
 RUNS = schema.runs.c
 
 ARCHIVED = "archived"
-"""The tag of runs that lists leave out unless they are asked for them."""
+"""Runs with this tag are listed only when the filter asks for the tag."""
 
 
 @dataclass(frozen=True)
 class Filter:
-    """Which runs: `text` is words that are all found in one, `beside` a run whose group is meant; the others are exact.
+    """Conditions on runs. A field that is None sets no condition.
 
-    None lets all through, but for archived runs: they are found by their tag alone.
+    A run must contain all words of `text` and belong to the same study as the run `beside`. The other fields must match
+    exactly. Archived runs match only `tag="archived"`.
     """
 
     text: str | None = None
@@ -37,7 +38,7 @@ class Filter:
 
 
 class Found(NamedTuple):
-    """A run that was found, with its tags and their notes; `home` is the folder of the store's file."""
+    """A search result. `tags` maps each tag to its note; `home` is the folder of the store's file."""
 
     run: str
     folder: str = ""
@@ -46,25 +47,25 @@ class Found(NamedTuple):
 
     @property
     def group(self) -> str:
-        """The name of the study that it belongs to; empty for one that belongs to none."""
+        """The name of the run's study, or an empty string for a single run."""
         return os.path.basename(_study(self.folder, self.home))
 
     @property
     def tagged(self) -> str:
-        """What a list shows of the tags."""
+        """The tags and their notes as one line of text."""
         return ", ".join(f"{tag} ({note})" if note else tag for tag, note in self.tags.items())
 
 
 def found(store: Store, which: Filter) -> list[Found]:
-    """Return the runs that a filter lets through, the latest first.
+    """Return the runs that match a filter, newest first.
 
-    Words are looked for in id, name, strategy, seed, status, folder, group, tags and notes, whatever their case.
+    The text search ignores case and covers id, name, strategy, seed, status, folder, group, tags and notes.
     """
     exact = [RUNS[name] == value for name in ("strategy", "status", "seed") if (value := getattr(which, name))]
     query = select(RUNS.run, RUNS.name, RUNS.strategy, RUNS.seed, RUNS.status, RUNS.folder)
     query = query.where(and_(true(), *exact)).order_by(RUNS.started.desc(), RUNS.run)
     with store.reading() as connection:
-        rows = connection.execute(query).cursor.fetchall()  # thousands: wrapping each would take longer than reading it
+        rows = connection.execute(query).cursor.fetchall()  # much faster than Row objects for thousands of runs
         together = connection.execute(select(RUNS.folder).where(RUNS.run == which.beside)).scalar() or ""
     tags, home, words = tags_of(store), _home(store), (which.text or "").casefold().split()
     place = _study(together, home)
@@ -85,17 +86,16 @@ def found(store: Store, which: Filter) -> list[Found]:
 
 
 def _home(store: Store) -> str:
-    """Return the folder of a store's file: runs beside it are nobody's members."""
+    """Return the folder of the store's file. Runs directly in that folder belong to no study."""
     file = file_of(store.url)
     return "" if file is None else str(file.absolute().parent)
 
 
 def _study(folder: str, home: str) -> str:
-    """Return the folder that a run of a comparison or sweep shares with the others; nothing for a single run.
+    """Return the folder of the comparison or sweep that a run belongs to, or an empty string for a single run.
 
-    Single runs lie beside their store, or in `runs`, where they go by default.
-
-    Older stores hold folders as they were given: one may be relative to where its run began.
+    A single run is next to its store or in the default folder `runs`. In older stores, a run's folder may be relative
+    to the working directory of that run.
 
     >>> _study("/runs/digits/fedavg-1", "/runs"), _study("/runs/digits", "/runs"), _study("", "/runs")
     ('/runs/digits', '', '')

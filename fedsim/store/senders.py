@@ -1,4 +1,4 @@
-"""Whose run it is: a run goes on under the token that sent its first event, and under no other."""
+"""Ownership of runs that are sent to the service: only the token that started a run may write to it."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from sqlalchemy import Connection, select
 from fedsim.store import schema
 
 NOBODY = ""
-"""Who sends to a service without a token: this machine, as its own processes are."""
+"""The sender of a request without a token. It has the same rights as a local process."""
 
 
 class ForeignRunError(Exception):
-    """A run that was begun by somebody else. Its text says which."""
+    """The run was started by another sender. The message names the run."""
 
 
 def named(token: str | None) -> str:
-    """Return the name of a token's holder, which is of no use to find the token.
+    """Return an identifier for a token. The token cannot be recovered from it.
 
     >>> named("a"), named(None)
     ('ca978112ca1bbdca', '')
@@ -27,7 +27,10 @@ def named(token: str | None) -> str:
 
 
 def claim(connection: Connection, wanted: Collection[str], sender: str) -> None:
-    """Note who sends runs that are new, in a transaction of the caller's. Raises ForeignRunError for another's run."""
+    """Record `sender` as the owner of the new runs in `wanted`, inside the caller's transaction.
+
+    Raises ForeignRunError if one of the runs belongs to another sender.
+    """
     runs, table = schema.runs, schema.senders
     known = set(connection.scalars(select(runs.c.run).where(runs.c.run.in_(wanted))))
     fresh = sorted(set(wanted) - known)

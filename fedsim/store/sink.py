@@ -1,4 +1,4 @@
-"""Events into the store, whatever happens to it: what it cannot take waits in a spool and is delivered later."""
+"""The sink that writes events to the store. Events that cannot be written wait in a spool file."""
 
 from __future__ import annotations
 
@@ -15,31 +15,34 @@ from fedsim.metrics.address import file_of, parse, shown
 from fedsim.metrics.events import Event, RunStarted
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.spooled import Spooled
+from fedsim.metrics.sinks.tracking import check_before_training
 from fedsim.metrics.spool import Spool
 from fedsim.store.database import Store
+from fedsim.store.engines import check_setup
 
 log = logging.getLogger(__name__)
 
 EACH_S, LATEST_S = 0.05, 2.0
-"""The more runs of a process write to a store, the more of their rounds wait for one transaction."""
+"""Events are batched for EACH_S seconds per active run of this process, up to LATEST_S, to save transactions."""
 
 
 class Database(Spooled):
-    """Writes to the store at `address`, and to the spool while that fails.
+    """Writes events to the store at `address`, or to the spool while the store is unavailable.
 
-    Raises ScenarioError at once for an address that is none; a store that is locked, full, read-only, of a newer
-    version or no database at all costs one warning and never an exception.
+    The constructor raises ScenarioError for an invalid address or a missing database driver. A store that is
+    unreachable, locked, full, read-only, damaged or of a newer version causes one warning and no exception.
     """
 
     def __init__(self, address: str | Path, spool: str | Path, *, busy_s: float = 1.0) -> None:
         url = parse(address)
+        check_before_training(lambda: check_setup(url), Path(spool).parent)
         super().__init__(spool, shown(url))
         self._name = f"the store {shown(url)}"
         self._shared = _shared(url, busy_s)
         self._runs: set[str] = set()
 
     def write(self, events: Sequence[Event]) -> None:
-        """Bring events to a safe place, and remember whose they are."""
+        """Write events to the store or the spool, and record which runs are active."""
         starts = {event.run: event for event in events if isinstance(event, RunStarted)}
         self._runs.update(starts)
         self._shared.starts |= starts
@@ -47,7 +50,7 @@ class Database(Spooled):
         self.interval_s = max(Sink.interval_s, min(LATEST_S, EACH_S * len(self._shared.starts)))
 
     def close(self) -> None:
-        """Deliver what waits if that works now; otherwise say where it waits."""
+        """Try once more to deliver the spool, and warn if events remain in it."""
         for run in self._runs:
             self._shared.starts.pop(run, None)
         super().close()
@@ -68,13 +71,13 @@ class Database(Spooled):
                 raise
 
     def _let_go(self) -> None:
-        if not self._shared.starts:  # the last run of this process
+        if not self._shared.starts:  # no other run of this process uses the connection
             with self._shared.turn:
                 self._shared.close()
 
 
 class _Shared:
-    """A store that all runs of this process write to, each in its `turn`; `starts` tells which are under way."""
+    """The connection that all runs of this process share. `turn` is its lock; `starts` holds the active runs."""
 
     def __init__(self, url: URL, busy_s: float) -> None:
         self.turn = threading.Lock()
@@ -84,14 +87,12 @@ class _Shared:
         self._identity: tuple[int, ...] | None = None
 
     def opened(self) -> tuple[Store, bool]:
-        """Return the store, and whether it is new here: opened first, or anew when its file was replaced.
+        """Return the store, and whether this call opened it.
 
-        Whoever reads it then still finds the runs.
+        A store whose file was replaced is reopened, and the active runs are registered in it again.
         """
         if self._store is not None and _identity(self._url) != self._identity:
-            log.warning(
-                "the store %s was removed or replaced while the run went on; it is opened anew", shown(self._url)
-            )
+            log.warning("the store %s was removed or replaced during the run; reopening it", shown(self._url))
             self.close()
         if self._store is not None:
             return self._store, False
@@ -102,7 +103,7 @@ class _Shared:
         return self._store, True
 
     def close(self) -> None:
-        """Let go of the database; the next one who writes opens it."""
+        """Close the database. The next write reopens it."""
         if self._store is not None:
             self._store.close()
             self._store = None
@@ -114,24 +115,24 @@ def _shared(url: URL, busy_s: float) -> _Shared:
 
 
 class Later(Sink):
-    """Keeps all events in the spool: the run's folder goes to another machine, which delivers them to its store."""
+    """Writes all events to the spool, for a run whose folder is moved to the machine that has the store."""
 
     def __init__(self, address: str | Path, spool: str | Path) -> None:
         self._spool = Spool(spool, shown(parse(address)))
 
     def write(self, events: Sequence[Event]) -> None:
-        """Make events durable."""
+        """Append events to the spool and sync it to disk."""
         self._spool.append(events)
 
     def close(self) -> None:
-        """Let go of the spool; what is in it waits."""
+        """Close the spool. Its events stay in the file."""
         self._spool.close()
 
 
 def deliver(spool: str | Path, store: Store | str | Path) -> int:
-    """Write what waits in a spool file to a store and remove the file; return how many events that were.
+    """Write the events of a spool file to a store, remove the file, and return the number of events.
 
-    Raises BlockingIOError when the run that owns the spool is alive, and what opening the store raises.
+    Raises BlockingIOError if the run that owns the spool is still running. Errors of the store are passed on.
     """
     waiting = Spool(spool)
     if not waiting.waiting:
@@ -146,22 +147,25 @@ def deliver(spool: str | Path, store: Store | str | Path) -> int:
 
 
 def deliver_home(spool: str | Path) -> None:
-    """Deliver what waits in a spool to the file that it was meant for; whatever prevents that, it goes on waiting."""
+    """Deliver a spool to the SQLite file that it names. On any error the spool is kept."""
     try:
         meant = parse(Spool(spool).intended())
         if file_of(meant) is not None:
             deliver(spool, str(file_of(meant)))
-    except Exception as error:  # a living run has it open, or it is for a server
+    except Exception as error:  # for example, a running process has the spool open
         log.debug("%s: %s", spool, error)
 
 
 def _identity(url: URL) -> tuple[int, ...] | None:
-    """Return which file the store is, and which log lies beside it; a server has no file."""
+    """Return numbers that change when the store's file or its write-ahead log is replaced; None if the file is gone."""
     file = file_of(url)
     if file is None:
         return ()
     try:
-        found, beside = os.stat(file), os.stat(f"{file}-wal")
+        database = os.stat(file)
     except OSError:
         return None
-    return (found.st_dev, found.st_ino, beside.st_ino)
+    try:
+        return (database.st_dev, database.st_ino, os.stat(f"{file}-wal").st_ino)
+    except OSError:  # with a rollback journal there is no such log
+        return (database.st_dev, database.st_ino)

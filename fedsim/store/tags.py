@@ -1,4 +1,4 @@
-"""Words that people give to runs, to find them again; and runs that they want no more."""
+"""Add, remove and list the tags of runs, and delete runs from the store."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ LONGEST = 100
 
 
 def checked(word: str) -> str:
-    """Return a tag. Raises ScenarioError for one that could not be said again on a command line, or is too long.
+    """Return `word` if it is a valid tag: one printable word that is not too long. Otherwise raise ScenarioError.
 
     >>> checked("best")
     'best'
@@ -27,21 +27,21 @@ def checked(word: str) -> str:
 
 
 def add(store: Store, runs: Iterable[str], word: str, note: str | None = None) -> None:
-    """Give runs a tag. A note replaces the one that the tag had; None leaves it."""
+    """Add a tag to runs. `note` replaces the tag's note; None keeps the existing note."""
     rows = [{"run": run, "tag": checked(word), "note": text(note or ""), "time": time.time()} for run in runs]
     with store.writing() as connection:
         connection.execute(upsert(connection, schema.tags, keep=("note",) if note is None else ()), rows)
 
 
 def remove(store: Store, runs: Collection[str], word: str) -> int:
-    """Take a tag from runs; return how many had it."""
+    """Remove a tag from runs and return how many runs had it."""
     tags = schema.tags.c
     with store.writing() as connection:
         return connection.execute(delete(schema.tags).where(tags.run.in_(runs), tags.tag == word)).rowcount
 
 
 def tags_of(store: Store) -> dict[str, dict[str, str]]:
-    """Return run -> tag -> note, of the runs that have one; nothing for an old store that is only read."""
+    """Return {run: {tag: note}} for all tagged runs. An old store without the table of tags has none."""
     found: dict[str, dict[str, str]] = {}
     table = schema.tags
     with store.reading() as connection:
@@ -52,7 +52,7 @@ def tags_of(store: Store) -> dict[str, dict[str, str]]:
 
 
 def forget(store: Store, runs: Collection[str]) -> None:
-    """Delete all that the store holds of runs, in one transaction."""
+    """Delete all rows of these runs, in one transaction."""
     with store.writing() as connection:
         for table in (schema.metrics, schema.blobs, schema.notices, schema.senders, schema.tags, schema.runs):
             connection.execute(delete(table).where(table.c.run.in_(runs)))

@@ -44,10 +44,8 @@ def test_runs_without_a_store_is_refused_in_one_line(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["runs"]) == 2
-    assert (
-        capsys.readouterr().err
-        == f"{tmp_path}/runs/fedsim.db: there is no store here; a run makes one, and `fedsim new` a scenario to run\n"
-    )
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith(f"{tmp_path}/runs/fedsim.db: ")
 
 
 def test_export_writes_the_same_values_as_csv_and_parquet(home: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -210,7 +210,7 @@ def test_while_the_store_is_locked_events_wait_in_the_spool_and_come_home_after(
         tell(recorder, 16, 20)
     assert table(file) == expected(20)
     assert not spool.exists()
-    assert caplog.text.count("the run goes on") == 1
+    assert caplog.text.count("cannot be written") == 1
 
 
 def test_a_store_locked_to_the_end_leaves_a_spool_that_the_next_run_brings_home(
@@ -225,7 +225,9 @@ def test_a_store_locked_to_the_end_leaves_a_spool_that_the_next_run_brings_home(
     with Recorder([database()]) as recorder:
         recorder.emit(started())
         tell(recorder, 1, 10)
-    assert f"{spool} holds what the store {file} could not take" in caplog.text
+    assert caplog.records[-1].levelname == "WARNING"
+    assert str(spool) in caplog.messages[-1]
+    assert str(file) in caplog.messages[-1]
     release()
     assert table(file) == []
     neighbour = Database(file, file.parent / "two" / "spool.jsonl")
@@ -283,7 +285,7 @@ def test_a_file_that_is_no_database_costs_one_warning_and_a_spool(
         recorder.flush()
         tell(recorder, 4, 6)
     assert file.read_bytes() == content
-    assert caplog.text.count("the run goes on") == 1
+    assert caplog.text.count("cannot be written") == 1
     file.unlink()
     found: list[Event] = []
     assert Spool(spool).deliver(found.extend) == 7

@@ -176,7 +176,7 @@ def test_what_is_never_taken_is_set_aside_and_the_rest_arrives(
     assert list(dict.fromkeys(texts(service.heard))) == texts([started(), done(1), done(3), done(4)])
     assert spool.with_suffix(".refused").read_text().splitlines() == texts([done(2)])
     assert not spool.exists()
-    assert "never takes one of the events (it answered 422" in caplog.text
+    assert "answered 422" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -185,7 +185,7 @@ def test_what_is_never_taken_is_set_aside_and_the_rest_arrives(
      "http://a b", "http://[::1", "http://lab\n"],
 )  # fmt: skip
 def test_an_address_that_is_none_is_refused(address: str) -> None:
-    with pytest.raises(ScenarioError, match="is no address of a service"):
+    with pytest.raises(ScenarioError, match=r"^metrics\.service: "):
         split(address)
 
 

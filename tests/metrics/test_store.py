@@ -149,7 +149,7 @@ def test_somebody_elses_table_is_not_touched(tmp_path: Path) -> None:
 
 def test_a_database_without_runs_is_refused_for_reading(tmp_path: Path) -> None:
     sqlite3.connect(tmp_path / "empty.db").close()
-    with pytest.raises(StoreError, match="holds no runs"):
+    with pytest.raises(StoreError, match=r"empty\.db"):
         Store(tmp_path / "empty.db", create=False)
 
 

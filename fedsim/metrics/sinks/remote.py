@@ -1,4 +1,4 @@
-"""Events to a service on another machine (`fedsim serve` there), with the guarantees of the database's sink."""
+"""Send events to `fedsim serve` on another machine, with the same delivery guarantees as for the store."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from fedsim.metrics.sinks.spooled import Spooled, UnwelcomeError
 log = logging.getLogger(__name__)
 
 SPOOL = "spool-service.jsonl"
-"""Name of its spool inside a run folder."""
+"""The name of this sink's spool file in the run folder."""
 
 PATH = "/api/events"
 TIMEOUT_S = 4.0
-"""Less than the recorder waits before a checkpoint: a service that hangs has its events spooled by then."""
+"""Shorter than the recorder's wait before a checkpoint, so the events for a hanging service are spooled in time."""
 BATCH_BYTES, BATCH_EVENTS = 4_000_000, 1_000
-"""What is sent at once, unless a single event is larger."""
+"""The limits of one request. A single larger event is sent alone."""
 
 
 NEVER = (400, 413, 422)
-"""Answers that will not change: this event is none to that service, or too large for it."""
+"""HTTP statuses that a retry cannot change: the event is invalid or too large."""
 
 
 class RefusedError(Exception):
-    """The service answered, and did not take the events."""
+    """The service responded with an error status."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(f"it answered {status}: {text}")
@@ -41,10 +41,10 @@ class RefusedError(Exception):
 
 
 class HttpSink(Spooled):
-    """Sends events to the service at `url`, and to the spool while it is away or refuses.
+    """Sends events to the service at `url`, or to the spool while the service is unreachable or returns errors.
 
-    Redirections are not followed and proxies not used: the token goes to this address and nowhere else.
-    Raises ScenarioError at once for an address that is none.
+    The sink follows no redirects and uses no proxies, so the token goes only to this address.
+    The constructor raises ScenarioError for an invalid address.
     """
 
     def __init__(self, url: str, spool: str | Path, *, token: str | None = None, timeout_s: float = TIMEOUT_S) -> None:
@@ -60,7 +60,7 @@ class HttpSink(Spooled):
     def _take(self, events: Sequence[Event]) -> None:
         first = self._connection is None
         self._send(events)
-        if first:  # it is there, perhaps again: what killed runs have left can follow
+        if first:  # the service is reachable (again), so the spools of killed runs can be delivered too
             self._deliver_others(self._send)
 
     def _send(self, events: Sequence[Event]) -> None:
@@ -73,7 +73,7 @@ class HttpSink(Spooled):
                 self._send_singly(batch)
 
     def _send_singly(self, batch: Sequence[str]) -> None:
-        """Send events one by one; what will never be taken is set aside, so that the others do not wait for it."""
+        """Send events one by one. An event that is permanently rejected goes to a file, so it blocks no others."""
         for text in batch:
             try:
                 self._post([text])
@@ -81,7 +81,7 @@ class HttpSink(Spooled):
                 if error.status not in NEVER:
                     raise
                 aside = self._spool.path.with_suffix(".refused")
-                log.warning("%s never takes one of the events (%s); it is kept in %s", self, error, aside)
+                log.warning("%s rejected an event (%s); the event is saved in %s", self, error, aside)
                 with open(aside, "a", encoding="utf-8") as file:
                     file.write(f"{text}\n")
 
@@ -91,7 +91,7 @@ class HttpSink(Spooled):
             self._connection = None
 
     def _post(self, batch: Sequence[str]) -> None:
-        """Send one batch; the answer means that it is durable. A connection that idled away is opened anew once."""
+        """Send one batch; status 200 means that it is stored. Reconnect once if an idle connection was closed."""
         body = f"[{','.join(batch)}]".encode()
         headers = {"content-type": "application/json", "user-agent": "fedsim"}
         if self._token is not None:
@@ -118,31 +118,31 @@ class HttpSink(Spooled):
 
 
 def split(url: str) -> SplitResult:
-    """Return the parts of a service's address. Raises ScenarioError for anything but http(s)://HOST[:PORT][/PREFIX]."""
+    """Parse a service's address. Raises ScenarioError unless it has the form http(s)://HOST[:PORT][/PREFIX]."""
     try:
         parts = urlsplit(url)
         good = parts.scheme in ("http", "https") and bool(parts.hostname) and (parts.port is None or parts.port > 0)
     except ValueError:
         good = False
     if not good or parts.username or parts.query or parts.fragment or not url.isprintable() or " " in url:
-        raise ScenarioError(f"metrics.service: {url!r} is no address of a service; write http://HOST:PORT")
+        raise ScenarioError(f"metrics.service: {url!r} is not a valid address; use http://HOST:PORT")
     return parts
 
 
 def secret(token_env: str | None) -> str | None:
-    """Return the token that an environment variable holds. Raises ScenarioError when it holds none."""
+    """Return the token in an environment variable. Raises ScenarioError if it is unset or invalid."""
     if token_env is None:
         return None
     token = os.environ.get(token_env, "").strip()
     if not token:
         raise ScenarioError(f"metrics.token_env: the environment variable {token_env} is not set")
     if not (token.isascii() and token.isprintable()):
-        raise ScenarioError(f"metrics.token_env: what {token_env} holds cannot be sent as a token")
+        raise ScenarioError(f"metrics.token_env: the token in {token_env} must be printable ASCII")
     return token
 
 
 def batches(events: Sequence[Event]) -> Iterator[list[str]]:
-    """Yield events as lists of JSON texts, in order, none larger than the service takes unless one event alone is."""
+    """Yield the events in order, as batches of JSON strings within BATCH_BYTES and BATCH_EVENTS."""
     waiting: list[str] = []
     size = 0
     for event in events:
@@ -157,16 +157,16 @@ def batches(events: Sequence[Event]) -> Iterator[list[str]]:
 
 
 def _plain(text: str) -> str:
-    """Return the line that a service says in its answer; the answer itself where it is none of a service's.
+    """Return the `detail` field of an error response, or the whole response if it has none.
 
     >>> _plain('{"detail": "not yours"}'), _plain("Forbidden")
     ('not yours', 'Forbidden')
     """
     try:
-        said = json.loads(text)
+        body = json.loads(text)
     except ValueError:
         return text
-    return str(said["detail"]) if isinstance(said, dict) and "detail" in said else text
+    return str(body["detail"]) if isinstance(body, dict) and "detail" in body else text
 
 
 def _connect(parts: SplitResult, timeout_s: float) -> http.client.HTTPConnection:

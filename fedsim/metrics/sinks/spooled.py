@@ -1,7 +1,7 @@
-"""What a sink that must lose nothing has in common: what cannot be handed over waits in a spool and follows later.
+"""The base class of sinks that must not lose events. Undelivered events wait in a spool file and are retried.
 
-Order is kept: while anything waits in the spool, new events queue up behind it. Together with idempotent rows at the
-other end this gives each event exactly once, over retries, kills and resumes.
+Order is preserved: while the spool holds events, new events are appended to it. The receiver writes idempotently, so
+each event takes effect exactly once, across retries, crashes and resumes.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ FIRST_RETRY_S, LAST_RETRY_S = 0.5, 30.0
 
 
 class UnwelcomeError(Exception):
-    """The receiver takes nothing of this from us, now or later."""
+    """The receiver permanently rejects events from this sender."""
 
 
 class Spooled(Sink):
-    """Hands events to `_take`, and to the spool while that raises.
+    """Passes events to `_take`, and appends them to the spool while `_take` raises.
 
-    Whatever `_take` raises costs one warning and never an exception. `place` names the receiver in the spool file, so
-    that what a killed run left behind goes where it was meant to.
+    A failure causes one warning and no exception. `place` is the receiver's address. It is written to the spool file,
+    so that another process can deliver the events of a killed run to the right receiver.
     """
 
     def __init__(self, spool: str | Path, place: str) -> None:
@@ -43,56 +43,58 @@ class Spooled(Sink):
 
     @abstractmethod
     def _take(self, events: Sequence[Event]) -> None:
-        """Bring events to where they belong, durably: all of them, or an exception."""
+        """Deliver all events durably, or raise an exception."""
 
     @abstractmethod
     def _let_go(self) -> None:
-        """Close what `_take` has opened; it may be called again after this."""
+        """Close the connection that `_take` opened. `_take` may be called again afterward."""
 
     @abstractmethod
     def __str__(self) -> str:
-        """Return what the receiver is called in a warning."""
+        """Return the name of the receiver for warnings."""
 
     def write(self, events: Sequence[Event]) -> None:
-        """Bring events to a safe place: the receiver, else the spool; held in memory only when both refuse."""
+        """Deliver events to the receiver, or else to the spool. If both fail, keep them in memory."""
         self._held.extend(events)
-        if self._spool.waiting or not self._taken():
-            self._spooled()
+        if self._spool.waiting or not self._try_delivery():
+            self._spool_held_events()
 
     def tick(self) -> None:
-        """Try to deliver what waits, at growing intervals."""
+        """Retry undelivered events, with exponential backoff."""
         if (self._spool.waiting or self._held) and time.monotonic() >= self._retry_at:
             self._deliver()
 
     def close(self) -> None:
-        """Deliver what waits if that works now; otherwise say where it waits."""
-        self._retry_at = 0.0  # the last chance: no pause counts any more
+        """Try once more to deliver the remaining events, and warn if that fails."""
+        self._retry_at = 0.0  # ignore the backoff for the last attempt
         if self._spool.waiting or self._held:
             self._deliver()
         if self._held:
-            log.warning("%d events could be written neither to %s nor to %s", len(self._held), self, self._spool.path)
+            log.warning("%d events could not be written to %s or to %s", len(self._held), self, self._spool.path)
         elif self._spool.waiting and not self._unwelcome:
-            log.warning("%s holds what %s could not take; the next run beside it delivers it", self._spool.path, self)
+            log.warning(
+                "%s holds events that %s did not receive; the next run will deliver them", self._spool.path, self
+            )
         self._spool.close()
         self._let_go()
 
     def rescue(self, events: Sequence[Event]) -> None:
-        """Spool what the receiver, which hangs, did not acknowledge."""
+        """Append to the spool the events that a hanging receiver did not acknowledge."""
         self._spool.append(events)
 
-    def _taken(self) -> bool:
+    def _try_delivery(self) -> bool:
         if time.monotonic() < self._retry_at:
             return False
         try:
             self._take(self._held)
-        except Exception as error:  # whatever a database or a network can raise: the run must go on
-            self._refused(error)
+        except Exception as error:  # no database or network error may stop the run
+            self._record_failure(error)
             return False
         self._held.clear()
-        self._accepted()
+        self._reset_backoff()
         return True
 
-    def _spooled(self) -> None:
+    def _spool_held_events(self) -> None:
         if not self._held:
             return
         try:
@@ -104,21 +106,21 @@ class Spooled(Sink):
 
     def _deliver(self) -> None:
         if not self._spool.waiting:
-            if not self._taken():
-                self._spooled()
+            if not self._try_delivery():
+                self._spool_held_events()
             return
-        self._spooled()
+        self._spool_held_events()
         try:
             self._spool.deliver(self._take)
         except Exception as error:
-            self._refused(error)
+            self._record_failure(error)
         else:
-            self._accepted()
+            self._reset_backoff()
 
     def _deliver_others(self, write: Callable[[Sequence[Event]], None], receiver: Path | None = None) -> None:
-        """Bring home what other runs left in their spools for the same receiver.
+        """Deliver the spools that other runs left for the same receiver.
 
-        They lie beside this one or beside the `receiver`, by themselves or in the folder of a study.
+        The search covers the run folders and study folders next to this run's folder and in the folder `receiver`.
         """
         own = self._spool.path.absolute()
         places = {own.parent.parent, receiver or own.parent.parent}
@@ -128,27 +130,27 @@ class Spooled(Sink):
             try:
                 if other.intended() == self._place:
                     other.deliver(write)
-            except Exception as error:  # a living run has it open, or it is not ours to read: none of our business
+            except Exception as error:  # the spool belongs to a running process, or is not readable
                 log.debug("%s: %s", path, error)
             finally:
                 other.close()
 
-    def _refused(self, error: Exception) -> None:
+    def _record_failure(self, error: Exception) -> None:
         self._let_go()
-        news = not self._warned or (isinstance(error, UnwelcomeError) and not self._unwelcome)
+        is_new = not self._warned or (isinstance(error, UnwelcomeError) and not self._unwelcome)
         self._unwelcome = self._unwelcome or isinstance(error, UnwelcomeError)
         self._retry_at = time.monotonic() + self._wait_s
         self._wait_s = min(2 * self._wait_s, LAST_RETRY_S)
-        # `orig` is what the database said; around it stands the whole statement
+        # `orig` is the driver's message, without the SQL statement that SQLAlchemy adds.
         reason = " ".join(str(getattr(error, "orig", None) or error).split())
         log.log(
-            logging.WARNING if news else logging.DEBUG,
-            "%s cannot be written (%s); the run goes on, its events wait in %s",
+            logging.WARNING if is_new else logging.DEBUG,
+            "%s cannot be written (%s); the run continues and saves its events in %s",
             self,
             reason,
             self._spool.path,
         )
         self._warned = True
 
-    def _accepted(self) -> None:
+    def _reset_backoff(self) -> None:
         self._wait_s, self._retry_at = FIRST_RETRY_S, 0.0

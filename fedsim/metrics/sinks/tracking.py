@@ -1,0 +1,77 @@
+"""Helpers that the sinks for experiment trackers share."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from fedsim.core.errors import ScenarioError
+from fedsim.metrics.events import RunStarted
+
+log = logging.getLogger(__name__)
+
+CONNECT_TIMEOUT_S = 10.0
+
+
+def check_before_training(check: Callable[[], object], run_folder: Path) -> None:
+    """Call `check`, which raises ScenarioError if a sink cannot work. For a resumed run, only log a warning.
+
+    A tracker that has gone away must not prevent a run from being resumed.
+    """
+    try:
+        check()
+    except ScenarioError as error:
+        if not (run_folder / "rounds.csv").exists():
+            raise
+        log.warning("%s (the resumed run continues)", error)
+
+
+def check_reachable(url: str, remedy: str) -> None:
+    """Raise ScenarioError if no HTTP server answers at `url`. The trackers' own clients would retry for minutes."""
+    import requests  # both trackers use it, so the same proxy settings apply
+
+    try:
+        requests.head(url, timeout=CONNECT_TIMEOUT_S)
+    except requests.exceptions.SSLError:
+        return  # a server answered, and the tracker may have its own certificate settings
+    except requests.RequestException as error:
+        reason = type(error).__name__
+        raise ScenarioError(f"metrics.sinks: cannot reach {hide_passwords(url)} ({reason}); {remedy}") from error
+
+
+def hide_passwords(text: str) -> str:
+    """Replace the passwords of all URLs in a text. A scenario can hold one in `metrics.store`, for example.
+
+    >>> hide_passwords("postgresql://me:secret@db/lab"), hide_passwords("postgresql://db/lab?password=secret&a=1")
+    ('postgresql://me:***@db/lab', 'postgresql://db/lab?password=***&a=1')
+    """
+    text = re.sub(r"(://[^\s:/]*:)[^\s@]*@", r"\1***@", text)
+    return re.sub(r"([?&]\w*password=)[^\s&]*", r"\1***", text)
+
+
+def flat_settings(event: RunStarted) -> dict[str, Any]:
+    """Return the settings of a run under the keys that `--set` takes, plus `strategy` for the strategy's name.
+
+    >>> text = "client: {lr: 0.1}"
+    >>> flat_settings(RunStarted(run="a", name="a", strategy="fedavg", seed=1, num_clients=2, rounds=3, scenario=text))
+    {'client.lr': 0.1, 'strategy': 'fedavg', 'seed': 1, 'rounds': 3}
+    """
+    import yaml
+
+    try:
+        scenario = yaml.safe_load(hide_passwords(event.scenario))
+    except yaml.YAMLError:  # an event from user code may carry any text
+        scenario = None
+    settings = dict(_flatten(scenario, "")) if isinstance(scenario, Mapping) else {}
+    return {**settings, "strategy": event.strategy, "seed": event.seed, "rounds": event.rounds}
+
+
+def _flatten(section: Mapping[Any, Any], prefix: str) -> Iterator[tuple[str, Any]]:
+    for key, value in section.items():
+        if isinstance(value, Mapping):
+            yield from _flatten(value, f"{prefix}{key}.")
+        elif value is not None:
+            yield f"{prefix}{key}", value

@@ -1,0 +1,157 @@
+"""Create the SQLAlchemy engine of a store, with settings that are safe where the database lives."""
+
+from __future__ import annotations
+
+import logging
+import os
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Literal
+from urllib.parse import quote
+
+from sqlalchemy import URL, Connection, Engine, create_engine, event
+
+from fedsim.core.errors import ScenarioError
+from fedsim.metrics.address import file_of
+from fedsim.system.filesystems import has_shared_locks, mount_of
+
+log = logging.getLogger(__name__)
+
+JOURNAL_VARIABLE = "FEDSIM_SQLITE_JOURNAL"
+"""The environment variable that overrides the choice of SQLite's journal mode: `wal` or `delete`."""
+ROLLBACK_BUSY_S = 4.0
+"""The shortest wait for a lock with a rollback journal, where readers block writers and every commit is synced."""
+CONNECT_TIMEOUT_S = 5
+POSTGRES_TIMEOUTS_MS = {"statement_timeout": 60_000, "lock_timeout": 10_000}
+"""Used unless the URL, PGOPTIONS or the server sets its own value."""
+
+JournalMode = Literal["wal", "delete"]
+
+
+def check_setup(url: URL) -> None:
+    """Raise ScenarioError if a store can never be opened by this process, so that retrying would not help."""
+    if file_of(url) is not None:
+        _requested_journal_mode()
+    elif find_spec("psycopg") is None:
+        raise ScenarioError("metrics.store: PostgreSQL needs the package psycopg: pip install 'psycopg[binary]'")
+
+
+def create_store_engine(url: URL, busy_s: float, writes: bool) -> Engine:
+    """Return the engine for a store's URL. `busy_s` and `writes` apply to SQLite only."""
+    check_setup(url)
+    return _postgres_engine(url) if file_of(url) is None else _sqlite_engine(url, busy_s, writes)
+
+
+def _requested_journal_mode() -> JournalMode | None:
+    value = os.environ.get(JOURNAL_VARIABLE, "")
+    modes: dict[str, JournalMode | None] = {"": None, "wal": "wal", "delete": "delete"}
+    if value.lower() not in modes:
+        raise ScenarioError(f"{JOURNAL_VARIABLE} must be wal or delete, got {value!r}")
+    return modes[value.lower()]
+
+
+def _sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
+    file = Path(str(url.database))
+    folder = Path(os.path.realpath(file)).parent
+    mount, lockable = mount_of(folder), has_shared_locks(folder)
+    # WAL keeps its index in shared memory, so all of its users must be on one machine.
+    mode = (_requested_journal_mode() or ("delete" if mount.is_network else None)) if lockable else "delete"
+    read_only_folder = not writes and not os.access(folder, os.W_OK)
+
+    parameters = {}
+    if read_only_folder:
+        # A reader of WAL, or of a lock folder, writes beside the file, unless it is told that the file never changes.
+        if not lockable or (_is_wal(file) and not Path(f"{file}-wal").exists()):
+            parameters = {"immutable": "1"}
+    elif not lockable:
+        parameters = {"vfs": "unix-dotfile"}  # SQLite locks by creating the folder FILE.lock
+        if mount.is_network and mount.type != "lustre":
+            _warn_about_stale_caches(file, mount.type)
+    if parameters:
+        url = url.set(database=f"file:{quote(str(file))}").update_query_dict({**parameters, "uri": "true"})
+    timeout = max(busy_s, ROLLBACK_BUSY_S) if mode == "delete" else busy_s
+    # Without an isolation level the driver starts no transactions; `begin` below does.
+    engine = create_engine(url, connect_args={"timeout": timeout, "isolation_level": None})
+
+    @event.listens_for(engine, "connect")
+    def configure(connection: Any, _: Any) -> None:
+        if "vfs" in parameters:
+            _leave_wal_without_shared_memory(connection)
+        if writes:
+            _set_journal_mode(connection, mode)
+        else:
+            connection.execute("PRAGMA query_only=ON")
+
+    @event.listens_for(engine, "begin")
+    def begin(connection: Connection) -> None:
+        # A writer locks at once. A transaction that reads first and then writes can fail without waiting.
+        immediate = connection.get_execution_options().get("fedsim_writes", False)
+        connection.exec_driver_sql("BEGIN IMMEDIATE" if immediate else "BEGIN")
+
+    return engine
+
+
+def _set_journal_mode(connection: Any, mode: JournalMode | None) -> None:
+    """Set the journal mode, which is stored in the file. None means WAL for a new file and no change otherwise.
+
+    A file is not switched back to WAL unasked: the file server sees a local disk, while its clients use the same file.
+    """
+    if mode is None and connection.execute("PRAGMA page_count").fetchone()[0] == 0:
+        mode = "wal"  # lets readers work while a run writes
+    current = connection.execute("PRAGMA journal_mode").fetchone()[0]
+    if mode not in (None, current):
+        current = connection.execute(f"PRAGMA journal_mode={mode}").fetchone()[0]
+    # With WAL and NORMAL a power failure may lose the last rows, which runs write again, but cannot damage the file.
+    # A rollback journal needs FULL for that guarantee.
+    connection.execute(f"PRAGMA synchronous={'NORMAL' if current == 'wal' else 'FULL'}")
+
+
+def _leave_wal_without_shared_memory(connection: Any) -> None:
+    """Convert a WAL file that was copied to a file system without locks. SQLite opens it only in exclusive mode."""
+    for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=DELETE", "locking_mode=NORMAL"):
+        connection.execute(f"PRAGMA {pragma}").fetchall()
+    connection.execute("SELECT count(*) FROM sqlite_master").fetchall()  # the next read releases the lock
+
+
+def _is_wal(file: Path) -> bool:
+    """Return whether the header of an SQLite file selects WAL."""
+    try:
+        with file.open("rb") as stream:
+            return stream.read(19)[18:] == b"\2"
+    except OSError:
+        return False
+
+
+@cache
+def _warn_about_stale_caches(file: Path, file_system: str) -> None:
+    # NFS and SMB clients refresh their cache when they take a lock on the server. Lustre's cache is always coherent.
+    log.warning(
+        "%s is on %s without locks between machines, so only one machine at a time may use it; "
+        "for more, set metrics.store to PostgreSQL or to one file per job",
+        file,
+        file_system,
+    )
+
+
+def _postgres_engine(url: URL) -> Engine:
+    """Return an engine that keeps no state in the server's session, so that it works through PgBouncer."""
+    arguments: dict[str, Any] = {"prepare_threshold": None}  # prepared statements belong to a session
+    if "connect_timeout" not in url.query and "PGCONNECT_TIMEOUT" not in os.environ:
+        arguments["connect_timeout"] = CONNECT_TIMEOUT_S
+    engine = create_engine(url, pool_pre_ping=True, connect_args=arguments)
+
+    @event.listens_for(engine, "connect")
+    def find_unset_timeouts(connection: Any, record: Any) -> None:
+        query = "SELECT name FROM pg_settings WHERE name = ANY(%s) AND source = 'default'"
+        names = [name for (name,) in connection.execute(query, [list(POSTGRES_TIMEOUTS_MS)])]
+        connection.rollback()
+        record.info["timeouts"] = "; ".join(f"SET LOCAL {name} = {POSTGRES_TIMEOUTS_MS[name]}" for name in names)
+
+    @event.listens_for(engine, "begin")
+    def set_timeouts(connection: Connection) -> None:
+        # Set for each transaction: PgBouncer rejects start-up options, and gives a session to other clients afterward.
+        if statements := connection.info["timeouts"]:
+            connection.exec_driver_sql(statements)
+
+    return engine
