@@ -1,5 +1,8 @@
 """Weights & Biases and MLflow without a network: what they keep is read back by their own readers."""
 
+import json
+import shutil
+import socket
 import struct
 import time
 from pathlib import Path
@@ -7,9 +10,11 @@ from typing import Any
 
 import pytest
 
-from fedsim.core import ScenarioError
+from fedsim import run as run_scenario
+from fedsim.core import FedsimError, ScenarioError
 from fedsim.metrics import Evaluated, RunEnded
 from fedsim.metrics.sinks import mlflow, wandb
+from tests.commands import fedsim
 from tests.metrics.conftest import done, started
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("default")]  # the packages' own warnings
@@ -20,13 +25,62 @@ EVENTS = [
     done(2, run="abc123", train_loss=0.125),
     RunEnded(run="abc123", status="completed"),
 ]
+SCENARIO = {
+    "name": "tracked",
+    "rounds": 30,
+    "data": {"dataset": "quadratic", "centers": [[0.0], [1.0]]},
+    "model": {"name": "point", "init": [5.0]},
+    "client": {"lr": 0.1, "local_steps": 5},
+    "engine": {"kind": "serial"},
+}
 
 
-def test_mlflow_has_name_parameters_and_steps(tmp_path: Path) -> None:
+@pytest.fixture(autouse=True)
+def _offline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Turn off both packages' telemetry and error reports."""
+    monkeypatch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+
+
+@pytest.fixture(scope="module")
+def empty_mlflow_database(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A database with MLflow's tables, which take seconds to create."""
+    folder = tmp_path_factory.mktemp("mlflow")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("MLFLOW_DISABLE_TELEMETRY", "true")
+        patch.chdir(folder)  # old versions of MLflow create ./mlruns
+        mlflow.Mlflow(tracking=f"sqlite:///{folder}/mlflow.db").open(folder)
+    return folder / "mlflow.db"
+
+
+@pytest.fixture
+def place(empty_mlflow_database: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The tracking URI of an MLflow database without runs."""
+    monkeypatch.chdir(tmp_path)
+    return f"sqlite:///{shutil.copy(empty_mlflow_database, tmp_path)}"
+
+
+@pytest.fixture
+def closed_port() -> str:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return f"http://127.0.0.1:{probe.getsockname()[1]}"
+
+
+def mlflow_runs(place: str) -> list[Any]:
     from mlflow import MlflowClient
 
-    place = f"sqlite:///{tmp_path}/mlflow.db"
-    for events in (EVENTS[:3], [EVENTS[0], *EVENTS[3:]]):  # interrupted, and gone on with
+    client = MlflowClient(place)
+    return list(client.search_runs([client.get_experiment_by_name("fedsim").experiment_id]))
+
+
+def test_mlflow_has_name_parameters_and_steps(place: str, tmp_path: Path) -> None:
+    from mlflow import MlflowClient
+
+    for events in (
+        EVENTS[:3],
+        [started("abc123", rounds=9), *EVENTS[3:]],
+    ):  # resumed with more rounds
         sink = mlflow.Mlflow(tracking=place).open(tmp_path)
         sink.write(events)
         sink.close()
@@ -56,15 +110,23 @@ def records(path: Path) -> list[Any]:
     return found
 
 
+def finished_wandb_run(folder: Path) -> list[Any]:
+    (file,) = folder.glob("wandb/offline-run-*/*.wandb")
+    while not any(one.HasField("exit") for one in records(file)):  # a separate process of wandb writes the file
+        time.sleep(0.1)
+    return records(file)
+
+
+def wandb_exit_code(found: list[Any]) -> int:
+    return int(next(one.exit.exit_code for one in found if one.HasField("exit")))
+
+
 def test_wandb_offline_keeps_every_round(tmp_path: Path) -> None:
     sink = wandb.Wandb(mode="offline").open(tmp_path)
     sink.write(EVENTS)
     sink.close()
-    (file,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
-    found = records(file)
-    while not any(one.HasField("exit") for one in found):  # a process of wandb's own writes it
-        time.sleep(0.1)
-        found = records(file)
+    found = finished_wandb_run(tmp_path)
+    assert wandb_exit_code(found) == 0
     about = next(one.run for one in found if one.HasField("run"))
     assert (about.run_id, about.display_name, about.project) == ("abc123", "toy", "fedsim")
     rows = [one.history.item for one in found if one.HasField("history")]
@@ -81,3 +143,123 @@ def test_without_its_package_a_sink_is_refused(module: object, tmp_path: Path, m
     config = wandb.Wandb() if module is wandb else mlflow.Mlflow()
     with pytest.raises(ScenarioError, match=r"needs the package .*: pip install"):
         config.open(tmp_path)
+
+
+def test_a_diverged_run_is_failed_in_both_trackers_and_has_its_settings(place: str, tmp_path: Path) -> None:
+    sinks = [{"kind": "wandb", "mode": "offline"}, {"kind": "mlflow", "tracking": place}]
+    with pytest.raises(FedsimError):
+        run_scenario(SCENARIO | {"client": {"lr": 1e6, "local_steps": 5}, "metrics": {"sinks": sinks}}, out="run")
+    status = json.loads((tmp_path / "run" / "summary.json").read_text())["status"]
+
+    (run,) = mlflow_runs(place)
+    assert (run.info.status, run.data.tags["fedsim.status"]) == ("FAILED", status)
+    assert {"client.lr": "1000000.0", "model.init": "[5.0]", "strategy": "fedavg"}.items() <= run.data.params.items()
+
+    found = finished_wandb_run(tmp_path / "run")
+    assert wandb_exit_code(found) == 1
+    about = next(one.run for one in found if one.HasField("run"))
+    config = {item.key: json.loads(item.value_json) for item in about.config.update}
+    assert {"client.lr": 1e6, "client.local_steps": 5, "strategy": "fedavg"}.items() <= config.items()
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [("stopped", "FINISHED"), ("diverged", "FAILED"), ("failed", "FAILED"), ("interrupted", "KILLED")],
+)
+def test_mlflow_shows_how_a_run_ended(status: str, expected: str, place: str, tmp_path: Path) -> None:
+    sink = mlflow.Mlflow(tracking=place).open(tmp_path)
+    sink.write([started(), RunEnded(run="a", status=status)])
+    sink.close()
+    assert [run.info.status for run in mlflow_runs(place)] == [expected]
+
+
+def test_passwords_do_not_reach_the_trackers(place: str, tmp_path: Path) -> None:
+    for config in (mlflow.Mlflow(tracking=place), wandb.Wandb(mode="offline")):
+        sink = config.open(tmp_path)
+        sink.write([started(scenario="metrics: {store: 'postgresql://me:hunter2@db/lab'}")])
+        sink.close()
+    assert mlflow_runs(place)[0].data.params["metrics.store"] == "postgresql://me:***@db/lab"
+    sent = str(finished_wandb_run(tmp_path))
+    assert "@db/lab" in sent
+    assert "hunter2" not in sent
+
+
+def test_a_name_that_mlflow_rejects_costs_at_most_that_metric(
+    place: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    values = {"train_loss": 1.0, "client.acc@1": 0.5, "client.acc#1": 0.25, "client./absolute": 2.0}
+    sink = mlflow.Mlflow(tracking=place).open(tmp_path)
+    sink.write([started(), done(1, **values)])
+    sink.write([done(2, **values | {"train_loss": 0.75}), RunEnded(run="a", status="completed")])
+    sink.close()
+    (run,) = mlflow_runs(place)
+    assert run.info.status == "FINISHED"
+    assert run.data.metrics == {"train_loss": 0.75, "client/acc_1": 0.5, "client/acc_1_": 0.25}
+    assert sum("client//absolute" in message for message in caplog.messages) == 1
+
+
+def test_values_wait_while_mlflow_is_unavailable(place: str, tmp_path: Path) -> None:
+    from mlflow import MlflowClient
+
+    sink = mlflow.Mlflow(tracking=place).open(tmp_path)
+    sink.write([started(), done(1)])
+    client, run_id = MlflowClient(place), mlflow_runs(place)[0].info.run_id
+    client.delete_run(run_id)  # MLflow now rejects every value
+    sink.write([done(2)])
+    client.restore_run(run_id)
+    sink.write([done(3)])
+    sink.close()
+    assert sorted(one.step for one in client.get_metric_history(run_id, "train_loss")) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("repeat", [0, *(pytest.param(number, marks=pytest.mark.full) for number in (1, 2))])
+def test_a_parallel_study_leaves_all_its_runs_in_a_new_mlflow_database(repeat: int, tmp_path: Path) -> None:
+    metrics = {"sinks": [{"kind": "mlflow", "tracking": "sqlite:///mlflow.db"}]}
+    (tmp_path / "s.yaml").write_text(json.dumps(SCENARIO | {"rounds": 3, "metrics": metrics}))
+    options = ["--strategies", "fedavg,fedstale:beta=0.5", "--seeds", "2", "--parallel", "2"]
+    ended = fedsim("compare", "s.yaml", *options, cwd=tmp_path)
+    assert ended.returncode == 0, ended.stderr
+    runs = mlflow_runs(f"sqlite:///{tmp_path}/mlflow.db")
+    assert [run.info.status for run in runs] == ["FINISHED"] * 4
+    assert all("train_loss" in run.data.metrics for run in runs)
+
+
+@pytest.mark.parametrize("problem", ["unreachable", "damaged", "deleted"])
+def test_an_unusable_mlflow_stops_a_new_run_before_training(
+    problem: str, place: str, closed_port: str, tmp_path: Path
+) -> None:
+    from mlflow import MlflowClient
+
+    if problem == "damaged":
+        (tmp_path / "mlflow.db").write_text("not a database, " * 100)
+    elif problem == "deleted":
+        MlflowClient(place).delete_experiment(MlflowClient(place).get_experiment_by_name("fedsim").experiment_id)
+    sink = {"kind": "mlflow", "tracking": closed_port if problem == "unreachable" else place}
+    with pytest.raises(ScenarioError, match=r"^metrics\.sinks: [^\n]*$"):
+        run_scenario(SCENARIO | {"metrics": {"sinks": [sink]}}, out="run")
+    assert not (tmp_path / "run" / "rounds.csv").exists()
+
+
+def test_an_unreachable_tracker_does_not_stop_a_resumed_run(
+    closed_port: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "rounds.csv").touch()
+    sink = mlflow.Mlflow(tracking=closed_port).open(tmp_path)
+    assert closed_port in caplog.text
+    sink.write(EVENTS)
+
+
+@pytest.mark.parametrize(
+    ("key", "named"), [("", "WANDB_API_KEY"), ("0" * 40, "127.0.0.1")], ids=["no key", "no server"]
+)
+def test_wandb_online_stops_before_training_if_it_cannot_work(
+    key: str, named: str, closed_port: str, tmp_path: Path
+) -> None:
+    (tmp_path / "s.yaml").write_text(json.dumps(SCENARIO | {"metrics": {"sinks": ["wandb"]}}))
+    environment = {"HOME": str(tmp_path), "NETRC": "", "WANDB_MODE": "online", "WANDB_BASE_URL": closed_port}
+    ended = fedsim("run", "s.yaml", "--out", "run", cwd=tmp_path, env=environment | {"WANDB_API_KEY": key})
+    assert ended.returncode == 2
+    (line,) = ended.stderr.splitlines()
+    assert line.startswith("metrics.sinks: ")
+    assert named in line
+    assert not (tmp_path / "run" / "rounds.csv").exists()

@@ -1,1 +1,1 @@
-"""What reads the events of a run: one file per sink."""
+"""Sinks receive the events of a run and write them to a terminal, a service or an experiment tracker."""

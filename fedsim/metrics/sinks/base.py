@@ -1,4 +1,4 @@
-"""What a sink is: a reader of events, run in a thread of its own, that can neither slow nor stop a run."""
+"""The base class of sinks. Each sink runs in its own thread, so it cannot slow down or stop a run."""
 
 from __future__ import annotations
 
@@ -10,36 +10,37 @@ from fedsim.metrics.events import Event
 
 
 class Sink(ABC):
-    """Reads events in the order in which they happened. All methods but `rescue` are called from one thread.
+    """Receives the events of a run in order. All methods except `rescue` are called from the same thread.
 
-    A sink that raises is dropped with one warning; a sink that must not lose anything keeps its own reserve.
+    If a method raises, fedsim logs one warning and stops using the sink. A sink that must not lose events has to catch
+    its errors and buffer the events itself.
     """
 
     interval_s: float = 0.25
-    """Events are handed over in batches, at most this long after they happened."""
+    """Events are delivered in batches, at most this many seconds after they occur."""
     patience_s: float = 0.0
-    """How long a run's end waits for it, where the usual ten seconds may be too short."""
+    """Seconds to wait for the sink at the end of a run, if the default of ten seconds is too short."""
 
     @property
     def called(self) -> str:
-        """What messages call it."""
+        """The name of the sink in log messages."""
         return type(self).__name__
 
     @abstractmethod
     def write(self, events: Sequence[Event]) -> None:
-        """Read a batch, at least one event."""
+        """Process a batch of one or more events."""
 
-    def tick(self) -> None:  # noqa: B027 - a sink may have nothing to do
-        """Do what waits for a better moment; called about once a second when nothing happens."""
+    def tick(self) -> None:  # noqa: B027 - optional for subclasses
+        """Do deferred work, such as retries. Called after each batch, and about once a second when idle."""
 
     def close(self) -> None:  # noqa: B027
-        """Finish; no event follows."""
+        """Release resources. No events follow."""
 
     def rescue(self, events: Sequence[Event]) -> None:  # noqa: B027
-        """Keep events that could not be handed over because `write` hangs. Called from another thread, at the end."""
+        """Save the events that are undelivered because `write` hangs. Called at the end, from another thread."""
 
 
-class _Whole(Sink):
+class _SinkAdapter(Sink):
     def __init__(self, part: Any) -> None:
         self.part = part
         self.interval_s = getattr(part, "interval_s", Sink.interval_s)
@@ -57,11 +58,11 @@ class _Whole(Sink):
 
 
 def whole(part: Any) -> Sink:
-    """Return a sink of what has at least `write`.
+    """Wrap any object with a `write` method as a sink.
 
     >>> class Mine:
     ...     def write(self, events): ...
     >>> whole(Mine()).interval_s, whole(Mine()).close()
     (0.25, None)
     """
-    return part if isinstance(part, Sink) else _Whole(part)
+    return part if isinstance(part, Sink) else _SinkAdapter(part)

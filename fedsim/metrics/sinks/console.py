@@ -1,4 +1,4 @@
-"""What a run says in the terminal: a header, one line that moves (plain lines in a file), and the result."""
+"""Terminal output of a run: a header, a progress line, and the final results."""
 
 from __future__ import annotations
 
@@ -16,17 +16,19 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 KEPT = 1000
-"""Rounds whose values are kept until their evaluation comes; evaluations run beside the training."""
+"""How many rounds of training metrics are kept. Evaluation runs in parallel and may arrive rounds later."""
 COLUMNS = 80
-"""Of a terminal; the line that names the run fits into them."""
+"""The assumed terminal width. The line that identifies the run is shortened to fit."""
 CLIENT_NOTICES = 5
-"""Notices about clients that are printed; the others are in the store. Notices about hosts are all printed."""
+"""How many notices about clients are printed; the store has all of them. Notices about hosts are always printed."""
 
 
 class ConsoleSink(Sink):
-    """Writes one run to a rich console. On a terminal the progress line moves in place and is cut to its width;
-    elsewhere a line is written for the first round, each evaluated one, and else at most once a second.
-    """  # noqa: D205
+    """Prints one run to a rich console.
+
+    On a terminal, the progress line is updated in place and cut to the terminal's width. Otherwise a line is printed
+    for the first round, for each evaluated round, and at most once a second for other rounds.
+    """
 
     interval_s = 0.1
 
@@ -34,22 +36,22 @@ class ConsoleSink(Sink):
         self._console = console
         self._live = console.is_terminal and not console.is_dumb_terminal
         self._start: RunStarted | None = None
-        self._trained: dict[int, Mapping[str, float]] = {}  # by round, those that may yet be evaluated
+        self._trained: dict[int, Mapping[str, float]] = {}  # training metrics of rounds that await evaluation
         self._tested: Mapping[str, float] = {}
-        self._done: list[tuple[int, float]] = []  # (round, time) of the first and of the last one seen
+        self._done: list[tuple[int, float]] = []  # (round, time) of the first and the latest round
         self._printed = (0, float("-inf"))
         self._client_notices = 0
         self._line_shown = False
 
     def write(self, events: Sequence[Event]) -> None:
-        """Print what the events say; on a terminal only the last state of a batch becomes visible."""
+        """Print a batch of events. On a terminal, the progress line is updated once per batch."""
         for event in events:
             match event:
                 case RunStarted():
                     self._start = event
-                    self._say(header(event), "bold")
+                    self._print_line(header(event), "bold")
                 case RoundDone():
-                    self._trained_one(event)
+                    self._on_round(event)
                 case Evaluated():
                     self._evaluated(event)
                 case Notice():
@@ -64,10 +66,10 @@ class ConsoleSink(Sink):
             self._show()
 
     def close(self) -> None:
-        """Leave the cursor on a line of its own."""
+        """Erase the progress line."""
         self._erase()
 
-    def _trained_one(self, event: RoundDone) -> None:
+    def _on_round(self, event: RoundDone) -> None:
         self._trained[event.round] = event.values
         while len(self._trained) > KEPT:
             del self._trained[next(iter(self._trained))]
@@ -83,7 +85,7 @@ class ConsoleSink(Sink):
             self._print(event, {**trained, **event.values})
 
     def _print(self, event: RoundDone | Evaluated, values: Mapping[str, float]) -> None:
-        """Write one round's own values on a line that stays."""
+        """Print the values of one round on a permanent line."""
         line = "  ".join(self._parts(event.round, values).values())
         self._console.print(line.rstrip(), soft_wrap=True, highlight=False, markup=False)
         self._printed = (event.round, event.wall_time)
@@ -113,7 +115,7 @@ class ConsoleSink(Sink):
     def _show(self) -> None:
         latest = self._done[-1][0]
         parts = self._parts(latest, {**self._trained.get(latest, {}), **self._tested})
-        room = self._console.width - 1  # one column stays free, or some terminals begin a new line
+        room = self._console.width - 1  # some terminals wrap when the last column is used
         kept: list[str] = []
         for name in ("round", "test_accuracy", "eta", "test_loss", "train_loss", "rate", "cohort_size"):
             if name in parts and sum(len(parts[k]) + 2 for k in (*kept, name)) - 2 <= room:
@@ -138,35 +140,35 @@ class ConsoleSink(Sink):
                 return
         about = f" client {event.client}" if event.client is not None else f" {event.host}" if event.host else ""
         first = event.text.strip().splitlines()[-1:] or [""]
-        self._say(f"round {event.round}:{about} {event.kind}: {first[0]}", "yellow")
+        self._print_line(f"round {event.round}:{about} {event.kind}: {first[0]}", "yellow")
         if self._client_notices == CLIENT_NOTICES and event.client is not None:
-            self._say("further notices about clients are in the store only", "yellow")
+            self._print_line("further notices about clients are in the store only", "yellow")
 
     def _end(self, event: RunEnded) -> None:
-        # an earlier end that is put back, as this session came less far
+        # A resume that stopped before the previously completed round restores the previous result.
         planned = self._start.rounds if self._start else 0
-        stands = event.status == "completed" and event.summary.get("rounds", planned) < planned
-        if event.status == "interrupted" or stands:  # who pressed Ctrl-C gets one line, from the command itself
+        restored = event.status == "completed" and event.summary.get("rounds", planned) < planned
+        if event.status == "interrupted" or restored:  # the command prints its own line after Ctrl-C
             self._erase()
             return
         for line in result(self._start, event, self._client_notices):
-            self._say(line, "bold" if not line.startswith(" ") else "")
+            self._print_line(line, "bold" if not line.startswith(" ") else "")
         self._done.clear()
 
-    def _say(self, line: str, style: str) -> None:
+    def _print_line(self, line: str, style: str) -> None:
         self._erase()
         self._console.print(visible(line), style=style or None, soft_wrap=True, highlight=False, markup=False)
 
 
 def header(event: RunStarted) -> str:
-    """Say in one line what begins."""
+    """Return the one-line description that is printed when a run starts."""
     return (
         f"{event.name}: {event.strategy}, {event.num_clients} clients, {event.rounds} rounds, seed {event.seed}"
     ).replace("\n", " ")
 
 
 def result(start: RunStarted | None, end: RunEnded, num_notices: int = 0) -> list[str]:
-    """Return the lines at the end of a run: how it ended, the final metrics as a table, and where things are."""
+    """Return the final lines of a run: its status, a table of final metrics, and the output paths."""
     took = f" in {duration(end.wall_time - start.wall_time)}" if start else ""
     lines = [f"{end.status} after {end.summary.get('rounds', '?')} rounds{took}"]
     table = {called(name): f"{value:.6g}" for name, value in _numbers(end.summary.get("final", {})).items()}
@@ -184,11 +186,11 @@ def result(start: RunStarted | None, end: RunEnded, num_notices: int = 0) -> lis
     if start:
         table["run"] = "  ".join(filter(None, (start.run, start.scenario_hash[:8], start.name.replace("\n", " "))))
     if start and start.folder:
-        table["files"] = _near(start.folder)
+        table["files"] = _short_path(start.folder)
     if start and start.store:
-        table["store"] = _near(start.store)
+        table["store"] = _short_path(start.store)
     width = max(map(len, table), default=0)
-    if "run" in table:  # by its id and its name other commands know it; a name may be long
+    if "run" in table:  # other commands accept the id or the name, and the name may be long
         table["run"] = shorten(table["run"], COLUMNS - len("    ") - width)
     return lines + [f"  {name:<{width}}  {value}" for name, value in table.items()]
 
@@ -202,8 +204,8 @@ def shorten(text: str, room: int) -> str:
     return text if len(text) <= room else f"{text[: room - 3]}..."
 
 
-def _near(place: str) -> str:
-    """Return a path as seen from the working folder when it lies inside."""
+def _short_path(place: str) -> str:
+    """Return a path relative to the working directory if it is inside that directory."""
     return os.path.relpath(place) if os.path.isabs(place) and Path(place).is_relative_to(Path.cwd()) else place
 
 
@@ -213,7 +215,7 @@ def _numbers(values: Any) -> dict[str, float]:
 
 
 def duration(seconds: float) -> str:
-    """Write a duration for people.
+    """Format a duration for display.
 
     >>> duration(0.42), duration(75), duration(3700)
     ('0.4 s', '1:15', '1:01:40')

@@ -1,8 +1,15 @@
-"""Runs in MLflow, by way of its package mlflow-skinny or mlflow (the extra `mlflow`)."""
+"""Log runs to MLflow. Needs the package mlflow-skinny or mlflow (the extra `mlflow`)."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import json
+import logging
+import os
+import re
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -12,80 +19,236 @@ from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.outputs import output
 from fedsim.metrics.sinks.base import Sink
+from fedsim.metrics.sinks.tracking import check_before_training, check_reachable, flat_settings, hide_passwords
+from fedsim.system.portable import lock
 
-_MOST = 1000
-"""Metrics that MLflow takes at once."""
-_ENDS = {"failed": "FAILED", "interrupted": "KILLED"}
+log = logging.getLogger(__name__)
+
+_SQLITE = "sqlite:///"
+_BATCH_SIZES = {"params": 100, "metrics": 1000}
+"""The most that MLflow accepts in one call."""
+_MAX_PARAM_LENGTH = 6000
+_STATUSES = {"completed": "FINISHED", "stopped": "FINISHED", "interrupted": "KILLED"}
+"""MLflow's name for a run's status. Any other status is FAILED."""
+_RETRY_S = 10.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Mlflow:
-    """A run of MLflow with the same name, and the run's id as its tag `fedsim.run`."""
+    """Log to MLflow, under the run's name, with the scenario's settings as parameters and the tag `fedsim.run`."""
 
     kind: Literal["mlflow"] = "mlflow"
     experiment: str = "fedsim"
-    """The experiment there; it is made where it is not yet."""
+    """The MLflow experiment. It is created if it does not exist."""
     tracking: str | None = None
-    """Where to: sqlite:///mlflow.db or http://...; the default is MLflow's own, as the variable MLFLOW_TRACKING_URI."""
+    """The tracking URI, such as sqlite:///mlflow.db or http://HOST:5000. The default is MLflow's own, which the
+    variable MLFLOW_TRACKING_URI sets."""
 
     def open(self, run_folder: Path) -> Sink:
-        """Return the sink of one run. Raises ScenarioError when MLflow is not installed."""
+        """Connect to MLflow and return the sink for one run.
+
+        Raises
+        ------
+        ScenarioError : MLflow is not installed, or the tracking URI or the experiment cannot be used.
+        """
         if find_spec("mlflow") is None:
             raise ScenarioError(
-                "the sink mlflow needs the package mlflow-skinny (or mlflow): pip install mlflow-skinny"
+                "metrics.sinks: the sink mlflow needs the package mlflow-skinny (or mlflow): pip install mlflow-skinny"
             )
         tracking = self.tracking
-        if tracking is not None and tracking.startswith("sqlite:///"):
-            tracking = f"sqlite:///{output(tracking.removeprefix('sqlite:///'), run_folder)}"
-        return MlflowSink(self.experiment, tracking)
+        if tracking is not None and tracking.startswith(_SQLITE):
+            tracking = f"{_SQLITE}{output(tracking.removeprefix(_SQLITE), run_folder)}"
+        sink = MlflowSink(self.experiment, tracking)
+        check_before_training(sink.connect, run_folder)
+        return sink
 
 
 class MlflowSink(Sink):
-    """Logs each metric by its name with the round as its step; a tagged one as `name/tag`."""
+    """Logs each metric with the round as its step. A tagged metric `name.tag` is logged as `name/tag`.
+
+    While MLflow is unavailable, the values wait in memory and are sent later.
+    """
 
     interval_s = 1.0
-    patience_s = 120.0  # a first use may make tables, or reach a far server
+    patience_s = 120.0  # a remote server may be slow
 
     def __init__(self, experiment: str, tracking: str | None) -> None:
         self._experiment, self._tracking = experiment, tracking
         self._client: Any = None
-        self._run = ""
-        self._status = "FINISHED"
+        self._experiment_id = self._run_id = ""
+        self._started: RunStarted | None = None
+        self._status = "failed"  # until the run reports how it ended
+        self._pending: dict[str, list[Any]] = {"params": [], "metrics": []}
+        self._keys: dict[str, str] = {}
+        self._rejected: set[tuple[str, str]] = set()
+        self._retry_at = 0.0
+
+    def connect(self) -> None:
+        """Open the tracking store and find or create the experiment. Raises ScenarioError if that fails."""
+        import mlflow
+
+        uri = self._tracking or mlflow.get_tracking_uri()
+        if uri.startswith(("http://", "https://")):
+            check_reachable(uri, "start the MLflow server or correct `tracking`")
+        try:
+            with _prepared(uri):
+                client = mlflow.MlflowClient(tracking_uri=uri)
+                self._experiment_id = _find_or_create_experiment(client, self._experiment)
+        except Exception as error:  # MLflow passes on the errors of every database driver
+            reason = hide_passwords(f"{uri}: {_first_line(error)}")
+            raise ScenarioError(f"metrics.sinks: cannot use MLflow at {reason}") from error
+        self._client = client
 
     def write(self, events: Sequence[Event]) -> None:
-        """Log a batch; a resumed run goes on under the id that it had."""
+        """Log a batch of events. A resumed run continues in its existing MLflow run."""
         from mlflow.entities import Metric
 
-        found = []
         for event in events:
             if isinstance(event, RunStarted):
-                self._begin(event)
+                self._started = event
             elif isinstance(event, RoundDone | Evaluated):
-                moment = int(1000 * event.wall_time)  # MLflow counts milliseconds
-                for name, value in event.values.items():
-                    found.append(Metric(name.replace(".", "/", 1), float(value), moment, event.round))
+                milliseconds = int(1000 * event.wall_time)
+                self._pending["metrics"] += [
+                    Metric(self._key(name.replace(".", "/", 1)), float(value), milliseconds, event.round)
+                    for name, value in event.values.items()
+                ]
             elif isinstance(event, RunEnded):
-                self._status = _ENDS.get(event.status, "FINISHED")
-        for first in range(0, len(found), _MOST):
-            self._client.log_batch(self._run, metrics=found[first : first + _MOST])
-
-    def _begin(self, event: RunStarted) -> None:
-        from mlflow import MlflowClient
-
-        self._client = MlflowClient(tracking_uri=self._tracking)
-        known = self._client.get_experiment_by_name(self._experiment)
-        place = known.experiment_id if known is not None else self._client.create_experiment(self._experiment)
-        before = self._client.search_runs([place], f"tags.`fedsim.run` = '{event.run}'", max_results=1)
-        if before:
-            self._run = before[0].info.run_id
-            self._client.update_run(self._run, status="RUNNING")
+                self._status = event.status
+        if time.monotonic() < self._retry_at:
             return
-        made = self._client.create_run(place, run_name=event.name, tags={"fedsim.run": event.run})
-        self._run = made.info.run_id
-        for name, value in (("strategy", event.strategy), ("seed", event.seed), ("rounds", event.rounds)):
-            self._client.log_param(self._run, name, value)
+        try:
+            self._flush()
+        except Exception as error:
+            if not self._retry_at:
+                log.warning("MLflow is unavailable (%s); the run continues and fedsim will retry", _first_line(error))
+            self._retry_at = time.monotonic() + _RETRY_S
 
     def close(self) -> None:
-        """End the run there."""
-        if self._run:
-            self._client.set_terminated(self._run, self._status)
+        """Send the remaining values and set the status of the MLflow run."""
+        try:
+            self._flush()
+        finally:
+            if self._run_id:
+                self._client.set_terminated(self._run_id, _STATUSES.get(self._status, "FAILED"))
+                self._client.set_tag(self._run_id, "fedsim.status", self._status)
+
+    def _flush(self) -> None:
+        if self._started is None:
+            return
+        if not self._run_id:
+            self._start_run(self._started)
+        for kind, pending in self._pending.items():
+            while batch := pending[: _BATCH_SIZES[kind]]:
+                self._send(kind, batch)
+                del pending[: len(batch)]
+
+    def _start_run(self, event: RunStarted) -> None:
+        from mlflow.entities import Param
+
+        if self._client is None:
+            self.connect()
+        found = self._client.search_runs([self._experiment_id], f"tags.`fedsim.run` = '{event.run}'", max_results=1)
+        if found:
+            run = found[0]
+            self._client.update_run(run.info.run_id, status="RUNNING")
+        else:
+            run = self._client.create_run(self._experiment_id, run_name=event.name, tags={"fedsim.run": event.run})
+        self._run_id = run.info.run_id
+        params = {self._key(name): _param_text(value) for name, value in flat_settings(event).items()}
+        # MLflow's parameters cannot change, so a run that is resumed with more rounds keeps its first `rounds`.
+        self._pending["params"] = [Param(key, text) for key, text in params.items() if key not in run.data.params]
+
+    def _send(self, kind: str, batch: Sequence[Any]) -> None:
+        """Log parameters or metrics. If MLflow rejects the batch, send each key separately and skip the invalid."""
+        from mlflow.exceptions import MlflowException
+
+        batch = [item for item in batch if (kind, item.key) not in self._rejected]
+        try:
+            self._client.log_batch(self._run_id, **{kind: batch})
+        except MlflowException as error:
+            keys = dict.fromkeys(item.key for item in batch)
+            if error.error_code != "INVALID_PARAMETER_VALUE" or not keys:
+                raise
+            if len(keys) > 1:
+                for key in keys:
+                    self._send(kind, [item for item in batch if item.key == key])
+                return
+            if self._client.get_run(self._run_id).info.lifecycle_stage != "active":
+                raise  # a deleted run gives the same error code, and may be restored
+            self._rejected.add((kind, batch[0].key))
+            log.warning("MLflow rejects %r, so it is not logged there: %s", batch[0].key, _first_line(error))
+
+    def _key(self, name: str) -> str:
+        """Return a name with `_` for each character that MLflow forbids. Different names get different keys."""
+        if name not in self._keys:
+            key = re.sub(r"[^/\w.\- :]", "_", name)
+            while key in self._keys.values():
+                key += "_"
+            self._keys[name] = key
+        return self._keys[name]
+
+
+@contextmanager
+def _prepared(uri: str) -> Iterator[None]:
+    """Create the SQLite database at `uri` if it is new, and exclude other runs meanwhile. Other URIs need nothing.
+
+    MLflow creates its tables in many transactions, without a lock. A second process, or Ctrl-C, would leave a file that
+    MLflow can never open again. So the tables are created in a temporary file, which is then renamed.
+    """
+    if not uri.startswith(_SQLITE):
+        yield
+        return
+    from mlflow import MlflowClient
+    from sqlalchemy import make_url
+
+    file = Path(os.path.realpath(str(make_url(uri).database)))
+    file.parent.mkdir(parents=True, exist_ok=True)
+    with open(file.with_name(f".{file.name}.lock"), "ab") as guard:
+        _wait_for_lock(guard.fileno())
+        if _is_empty(file):
+            with tempfile.TemporaryDirectory(
+                prefix=f".{file.name}-", dir=file.parent, ignore_cleanup_errors=True
+            ) as at:
+                MlflowClient(f"{_SQLITE}{at}/new.db").get_experiment_by_name("Default")
+                if _is_empty(file):  # on a file system without locks, another run may have been faster
+                    os.replace(f"{at}/new.db", file)
+        yield
+
+
+def _is_empty(file: Path) -> bool:
+    return not file.exists() or file.stat().st_size == 0
+
+
+def _wait_for_lock(file: int) -> None:
+    while True:
+        try:
+            lock(file)
+        except BlockingIOError:
+            time.sleep(0.05)
+        else:
+            return
+
+
+def _find_or_create_experiment(client: Any, name: str) -> str:
+    """Return the id of an experiment. Other runs may be creating the same one."""
+    from mlflow.exceptions import MlflowException
+
+    experiment = client.get_experiment_by_name(name)
+    if experiment is None:
+        try:
+            return str(client.create_experiment(name))
+        except MlflowException:
+            experiment = client.get_experiment_by_name(name)
+            if experiment is None:
+                raise
+    if experiment.lifecycle_stage != "active":
+        raise ValueError(f"the experiment {name!r} was deleted; restore it or set another `experiment`")
+    return str(experiment.experiment_id)
+
+
+def _param_text(value: Any) -> str:
+    return (value if isinstance(value, str) else json.dumps(value, default=str))[:_MAX_PARAM_LENGTH]
+
+
+def _first_line(error: Exception) -> str:
+    return next(iter(str(error).strip().splitlines()), type(error).__name__)

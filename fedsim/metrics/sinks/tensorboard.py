@@ -1,4 +1,4 @@
-"""Scalars for TensorBoard, by way of tensorboardX (the extra `tensorboard`)."""
+"""Log runs to TensorBoard. Needs the package tensorboardX (the extra `tensorboard`)."""
 
 from __future__ import annotations
 
@@ -12,30 +12,31 @@ from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Evaluated, Event, RolledBack, RoundDone, RunStarted
 from fedsim.metrics.outputs import output
 from fedsim.metrics.sinks.base import Sink
+from fedsim.metrics.sinks.tracking import hide_passwords
 from fedsim.system.terminal import visible
 
 
 @dataclass(frozen=True, kw_only=True)
 class TensorBoard:
-    """Event files that TensorBoard reads, one scalar per metric and round."""
+    """Write TensorBoard event files, with one scalar per metric and round."""
 
     kind: Literal["tensorboard"] = "tensorboard"
     folder: str | None = None
-    """Where the event files go, those of each run into a folder of its own; default `tensorboard` in the run folder."""
+    """A folder for the event files, with one subfolder per run. The default is `tensorboard` in the run folder."""
 
     def open(self, run_folder: Path) -> Sink:
-        """Return the sink of one run. Raises ScenarioError when tensorboardX is not installed."""
+        """Return the sink for one run. Raises ScenarioError if tensorboardX is not installed."""
         if find_spec("tensorboardX") is None:
-            raise ScenarioError("the sink tensorboard needs the package tensorboardX: pip install tensorboardX")
+            raise ScenarioError("metrics.sinks: tensorboard needs the package tensorboardX: pip install tensorboardX")
         if self.folder is None:
             return TensorBoardSink(run_folder / "tensorboard")
         return TensorBoardSink(output(self.folder, run_folder), run_folder.absolute().name)
 
 
 class TensorBoardSink(Sink):
-    """Writes each metric as the scalar of its name; a tagged one as `name/tag`.
+    """Writes each metric as a scalar. A tagged metric `name.tag` is written as `name/tag`.
 
-    In a folder that runs share, each has one with its `name` and the beginning of its id.
+    If `name` is given, runs share `folder`, and each writes to a subfolder made of `name` and the start of its id.
     """
 
     interval_s = 1.0
@@ -46,10 +47,10 @@ class TensorBoardSink(Sink):
         self._writer: Any = None
         self._files = 0
         self._again = 0
-        """Rounds up to this one may come once more: of a run that goes on from before its last end."""
+        """After a rollback, the rounds up to this one may be reported again."""
 
     def write(self, events: Sequence[Event]) -> None:
-        """Write scalars; they are on disk within 2 s. A rollback purges later rounds, as TensorBoard's restarts do."""
+        """Write scalars, which reach the disk within 2 s. A rollback makes TensorBoard discard the later rounds."""
         for event in events:
             if isinstance(event, RolledBack):
                 self._again = event.round
@@ -60,7 +61,7 @@ class TensorBoardSink(Sink):
             elif self._writer is None:
                 self._begin(event.run)
             if isinstance(event, RunStarted):
-                self._writer.add_text("scenario", _verbatim(event.scenario), 0, event.wall_time)
+                self._writer.add_text("scenario", _verbatim(hide_passwords(event.scenario)), 0, event.wall_time)
             elif isinstance(event, RoundDone | Evaluated):
                 for name, value in event.values.items():
                     self._writer.add_scalar(name.replace(".", "/", 1), value, event.round, walltime=event.wall_time)
@@ -69,7 +70,7 @@ class TensorBoardSink(Sink):
         from tensorboardX import SummaryWriter
 
         self.close()
-        # a file is called by the second in which it begins: another one of the same would take its place
+        # File names contain the time in seconds. The suffix keeps two files of the same second apart.
         suffix = f".{self._files}" if self._files else ""
         self._files += 1
         folder = self._folder if self._name is None else self._folder / f"{self._name}-{run[:8]}"
@@ -83,7 +84,7 @@ class TensorBoardSink(Sink):
 
 
 def _verbatim(text: str) -> str:
-    """Return text that Markdown shows as it is: indented, since a text may hold the end of a fence.
+    """Format text as a Markdown code block. It is indented, because the text could close a fenced block.
 
     >>> _verbatim("a: 1")
     '    a: 1'

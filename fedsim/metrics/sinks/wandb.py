@@ -1,76 +1,117 @@
-"""Runs in Weights & Biases, by way of its package wandb (the extra `wandb`)."""
+"""Log runs to Weights & Biases. Needs the package wandb (the extra `wandb`)."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal
+from urllib.parse import urlsplit
 
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
 from fedsim.metrics.sinks.base import Sink
+from fedsim.metrics.sinks.tracking import check_before_training, check_reachable, flat_settings, hide_passwords
+
+_EXIT_CODES = {"completed": 0, "stopped": 0, "interrupted": 255}
+"""W&B derives the state of a run from an exit code; its own code for Ctrl-C is 255. Any other status gives 1."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Wandb:
-    """A run of Weights & Biases with the same id and name; `offline` leaves it in the run folder for `wandb sync`."""
+    """Log to Weights & Biases, under the run's id and name, with the scenario's settings as the config."""
 
     kind: Literal["wandb"] = "wandb"
     project: str = "fedsim"
-    """The project there."""
+    """The W&B project."""
     mode: Literal["online", "offline"] | None = None
-    """offline needs neither network nor account; the default is wandb's own: the variable WANDB_MODE, else online."""
+    """`offline` needs no network or account, and saves the data in the run folder for `wandb sync`. The default is
+    W&B's own: the variable WANDB_MODE, or else online."""
 
     def open(self, run_folder: Path) -> Sink:
-        """Return the sink of one run. Raises ScenarioError when wandb is not installed."""
+        """Return the sink for one run.
+
+        Raises
+        ------
+        ScenarioError : wandb is not installed, or the mode is online and there is no API key or no connection.
+        """
         if find_spec("wandb") is None:
-            raise ScenarioError("the sink wandb needs the package wandb: pip install wandb")
+            raise ScenarioError("metrics.sinks: the sink wandb needs the package wandb: pip install wandb")
+        if self.mode != "offline":
+            check_before_training(self._check_online, run_folder)
         return WandbSink(run_folder, self.project, self.mode)
+
+    def _check_online(self) -> None:
+        import wandb
+
+        try:
+            settings = wandb.setup().settings
+        except Exception as error:  # an invalid WANDB_ variable, for example
+            raise ScenarioError(f"metrics.sinks: wandb cannot start: {' '.join(str(error).split())}") from error
+        if (self.mode or settings.mode) in ("offline", "dryrun", "disabled"):
+            return
+        offline = "or use {kind: wandb, mode: offline}"
+        anonymous = getattr(settings, "anonymous", None) in ("allow", "must")
+        if not (settings.api_key or settings.identity_token_file or anonymous or _has_logged_in(settings.base_url)):
+            raise ScenarioError(f"metrics.sinks: wandb has no API key; run `wandb login`, set WANDB_API_KEY, {offline}")
+        if not (settings.https_proxy or settings.http_proxy):  # only wandb's client knows these two
+            check_reachable(settings.base_url, f"check the network, {offline}")
 
 
 class WandbSink(Sink):
-    """Logs each metric by its name against `round`; a tagged one as `name/tag`."""
+    """Logs each metric against `round`. A tagged metric `name.tag` is logged as `name/tag`."""
 
     interval_s = 1.0
-    patience_s = 120.0  # a first use may make tables, or reach a far server
+    patience_s = 120.0  # finishing a run uploads its remaining data
 
     def __init__(self, folder: Path, project: str, mode: Literal["online", "offline"] | None) -> None:
         self._folder, self._project, self._mode = folder, project, mode
         self._run: Any = None
+        self._exit_code = 1  # until the run reports how it ended
 
     def write(self, events: Sequence[Event]) -> None:
-        """Log a batch; rounds after a rollback are logged again, and the later value of a round counts."""
+        """Log a batch of events. Rounds that are repeated after a rollback are logged again."""
         for event in events:
             if isinstance(event, RunStarted):
-                self._begin(event)
+                self._start_run(event)
             elif isinstance(event, RoundDone | Evaluated) and self._run is not None:
                 values = {name.replace(".", "/", 1): value for name, value in event.values.items()}
                 self._run.log({"round": event.round, **values})
             elif isinstance(event, RunEnded) and self._run is not None:
                 self._run.summary["status"] = event.status
+                self._exit_code = _EXIT_CODES.get(event.status, 1)
 
-    def _begin(self, event: RunStarted) -> None:
+    def _start_run(self, event: RunStarted) -> None:
         import wandb
 
-        about = {"strategy": event.strategy, "seed": event.seed, "scenario": event.scenario}
         self._run = wandb.init(
             project=self._project,
             id=event.run,
             name=event.name,
             group=self._folder.parent.name,
-            config=about,
+            config={**flat_settings(event), "scenario": hide_passwords(event.scenario)},
+            allow_val_change=True,  # a resumed run may have more rounds
             dir=str(self._folder),
             mode=self._mode,
             resume="allow",
-            reinit="create_new",  # the runs of a study are open side by side
+            reinit="create_new",  # a study has several runs open in one process
             settings=wandb.Settings(silent=True, console="off"),
         )
         self._run.define_metric("*", step_metric="round")
 
     def close(self) -> None:
-        """Finish the run there."""
+        """Finish the W&B run with an exit code that matches the run's status."""
         if self._run is not None:
-            self._run.finish()
+            self._run.finish(exit_code=self._exit_code)
             self._run = None
+
+
+def _has_logged_in(base_url: str) -> bool:
+    """Return whether .netrc, where `wandb login` saves the key, mentions the server. wandb validates the key itself."""
+    try:
+        text = Path(os.environ.get("NETRC") or "~/.netrc").expanduser().read_text(errors="replace")
+    except OSError:
+        return False
+    return "wandb" in text or str(urlsplit(base_url).hostname) in text
