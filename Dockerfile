@@ -1,11 +1,14 @@
-# One image for every role: head, workers, driver, metrics page.
+# One image for every role: Ray head, Ray worker, driver and dashboard.
 #   docker build -t fedsim:cpu .
 #   docker build -t fedsim:cuda --build-arg VARIANT=cuda .
-# Ray wants the same Python down to the patch on every machine, and bits want the same wheels: all is pinned.
+# Everything is pinned: Ray requires the same Python patch version on every machine, and bitwise identical results
+# require the same packages.
 FROM python:3.11.7-slim-bookworm
 
-# cpu: wheels without CUDA, 200 MB; cuda: PyPI's own, which bring CUDA's libraries and need only the host's driver
+# cpu: PyTorch without CUDA (200 MB). cuda: PyPI's build, which includes the CUDA libraries and needs only the driver.
 ARG VARIANT=cpu
+# The package index that has the CPU build of PyTorch. Set it to use a mirror.
+ARG TORCH_CPU_INDEX=https://download.pytorch.org/whl/cpu
 
 ENV PIP_NO_CACHE_DIR=1 \
     PIP_DISABLE_PIP_VERSION_CHECK=1 \
@@ -13,24 +16,32 @@ ENV PIP_NO_CACHE_DIR=1 \
     PYTHONUNBUFFERED=1 \
     OMP_NUM_THREADS=1 \
     MKL_CBWR=AVX2 \
+    MPLCONFIGDIR=/tmp/matplotlib \
     RAY_USAGE_STATS_ENABLED=0 \
+    RAY_USAGE_STATS_REPORT_URL="" \
     FLWR_TELEMETRY_ENABLED=0 \
     FLWR_DISABLE_UPDATE_CHECK=1
 
 WORKDIR /opt/fedsim
 COPY deploy/constraints.txt deploy/constraints.txt
+# --no-deps: PyTorch's index need not have the pinned versions of other packages. They come from PyPI below.
 RUN case "$VARIANT" in \
-      cpu) pip install -c deploy/constraints.txt --index-url https://download.pytorch.org/whl/cpu torch ;; \
+      cpu) pip install -c deploy/constraints.txt --no-deps --index-url "$TORCH_CPU_INDEX" torch ;; \
       cuda) pip install -c deploy/constraints.txt torch ;; \
-      *) echo "VARIANT is cpu or cuda, got $VARIANT" >&2; exit 1 ;; \
+      *) echo "VARIANT must be cpu or cuda, got $VARIANT" >&2; exit 1 ;; \
     esac
+
+# The optional dependencies to install, as named in pyproject.toml.
+ARG EXTRAS=postgres,tensorboard
 COPY pyproject.toml README.md LICENSE ./
 COPY fedsim fedsim
 COPY strategies strategies
 COPY clients clients
-RUN pip install -c deploy/constraints.txt ".[postgres,tensorboard]"
+COPY scenarios scenarios
+RUN pip install -c deploy/constraints.txt ".[$EXTRAS]"
 
-RUN useradd --create-home --uid 10001 fedsim && install -d -o fedsim /home/fedsim/runs
+# A new volume takes the owner of the folder that it is mounted on. Datasets and model weights go to .cache.
+RUN useradd --create-home --uid 10001 fedsim && install -d -o fedsim -g fedsim /home/fedsim/runs /home/fedsim/.cache
 COPY --chown=fedsim scenarios /home/fedsim/scenarios
 USER fedsim
 WORKDIR /home/fedsim

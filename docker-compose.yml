@@ -1,11 +1,11 @@
-# A Ray cluster, its metrics page and a database. Nothing listens outside this machine.
-#   cp .env.example .env            and fill it in
-#   docker-compose up -d --scale ray-worker=3
-#   docker-compose exec ray-head sh -c 'fedsim run scenarios/quickstart.yaml --set metrics.store=$FEDSIM_STORE \
-#     --set engine.address=ray-head:6379 --set engine.hosts=auto'
-version: "3.8"
+# A Ray cluster, the dashboard and a PostgreSQL database. All ports are bound to this machine only.
+#   cp .env.example .env            then fill in the secrets
+#   docker compose up -d --scale ray-worker=3
+#   docker compose exec ray-head sh -c 'fedsim run scenarios/quickstart.yaml --set metrics.store=$FEDSIM_STORE \
+#     --set engine.kind=ray --set engine.address=ray-head:6379 --set engine.hosts=auto'
+# See docs/how-to/docker.md.
 
-# no role needs a privilege of root, or writes anywhere but in its volumes and a little memory
+# No service needs root privileges. Each writes only to its volumes and to a tmpfs.
 x-hardened: &hardened
   init: true
   restart: unless-stopped
@@ -14,25 +14,31 @@ x-hardened: &hardened
   read_only: true
   networks: [inside]
 
-x-ray: &ray
+x-fedsim: &fedsim
   <<: *hardened
   image: fedsim:${VARIANT:-cpu}
   build:
     context: .
     args:
       VARIANT: ${VARIANT:-cpu}
+      EXTRAS: ${EXTRAS:-postgres,tensorboard}
+
+x-ray: &ray
+  <<: *fedsim
   shm_size: ${SHM_SIZE:-4gb}
   ulimits:
     nofile: 65536
   tmpfs: ["/tmp:mode=1777,size=4g"]
   mem_limit: ${RAY_MEMORY:-16gb}
-  cpus: ${RAY_CPUS:-4}
+  # 0 means no limit. Docker rejects a limit above the number of cores, so no default is above 1.
+  cpus: ${RAY_CPUS:-0}
   pids_limit: 8192
   volumes:
     - runs:/home/fedsim/runs
+    - cache:/home/fedsim/.cache # datasets and model weights
     - ./scenarios:/home/fedsim/scenarios:ro
   environment: &ray-environment
-    # a machine that is gone is noticed within ten seconds; Ray's own defaults take up to a minute
+    # Detect a lost machine within ten seconds. Ray's defaults take up to a minute.
     RAY_health_check_initial_delay_ms: "1000"
     RAY_health_check_period_ms: "1000"
     RAY_health_check_timeout_ms: "3000"
@@ -45,7 +51,7 @@ x-ray: &ray
 services:
   ray-head:
     <<: *ray
-    # no host of a run lives here; the dashboard would take a gigabyte and a port
+    # The head trains no clients. Ray's dashboard is off because it would take a gigabyte and a port.
     command:
       - ray
       - start
@@ -56,7 +62,7 @@ services:
       - --object-store-memory=${OBJECT_STORE_BYTES:-3000000000}
       - --disable-usage-stats
       - --block
-    healthcheck: &knock
+    healthcheck: &ray-healthcheck
       test: ["CMD", "python", "-c", "from fedsim.backends.ray.cluster import knock; knock('ray-head:6379')"]
       interval: 15s
       timeout: 12s
@@ -72,15 +78,21 @@ services:
       - --object-store-memory=${OBJECT_STORE_BYTES:-3000000000}
       - --disable-usage-stats
       - --block
-    healthcheck: *knock
+    healthcheck: *ray-healthcheck
     depends_on:
       ray-head:
         condition: service_healthy
 
-  # docker-compose --profile gpu up: a worker with one GPU of its own
+  # `docker compose --profile gpu up` adds a worker with one GPU. It always uses the CUDA image, whatever VARIANT is.
   ray-worker-gpu:
     <<: *worker
     profiles: [gpu]
+    image: fedsim:cuda
+    build:
+      context: .
+      args:
+        VARIANT: cuda
+        EXTRAS: ${EXTRAS:-postgres,tensorboard}
     deploy:
       resources:
         reservations:
@@ -90,11 +102,10 @@ services:
               capabilities: [gpu]
 
   metrics:
-    <<: *hardened
-    image: fedsim:${VARIANT:-cpu}
+    <<: *fedsim
     tmpfs: ["/tmp:mode=1777,size=256m"]
     mem_limit: 2gb
-    cpus: 2
+    cpus: 1
     pids_limit: 256
     command: [fedsim, serve, --store, "postgresql+psycopg://fedsim@postgres/fedsim", --host, 0.0.0.0, --port, "8080"]
     environment:
@@ -114,14 +125,14 @@ services:
   postgres:
     <<: *hardened
     image: postgres:16.4-bookworm
-    user: postgres  # a volume that is new belongs to it; nothing is left to do for root
+    user: postgres # a new volume belongs to this user, so the entry point does not need root
     shm_size: 256mb
     tmpfs: ["/tmp:mode=1777,size=64m", "/var/run/postgresql:mode=1777,size=1m"]
     mem_limit: 4gb
-    cpus: 2
+    cpus: 1
     pids_limit: 512
     environment:
-      # the superuser, reached through the socket inside the container only; fedsim has a role of its own
+      # The superuser is used only for initialization. fedsim connects with its own role.
       POSTGRES_USER: postgres
       POSTGRES_DB: fedsim
       POSTGRES_PASSWORD: ${POSTGRES_ADMIN_PASSWORD:?set POSTGRES_ADMIN_PASSWORD in .env}
@@ -135,7 +146,7 @@ services:
       timeout: 5s
       retries: 6
 
-  # docker-compose --profile prometheus up
+  # `docker compose --profile prometheus up` adds Prometheus.
   prometheus:
     <<: *hardened
     image: prom/prometheus:v2.53.2
@@ -169,5 +180,6 @@ networks:
 
 volumes:
   runs: {}
+  cache: {}
   database: {}
   prometheus: {}

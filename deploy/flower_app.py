@@ -1,10 +1,10 @@
-"""The Flower app that this repository is: `flwr run .` trains a scenario with the fedsim that its nodes have."""
+"""This repository as a Flower app: `flwr run .` runs a scenario with the fedsim that is installed on the nodes."""
 
 from pathlib import Path
 
 from fedsim.flower.app import apps
 
-_halves = apps(Path(__file__).parents[1])
-# Flower looks for these two names in the text of this file
-server_app = _halves[0]
-client_app = _halves[1]
+_apps = apps(Path(__file__).parents[1])
+# Flower searches the source of this file for these two names.
+server_app = _apps[0]
+client_app = _apps[1]

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The image runs this once, for an empty database: the role of fedsim, which owns its database and nothing else.
+# The PostgreSQL image runs this once, on an empty volume. It creates the role fedsim, which owns only its database.
 set -eu
 psql --set=ON_ERROR_STOP=1 --username="$POSTGRES_USER" --dbname="$POSTGRES_DB" <<'SQL'
 \getenv password FEDSIM_PASSWORD

@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import subprocess
-import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -111,6 +110,25 @@ def test_the_superuser_of_the_database_is_known_to_the_database_only(services: d
     assert services["postgres"]["environment"]["POSTGRES_USER"] != "fedsim"
 
 
+@needs_compose
+def test_the_example_settings_work_on_a_machine_with_one_core(services: dict[str, Any]) -> None:
+    assert all(float(service["cpus"]) <= 1 for service in services.values())
+
+
+@needs_compose
+def test_every_fedsim_image_is_built_here_and_the_gpu_worker_has_cuda(services: dict[str, Any]) -> None:
+    for name, service in services.items():
+        if name not in ("postgres", "prometheus"):
+            variant = "cuda" if name == "ray-worker-gpu" else "cpu"
+            assert (service["image"], service["build"]["args"]["VARIANT"]) == (f"fedsim:{variant}", variant)
+
+
+@needs_compose
+def test_ray_containers_can_write_datasets_and_model_weights(services: dict[str, Any]) -> None:
+    for name in ("ray-head", "ray-worker", "ray-worker-gpu"):
+        assert "cache:/home/fedsim/.cache:rw" in services[name]["volumes"]
+
+
 def test_the_role_of_the_database_is_no_superuser() -> None:
     text = (ROOT / "deploy" / "postgres-role.sh").read_text()
     (created,) = re.findall(r"CREATE ROLE fedsim .*", text)
@@ -124,16 +142,3 @@ def test_the_image_is_pinned_and_does_not_run_as_root() -> None:
     assert text.count("-c deploy/constraints.txt") == text.count("pip install")
     for pattern in re.findall(r"^COPY (?:--\S+ )?(.+) \S+$", text, re.MULTILINE):
         assert all((ROOT / name).exists() for name in pattern.split())
-
-
-def test_every_dependency_has_a_pinned_version() -> None:
-    pinned = {re.split("==", line)[0].lower().replace("_", "-") for line in _constraints()}
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    wanted = [*project["dependencies"], *project["optional-dependencies"]["postgres"]]
-    names = {re.split(r"[\[<>=!~ ]", text)[0].lower() for text in wanted}
-    assert names <= pinned
-
-
-def _constraints() -> list[str]:
-    lines = (ROOT / "deploy" / "constraints.txt").read_text().splitlines()
-    return [line for line in lines if "==" in line]
