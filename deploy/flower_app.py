@@ -1,4 +1,4 @@
-"""This repository as a Flower app: `flwr run .` runs a scenario with the fedsim that is installed on the nodes."""
+"""The repository as a Flower app: `flwr run .` runs a scenario with the fedsim that is installed on the nodes."""
 
 from pathlib import Path
 

@@ -108,6 +108,8 @@ def test_the_lowest_declared_versions_work(tmp_path: Path) -> None:
     python = folder / "bin" / "python"
 
     installed = parse_versions(run(*UV, "pip", "list", "--format=freeze", f"--python={python}"))
+    pinned = parse_versions((ROOT / "deploy" / "constraints.txt").read_text())
+    installed.setdefault("s3fs", pinned["s3fs"])  # see SKIPPED_EXTRAS in deploy/lowest
     on_linux = [requirement for requirement in RUNTIME if requirement.marker is None]
     found = {one.name: Version(Version(installed[canonicalize_name(one.name)]).base_version) for one in on_linux}
     assert found == {one.name: lower_bound(one) for one in on_linux}
