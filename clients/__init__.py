@@ -1,4 +1,6 @@
 """Local training on data and models: nodes of clients, their memories, the kernels that train them."""
 
-if __name__ == "clients":  # imported as version one had it, from a checkout
-    raise ModuleNotFoundError("No module named 'clients'; what fedsim had there is fedsim.clients now", name="clients")
+from fedsim.compat import import_old_package
+
+if __name__ == "clients":  # Imported from a checkout by its name in release 0.1.
+    import_old_package(__name__)

@@ -11,7 +11,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from fedsim.compat import install_aliases
-from fedsim.renamed import tell_of_new_names
 from fedsim.supported import why_not
 from fedsim.variables import set_early
 
@@ -26,7 +25,6 @@ if TYPE_CHECKING:
 
 set_early()
 install_aliases()
-tell_of_new_names()
 
 _WHERE = {
     "LinearSum": "fedsim.core.contracts",

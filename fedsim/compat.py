@@ -1,17 +1,27 @@
-"""Old names of modules, kept so that programs written against an earlier release keep working."""
+"""Old public names, kept so that programs written against an earlier release keep working.
+
+After moving or renaming something public, add one line to `MOVED`. Nothing else changes: an import hook applies the
+table, so the module that lost the name needs no code for it.
+"""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import fields, is_dataclass
+from functools import cache
 from importlib import import_module
 from importlib.abc import Loader
-from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import find_spec, module_from_spec
+from pathlib import Path
 from types import ModuleType
+from typing import Any
 
 MOVED = {
     "fedsim.analysis.cards.card": "fedsim.scenario.card",
+    "fedsim.analysis.comparison:Comparison.write": "fedsim.analysis.comparison_files:write",
     "fedsim.analysis.curves.drawn": "fedsim.analysis.curves.plot",
     "fedsim.analysis.curves.figure": "fedsim.scenario.figure",
     "fedsim.analysis.curves.over": "fedsim.analysis.curves.x_axis",
@@ -20,11 +30,14 @@ MOVED = {
     "fedsim.clients.clipping": "fedsim.privacy.clipping",
     "fedsim.clients.foreign": "fedsim.clients.custom",
     "fedsim.clients.halves": "fedsim.clients.hooks",
+    "fedsim.clients.kernels.base:LaneResult.velocity": "fedsim.clients.kernels.base:LaneResult.kept",
     "fedsim.clients.kernels.trial": "fedsim.clients.kernels.module_check",
     "fedsim.clients.own_evaluation": "fedsim.clients.client_evaluation",
     "fedsim.core.client_half": "fedsim.core.client_hooks",
     "fedsim.core.config.of_class": "fedsim.core.config.class_cache",
     "fedsim.core.config.written": "fedsim.core.config.explicit_keys",
+    "fedsim.core.contracts:Combination": "fedsim.core.coefficients:Coefficients",
+    "fedsim.core.contracts:Rule.combination": "fedsim.compat:combination",
     "fedsim.core.foreign": "fedsim.plugins",
     "fedsim.core.foreign.chance": "fedsim.plugins.randomness",
     "fedsim.core.foreign.code": "fedsim.plugins.loader",
@@ -37,11 +50,14 @@ MOVED = {
     "fedsim.core.foreign.lasting": "fedsim.plugins.object_state",
     "fedsim.core.foreign.registered": "fedsim.plugins.entry_points",
     "fedsim.core.foreign.words": "fedsim.plugins.suggestions",
+    "fedsim.core.messages:Reply.nbytes": "fedsim.compat:nbytes",
     "fedsim.core.schedules": "fedsim.optimizers.schedules",
     "fedsim.core.schedules.config": "fedsim.core.schedule",
     "fedsim.core.server": "fedsim.optimizers.server",
     "fedsim.core.server.foreign": "fedsim.optimizers.server.plugin",
     "fedsim.core.server.transform": "fedsim.core.server_optimizer",
+    "fedsim.core.server:Adam": "fedsim.optimizers.server.adam:Adam",
+    "fedsim.core.server:Momentum": "fedsim.optimizers.server.momentum:Momentum",
     "fedsim.core.system": "fedsim.system",
     "fedsim.core.system.garbage": "fedsim.system.garbage_collection",
     "fedsim.core.system.pickles": "fedsim.system.safe_pickle",
@@ -49,11 +65,28 @@ MOVED = {
     "fedsim.core.uplink": "fedsim.compression",
     "fedsim.core.uplink.codec": "fedsim.core.codec",
     "fedsim.core.uplink.foreign": "fedsim.compression.plugin",
+    "fedsim.core:Combination": "fedsim.core.coefficients:Coefficients",
+    "fedsim.data.cifar": "fedsim.data.images.cifar",
     "fedsim.data.foreign": "fedsim.data.plugin",
+    "fedsim.data.idx": "fedsim.data.images.idx",
+    "fedsim.data.partition": "fedsim.data.partitions",
+    "fedsim.data.partition:Dirichlet": "fedsim.data.partitions.dirichlet:Dirichlet",
+    "fedsim.data.partition:Natural": "fedsim.data.partitions.natural:Natural",
+    "fedsim.data.partition:Quantity": "fedsim.data.partitions.quantity:Quantity",
+    "fedsim.data.partition:Shards": "fedsim.data.partitions.shards:Shards",
     "fedsim.data.partitions.dealing": "fedsim.data.partitions.assignment",
     "fedsim.data.partitions.foreign": "fedsim.data.partitions.plugin",
     "fedsim.data.reading.given": "fedsim.data.reading.conversion",
+    "fedsim.data:Cifar": "fedsim.data.images.cifar:Cifar",
+    "fedsim.data:Digits": "fedsim.data.digits:Digits",
+    "fedsim.data:Hub": "fedsim.data.hub:Hub",
+    "fedsim.data:Idx": "fedsim.data.images.idx:Idx",
+    "fedsim.data:Npz": "fedsim.data.npz:Npz",
+    "fedsim.data:Quadratic": "fedsim.data.quadratic:Quadratic",
+    "fedsim.data:Synthetic": "fedsim.data.synthetic:Synthetic",
+    "fedsim.data:partitions": "fedsim.data.partitions:catalogue",
     "fedsim.engine.checkpoint.remote": "fedsim.system.remote_folder",
+    "fedsim.engine.comparison": "fedsim.analysis.comparison",
     "fedsim.engine.experiment.accountant": "fedsim.privacy.accountant",
     "fedsim.engine.experiment.judging": "fedsim.engine.experiment.client_evaluation",
     "fedsim.engine.experiment.measuring": "fedsim.engine.experiment.reported_metrics",
@@ -86,21 +119,42 @@ MOVED = {
     "fedsim.engine.run.foreign": "fedsim.engine.run.plugin_files",
     "fedsim.engine.run.open": "fedsim.engine.run.open_backend",
     "fedsim.engine.run.seals": "fedsim.engine.run.checksums",
+    "fedsim.engine.run:Run": "fedsim.engine.run.run:Run",
     "fedsim.laws": "fedsim.conformance",
+    "fedsim.models.configs": "fedsim.models",
     "fedsim.models.foreign": "fedsim.models.plugin",
     "fedsim.models.modules.answers": "fedsim.models.modules.output_check",
     "fedsim.models.modules.beside": "fedsim.models.modules.attributes",
     "fedsim.models.modules.draws": "fedsim.models.modules.generators",
     "fedsim.models.modules.held": "fedsim.models.modules.buffers",
     "fedsim.models.modules.information": "fedsim.models.modules.fisher",
+    "fedsim.models:Cnn": "fedsim.models.cnn:Cnn",
+    "fedsim.models:LeNet": "fedsim.models.lenet:LeNet",
+    "fedsim.models:Linear": "fedsim.models.linear:Linear",
+    "fedsim.models:Mlp": "fedsim.models.mlp:Mlp",
+    "fedsim.models:Point": "fedsim.models.point:Point",
+    "fedsim.models:ResNet18": "fedsim.models.resnet18_gn:ResNet18",
+    "fedsim.models:smallest_side": "fedsim.compat:smallest_side",
+    "fedsim.participation.all_of": "fedsim.participation.processes.all_of",
+    "fedsim.participation.bernoulli": "fedsim.participation.processes.bernoulli",
+    "fedsim.participation.cyclic": "fedsim.participation.processes.cyclic",
     "fedsim.participation.foreign": "fedsim.participation.plugin",
+    "fedsim.participation.full": "fedsim.participation.processes.full",
+    "fedsim.participation.groups": "fedsim.participation.processes.groups",
     "fedsim.participation.laws": "fedsim.participation.distributions",
+    "fedsim.participation.markov": "fedsim.participation.processes.markov",
+    "fedsim.participation.outage": "fedsim.participation.processes.outage",
+    "fedsim.participation.schedule": "fedsim.participation.processes.schedule",
+    "fedsim.participation.trace": "fedsim.participation.processes.trace",
+    "fedsim.participation.uniform": "fedsim.participation.processes.uniform",
     "fedsim.scenario.checks.about": "fedsim.scenario.checks.triggers",
     "fedsim.scenario.checks.emptiness": "fedsim.scenario.checks.notices",
     "fedsim.scenario.checks.foreign": "fedsim.scenario.checks.custom_work",
     "fedsim.scenario.checks.own_evaluation": "fedsim.scenario.checks.client_evaluation",
     "fedsim.scenario.checks.probed": "fedsim.scenario.checks.probe",
     "fedsim.scenario.foreign": "fedsim.scenario.plugins",
+    "fedsim.scenario.sections:Memory": "fedsim.scenario.sections:MemoryOptions",
+    "fedsim.scenario:Memory": "fedsim.scenario.sections:MemoryOptions",
     "fedsim.service.refusals": "fedsim.service.errors",
     "fedsim.store.delivered": "fedsim.store.completeness",
     "fedsim.store.finding": "fedsim.store.search",
@@ -115,12 +169,56 @@ MOVED = {
     "fedsim.strategies.flower.stock": "fedsim.server.stock",
     "fedsim.strategies.flower.wire": "fedsim.backends.pickling",
     "fedsim.strategies.foreign": "fedsim.strategies.plugin",
+    "fedsim.strategies.graph": "fedsim.graphs.graph",
+    "fedsim.strategies.mixing": "fedsim.strategies.peers.mixing",
+    "fedsim.strategies.ticks": "fedsim.strategies.peers.asynchronous",
+    "fedsim.strategies.ticks:Uniform": "fedsim.strategies.peers.asynchronous:UniformWait",
+    "fedsim.strategies.topology": "fedsim.graphs.topology",
     "fedsim.study.cluster.dealing": "fedsim.study.cluster.dispatch",
     "fedsim.study.cluster.parcels": "fedsim.study.cluster.file_transfer",
     "fedsim.study.lanes.company": "fedsim.study.lanes.batched_runs",
     "fedsim.task.foreign": "fedsim.task.plugin",
 }
-"""Old module name -> current name. An entry for a package covers its modules, unless they have their own entries."""
+"""Old name -> current name. There are three kinds of entries:
+
+- `"old.module": "new.module"`. An entry for a package covers its modules, unless they have their own entries.
+- `"module:Old": "module:New"`, for a class, function or constant. If the module on the left has an `__all__`, the old
+  name is added to it.
+- `"module:Class.old": "module:Class.new"`, for a method or attribute. The right side may also be `"module:function"`.
+
+The module on the left may be given by its old or its current name.
+"""
+
+OLD_PACKAGES = ("strategies", "clients")
+"""The top-level packages of release 0.1. They are `fedsim.strategies` and `fedsim.clients` now."""
+
+
+def combination(self: Any, state: Any, cohort: Any) -> Any:
+    """Return the update of a round as coefficients of the clients' updates and memories (`Rule.combination` in 0.1)."""
+    population = resolve("fedsim.core:Population")
+    weights = next((part.weights for part in _parts(state) if isinstance(part, population)), None)
+    if weights is None and self.remembers:
+        raise TypeError("the state holds no Population; call fedsim.core.coefficients.coefficients with the weights")
+    return resolve("fedsim.core.coefficients:coefficients")(self, state, cohort, weights)
+
+
+def _parts(state: Any) -> Iterator[Any]:
+    yield state
+    for field in fields(state) if is_dataclass(state) else ():
+        yield from _parts(getattr(state, field.name))
+
+
+def _reply_bytes(reply: Any) -> int:
+    """The bytes of the arrays in a reply (`Reply.nbytes` in 0.1)."""
+    return int(sum(array.nbytes for array in (*reply.sums.values(), reply.clients)))
+
+
+nbytes = property(_reply_bytes)
+
+
+def smallest_side(config: Any) -> int | None:
+    """Return the smallest image side that a model accepts, or None if it accepts examples of any shape."""
+    return int(config.smallest_side) if config.convolves else None
 
 
 def current_name(module: str) -> str:
@@ -135,24 +233,162 @@ def current_name(module: str) -> str:
     return MOVED[prefix] + module.removeprefix(prefix) if prefix else module
 
 
+def resolve(reference: str) -> Any:
+    """Import and return the object that `module:name` refers to."""
+    module, _, name = reference.partition(":")
+    return getattr(import_module(module), name)
+
+
+class _OldMember:
+    """An old method or attribute of a class. It is looked up on each use, so that subclasses can override it."""
+
+    def __init__(self, target: str) -> None:
+        self._target = target
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        _, dot, member = self._target.partition(":")[2].partition(".")
+        if dot:
+            return getattr(owner if instance is None else instance, member)
+        return resolve(self._target).__get__(instance, owner)
+
+
+@cache
+def _old_names() -> dict[str, dict[str, str]]:
+    """Return the entries of `MOVED` by the current name of the module or package that had them."""
+    found: dict[str, dict[str, str]] = {}
+    for old, new in MOVED.items():
+        module, _, name = old.partition(":") if ":" in old else old.rpartition(".")
+        found.setdefault(current_name(module), {})[name] = new
+    return found
+
+
+def _add_old_names(module: ModuleType) -> None:
+    """Give a module that was just loaded its old names. They are resolved on first use, so imports stay as they are."""
+    space, lazy = vars(module), {}
+    for name, target in _old_names()[module.__name__].items():
+        owner, dot, member = name.partition(".")
+        if dot:
+            setattr(space[owner], member, _OldMember(target))
+        elif ":" not in target:
+            if name in space and not isinstance(space[name], ModuleType):
+                # Importing the old module later would replace a function of the same name in its package.
+                sys.modules[f"{module.__name__}.{name}"] = import_module(target)
+        elif isinstance(space.get(name), ModuleType):
+            _make_callable(space[name], target)
+        else:
+            lazy[name] = target
+    if not lazy:
+        return
+    fallback: Callable[[str], Any] | None = space.get("__getattr__")
+
+    def look_up(name: str) -> Any:
+        if name in lazy:
+            return resolve(lazy[name])
+        if fallback is None:
+            raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
+        return fallback(name)
+
+    space["__getattr__"] = look_up
+    if "__all__" in space:
+        space["__all__"] = [*dict.fromkeys([*space["__all__"], *lazy])]
+
+
+def _make_callable(package: ModuleType, target: str) -> None:
+    """Let a package be called like the function that used to have its name."""
+
+    class CallableModule(ModuleType):
+        def __call__(self, *args: Any, **kwargs: Any) -> Any:
+            return resolve(target)(*args, **kwargs)
+
+    package.__class__ = CallableModule
+
+
+class _WithOldNames(SourceFileLoader):
+    """Loads a module as usual and then adds its old names."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        _add_old_names(module)
+
+
 class _Alias(Loader):
     """Imports an old name as the very module that has the current name, so that classes keep their identity."""
 
+    def __init__(self, current: str) -> None:
+        self._current = current
+
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = import_module(current_name(module.__name__))
+        sys.modules[module.__name__] = import_module(self._current)
 
 
-class _MovedModules:
-    """The import hook for the names in `MOVED`."""
+class _MovedNames:
+    """The import hook that applies `MOVED`."""
 
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
-        current = current_name(name)
-        return ModuleSpec(name, _Alias()) if current != name and find_spec(current) is not None else None
+        top, dot, _ = name.partition(".")
+        is_inside_old_package = dot and getattr(sys.modules.get(top), "__name__", "") == f"fedsim.{top}"
+        current = current_name(f"fedsim.{name}" if is_inside_old_package else name)
+        if current != name:
+            return ModuleSpec(name, _Alias(current)) if find_spec(current) is not None else None
+        spec = _find_elsewhere(name, path) if name in _old_names() else None
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            spec.loader = _WithOldNames(name, spec.loader.path)
+        return spec
+
+
+class _OldPackages(Loader):
+    """The last import hook. It supplies `OLD_PACKAGES` only if nothing else on the path has these names."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name in OLD_PACKAGES else None
+
+    def exec_module(self, module: ModuleType) -> None:
+        import_old_package(module.__name__)
+
+
+def _find_elsewhere(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
+    """Return the module that the other import hooks find."""
+    finders = (finder for finder in sys.meta_path if finder not in (_MovedNames, _OLD_PACKAGES))
+    return next(filter(None, (finder.find_spec(name, path) for finder in finders)), None)
+
+
+def find_users_package(name: str) -> ModuleSpec | None:
+    """Return a user's own package or module with one of the names in `OLD_PACKAGES`, or None."""
+
+    def is_ours(spec: ModuleSpec | None) -> bool:
+        source = spec is not None and isinstance(spec.loader, SourceFileLoader) and Path(spec.loader.path).read_bytes()
+        return bool(source and b"import_old_package(__name__)" in source)
+
+    others = [folder for folder in sys.path if not is_ours(PathFinder.find_spec(name, [folder]))]
+    hooks = (finder for finder in sys.meta_path if finder not in (_MovedNames, _OLD_PACKAGES, PathFinder))
+    specs = (PathFinder.find_spec(name, others), *(finder.find_spec(name, None) for finder in hooks))
+    return next((spec for spec in specs if spec is not None and not is_ours(spec)), None)
+
+
+def find_module(name: str) -> ModuleSpec | None:
+    """Do what `importlib.util.find_spec` does, but do not count fedsim's aliases for `OLD_PACKAGES`."""
+    return find_users_package(name) if name in OLD_PACKAGES else find_spec(name)
+
+
+def import_old_package(name: str) -> None:
+    """Complete `import strategies` or `import clients`: with the user's package if there is one, else with fedsim's."""
+    spec = find_users_package(name)
+    if spec is None:
+        warnings.warn(f"`import {name}` is deprecated; import fedsim.{name}", DeprecationWarning, stacklevel=3)
+        sys.modules[name] = import_module(f"fedsim.{name}")
+        return
+    sys.modules[name] = module = module_from_spec(spec)
+    if spec.loader is not None:
+        spec.loader.exec_module(module)
+
+
+_OLD_PACKAGES = _OldPackages()
 
 
 def install_aliases() -> None:
-    """Make the old module names importable."""
-    if _MovedModules not in sys.meta_path:
+    """Make the old names importable."""
+    if _MovedNames not in sys.meta_path:
         # First, or Python would load a second copy of a module from the path of its aliased package.
-        sys.meta_path.insert(0, _MovedModules)
+        sys.meta_path.insert(0, _MovedNames)
+        sys.meta_path.append(_OLD_PACKAGES)

@@ -9,13 +9,12 @@ from __future__ import annotations
 from functools import cache
 from typing import Any
 
+from fedsim.compat import import_old_package
 from fedsim.core.config.catalogue import discover
 from fedsim.strategies import clusters, shorthands
 
-if __name__ == "strategies":  # imported as version one had it, from a checkout
-    raise ModuleNotFoundError(
-        "No module named 'strategies'; what fedsim had there is fedsim.strategies now", name="strategies"
-    )
+if __name__ == "strategies":  # Imported from a checkout by its name in release 0.1.
+    import_old_package(__name__)
 
 
 @cache

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import csv
 import os
+import warnings
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -40,34 +41,56 @@ def load(
 
     Raises
     ------
-    ScenarioError : there is no such store or run, or none of the runs has such a metric.
+    ScenarioError : there is no such store or run.
+
+    Warns
+    -----
+    UserWarning : none of the runs has one of the metrics. The frame has no rows for that metric.
     """
     from fedsim.store.database import Store
 
-    if isinstance(store, Store):
-        frame = _frame(store, runs, metrics)
-        _refuse_unmeasured(store, frame, runs, metrics or ())
-        return frame
-    folder = place_of(store) if "://" not in str(store) else None
-    if folder is not None and os.path.isdir(folder) and not (folder / "fedsim.db").exists():
-        if not _of_runs(folder):
-            raise ScenarioError(f"{folder}: neither the folder of a run or study nor one with a store (fedsim.db)")
-        runs = [str(folder)] if runs is None else runs
-    with open_for_reading(store) as opened:
-        return load(opened, runs=runs, metrics=metrics)
+    if not isinstance(store, Store):
+        folder = _folder_of_runs(store)
+        runs = [str(folder)] if runs is None and folder is not None else runs
+    with nullcontext(store) if isinstance(store, Store) else open_for_reading(store) as opened:
+        frame, problems = load_checked(opened, runs, metrics)
+    for problem in problems:
+        warnings.warn(problem, stacklevel=2)
+    return frame
 
 
-def _refuse_unmeasured(store: Store, frame: pd.DataFrame, runs: Sequence[str] | None, metrics: Sequence[str]) -> None:
-    """Raise ScenarioError for metrics that none of the chosen runs has, where they have any."""
+def _folder_of_runs(store: str | Path) -> Path | None:
+    """Return the folder of the run or study that `store` names, or None if it names a whole store."""
+    if "://" in str(store):
+        return None
+    place = place_of(store)
+    if _is_shared_store_of_study(place):
+        return place.parent
+    if not os.path.isdir(place) or (place / "fedsim.db").exists():
+        return None
+    if not _of_runs(place):
+        raise ScenarioError(f"{place}: neither the folder of a run or study nor one with a store (fedsim.db)")
+    return place
+
+
+def _is_shared_store_of_study(path: Path) -> bool:
+    """Return whether a path is `STUDY/fedsim.db` for a study that shares a store. In 0.1, each study had its own."""
+    return path.name == "fedsim.db" and not os.path.exists(path) and any(path.parent.glob("*/summary.json"))
+
+
+def load_checked(
+    store: Store, runs: Sequence[str] | None, metrics: Sequence[str] | None
+) -> tuple[pd.DataFrame, list[str]]:
+    """Return the frame of `load`, and a message for each requested metric that none of the runs has."""
     from fedsim.store.queries import names
 
-    lacking = [name for name in metrics if name not in {*frame["metric"]}]
+    frame = _frame(store, runs, metrics)
+    lacking = [name for name in metrics or () if name not in {*frame["metric"]}]
     if not lacking:
-        return
+        return frame, []
     rows = store.runs()
     known = sorted({name for r in (rows if runs is None else chosen(rows, runs)) for name in names(store, r.run)})
-    if known:
-        raise ScenarioError("\n".join(f"these runs have no {name}{did_you_mean(name, known)}" for name in lacking))
+    return frame, [f"these runs have no {name}{did_you_mean(name, known)}" for name in lacking if known]
 
 
 def holding(folder: Path, summary: Mapping[str, Any]) -> str | None:
@@ -169,6 +192,8 @@ def place_of_store(store: str | Path) -> str | Path:
     if "://" in str(store):
         return store
     folder = place_of(store)
+    if _is_shared_store_of_study(folder):
+        folder = folder.parent
     if not os.path.isdir(folder):
         return folder
     inside, beside = folder / "fedsim.db", folder.absolute().parent / "fedsim.db"

@@ -217,7 +217,7 @@ def _find_dataclass(preferred: tuple[str, ...], name: str, stored: frozenset[str
         if fits(found):
             return found
     renamed = {found for module in (*preferred, *own) for found in spaces[module].values() if fits(found)}
-    exact = [found for found in renamed if len(fields(found)) == len(stored)]
+    exact = [found for found in renamed if len(fields(found)) == len(stored)] or [*renamed]
     if len(exact) != 1:
         raise TypeError(f"the state holds a {name} with the fields {sorted(stored)}, but no such dataclass is loaded")
     return exact[0]

@@ -132,6 +132,16 @@ class Metric:
     title: str = ""
     of: Callable[[Round], float] | None = None
 
+    def __post_init__(self) -> None:
+        # In release 0.1, the positional arguments after `meaning` were `column`, `tagged` and `reproducible`.
+        fourth: object = self.better
+        fifth: object = self.when
+        if isinstance(fourth, bool):
+            tagged = fifth if isinstance(fifth, bool) else self.tagged
+            meant = {"column": fourth, "tagged": tagged, "reproducible": self.column and self.reproducible}
+            for name, value in {**meant, "better": None, "when": ()}.items():
+                object.__setattr__(self, name, value)
+
     @property
     def words(self) -> str:
         """What terminal, reports, pages and figures call it."""

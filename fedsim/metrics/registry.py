@@ -87,8 +87,8 @@ def unknown(name: str, *others: str) -> str | None:
 def no_goal(name: str) -> str | None:
     """Return why nothing can be judged by a metric, None when it can: it must be known which way is better.
 
-    >>> no_goal("virtual_s")
-    'of virtual_s neither more nor less is better, so that nothing can be judged by it'
+    >>> no_goal("params_norm")
+    'of params_norm neither more nor less is better, so that nothing can be judged by it'
     """
     metric = metric_of(name)
     if metric is None or metric.better is not None:
@@ -196,7 +196,7 @@ def appearing(facts: Iterable[Fact], told: Iterable[str] = ()) -> tuple[str, ...
 def direction(name: str) -> str:
     """Return what a title adds on which way is better, nothing where neither is.
 
-    >>> direction("test_accuracy"), direction("virtual_s")
+    >>> direction("test_accuracy"), direction("params_norm")
     ('; higher is better', '')
     """
     better = reported(name).better

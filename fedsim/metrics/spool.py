@@ -12,8 +12,11 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
+from fedsim.core.formats import KEY, Format
 from fedsim.metrics.event_json import from_json, to_json
 from fedsim.metrics.events import Event
 from fedsim.system.files import sync_folder
@@ -24,10 +27,30 @@ log = logging.getLogger(__name__)
 
 SPOOL = "spool.jsonl"
 """Name of the spool inside a run folder."""
-_HEADER = b'{"spool":1,"store":'
+SPOOL_FORMAT = Format("spool")
+HEADER_START = b'{"spool":'
+"""How the first line starts. The format version follows."""
 
 CHUNK = 500
 """Events per transaction when a spool is delivered."""
+
+
+def _header(store: str) -> bytes:
+    return json.dumps({"spool": SPOOL_FORMAT.version, "store": store}, separators=(",", ":")).encode() + b"\n"
+
+
+def read_header(line: bytes, path: Path) -> dict[str, Any]:
+    """Return the content of a spool's first line, or nothing if the line is not a whole header.
+
+    Raises
+    ------
+    NewerFormatError : a newer fedsim wrote the spool.
+    """
+    with suppress(ValueError):
+        if line.startswith(HEADER_START) and line.endswith(b"\n"):
+            header = json.loads(line)
+            return SPOOL_FORMAT.upgrade({**header, KEY: header["spool"]}, path)
+    return {}
 
 
 class Spool:
@@ -49,7 +72,7 @@ class Spool:
         """Return the store that the events wait for, '' when the file does not say."""
         with open(self.path, "rb") as file:
             first = file.readline()
-        return str(json.loads(first)["store"]) if first.startswith(_HEADER) and first.endswith(b"\n") else ""
+        return str(read_header(first, self.path).get("store", ""))
 
     def append(self, events: Sequence[Event]) -> None:
         """Add events and make them durable: all of them, or none and an OSError."""
@@ -57,7 +80,7 @@ class Spool:
         with self._mutex:
             file = self._open(create=True)
             end = os.lseek(file, 0, os.SEEK_END)
-            header = b"" if end else _HEADER + json.dumps(self._store).encode() + b"}\n"
+            header = b"" if end else _header(self._store)
             try:
                 left = memoryview(header + content)
                 while left:
@@ -110,6 +133,8 @@ class Spool:
                 raise BlockingIOError("another process has just delivered this spool")
             if new:
                 sync_folder(self.path.parent)  # the file's name must survive a power cut, too
+            with open(self.path, "rb") as reader:
+                read_header(reader.readline(), self.path)
             _trim(file)
         except BaseException:
             os.close(file)
@@ -126,7 +151,7 @@ class Spool:
             reader.seek(end)
             for line in reader:
                 end += len(line)
-                if line.startswith(_HEADER):
+                if line.startswith(HEADER_START):
                     continue
                 lines.append(line)
                 if len(lines) == CHUNK:

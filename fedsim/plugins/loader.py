@@ -16,10 +16,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from importlib.machinery import ModuleSpec
-from importlib.util import find_spec, spec_from_loader
+from importlib.util import spec_from_loader
 from types import CodeType, ModuleType
 from typing import Any
 
+from fedsim.compat import find_module
 from fedsim.plugins.imports import imports
 from fedsim.plugins.randomness import no_unseeded
 from fedsim.plugins.source_files import is_installed
@@ -282,7 +283,7 @@ class Folder:
 
 def _elsewhere(first: str) -> bool:
     try:
-        return find_spec(first) is not None
+        return find_module(first) is not None
     except (ImportError, ValueError):
         return False
 
@@ -292,7 +293,7 @@ def _installed(first: str) -> bool:
     if first in sys.stdlib_module_names:
         return True
     try:
-        spec = find_spec(first)
+        spec = find_module(first)
     except (ImportError, ValueError):
         return False
     places = [spec.origin, *(spec.submodule_search_locations or ())] if spec is not None else []

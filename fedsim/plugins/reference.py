@@ -14,11 +14,11 @@ from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from importlib import metadata
-from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from fedsim.compat import find_module
 from fedsim.core.config.inputs import place_of
 from fedsim.plugins.content_hash import digest_of
 from fedsim.plugins.entry_points import entry_points
@@ -266,7 +266,7 @@ def _of_module(word: str, folder: str) -> Thing:
 
 def _importable(top: str) -> bool:
     try:
-        return find_spec(top) is not None
+        return find_module(top) is not None
     except (ImportError, ValueError):
         return False
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.cards.files import RESULT, write
+from fedsim.analysis.cards.files import read_result, write
 from fedsim.analysis.cards.result import CardResult
 from fedsim.analysis.comparison import ComparedRun, Comparison, Target
 from fedsim.core import Problem, ScenarioError
@@ -183,7 +183,7 @@ def _words(option: str | tuple[str, Any]) -> str:
 def _spent(folder: Path) -> float:
     """Return the hours that a card in a folder has taken before."""
     with suppress(OSError, ValueError, KeyError, TypeError):
-        return float(json.loads((folder / RESULT).read_text())["hours"]["spent"])
+        return float(read_result(folder)["hours"]["spent"])
     return 0.0
 
 

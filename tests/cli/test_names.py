@@ -61,18 +61,6 @@ def test_a_users_own_folders_break_no_host_on_ray(folder: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.parametrize("name", ["strategies", "clients"])
-def test_an_old_import_is_told_the_new_name_in_one_line(name: str, tmp_path: Path) -> None:
-    done = python(tmp_path, "-c", f"import fedsim\nfrom {name} import something")
-    last = done.stderr.splitlines()[-1]
-    assert last == f"ModuleNotFoundError: No module named '{name}'; what fedsim had there is fedsim.{name} now"
-
-
-def test_an_old_import_in_a_checkout_is_told_the_same() -> None:
-    done = python(ROOT, "-c", "from strategies import catalogue")
-    assert done.stderr.splitlines()[-1].endswith("what fedsim had there is fedsim.strategies now")
-
-
 def test_other_missing_modules_are_told_as_ever(tmp_path: Path) -> None:
     done = python(tmp_path, "-c", "import fedsim, no_such_module")
     assert done.stderr.splitlines()[-1] == "ModuleNotFoundError: No module named 'no_such_module'"

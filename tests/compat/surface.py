@@ -58,7 +58,7 @@ def describe(value: Any) -> dict[str, str | None]:
         words = parameters(function)
         return None if words is None else " ".join(words)
 
-    if inspect.isfunction(value):
+    if inspect.isfunction(value) or hasattr(value, "__wrapped__"):
         return {"": text(value)}
     if not isinstance(value, type):
         return {}

@@ -76,3 +76,6 @@ def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_p
     assert done.returncode == 0, done.stderr
     assert done.stdout.startswith(f"{tmp_path / 'installed' / 'fedsim' / '__init__.py'}\n")
     assert "Run the quickstart scenario" in done.stdout
+    old = [sys.executable, "-c", "from strategies.fedavg import FedAvg; from clients import kernels"]
+    done = subprocess.run(old, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=500, check=False)
+    assert (done.returncode, done.stderr.count("DeprecationWarning")) == (0, 2), done.stderr

@@ -67,10 +67,10 @@ def test_metrics_can_be_chosen(home: Path) -> None:
     assert set(load(home, metrics=["update_norm"])["run"]) == {"b2"}
 
 
-def test_a_metric_that_no_run_has_is_refused_with_the_near_miss(home: Path) -> None:
-    with pytest.raises(ScenarioError, match="these runs have no update_nrom; did you mean 'update_norm'"):
+def test_a_metric_that_no_run_has_gets_a_warning_with_the_near_miss(home: Path) -> None:
+    with pytest.warns(UserWarning, match="these runs have no update_nrom; did you mean 'update_norm'"):
         load(home, metrics=["update_norm", "update_nrom"])
-    with pytest.raises(ScenarioError, match="these runs have no update_norm"):
+    with pytest.warns(UserWarning, match="these runs have no update_norm"):
         load(home, runs=["a1"], metrics=["update_norm"])
 
 

@@ -45,7 +45,7 @@ def test_the_hash_of_no_round_is_that_of_nothing() -> None:
 def test_a_schedule_file_holds_matrix_rounds_clients_and_hash(tmp_path: Path) -> None:
     assert write_schedule(tmp_path / "s.npz", PROCESS, 8) == HASH
     with np.load(tmp_path / "s.npz", allow_pickle=False) as saved:
-        assert sorted(saved.files) == ["clients", "hash", "matrix", "rounds"]
+        assert sorted(saved.files) == ["clients", "format", "hash", "matrix", "rounds"]
         np.testing.assert_array_equal(saved["matrix"], PACKED)
         assert saved["matrix"].dtype == np.uint8
         assert (int(saved["rounds"]), int(saved["clients"]), str(saved["hash"])) == (8, 21, HASH)

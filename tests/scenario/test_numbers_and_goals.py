@@ -65,7 +65,7 @@ def test_as_many_may_be_invited_as_there_are() -> None:
             "stop.worse_than.1.1: test_accuracy is a share, between 0 and 1: it never reaches 90",
         ),
         ({"metric": "distance", "target": 1}, "stop.metric: distance is never measured in this run"),
-        ({"metric": "virtual_s", "target": 1}, "stop.metric: of virtual_s neither more nor less is better"),
+        ({"metric": "params_norm", "target": 1}, "stop.metric: of params_norm neither more nor less is better"),
         ({"metric": "node_loss_mean", "patience": 1}, "stop.metric: node_loss_mean is never measured in this run"),
         ({"max_virtual_s": 10}, "stop.max_virtual_s: without `devices:` the virtual clock stands still"),
     ],

@@ -4,22 +4,39 @@ from __future__ import annotations
 
 import json
 from html import escape
+from pathlib import Path
+from typing import Any
 
 from fedsim.analysis import paper_figure
 from fedsim.analysis.cards.result import CardResult
 from fedsim.analysis.figures import draw
 from fedsim.analysis.page.page import Section, page
+from fedsim.core.formats import KEY, Format
 from fedsim.metrics.event_json import plain
 from fedsim.system.files import atomic_write
 from fedsim.system.terminal import visible
 
 RESULT, PAGE, PICTURE, FIGURE = "card.json", "report.html", "curves.png", "curves.svg"
+CARD_FORMAT = Format("card result")
+
+
+def read_result(folder: Path) -> dict[str, Any]:
+    """Return the content of the card.json in a folder, in the current format.
+
+    Raises
+    ------
+    NewerFormatError : a newer fedsim wrote the file.
+    OSError, ValueError : the file is missing or damaged.
+    """
+    return CARD_FORMAT.upgrade(dict(json.loads((folder / RESULT).read_bytes())), folder / RESULT)
 
 
 def write(found: CardResult) -> None:
     """Write card.json, report.html and the curves as PNG and SVG into the card's folder."""
     folder, title = found.found.folder, found.card.title
-    content = json.dumps(plain(found.as_json()), indent=1, ensure_ascii=False, allow_nan=False)
+    content = json.dumps(
+        plain({KEY: CARD_FORMAT.version, **found.as_json()}), indent=1, ensure_ascii=False, allow_nan=False
+    )
     atomic_write(folder / RESULT, f"{content}\n".encode())
     tables = [found.about, *found.tables, found.runs]
     again = f"<pre>fedsim reproduce {escape(found.name)}{' --quick' if found.quick else ''}</pre>"

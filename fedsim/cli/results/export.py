@@ -24,12 +24,15 @@ def export(
     --------
     fedsim export runs/short --out short.csv
     """
-    from fedsim.analysis.frames import load, open_for_reading, store_for
+    from fedsim.analysis.frames import load_checked, open_for_reading, store_for
+    from fedsim.core.errors import ScenarioError
     from fedsim.metrics.csv_text import harmless_texts
 
     kind = _kind(format, out)
     with open_for_reading(store_for(runs, store)) as opened:
-        frame = load(opened, runs=runs, metrics=metric or None)
+        frame, problems = load_checked(opened, runs, metric or None)
+    if problems:
+        raise ScenarioError("\n".join(problems))
     content = io.BytesIO()
     if kind == "csv":
         harmless_texts(frame).to_csv(content, index=False)

@@ -12,7 +12,7 @@ from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.run.folder import CODE, KEPT, LOCK, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY
 from fedsim.metrics.event_json import from_json
 from fedsim.metrics.scalars_csv import SCALARS
-from fedsim.metrics.spool import SPOOL
+from fedsim.metrics.spool import SPOOL, read_header
 from fedsim.metrics.summary import altered, read_summary
 
 FILES = "files"
@@ -81,7 +81,7 @@ def _spool(path: Path) -> Iterator[str]:
         return
     for number, line in enumerate(path.read_bytes().splitlines(keepends=True), start=1):
         # a last line without an end: the process died while it wrote
-        if not line.endswith(b"\n") or (number == 1 and line.startswith(b'{"spool":1,')):
+        if not line.endswith(b"\n") or (number == 1 and read_header(line, path)):
             continue
         try:
             from_json(line)

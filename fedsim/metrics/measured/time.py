@@ -8,7 +8,7 @@ CLOCK: Facts = ("clock",)
 PROBE: Facts = ("probe",)
 
 METRICS = (
-    Metric("virtual_s", "s", "simulated time at the end of the round", when=CLOCK, title="simulated time (s)"),
+    Metric("virtual_s", "s", "simulated time at the end of the round", "lower", when=CLOCK, title="simulated time (s)"),
     timing("choose_s", "time to choose the cohort"),
     timing("send_s", "time to send the tasks"),
     timing("collect_s", "time to collect the replies"),

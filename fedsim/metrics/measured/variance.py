@@ -12,7 +12,9 @@ ESTIMATES: Facts = ("estimates",)
 PROBE: Facts = ("probe",)
 
 METRICS = (
-    Metric("update_norm", "norm", "Euclidean norm of the rule's update, before any server optimiser", when=SERVER),
+    Metric(
+        "update_norm", "norm", "Euclidean norm of the rule's update, before any server optimiser", "lower", when=SERVER
+    ),
     Metric(
         "update_variance",
         "norm^2",

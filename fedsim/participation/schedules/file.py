@@ -1,7 +1,8 @@
 """The schedule as an artefact: an .npz file of rounds x clients bits, written and read in bounded memory.
 
 Arrays: `matrix` (rounds, ceil(clients / 8)) uint8, one row for each round 1..R, numpy.packbits along the clients;
-`rounds` and `clients`, int64 numbers; `hash`, the sha256 of the bytes of `matrix` as 64 hexadecimal digits.
+`format` (optional), `rounds` and `clients`, int64 numbers;
+`hash`, the sha256 of the bytes of `matrix` as 64 hexadecimal digits.
 The arrays are stored, not deflated, so that a round is read from the disk without the others; a file that
 numpy.savez_compressed wrote is read as well, its matrix then into memory.
 """
@@ -24,9 +25,11 @@ import numpy.typing as npt
 from fedsim.core import Process, ScenarioError
 from fedsim.core.config.inputs import Signature, signature
 from fedsim.core.errors import InputsChangedError
+from fedsim.core.formats import KEY, Format
 from fedsim.participation.environment import ScheduleHash, packed_row
 from fedsim.system.files import TEMPORARY, sync_folder, told_plainly
 
+SCHEDULE_FORMAT = Format("schedule")
 _BLOCK_BYTES = 4 * 2**20
 # zipfile raises NotImplementedError for a compression that it does not know
 _UNREADABLE = (zipfile.BadZipFile, zlib.error, EOFError, KeyError, NotImplementedError, RuntimeError, ValueError)
@@ -78,7 +81,7 @@ def write_schedule(path: str | Path, process: Process, rounds: int) -> str:
                 running.update(cohort)
                 member.write(packed_row(cohort, clients).tobytes())
         scalars = {"rounds": np.int64(rounds), "clients": np.int64(clients), "hash": np.str_(running.hexdigest())}
-        for name, value in scalars.items():
+        for name, value in {**scalars, KEY: np.int64(SCHEDULE_FORMAT.version)}.items():
             with archive.open(_entry(name), "w") as member:
                 np.lib.format.write_array(member, np.asarray(value), allow_pickle=False)
     return running.hexdigest()
@@ -100,6 +103,8 @@ def read_schedule(path: str | Path) -> SavedSchedule:
 
 
 def _checked(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedSchedule:
+    if f"{KEY}.npy" in archive.namelist():  # Without it, the version is 1.
+        SCHEDULE_FORMAT.check(int(_scalar(archive, KEY)), path)
     missing = sorted({"matrix.npy", "rounds.npy", "clients.npy", "hash.npy"} - set(archive.namelist()))
     if missing:
         names = ", ".join(name.removesuffix(".npy") for name in missing)

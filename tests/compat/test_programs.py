@@ -1,0 +1,146 @@
+"""Programs that were written against release 0.1 work, and the alias table does what it says."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import fedsim
+from fedsim import compat
+from fedsim.core import Cohort, Population, Reply
+from fedsim.metrics import Metric
+from fedsim.scenario import from_dict
+from tests.compat.freeze import RELEASES
+from tests.compat.surface import resolve
+from tests.compat.write_files import TOY
+
+ROOT = Path(__file__).parents[2]
+OLD_IMPORTS = ROOT / "fedsim" / "old_imports"
+SMALL = TOY | {"name": "small"}
+
+
+@pytest.fixture(autouse=True)
+def empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def python(code: str, *path: Path) -> subprocess.CompletedProcess[str]:
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, path))}
+    return subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
+
+
+def test_every_entry_of_the_alias_table_leads_somewhere() -> None:
+    def find(reference: str) -> Any:
+        module, _, name = reference.partition(":")
+        owner, _, member = name.partition(".")
+        found = resolve(f"{module}:{owner}")
+        return getattr(found, member) if member else found
+
+    for old, new in compat.MOVED.items():
+        if old != "fedsim.data:partitions":  # Now a package that can be called.
+            assert find(old) is find(new), old
+
+
+@pytest.mark.parametrize("path", [OLD_IMPORTS, ROOT], ids=["installed", "checkout"])
+def test_the_old_packages_import_with_a_warning_before_fedsim_is_imported(path: Path) -> None:
+    done = python(
+        "from strategies.fedavg import FedAvg\nfrom strategies.topology import Ring\nimport clients\n"
+        "import fedsim.strategies.fedavg, fedsim.clients\n"
+        "assert FedAvg is fedsim.strategies.fedavg.FedAvg and clients is fedsim.clients",
+        path,
+    )
+    assert done.returncode == 0, done.stderr
+    # Python shows a DeprecationWarning only if it points at the main program.
+    assert done.stderr.count("DeprecationWarning") == 2
+
+
+@pytest.mark.parametrize("file", ["clients/__init__.py", "clients/mine.py", "clients.py"])
+def test_a_users_own_package_wins_even_from_later_on_the_path(file: str) -> None:
+    path = Path("own", file).absolute()
+    path.parent.mkdir(parents=True)
+    path.write_text("MINE = 1\n")
+    module = "clients.mine" if "mine" in file else "clients"
+    done = python(f"from {module} import MINE", OLD_IMPORTS, Path("own").absolute())
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_plugin_in_a_folder_named_strategies_is_the_users(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "strategies", raising=False)
+    Path("strategies").mkdir()
+    shutil.copy(RELEASES / "0.1" / "fading.py.txt", "strategies/mine.py")
+    assert from_dict(SMALL | {"strategy": {"name": "strategies.mine:Fading", "fade": 0.5}}).strategy.fade == 0.5
+
+
+def test_the_rule_from_the_first_manual_runs_and_is_probed() -> None:
+    shutil.copy(RELEASES / "0.1" / "fading.py.txt", "fading.py")
+    strategy = {"name": "./fading.py:Fading", "fade": 0.0}
+    faded = fedsim.run(SMALL | {"strategy": strategy, "probe": {"every": 2, "draws": 8}})
+    assert faded.summary["params_sha256"] == fedsim.run(SMALL).summary["params_sha256"]
+
+
+def test_built_in_rules_give_their_combination() -> None:
+    population = Population(np.ones(4, np.int64), np.full(4, 0.25), np.full(4, 0.5))
+    cohort = Cohort(1, np.array([0, 2]))
+
+    def combination(reference: str) -> Any:
+        rule = resolve(f"fedsim.strategies.{reference}")()
+        return rule.combination(rule.start(np.zeros(3, np.float32), population), cohort)
+
+    assert (combination("fedavg:FedAvg").fresh.tolist(), combination("fedavg:FedAvg").stale) == ([0.5, 0.5], None)
+    # v = beta sum_i a_i h_i + sum_S (a_i / p_i) (delta_i - beta h_i), with beta = 1/2.
+    stale = combination("fedstale:FedStale")
+    assert (stale.fresh.tolist(), stale.stale.tolist()) == ([0.5, 0.5], [-0.125, 0.125, -0.125, 0.125])
+    assert isinstance(stale, resolve("fedsim.core:Combination"))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "meant"),
+    [
+        ((False,), {"column": False}),
+        ((True, True), {"tagged": True}),
+        ((False, True, False), {"column": False, "tagged": True, "reproducible": False}),
+        (("lower", (), False), {"better": "lower", "column": False}),
+    ],
+)
+def test_metric_takes_the_positional_arguments_of_both_releases(arguments: Any, meant: Any) -> None:
+    assert Metric("m", "1", "a metric", *arguments) == Metric("m", "1", "a metric", **meant)
+
+
+def test_small_helpers_give_what_they_gave() -> None:
+    reply: Any = Reply(0, 1, np.arange(2), {"update": np.zeros(3)})
+    assert reply.nbytes == 40
+    models: dict[str, Any] = {}
+    exec("from fedsim.models import *", models)
+    side: Callable[[Any], int | None] = models["smallest_side"]
+    assert [side(models["Cnn"](channels=(8, 8, 8))), side(models["LeNet"]()), side(models["Mlp"]())] == [8, 12, None]
+    assert "dirichlet" in resolve("fedsim.data:partitions")()
+    import_module("fedsim.participation.laws")
+    assert "beta" in resolve("fedsim.participation:laws")()
+
+
+def test_a_run_stops_on_the_update_norm_and_on_the_virtual_clock() -> None:
+    full = SMALL | {"participation": {"kind": "full"}, "rounds": 20, "devices": {"steps_per_s": 1}}
+    # The update is half the distance to the optimum, which starts at 1 and halves in every round.
+    assert fedsim.run(full, stop={"metric": "update_norm", "target": 0.2}).summary["rounds"] == 3
+    assert fedsim.run(full, stop={"metric": "virtual_s", "patience": 2}).summary["rounds"] == 3
+
+
+@pytest.mark.slow
+def test_a_comparison_has_its_old_target_its_old_store_path_and_write() -> None:
+    found: Any = fedsim.compare(SMALL, ["fedavg", "mifa"], seeds=2, target="update_norm=0.3", out="study", parallel=1)
+    fedsim.run(SMALL, out="other")  # It goes into the same store.
+    assert fedsim.load("study/fedsim.db")["run"].nunique() == 4
+    with pytest.warns(UserWarning, match="test_accuracy"):
+        assert fedsim.load("study/fedsim.db", metrics=["test_accuracy"]).empty
+    Path("study/comparison.csv").unlink()
+    found.write()
+    assert "mifa" in Path("study/comparison.csv").read_text()

@@ -1,0 +1,132 @@
+"""Runs that each release really wrote open, resume and verify, although they were moved since.
+
+Results are bitwise comparable only on the kind of machine that wrote them. The runs in `EXACT` round no sum, so they
+are compared bitwise everywhere. On another machine, the other runs may differ in rounding, and in nothing else.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import tarfile
+from collections.abc import Callable
+from functools import cache
+from hashlib import sha256
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import fedsim
+from fedsim.analysis.frames import rounds
+from fedsim.core.errors import InputsChangedError
+from fedsim.metrics import METRICS
+from fedsim.metrics.spool import Spool
+from fedsim.study.verify import verify
+from tests.compat.freeze import RELEASES
+from tests.compat.write_files import MORE_ROUNDS, ROUNDS, fingerprint
+
+Unpack = Callable[[str], Path]
+VERSIONS = sorted(path.name for path in RELEASES.iterdir())
+EXACT = ("exact", "schedule", "plugin", "stop")
+CORRECTED = ("fednova",)
+ROUNDING = re.compile(
+    r"params_sha256: was|params\.npz: \S+ differs|round \d+, \S+: was \S+, is \S"
+    r"|\S+ of the checkpoint: (\S+ differs|was \w{64}, is \w{64})"
+)
+"""The differences that another processor may cause."""
+
+
+def stored_names(release: str) -> list[str]:
+    with tarfile.open(RELEASES / release / "stored.tar.xz") as archive:
+        return sorted(Path(name).name for name in archive.getnames() if Path(name).parent.name == "expected")
+
+
+RUNS = [(release, name) for release in VERSIONS for name in stored_names(release) if name not in CORRECTED]
+this_machine = cache(fingerprint)
+
+
+def is_bitwise(name: str) -> bool:
+    return name in EXACT or json.loads(Path("machine.json").read_text())["fingerprint"] == this_machine()
+
+
+def assert_verifies(name: str, **options: int) -> None:
+    found = verify(f"runs/{name}", **options)  # type: ignore[arg-type]
+    assert "parameters" in found.compared
+    assert [line for line in found.differences if is_bitwise(name) or not ROUNDING.match(line)] == []
+
+
+@pytest.mark.parametrize(("release", "name"), RUNS)
+def test_a_stored_run_verifies_and_resumes_to_the_result_of_its_release(
+    release: str, name: str, unpack: Unpack
+) -> None:
+    unpack(release)
+    folder = Path("runs", name)
+    before = json.loads((folder / "summary.json").read_text())
+    assert_verifies(name)
+    assert_verifies(name, rounds=ROUNDS)
+    # Without this, the comparison below would also pass if the run started again from round 1.
+    times = rounds(folder)["round_s"].tolist()
+
+    run = fedsim.resume(folder, rounds=MORE_ROUNDS)
+
+    assert (run.status, run.summary["scenario_hash"]) == ("completed", before["scenario_hash"])
+    expected, found = rounds(f"expected/{name}"), rounds(folder)
+    assert found["round_s"].tolist()[:ROUNDS] == times
+    assert set(expected.columns) <= set(found.columns)
+    tolerance = 0.0 if is_bitwise(name) else 1e-4
+    for column in (column for column in expected.columns[1:] if METRICS[column].reproducible):
+        np.testing.assert_allclose(found[column], expected[column], tolerance, tolerance, err_msg=column)
+    with np.load(f"expected/{name}/params.npz") as params, np.load(folder / "params.npz") as resumed:
+        for key in params:
+            np.testing.assert_allclose(resumed[key], params[key], tolerance, tolerance, err_msg=key)
+    assert_verifies(name)  # From the checkpoint of the release to one of this version.
+
+
+@pytest.mark.parametrize("release", VERSIONS)
+def test_the_store_and_the_spool_open(release: str, unpack: Unpack) -> None:
+    unpack(release)
+    frame = fedsim.load("runs/fedsim.db", runs=["exact"], metrics=["distance"])
+    assert frame["value"].tolist()[1:] == rounds("runs/exact")["distance"].dropna().tolist()
+    assert set(stored_names(release)) <= set(fedsim.load("runs")["name"])
+    events: list[object] = []
+    assert Spool("spool.jsonl").deliver(events.extend) == 1
+    assert vars(events[0])["values"] == {"train_loss": 0.5}
+
+
+def test_a_run_with_a_corrected_result_resumes_and_says_so(unpack: Unpack) -> None:
+    unpack("0.2")
+    found = verify("runs/fednova")
+    assert found.differences
+    assert "FedNova" in found.remark
+    assert fedsim.resume("runs/fednova", rounds=MORE_ROUNDS).summary["rounds"] == MORE_ROUNDS
+
+
+def test_verify_finds_a_changed_array_in_an_old_checkpoint(unpack: Unpack) -> None:
+    unpack("0.1")
+    folder = Path("runs/exact/checkpoints/round-00000004")
+    arrays = dict(np.load(folder / "state.npz"))
+    name = next(name for name in arrays if name.endswith("params"))
+    np.savez(folder / "state.npz", **arrays | {name: arrays[name] + 1})
+    manifest, content = json.loads((folder / "manifest.json").read_text()), (folder / "state.npz").read_bytes()
+    manifest["files"]["state.npz"] = [sha256(content).hexdigest(), len(content)]
+    (folder / "manifest.json").write_text(json.dumps(manifest))
+    assert f"state.npz of the checkpoint: {name} differs" in verify("runs/exact").differences
+
+
+def test_a_moved_run_still_rejects_a_changed_input(unpack: Unpack) -> None:
+    unpack("0.2")
+    Path("edges.txt").write_text("0 1\n1 2\n2 3\n")
+    with pytest.raises(InputsChangedError):
+        fedsim.resume("runs/edges", rounds=MORE_ROUNDS)
+
+
+def test_a_run_with_an_absolute_input_path_can_be_moved_twice(unpack: Unpack, monkeypatch: pytest.MonkeyPatch) -> None:
+    project = unpack("0.2")
+    fedsim.run("schedule.yaml", out="runs/new", participation__file=str(project / "schedule.npz"))
+    monkeypatch.chdir(project.parent)
+    for more in (6, 8):
+        project = Path(shutil.move(project, f"place-{more}"))
+        assert fedsim.resume(project / "runs/new", rounds=more).summary["rounds"] == more
+    assert verify(project / "runs/new").differences == ()
