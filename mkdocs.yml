@@ -47,6 +47,7 @@ nav:
       - how-to/checkpoint-and-resume.md
       - Per-client evaluation: how-to/per-client-evaluation.md
       - Results and figures: how-to/results.md
+      - Experiment trackers: how-to/experiment-trackers.md
       - Troubleshooting: how-to/troubleshooting.md
   - Use a method:
       - Compression: how-to/compression.md
@@ -67,6 +68,7 @@ nav:
       - how-to/performance.md
       - GPUs: how-to/gpus.md
       - Clusters: how-to/clusters.md
+      - Docker: how-to/docker.md
   - Explanation:
       - explanation/choosing-a-strategy.md
       - explanation/client-drift.md
