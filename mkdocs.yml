@@ -39,6 +39,7 @@ nav:
   - quickstart.md
   - concepts.md
   - limitations.md
+  - compatibility.md
   - Run experiments:
       - Client sampling: how-to/client-sampling.md
       - Non-IID data: how-to/non-iid-data.md
