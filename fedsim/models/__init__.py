@@ -1,6 +1,6 @@
-"""Models: what is trained, one file each; `modules` makes torch modules of them, `starting` draws their parameters.
+"""The built-in models, one per file. `modules` builds PyTorch modules, and `starting` draws initial weights.
 
-Importing this room loads no torch.
+Importing this package does not import torch.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ __all__ = ["Model", "catalogue"]
 
 @cache
 def catalogue() -> dict[str, type[Model]]:
-    """Return the models by the word that chooses them in `model: {name: ...}`.
+    """Return the config class of each built-in model, by its name in `model: {name: ...}`.
 
     >>> sorted(catalogue())
     ['cnn', 'embedding-gru', 'lenet', 'linear', 'linear-regression', 'mlp', 'point', 'resnet18-gn', 'transformer-tiny']

@@ -1,4 +1,4 @@
-"""A plain convolutional network; with its default widths the CIFAR model of the FedAU paper."""
+"""A plain convolutional network. With its default widths it is the CIFAR model of the FedAU paper."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ class Cnn(Network):
 
     name: Literal["cnn"] = "cnn"
     channels: Annotated[tuple[Width, ...], MinLen(1)] = (32, 32)
-    """Filters of each convolution; each is followed by ReLU and 2x2 max pooling, which halves the image."""
+    """The number of filters in each convolution. Each is followed by ReLU and 2x2 max pooling."""
     kernel: Annotated[int, Ge(1)] = 3
-    """Side of the convolution kernels, odd; borders are padded so that only pooling shrinks the image."""
+    """The side of the convolution kernels; must be odd. Borders are padded, so only pooling shrinks the image."""
     dense: tuple[Width, ...] = (256, 64)
-    """Units of the dense layers before the output."""
+    """The number of units in each dense layer before the output layer."""
     convolves: ClassVar[bool] = True
 
     @property
@@ -39,7 +39,7 @@ class Cnn(Network):
         return 1 << len(self.channels)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that exclude each other."""
+        """Yield (key, message) for each invalid option."""
         if self.kernel % 2 == 0:
             yield "kernel", f"must be odd, got {self.kernel}"
 
@@ -71,7 +71,7 @@ class Cnn(Network):
                     h = halve(convolution(h))
                 h = h.flatten(1)
                 for depth, layer in enumerate(self.dense):
-                    h = layer(h.relu() if depth else h)  # `halve` has done the first
+                    h = layer(h.relu() if depth else h)  # `halve` has already applied the first ReLU.
                 return h
 
         return CnnModule()

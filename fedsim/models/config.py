@@ -1,4 +1,4 @@
-"""What every entry under `model:` is: a frozen config that builds a torch module, and says how it can be trained."""
+"""Base classes of model configs. A config builds a PyTorch module and says which kernel can train it."""
 
 from __future__ import annotations
 
@@ -21,93 +21,94 @@ BufferMode = Literal["average", "local", "frozen"]
 
 @dataclass(frozen=True, kw_only=True)
 class Model(ABC):
-    """The options of one model. Concrete classes carry `name: Literal["..."]`, the word in the scenario.
+    """The options of one model. Each concrete class declares its scenario name as `name: Literal["..."]`.
 
-    A model's file loads torch only where it builds the module, so that reading a scenario does not.
+    A model's file imports torch only inside `module`, so that reading a scenario does not import torch.
     """
 
     name: str
-    """The word that chooses this model."""
+    """The name of the model."""
 
     trained_by: ClassVar[Literal["stack", "vmap", "quadratic"]] = "vmap"
-    """The kernel by which clients train together: `stack` for linear layers with ReLU between them (batched products, a
-    hand-written backward pass), `vmap` for any other module (torch.func), `quadratic` for a point's closed form."""
+    """The kernel that trains several clients at once: `stack` for linear layers with ReLU between them, `vmap` for any
+    other module, and `quadratic` for the model `point`."""
     convolves: ClassVar[bool] = False
-    """Whether it convolves images: it needs examples (channels, height, width), with sides of at least `smallest_side`,
-    and on a CPU most of its work gains nothing from training clients together."""
+    """Whether the model is convolutional. It then needs images (channels, height, width) with sides of at least
+    `smallest_side`, and on a CPU it trains one client at a time by default."""
 
     tokens: ClassVar[bool] = False
-    """Whether it takes token ids; other shipped models get whole numbers as float32."""
+    """Whether the inputs are token ids. The other built-in models receive integer features as float32."""
     brought: ClassVar[bool] = False
-    """Whether the module is somebody's own: it may have buffers, parts that do not train and draws of its own, and how
-    clients train is found by trying."""
+    """Whether the module is user code. It may then have buffers, frozen parameters and random draws, and fedsim chooses
+    its kernel by trying it on a few examples."""
 
     @property
     def buffer_mode(self) -> BufferMode:
-        """What becomes of buffers; the shipped models have none."""
+        """How buffers are aggregated. The built-in models have no buffers."""
         return "average"
 
     @property
     def keeps_values(self) -> bool:
-        """Whether the module's own values count, so that it is made under a keyed generator."""
+        """Whether the values with which the module is built are used. It is then built with seeded generators."""
         return self.brought
 
     @property
     def start_file(self) -> Weights | None:
-        """The file of the starting values, if they come from one."""
+        """The file with the initial weights, or None."""
         return None
 
     def with_files(self, folder: str) -> Model:
-        """Return the model with the content of its files, relative to `folder`: hosts read none."""
+        """Return the config with its files read from `folder`, so that hosts do not need to read them."""
         return self
 
     @property
     def smallest_side(self) -> int:
-        """The smallest side of the images that it takes, where it convolves images."""
+        """The smallest image side that a convolutional model accepts."""
         return 1
 
     @abstractmethod
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return the module: (B, *input_shape) -> (B, num_outputs). Its values do not count: `start` gives them.
+        """Return the module, which maps (B, *input_shape) to (B, num_outputs). `start` gives its initial weights.
 
         Raises
         ------
-        ScenarioError : it cannot take examples of this shape.
+        ScenarioError : the model does not accept examples of this shape.
         """
 
     @abstractmethod
     def start(self, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None) -> Parameters | None:
-        """Return the parameters of round 0 (d,), a function of (seed, numbers); None: those of the module itself.
+        """Return the initial parameters (d,) for (seed, numbers), or None to use the module's own values.
 
-        Gossip with independent starts gives the node as a number. `own` are the module's values (d,), where they count.
+        In gossip with independent initialization, `numbers` holds the node. `own` (d,) holds the module's own values if
+        `keeps_values` is true.
         """
 
 
 @dataclass(frozen=True, kw_only=True)
 class Network(Model):
-    """A model whose starting weights are drawn, kept or loaded."""
+    """A neural network. Its initial weights are drawn at random, taken from the module, or loaded from a file."""
 
     init: Init | Weights = "glorot"
-    """Starting weights: glorot (or xavier, the same), kaiming or caffe_xavier with zero biases, torch (PyTorch's
-    defaults for linear and convolution layers, taken for all), kaiming_hidden (kaiming, and torch for the last layer),
-    module (the module's own, keyed by the seed), or `{file: w.safetensors}`."""
+    """The initial weights. glorot (also called xavier), kaiming and caffe_xavier draw the weights and set the biases to
+    zero. torch applies PyTorch's default for linear layers to every layer. kaiming_hidden is kaiming with torch for
+    the last layer. module keeps the module's own seeded initialization. `{file: w.safetensors}` loads a file."""
 
     @property
     def keeps_values(self) -> bool:
-        """Whether the module's own values count."""
+        """Whether the values with which the module is built are used."""
         return self.brought or self.init == "module" or self.start_file is not None
 
     @property
     def start_file(self) -> Weights | None:
-        """The file of the starting values, if they come from one."""
+        """The file with the initial weights, or None."""
         return self.init if isinstance(self.init, Weights) else None
 
     def with_files(self, folder: str) -> Network:
-        """Return the model with the content of its file."""
+        """Return the config with the content of its init file, if it has one."""
         return self if self.start_file is None else replace(self, init=self.start_file.read(folder))
 
     def start(self, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None) -> Parameters | None:
-        """Return the parameters of round 0 (d,), drawn by the law `init` from (seed, numbers); None: the module's."""
+        """Draw the initial parameters (d,) as `init` says, or return None to use the module's own values."""
         if isinstance(self.init, Weights) or self.init == "module":
             return None
         return drawn(self.init, layout, seed, *numbers, own=own)
@@ -115,17 +116,18 @@ class Network(Model):
 
 @dataclass(frozen=True, kw_only=True)
 class OwnModule(Network):
-    """A module of somebody's own: any `nn.Module`, with buffers, frozen parts and dropout."""
+    """A custom model: any `nn.Module`, which may have buffers, frozen parameters and dropout."""
 
     init: Init | Weights = "module"
-    """Starting weights: module (its own, keyed by the seed), a law for all that trains (glorot, xavier, torch,
-    kaiming, kaiming_hidden, caffe_xavier), or `{file: w.safetensors}`."""
+    """The initial weights. module keeps the module's own seeded initialization. glorot, xavier, torch, kaiming,
+    kaiming_hidden and caffe_xavier draw all trainable parameters again. `{file: w.safetensors}` loads a file."""
     buffers: BufferMode = "average"
-    """Running statistics and other buffers: average (over who came, by the objective weights), local (each client keeps
-    its own, as FedBN: Li et al. 2021), frozen (they stay as they started)."""
+    """How to treat running statistics and other buffers. average takes the mean over the participants, with the
+    objective weights. local keeps each client's own buffers, as in FedBN (Li et al. 2021). frozen keeps the initial
+    values."""
     brought: ClassVar[bool] = True
 
     @property
     def buffer_mode(self) -> BufferMode:
-        """What becomes of buffers."""
+        """How buffers are aggregated."""
         return self.buffers

@@ -14,17 +14,18 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class EmbeddingGru(Sequence):
-    """Embedded tokens, one layer of gated recurrent units, a linear output: for the next token of a text.
+    """A token embedding, one GRU layer and a linear output layer, for next-token prediction.
 
-    Cho et al., "Learning phrase representations using RNN encoder-decoder", EMNLP 2014, eq. 5 to 8, with the reset gate
-    behind the product as in PyTorch: r, z = s(W x + U h), n = tanh(W_n x + r (U_n h)), h <- (1 - z) n + z h from h = 0.
+    Cho et al., "Learning phrase representations using RNN encoder-decoder", EMNLP 2014, eq. 5 to 8. As in PyTorch, the
+    reset gate is applied after the matrix product. Starting from h = 0: r, z = s(W x + U h), n = tanh(W_n x + r (U_n
+    h)), h <- (1 - z) n + z h.
     """
 
     name: Literal["embedding-gru"] = "embedding-gru"
     embedding: Width = 16
-    """Numbers that stand for a token."""
+    """The dimension of the token embedding."""
     hidden: Width = 64
-    """Units of the recurrent layer."""
+    """The number of units in the recurrent layer."""
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Return the network: tokens (B, T) -> logits (B, T, K), or (B, K) after the last token."""
@@ -43,11 +44,12 @@ class EmbeddingGru(Sequence):
                 self.output = nn.Linear(hidden, num_outputs)
 
             def forward(self, x: Tensor) -> Tensor:
-                # written out, as torch.func and deterministic GPUs know no fused recurrence
-                told = self.inputs(self.embedding(x))  # (B, T, 3H): all steps in one product
-                h = torch.zeros((len(x), hidden), dtype=told.dtype, device=told.device)
+                # The recurrence is written out, because fused RNN kernels support neither torch.func nor deterministic
+                # mode on a GPU.
+                projected = self.inputs(self.embedding(x))  # (B, T, 3H): all steps in one product
+                h = torch.zeros((len(x), hidden), dtype=projected.dtype, device=projected.device)
                 steps = []
-                for now in told.unbind(1):
+                for now in projected.unbind(1):
                     before = self.state(h)  # (B, 3H)
                     gates = (now[:, : 2 * hidden] + before[:, : 2 * hidden]).sigmoid()
                     reset, keep = gates[:, :hidden], gates[:, hidden:]

@@ -36,7 +36,7 @@ class LeNet(Network):
         from fedsim.models.modules.pooling import halve
 
         channels, height, width = image_shape(self.name, input_shape, self.smallest_side)
-        features = 16 * ((height // 2 - 4) // 2) * ((width // 2 - 4) // 2)  # of 28: 14 pooled, 10 convolved, 5 pooled
+        features = 16 * ((height // 2 - 4) // 2) * ((width // 2 - 4) // 2)  # A side of 28 becomes 14, 10 and then 5.
 
         class LeNetModule(nn.Module):
             def __init__(self) -> None:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class LinearRegression(Network):
-    """Linear regression on the flattened example: an output for each number of a target."""
+    """Linear regression on the flattened example, with one output for each component of the target."""
 
     name: Literal["linear-regression"] = "linear-regression"
     trained_by: ClassVar[Literal["stack"]] = "stack"

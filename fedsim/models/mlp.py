@@ -20,7 +20,7 @@ class Mlp(Network):
 
     name: Literal["mlp"] = "mlp"
     hidden: tuple[Width, ...] = (64,)
-    """Units of each hidden layer, first to last."""
+    """The number of units in each hidden layer, from first to last."""
     trained_by: ClassVar[Literal["stack"]] = "stack"
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:

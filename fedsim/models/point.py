@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Point(Model):
-    """A single vector, the model of `dataset: quadratic`; it starts where `init` says."""
+    """A single vector that starts at `init`. It is the model for `dataset: quadratic`."""
 
     name: Literal["point"] = "point"
     init: Annotated[tuple[float, ...] | tuple[tuple[float, ...], ...], MinLen(1)]
-    """The starting point, d numbers; or, for gossip, one such list per node."""
+    """The starting point, as a list of d numbers. For gossip, it may be one such list per node."""
     trained_by: ClassVar[Literal["quadratic"]] = "quadratic"
 
     @property
     def starts(self) -> tuple[tuple[float, ...], ...]:
-        """Return the starting points, one or one per node."""
+        """Return the starting points: a single one, or one per node."""
         rows = tuple(tuple(entry) for entry in self.init if not isinstance(entry, int | float))
         return rows or (tuple(entry for entry in self.init if isinstance(entry, int | float)),)
 
@@ -39,7 +39,7 @@ class Point(Model):
         return not isinstance(self.init[0], int | float)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for starting points that do not fit together."""
+        """Yield (key, message) for starting points that differ in length or are not finite."""
         lengths = sorted({len(start) for start in self.starts})
         if lengths[0] == 0 or len(lengths) > 1:
             yield "init", f"every starting point needs the same number of coordinates, at least one; got {lengths}"
@@ -47,15 +47,15 @@ class Point(Model):
             yield "init", "must be finite numbers"
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return a vector `point` (d,): given centers (B, d), its squared distances to them (B,)."""
+        """Return a module with one parameter `point` (d,), which maps centers (B, d) to squared distances (B,)."""
         import torch
         from torch import nn
 
         size = len(self.starts[0])
         if input_shape != (size,):
             raise ScenarioError(
-                f"model.init: the point has {size} coordinates, the data asks for {input_shape}; "
-                "the model `point` is for `dataset: quadratic`, with as many numbers as a center has"
+                f"model.init: the point has {size} coordinates, but the data has shape {input_shape}; "
+                "use the model `point` with `dataset: quadratic`, and give it as many coordinates as the centers"
             )
 
         class PointModule(nn.Module):
@@ -69,11 +69,11 @@ class Point(Model):
         return PointModule()
 
     def start(self, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None) -> Parameters:
-        """Return where the point starts (d,), of the node whose number is given where each has its own.
+        """Return the starting point (d,). If each node has its own, `numbers` holds the node.
 
         Raises
         ------
-        ScenarioError : one start per node, asked for without a node or for a node that is not listed.
+        ScenarioError : `init` lists one point per node, but the run is not gossip or has more nodes than points.
         """
         starts: list[Parameters] = [np.array(start, dtype=np.float32) for start in self.starts]
         if not self.per_node:

@@ -1,4 +1,4 @@
-"""ResNet-18 with group normalisation."""
+"""ResNet-18 with group normalization."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class ResNet18(Network):
-    """ResNet-18 for small images with GroupNorm (He et al. 2016; Hsieh et al. 2020): no running statistics.
+    """ResNet-18 for small images, with GroupNorm instead of BatchNorm (He et al. 2016; Hsieh et al. 2020).
 
-    He et al., "Deep residual learning for image recognition", CVPR 2016; GroupNorm instead of BatchNorm as in Hsieh et
-    al., "The non-IID data quagmire of decentralized machine learning", ICML 2020: averaging running statistics of
-    different clients harms, and a model without them is its parameters alone.
+    He et al., "Deep residual learning for image recognition", CVPR 2016. Hsieh et al., "The non-IID data quagmire of
+    decentralized machine learning", ICML 2020, show that BatchNorm loses accuracy on non-IID clients. GroupNorm has no
+    running statistics, so this model has no buffers.
     """
 
     name: Literal["resnet18-gn"] = "resnet18-gn"
     groups: Annotated[int, Ge(1)] = 32
-    """Groups of each normalisation; must divide 64."""
+    """The number of groups in each normalization layer; must divide 64."""
     convolves: ClassVar[bool] = True
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that exclude each other."""
+        """Yield (key, message) for each invalid option."""
         if 64 % self.groups:
             yield "groups", f"must divide 64 (1, 2, 4, 8, 16, 32 or 64), got {self.groups}"
 
@@ -43,7 +43,7 @@ class ResNet18(Network):
         channels, _, _ = image_shape(self.name, input_shape, self.smallest_side)
 
         class Block(nn.Module):
-            # two 3x3 convolutions and a shortcut: (B, inside, H, W) -> (B, outside, H/stride, W/stride)
+            # Two 3x3 convolutions and a shortcut: (B, inside, H, W) -> (B, outside, H/stride, W/stride).
             def __init__(self, inside: int, outside: int, stride: int) -> None:
                 super().__init__()
                 self.conv1 = nn.Conv2d(inside, outside, 3, stride, padding=1, bias=False)
@@ -67,14 +67,14 @@ class ResNet18(Network):
                 super().__init__()
                 self.stem = nn.Conv2d(channels, 64, 3, padding=1, bias=False)
                 self.norm = nn.GroupNorm(groups, 64)
-                # eight blocks; where the width changes the image is halved
+                # There are eight blocks. A block that widens the channels also halves the image.
                 widths = [64, 64, 64, 128, 128, 256, 256, 512, 512]
                 self.blocks = nn.Sequential(*(Block(a, b, 1 if a == b else 2) for a, b in pairwise(widths)))
                 self.output = nn.Linear(512, num_outputs)
 
             def forward(self, x: Tensor) -> Tensor:
                 h = self.blocks(self.norm(self.stem(x)).relu())
-                # a mean over the image: adaptive pooling has no deterministic backward pass on a GPU
+                # Use a mean, because adaptive pooling has no deterministic backward pass on a GPU.
                 logits: Tensor = self.output(h.mean(dim=(2, 3)))
                 return logits
 

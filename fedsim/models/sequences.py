@@ -1,4 +1,4 @@
-"""What models of tokens have in common."""
+"""The base class of models whose inputs are sequences of tokens."""
 
 from __future__ import annotations
 
@@ -11,20 +11,21 @@ from fedsim.models.config import Network, Width
 
 @dataclass(frozen=True, kw_only=True)
 class Sequence(Network):
-    """A model of rows of token ids."""
+    """A model whose inputs are sequences of token ids."""
 
     tokens: ClassVar[bool] = True
     vocabulary: Width | None = None
-    """How many tokens there are; the default is the number of outputs, as for the next token of a text."""
+    """The vocabulary size. The default is the number of outputs, which suits next-token prediction."""
     outputs: Literal["all", "last"] = "all"
-    """Outputs for every token, as for the next token of a text, or for the last one only, as to label a row."""
+    """all gives an output for every token, for next-token prediction. last gives one output for the whole sequence, for
+    classification."""
 
     def length(self, input_shape: tuple[int, ...]) -> int:
-        """Return T, or refuse examples that are no rows of tokens.
+        """Return the sequence length T.
 
         Raises
         ------
-        ScenarioError : with the shape that was given.
+        ScenarioError : the examples do not have the shape (T,).
         """
         if len(input_shape) != 1:
             raise ScenarioError(

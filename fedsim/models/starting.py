@@ -1,6 +1,6 @@
-"""The parameters of round 0, drawn by numpy from the run's seed: no framework's global generator is touched.
+"""Weight initialization. NumPy draws the initial weights from the run's seed, without any global generator.
 
-Two words are no law: `module` keeps what the module itself starts with, and a file holds what was saved.
+Two values of `init` draw nothing here: `module` keeps the module's own values, and `{file: ...}` loads saved weights.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.contracts import Parameters
 
 Init = Literal["glorot", "xavier", "torch", "module", "kaiming", "kaiming_hidden", "caffe_xavier"]
-"""The law of the starting weights, by fans; or `module`, what the module itself draws, under a generator keyed by the
-seed."""
+"""The initialization schemes that `drawn` describes, and `module` for the module's own seeded initialization."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Weights:
-    """Starting values out of a file."""
+    """Initial weights from a file."""
 
     file: InputPath
-    """A safetensors file with every parameter and buffer of the module by name, as its `state_dict()` has them."""
+    """A safetensors file with the module's `state_dict()`. The names may have the prefixes `module.` and `_orig_mod.`,
+    which DataParallel and torch.compile add."""
     content: bytes | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
 
     def read(self, folder: str) -> Weights:
-        """Return this with the file's content, which the hosts get from the driver."""
+        """Return a copy that holds the file's content, which the driver sends to the hosts."""
         try:
             return replace(self, content=place_of(self.file, folder).read_bytes())
         except OSError as error:
@@ -38,20 +38,21 @@ class Weights:
 
 
 def drawn(law: Init, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None) -> Parameters:
-    """Return the starting parameters (d,), a function of (seed, numbers); gossip gives the node as a number.
+    """Draw the initial parameters (d,) from (seed, numbers). In gossip, `numbers` holds the node.
 
     - `glorot`, also called `xavier` (Glorot and Bengio 2010, eq. 16): weights U(-b, b) with
       b = sqrt(6 / (fan_in + fan_out)), biases 0.
     - `torch`, PyTorch's default for linear and convolution layers: weights and biases U(-b, b) with
       b = 1 / sqrt(fan_in).
     - `kaiming` (He et al., ICCV 2015, eq. 10, for ReLU): weights N(0, 2 / fan_in), biases 0.
-    - `kaiming_hidden`: `kaiming`, but `torch` for the matrix that is declared last and its bias, which no ReLU
-      follows. First logits have a sixth of the variance, and larger steps are stable.
+    - `kaiming_hidden`: `kaiming`, except that the last declared matrix and its bias use `torch`, because no ReLU
+      follows them. The initial logits have one sixth of the variance, so larger learning rates are stable.
     - `caffe_xavier`, the filler `xavier` of Caffe (caffe/filler.hpp, its default variance_norm FAN_IN): weights
       U(-b, b) with b = sqrt(3 / fan_in), of variance 1 / fan_in, biases 0.
 
-    fan_in is the number of inputs of a unit, fan_out the number of units times the size of a kernel. What has fewer
-    than two axes and is no bias, such as the weight of a normalisation, stays at its value in `own` (d,), or at 1.
+    fan_in is the number of inputs of a unit, and fan_out is the number of units times the kernel size. A tensor with
+    fewer than two axes that is not a bias, such as the scale of a normalization layer, keeps its value in `own` (d,).
+    Without `own` it is set to 1.
     """
     stream = rng.stream(seed, "model", *numbers)
     shapes = dict(zip(layout.names, layout.shapes, strict=True))
@@ -60,7 +61,7 @@ def drawn(law: Init, layout: Layout, seed: int, *numbers: int, own: Parameters |
     hidden, last = ("kaiming", "torch") if law == "kaiming_hidden" else (law, law)
     for name, view in layout.views(flat).items():
         layer, dot, role = name.rpartition(".")
-        matrix = f"{layer}{dot}{role.replace('bias', 'weight')}"  # a bias has the law and the fans of its weight
+        matrix = f"{layer}{dot}{role.replace('bias', 'weight')}"  # A bias uses its weight's scheme and fans.
         here, weight = last if matrix in matrices[-1:] else hidden, shapes.get(matrix, view.shape)
         if "bias" in role and (here != "torch" or len(weight) < 2):
             view[...] = 0.0
@@ -79,7 +80,7 @@ def _uniform(stream: np.random.Generator, bound: float, shape: tuple[int, ...]) 
 
 
 def _bound(weight: tuple[int, ...], law: str) -> float:
-    """Return the half width of the uniform law for a weight of shape (out, in, *kernel)."""
+    """Return the bound b of the distribution U(-b, b) for a weight of shape (out, in, *kernel)."""
     fan_in, fan_out = _fans(weight)
     if law in ("glorot", "xavier"):
         return sqrt(6 / (fan_in + fan_out))

@@ -15,23 +15,23 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class TransformerTiny(Sequence):
-    """A causal transformer with normalisation first and learnt positions, no dropout: for the next token of a text.
+    """A causal pre-norm transformer with learned positions and no dropout, for next-token prediction.
 
-    Vaswani et al., "Attention is all you need", NeurIPS 2017, section 3, the decoder without the encoder; layers as in
-    Radford et al., "Language models are unsupervised multitask learners", 2019: h + attention(norm(h)), then
-    h + W_2 gelu(W_1 norm(h)) with 4 `width` units between.
+    This is the decoder of Vaswani et al., "Attention is all you need", NeurIPS 2017, section 3, without the encoder.
+    The layers follow Radford et al., "Language models are unsupervised multitask learners", 2019: h +
+    attention(norm(h)), then h + W_2 gelu(W_1 norm(h)) with 4 `width` hidden units.
     """
 
     name: Literal["transformer-tiny"] = "transformer-tiny"
     width: Width = 64
-    """Numbers that stand for a token."""
+    """The dimension of the token embedding and of the hidden states."""
     layers: Width = 2
-    """Layers of attention and two dense layers each."""
+    """The number of transformer blocks. Each has an attention layer and two dense layers."""
     heads: Width = 4
-    """Heads of each attention; must divide `width`."""
+    """The number of attention heads; must divide `width`."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that exclude each other."""
+        """Yield (key, message) for each invalid option."""
         if self.width % self.heads:
             yield "heads", f"must divide width ({self.width}), got {self.heads}"
 
@@ -51,13 +51,13 @@ class TransformerTiny(Sequence):
                 self.attention, self.mixed = nn.Linear(width, 3 * width), nn.Linear(width, width)
                 self.dense1, self.dense2 = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
 
-            def forward(self, h: Tensor, hidden: Tensor) -> Tensor:
+            def forward(self, h: Tensor, mask: Tensor) -> Tensor:
                 # h (B, T, W); queries, keys and values (B, heads, T, W / heads)
                 parts = self.attention(self.norm1(h)).unflatten(2, (3, heads, width // heads))
                 query, key, value = parts.permute(2, 0, 3, 1, 4).unbind(0)
-                fitting = query @ key.mT / (width // heads) ** 0.5  # (B, heads, T, T)
-                seen = fitting.masked_fill(hidden, float("-inf")).softmax(-1) @ value
-                h = h + self.mixed(seen.transpose(1, 2).flatten(2))
+                scores = query @ key.mT / (width // heads) ** 0.5  # (B, heads, T, T)
+                attended = scores.masked_fill(mask, float("-inf")).softmax(-1) @ value
+                h = h + self.mixed(attended.transpose(1, 2).flatten(2))
                 out: Tensor = h + self.dense2(gelu(self.dense1(self.norm2(h))))
                 return out
 
@@ -72,7 +72,7 @@ class TransformerTiny(Sequence):
                 places = torch.arange(length, device=x.device)
                 h = self.embedding(x) + self.position(places)
                 for layer in self.layers:
-                    h = layer(h, places > places[:, None])  # a token sees none that come later
+                    h = layer(h, places > places[:, None])  # A token cannot attend to later tokens.
                 logits: Tensor = self.output(self.norm(h[:, -1] if last == "last" else h))
                 return logits
 

@@ -1,1 +1,1 @@
-"""What needs torch: from a config to a module, and what modules share."""
+"""The parts of `fedsim.models` that import torch: building, inspecting and checking modules."""

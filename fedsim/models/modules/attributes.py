@@ -1,4 +1,4 @@
-"""What a module holds beside its tensors: lists, counters, hooks. All of it can be put back to what it was."""
+"""Save and restore a module's attributes other than its tensors, such as lists, counters and hooks."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from torch.jit import ScriptModule
 from fedsim.plugins.object_state import is_data, is_own, lasting
 
 STANDARD = frozenset(vars(nn.Module()))
-"""What every module has: `training`, and the tables of its tensors, parts and hooks."""
+"""The attributes of every module: `training`, and the dictionaries of its tensors, submodules and hooks."""
 
 
 class Beside:
-    """The attributes of a module and its parts, as they are now.
+    """A snapshot of the attributes of a module and its submodules.
 
-    What a table names stays the same object. Of other attributes, data and objects of a user's classes are kept as
-    copies; objects of libraries, as they are.
+    Tensors, submodules and hooks keep their identity. Plain data and instances of user classes are copied. Objects from
+    libraries are kept by reference.
     """
 
     def __init__(self, module: nn.Module) -> None:
-        # a compiled module keeps its tensors elsewhere
+        # A TorchScript module keeps its state outside its Python attributes.
         parts = [part for part in module.modules() if not isinstance(part, ScriptModule)]
         self._same = {id(one): one for one in (*parts, *module.parameters(), *module.buffers())}
         self._kept = [(part, self._copied(vars(part)), self._digests(vars(part))) for part in parts]
 
     def put_back(self) -> None:
-        """Give every part its attributes again; what was added is gone."""
+        """Restore the attributes of every submodule, and delete those that were added since the snapshot."""
         for part, kept, digests in self._kept:
             now = vars(part)
             for name in now.keys() - kept.keys():
@@ -36,7 +36,7 @@ class Beside:
             same = self._digests(now)
             for name, value in kept.items():
                 if name in STANDARD and isinstance(value, dict):
-                    now[name].clear()  # the same table, for the handles of hooks refer to it
+                    now[name].clear()  # Keep the same dictionary, because hook handles refer to it.
                     now[name].update(value)
                 elif name not in digests:
                     now[name] = value
@@ -44,7 +44,7 @@ class Beside:
                     now[name] = self._copy(value)
 
     def _digests(self, attributes: dict[str, Any]) -> dict[str, bytes]:
-        """Return digests of what may be changed in place."""
+        """Return digests of the attributes that may be changed in place."""
         own = {n: v for n, v in attributes.items() if n not in STANDARD and (is_data(v) or is_own(v))}
         return lasting(own, self._same)
 
@@ -58,5 +58,5 @@ class Beside:
     def _copy(self, value: Any) -> Any:
         try:
             return copy.deepcopy(value, dict(self._same))
-        except Exception:  # a tensor in the midst of a graph
+        except Exception:  # A tensor inside an autograd graph cannot be copied.
             return value

@@ -1,4 +1,4 @@
-"""Recognises linear layers with ReLU between them in anybody's module, whatever it is called and however written."""
+"""Recognize a custom module that is a plain MLP, so that the faster `stack` kernel can train it."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ _NOTHING: frozenset[Any] = frozenset({"contiguous", "float"})
 
 
 def is_chain(module: nn.Module, x: Tensor) -> bool:
-    """Return whether the module is linear layers with biases and ReLU between them, on the flattened example.
+    """Return whether the module applies linear layers with biases, and ReLU between them, to the flattened example.
 
-    Its graph is read by torch.fx, and what was read is held against the module itself on `x` (B, *input_shape), on all
-    of it and on the first example: its outputs, and its gradients, which the graph does not show.
+    torch.fx traces the forward pass. The traced layers must then reproduce the module's outputs and gradients, both on
+    the batch `x` (B, *input_shape) and on its first example, because the graph does not show gradient hooks.
     """
     try:
         steps = _steps(module)
-    except Exception:  # a forward that cannot be traced is no chain; whatever else is wrong with it shows when it runs
+    except Exception:  # An MLP can be traced. Any other problem is reported when the module runs.
         return False
     if steps is None:
         return False
@@ -34,13 +34,13 @@ def is_chain(module: nn.Module, x: Tensor) -> bool:
         return False
     mine = [id(value) for layer in layers for value in (layer.weight, layer.bias)]
     if mine != [id(value) for value in module.parameters() if value.requires_grad]:
-        return False  # another order, a shared layer, or parts that do not train
+        return False  # The order differs, a layer is used twice, or some parameters are frozen.
     return all(_same(module, layers, part) for part in (x, x[:1]))
 
 
 def _same(module: nn.Module, layers: list[nn.Linear], x: Tensor) -> bool:
     theirs = [value for layer in layers for value in (layer.weight, layer.bias)]
-    mine = [value.detach().requires_grad_() for value in theirs]  # the same values, without what is hooked to them
+    mine = [value.detach().requires_grad_() for value in theirs]  # The same values without their hooks.
     h = x.flatten(1)
     for depth, (weight, bias) in enumerate(zip(mine[::2], mine[1::2], strict=True)):
         if h.shape[1] != weight.shape[1]:
@@ -55,7 +55,7 @@ def _gradients(output: Tensor, weights: list[Tensor]) -> tuple[Tensor, ...]:
 
 
 def _steps(module: nn.Module) -> list[nn.Linear | None] | None:
-    """Return the layers of a module in the order in which they are used, None for a ReLU; None for any other module."""
+    """Return the linear layers in the order of use, with None for each ReLU. Return None for any other operation."""
     if isinstance(module, nn.Linear):
         return [module] if _plain(module, nn.Linear) else None
     graph = fx.Tracer().trace(module)
@@ -79,5 +79,5 @@ def _flattens(node: fx.Node, part: nn.Module | None) -> bool:
 
 
 def _plain(part: nn.Module, kind: type[nn.Module]) -> bool:
-    """Return whether a layer is exactly of a kind, with nothing hooked to it."""
+    """Return whether a layer has exactly the type `kind` and no hooks."""
     return type(part) is kind and not (part._forward_hooks or part._forward_pre_hooks or part._backward_hooks)

@@ -1,4 +1,4 @@
-"""What one example costs on its way through a module, counted by sending one through."""
+"""Count the floating-point operations of a forward pass."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def forward_flops(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bo
         nonlocal total
         weight = getattr(layer, "weight", None)
         if isinstance(weight, Tensor) and weight.dim() > 1 and isinstance(output, Tensor):
-            total += 2.0 * weight.numel() * (output.numel() // weight.shape[0])  # a multiplication and an addition each
+            total += 2.0 * weight.numel() * (output.numel() // weight.shape[0])  # One multiply and one add.
 
     hooks = [layer.register_forward_hook(count) for layer in module.modules()]
     try:

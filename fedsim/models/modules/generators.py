@@ -1,7 +1,7 @@
-"""Keyed generators for a module's own draws: torch's, numpy's and Python's global ones, lent and put back.
+"""Seed and restore the global random generators of PyTorch, NumPy and Python.
 
-A module draws its starting values and its dropout from global generators. While it does so these are set to a key, and
-afterwards they are as they were: nothing outside notices, and a draw depends on its key alone.
+A module draws its initial weights and its dropout masks from these generators. fedsim seeds them with a key before the
+module runs and restores them afterwards, so each draw depends only on its key and other code is not affected.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ CPU = torch.device("cpu")
 
 @contextmanager
 def kept(device: torch.device = CPU) -> Iterator[None]:
-    """Put all global generators back behind this block."""
+    """Restore all global generators at the end of the block."""
     with lent():
-        others = _generators(device)[1:]  # those of GPUs
+        others = _generators(device)[1:]  # `lent` restores the CPU generator.
         states = [generator.get_state() for generator in others]
         try:
             yield
@@ -33,20 +33,20 @@ def kept(device: torch.device = CPU) -> Iterator[None]:
 
 
 def turn(key: int, device: torch.device = CPU) -> None:
-    """Set all global generators to a key; only inside `kept`."""
+    """Seed all global generators with a key. Call this only inside `kept`."""
     random.seed(key)
     np.random.seed(key % 2**32)  # noqa: NPY002
-    for generator in _generators(device):  # torch.manual_seed takes a hundred times as long
+    for generator in _generators(device):  # torch.manual_seed would take a hundred times as long.
         generator.manual_seed(key % 2**63)
 
 
 def reseeded(key: int) -> bool:
-    """Return whether somebody has seeded torch's global generator since `turn(key)`."""
+    """Return whether torch's global generator was seeded again after `turn(key)`."""
     return torch.default_generator.initial_seed() != key % 2**63
 
 
 def drawn_since(key: int, device: torch.device = CPU) -> bool:
-    """Return whether anything was drawn since `turn(key, device)`."""
+    """Return whether a random number was drawn after `turn(key, device)`."""
     now = _state(device)
     with kept(device):
         turn(key, device)
@@ -62,7 +62,7 @@ def _state(device: torch.device) -> tuple[Any, ...]:
 def _generators(device: torch.device) -> list[torch.Generator]:
     if device.type != "cuda":
         return [torch.default_generator]
-    # before it there are no default generators of GPUs
+    # The default GPU generators exist only after CUDA is initialized.
     torch.cuda.init()  # type: ignore[no-untyped-call]
     place = torch.cuda.current_device() if device.index is None else device.index
     return [torch.default_generator, torch.cuda.default_generators[place]]

@@ -7,9 +7,9 @@ from torch.nn.functional import max_pool2d
 
 
 def halve(x: Tensor) -> Tensor:
-    """Return ReLU of the 2x2 max pooling of x (B, channels, H, W): the same as the pooling of the ReLU, and cheaper.
+    """Apply 2x2 max pooling and then ReLU to x (B, channels, H, W). This equals the reverse order, and is cheaper.
 
-    The pooling runs with the channels last in memory, over which PyTorch's CPU kernel is vectorised; the result stays
-    so, and a convolution after it gains as well.
+    The pooling uses the channels-last memory format, for which PyTorch's CPU kernel is vectorized. The result keeps
+    that format, which also speeds up the next convolution.
     """
     return max_pool2d(x.permute(0, 2, 3, 1).contiguous().permute(0, 3, 1, 2), 2).relu()
