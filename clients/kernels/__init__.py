@@ -1,4 +1,4 @@
-"""Kernels: the ways to carry out local training. One interface, the same numbers to float32 rounding."""
+"""Kernels: interchangeable implementations of local training. Their results agree up to float32 rounding."""
 
 from fedsim.clients.kernels.base import Kernel, LaneResult
 

@@ -1,4 +1,4 @@
-"""What a kernel is: something that trains a lane of clients from given parameters and returns their deltas."""
+"""The kernel interface: train a lane of clients from given parameters, and return their updates."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
 
 AT_ONCE = 1024
-"""Examples of a client that autograd sees at once; the gradients of a longer batch's parts are added up."""
+"""The most examples of one client in a backward pass. A larger batch is split, and the gradients are summed."""
 
 
 @dataclass(frozen=True)
 class LaneResult:
-    """What C clients' local work came to; row c belongs to `clients[c]`.
+    """The results of local training for C clients. Row c belongs to `clients[c]`.
 
-    The arrays of size d are the kernel's own buffers: they hold until the kernel's next `train`.
+    The arrays with d columns are the kernel's own buffers, and are valid only until its next `train`.
 
     Attributes
     ----------
-    clients : (C,) the clients, in the order they were given.
-    deltas : (C, d) float32, local minus starting parameters.
-    losses : (C,) float64, the mean over the local steps of the batch's mean loss, each where the step began; NaN where
-        foreign work tells none.
-    steps : (C,) local steps taken.
-    examples : (C,) examples gone through, repetitions counted.
-    kept : (C, w) float32, what each client's optimiser keeps after the last step: its slots one after the other, d
-        numbers each, and the number of its steps where that counts; None when it keeps nothing.
-    buffers : (C, b) float32, the module's buffers after the last step; None where it has none.
-    states : what each client of foreign work keeps for its next round; None without any.
-    metrics : what each client of foreign work tells, by name; None without any.
-    scalars : what each client sent in place of its delta, as it was read; None where deltas travel.
+    clients : (C,) the client ids, in the order in which they were given.
+    deltas : (C, d) float32, the trained parameters minus the starting parameters.
+    losses : (C,) float64, the mean over the local steps of each batch's loss before the step. NaN if custom training
+        code reports no loss.
+    steps : (C,) the number of local steps.
+    examples : (C,) the number of examples processed, counting repetitions.
+    kept : (C, w) float32, each client's optimizer state after the last step: its slots of d numbers each, then its step
+        count if the optimizer uses one. None if the optimizer has no state.
+    buffers : (C, b) float32, the module's buffers after the last step. None if it has no buffers.
+    states : the state that custom training code keeps for each client's next round, or None.
+    metrics : the metrics that custom training code reports for each client, by name, or None.
+    scalars : the decoded numbers that each client sent instead of its update. None if clients send updates.
     """
 
     clients: Ids
@@ -50,7 +50,7 @@ class LaneResult:
     scalars: tuple[npt.NDArray[np.float32], ...] | None = None
 
     def at(self, places: npt.NDArray[np.int64]) -> LaneResult:
-        """Return the rows of some clients, copied."""
+        """Return a copy of the rows at `places`."""
         return LaneResult(
             self.clients[places],
             self.deltas[places],
@@ -66,11 +66,11 @@ class LaneResult:
 
 
 class Kernel(Protocol):
-    """One way to carry out the local work; all kernels agree to float32 rounding."""
+    """An implementation of local training."""
 
     @property
     def name(self) -> str:
-        """The word for this kernel in logs and summaries."""
+        """The kernel's name in logs and summaries."""
 
     def train(
         self,
@@ -80,10 +80,12 @@ class Kernel(Protocol):
         kept: npt.NDArray[np.float32] | None = None,
         given: Given = PLAIN,
     ) -> LaneResult:
-        """Train the clients (C,) of one lane for a round, none of them seeing another.
+        """Train the clients (C,) of one lane for one round, independently of each other.
 
-        `params` is (d,), where all start, or (C, d), one start for each (gossip); what is behind the d parameters are
-        the buffers, for kernels that move them. `kept` (C, w) is what the clients' optimisers kept (`LaneResult.kept`)
-        and go on from; None starts them at zero. `given` is what goes into every gradient beside
-        the loss.
+        Parameters
+        ----------
+        params : the common starting parameters (d,), or (C, d) with one row per client, as in gossip. For a kernel that
+            updates buffers, the b buffer entries follow the d parameters.
+        kept : (C, w) the optimizer states from `LaneResult.kept`, or None to start from zero.
+        given : the strategy's corrections to the gradients and the learning rate.
         """

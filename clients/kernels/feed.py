@@ -1,6 +1,6 @@
-"""What reaches the device, and how: arrays with their bits and without waiting, examples, and a lane's batches.
+"""Supply the kernels with tensors: aligned copies of arrays, sources of examples, and the batches of a lane.
 
-Examples are gathered on the host, or out of a pool that lives on the GPU.
+Examples are gathered in main memory, or from a copy of the dataset on the GPU.
 """
 
 from __future__ import annotations
@@ -20,18 +20,19 @@ from torch import Tensor
 from fedsim.clients.augment import Augment
 from fedsim.clients.batches import Batches
 from fedsim.clients.device import DeviceArray, upload
-from fedsim.core import CapacityError, ClientData
+from fedsim.core import CapacityError, ClientData, Examples
 from fedsim.core.contracts import Ids
 from fedsim.data import Partitioned
+from fedsim.data.seeded_rows import SeededRows
 
 _DTYPES = {np.dtype(np.float32): torch.float32, np.dtype(np.int64): torch.int64, np.dtype(np.uint8): torch.uint8}
 
 
 def fresh(array: npt.NDArray[Any], device: torch.device) -> Tensor:
-    """Copy a float32, int64 or uint8 array into a new torch allocation on the device.
+    """Copy a float32, int64 or uint8 array into a new tensor on the device.
 
-    Matrix products depend on the alignment of their operands, and an array out of a message may lie anywhere (and be
-    read-only): torch's own allocations are aligned. The array may already be on the GPU (`DeviceArray`).
+    The rounding of a matrix product depends on the alignment of its operands. PyTorch's allocations are aligned, but an
+    array from a message may have any address. The array may already be on the GPU (`DeviceArray`).
     """
     if isinstance(array, DeviceArray):
         return array.tensor.to(device, copy=True, memory_format=torch.contiguous_format)
@@ -58,7 +59,7 @@ def shared(array: npt.NDArray[Any], device: torch.device) -> Tensor:
 
 
 class Buffer:
-    """A float32 matrix of `width` columns that is kept between rounds and grows to the longest lane seen."""
+    """A float32 matrix with `width` columns that is reused between rounds and grows to fit the largest lane."""
 
     def __init__(self, width: int, device: torch.device) -> None:
         self._width = width
@@ -66,30 +67,30 @@ class Buffer:
         self._rows = torch.empty((0, width), device=device)
 
     def rows(self, count: int) -> Tensor:
-        """Return the first `count` rows, whatever they hold."""
+        """Return the first `count` rows, without clearing them."""
         if count > len(self._rows):
             self._rows = torch.empty((count, self._width), device=self._device)
         return self._rows[:count]
 
 
 class Source(Protocol):
-    """Gives the examples of some clients as tensors on the device, each call in allocations of its own."""
+    """Provides the clients' examples as tensors on the device. Each call returns newly allocated tensors."""
 
     @property
     def counts(self) -> npt.NDArray[np.int64]:
-        """Examples of each client, (N,)."""
+        """The number of examples of each client, (N,)."""
 
     @property
     def example_bytes(self) -> int:
-        """Bytes of one example's features as float32."""
+        """The size in bytes of one example's features as float32."""
 
     @property
     def black(self) -> Tensor | None:
-        """What a feature of 0 became in each channel (c, 1, ...); None where it stayed 0."""
+        """The normalized value of a black pixel in each channel (c, 1, ...), or None without normalization."""
 
     @property
     def key(self) -> Any:
-        """Whose examples these are: sources of the same data have the same one."""
+        """Identifies the dataset. Sources of the same data have the same key."""
 
     def rows(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
         """Return x (C, B, *input_shape) and y (C, B, *target_shape) for positions (C, B) inside each client (C,)."""
@@ -100,7 +101,7 @@ _POOLS: WeakValueDictionary[tuple[int, torch.device], Source] = WeakValueDiction
 
 
 def source(data: ClientData, device: torch.device) -> Source:
-    """Choose: pooled examples are gathered by torch where it trains; all others by the data itself, on the host."""
+    """Return the source for a dataset. PyTorch gathers in-memory data on the device; other data use their `rows()`."""
     if not isinstance(data, Partitioned):
         return Gathered(data, device)
     try:
@@ -110,10 +111,12 @@ def source(data: ClientData, device: torch.device) -> Source:
 
 
 class Gathered:
-    """Gathers on the host and copies what was gathered to the device."""
+    """Gathers examples with the data's own `rows()`, and copies them to the device."""
 
     def __init__(self, data: ClientData, device: torch.device) -> None:
         self._data, self._device = data, device
+        self.seeded = data if isinstance(data, SeededRows) else None
+        """The data, if they are user code that may draw random numbers."""
         self.black: Tensor | None = None
         self.key = id(data)
         self.counts = data.num_examples
@@ -121,12 +124,18 @@ class Gathered:
 
     def rows(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
         """Return the examples; see `Source.rows`."""
-        examples = self._data.rows(clients, positions)
+        return self.tensors(self._data.rows(clients, positions))
+
+    def tensors(self, examples: Examples) -> tuple[Tensor, Tensor]:
+        """Copy examples to the device."""
         return fresh(examples.x, self._device), fresh(examples.y, self._device)
 
 
 class Pooled:
-    """Gathers out of a pool on the device; on the host the pool is the data itself. Equal to `Gathered` bit for bit."""
+    """Gathers examples from a copy of the dataset on the device. The results are bitwise identical to `Gathered`.
+
+    On a CPU the dataset is not copied.
+    """
 
     def __init__(self, data: Partitioned, device: torch.device) -> None:
         self._data = data  # While the pool lives, no other object can get the id that `_POOLS` knows it by.
@@ -150,7 +159,7 @@ class Pooled:
         y = self._y.index_select(0, index).view(*positions.shape, *self._y.shape[1:])
         if x.dtype == torch.int64:  # tokens
             return x, y
-        # operation by operation as on the host, for equal bits
+        # Use the same operations as `Partitioned.rows`, so that the rounding is the same.
         x = x.float() if self._divisor == 1.0 else x.float().div_(self._divisor)
         if self._statistics is None:
             return x, y
@@ -159,19 +168,19 @@ class Pooled:
 
 
 _GATHER_BYTES = 1 << 22
-"""Features gathered in one call: enough to make calls rare, little enough to stay in cache."""
+"""The bytes of features to gather in one call: enough to make calls rare, and few enough to stay in the cache."""
 
 
 @dataclass(frozen=True)
 class Step:
-    """One step of a lane: the batches of its first A clients, those that have not finished.
+    """The batches of one step, for the first A clients of a lane. The other clients have finished.
 
     Attributes
     ----------
     x : (A, B, *input_shape) features.
     y : (A, B, *target_shape) targets.
-    scale : (A, B) float32, 1/size for the examples of a batch of that size, 0 for the rows that only fill up; or
-        (1, B) when it is the same for all.
+    scale : (A, B) float32, 1/size for the examples of a batch of that size and 0 for padding. It is (1, B) if all
+        clients have the same batch sizes.
     """
 
     x: Tensor
@@ -183,44 +192,54 @@ def steps(
     source: Source, clients: Ids, batches: Batches, device: torch.device, augment: Augment | None = None
 ) -> Iterator[Step]:
     """Yield the steps of a lane whose clients are sorted by their number of steps, most first."""
-    # where clients are alike `cuts` has one row for all of them
+    # If all clients have the same batch sizes, `cuts` has a single row.
     cuts, many = batches.cuts, len(clients) if batches.cuts.alike else 1
     broad = batches.positions.shape[2]
     chunk = max(1, _GATHER_BYTES // max(1, len(clients) * broad * source.example_bytes))
     for first in range(0, len(cuts.active), chunk):
         active = cuts.active[first : first + chunk]
         here, part = active[0] * many, slice(first, first + len(active))
-        x, y = _rows(source, clients[:here], first, batches.positions[:here, part], augment)
+        x, y = _rows(source, clients[:here], batches, slice(0, here), part, augment)
         scale = fresh(cuts.scale[: active[0], part], device)
         for k, count in enumerate(active):
             rows, width = count * many, cuts.widths[first + k]
-            columns = slice(k * broad, k * broad + width)  # x is (A, K * B, ...): step k of what was gathered
+            columns = slice(k * broad, k * broad + width)  # x is (A, K * B, ...); these are the columns of step k.
             yield Step(x[:rows, columns], y[:rows, columns], scale[:count, k, :width])
 
 
 def alone(
     source: Source, client: Ids, batches: Batches, place: int, augment: Augment | None = None
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield the batches of one client (1,), x (B, *input_shape), y (B, *target_shape); `place` is its row in `batches`.
+    """Yield the batches x (B, *input_shape), y (B, *target_shape) of the client (1,) in row `place` of `batches`.
 
-    Each is an allocation of its own, so that its alignment does not depend on the clients before it.
+    Each batch is a new allocation, so that its alignment does not depend on the previous clients.
     """
     sizes = batches.cuts.of(place)
     broad = batches.positions.shape[2]
     chunk = max(1, _GATHER_BYTES // max(1, broad * source.example_bytes))
     for first in range(0, len(sizes), chunk):
         here = sizes[first : first + chunk]
-        x, y = _rows(source, client, first, batches.positions[place : place + 1, first : first + len(here)], augment)
+        x, y = _rows(source, client, batches, slice(place, place + 1), slice(first, first + len(here)), augment)
         for k, size in enumerate(here):
             rows = slice(k * broad, k * broad + size)
             yield x[0, rows].clone(), y[0, rows].clone()
 
 
+def may_draw(source: Source) -> bool:
+    """Return whether a source's examples may depend on the round and the step in which they are gathered."""
+    return isinstance(source, Gathered) and source.seeded is not None
+
+
 def _rows(
-    source: Source, clients: Ids, first: int, positions: npt.NDArray[np.int64], augment: Augment | None
+    source: Source, clients: Ids, batches: Batches, places: slice, part: slice, augment: Augment | None
 ) -> tuple[Tensor, Tensor]:
-    """Return x (A, K * B, ...) and y of steps `first`, `first` + 1, ... with positions (A, K, B), augmented."""
-    x, y = source.rows(clients, positions.reshape(len(clients), -1))
+    """Return augmented x (A, K * B, ...) and y for the A clients at `places` in `batches`, and the K steps `part`."""
+    positions, first = batches.positions[places, part], part.start
+    if isinstance(source, Gathered) and source.seeded is not None:
+        sizes = batches.cuts.at(np.arange(places.start, places.stop))[:, part]
+        x, y = source.tensors(source.seeded.batches(clients, positions, sizes, batches.round, first))
+    else:
+        x, y = source.rows(clients, positions.reshape(len(clients), -1))
     if augment is None:
         return x, y
     images = x.view(*positions.shape, *x.shape[2:])

@@ -1,4 +1,4 @@
-"""Many clients in one stream: parameters stacked along a leading axis, one batched step for all who still have one."""
+"""Batched training: the clients' parameters are stacked along a leading axis, and each step updates all of them."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ from fedsim.optimizers.pacing import Pacing
 
 
 class Stepper(Protocol):
-    """The mathematics of a lane: one local step of stacked clients."""
+    """Computes one local step for stacked clients."""
 
     @property
     def name(self) -> str:
-        """The word for this kernel in logs and summaries."""
+        """The kernel's name in logs and summaries."""
 
     def step(self, stacked: Stacked, batch: feed.Step, update: Update) -> Tensor:
-        """Move the stacked parameters by one step and return the batches' mean losses (A,), as they were before it."""
+        """Update the stacked parameters by one step, and return the batches' mean losses (A,) before the step."""
 
 
 class LaneKernel:
-    """Trains a lane in one stream of batched operations, without waiting for the device in between.
+    """Trains a lane with batched operations, without waiting for the device between steps.
 
-    Clients are sorted by their number of steps, so those who still train are always the first ones: who has finished
-    leaves the stream and is not touched again.
+    Clients are sorted by their number of steps, most first. The clients that are still training are then always the
+    first rows, and the rows of finished clients are not touched again.
     """
 
     def __init__(
@@ -71,8 +71,8 @@ class LaneKernel:
 
     @cached_property
     def draws(self) -> LocalWork:
-        """The local work as far as it decides which examples are drawn."""
-        # a key: runs that differ in these alone share one draw
+        """The training settings, without those that do not affect which examples are drawn."""
+        # This is a cache key. Runs that differ only in these settings share their batches.
         return replace(self.work, lr=0.0, lr_decay=1.0, schedule=None, momentum=0.0, weight_decay=0.0, proximal_mu=0.0)
 
     def go(
@@ -87,9 +87,9 @@ class LaneKernel:
         stepper: Stepper | None = None,
         into: npt.NDArray[np.float32] | None = None,
     ) -> LaneResult:
-        """Train on batches that have been drawn, of examples that any source gives; `clients` are what it knows.
+        """Train on batches that are already drawn. `clients` are the ids by which `source` knows the clients.
 
-        Deltas are formed `into` rows (C, d) on the host where these are given, which may be those of `params`.
+        If `into` (C, d) is given, the updates are written into it. It is in main memory, and may be `params` itself.
         """
         steps, order = batches.steps, batches.order
         update = self.update.begun(round, given)
@@ -101,7 +101,7 @@ class LaneKernel:
             losses = torch.zeros(len(clients), dtype=torch.float64, device=self.device)
             for number, batch in enumerate(self._steps(source, clients, batches, order, round), 1):
                 count = len(batch.x)
-                here = stacked if count == len(clients) else stacked.first(count)  # who has finished lies behind
+                here = stacked if count == len(clients) else stacked.first(count)  # Finished clients are last.
                 losses[:count].add_((stepper or self.stepper).step(here, batch, update.at(number)))
             rows = self._deltas.rows(len(clients)) if into is None else torch.from_numpy(into)
             deltas, slots = self._take(stacked, rows)  # (C, d), (C, slots * d), most steps first
@@ -109,7 +109,7 @@ class LaneKernel:
         return LaneResult(
             clients=clients,
             deltas=deltas[back],
-            losses=losses.cpu().numpy()[back] / np.maximum(steps, 1),  # who took no step has a loss of 0
+            losses=losses.cpu().numpy()[back] / np.maximum(steps, 1),  # A client without steps reports 0.
             steps=steps,
             examples=batches.examples,
             kept=None if slots is None else completed(self._optimizer, slots[back], steps, kept),
@@ -131,7 +131,7 @@ class LaneKernel:
         order: Ids | None,
         shift: tuple[Tensor, ...],
     ) -> Stacked:
-        """Stack the parameters of `count` clients, in the lane's order, into the buffers that are reused."""
+        """Copy the parameters and optimizer states of `count` clients into the reused buffers, in sorted order."""
         flat = self._sorted(params[None] if params.ndim == 1 else params, order)
         vectors, done = None, None
         if kept is not None and self._kept:
@@ -140,14 +140,14 @@ class LaneKernel:
             if steps is not None:
                 done = self._beside(steps, order)
         starts, weights, slots = [], [], []
-        # not strict: offsets end with the total, one more than there are sizes
+        # `offsets` has one more entry than `sizes`: the total.
         for k, (first, size) in enumerate(zip(self.layout.offsets, self.layout.sizes, strict=False)):
             here, shape = slice(first, first + size), self.layout.shapes[k]
             starts.append(flat[:, here].view(-1, *shape))
             weights.append(self._weights[k].rows(count).copy_(flat[:, here]).view(-1, *shape))
             rows = [buffer.rows(count) for buffer in self._slots[k]]
             for slot, row in enumerate(rows):
-                # the buffer still holds another lane's
+                # The buffer still holds the values of the previous lane.
                 row.zero_() if vectors is None else row.copy_(vectors[:, slot, here])
             slots.append(tuple(row.view(-1, *shape) for row in rows))
         return Stacked(tuple(weights), tuple(starts), tuple(slots), done, shift)
@@ -163,14 +163,14 @@ class LaneKernel:
         return fresh(rows if order is None or len(rows) == 1 else rows[order], self.device)
 
     def _beside(self, rows: npt.NDArray[np.float32], order: Ids | None) -> Tensor:
-        """Return rows that no product reads, so that they may lie where they are."""
+        """Return sorted rows as a tensor. No matrix product reads them, so they need no aligned copy."""
         return shared(rows if order is None else rows[order], self.device)
 
     def _take(self, stacked: Stacked, deltas: Tensor) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32] | None]:
-        """Return deltas (C, d) and the optimiser's slots (C, slots * d) or None, in the lane's order."""
+        """Return the updates (C, d), and the optimizer's slots (C, slots * d) or None, in sorted order."""
         parts = torch.split(deltas, list(self.layout.sizes), dim=1)
         for part, weight, start in zip(parts, stacked.weights, stacked.starts, strict=True):
-            # a parameter may have no axis; start is (1, ...) where all began at one place
+            # A parameter may be a scalar. `start` is (1, ...) if all clients started from the same model.
             torch.sub(weight.unsqueeze(-1).flatten(1), start.unsqueeze(-1).flatten(1), out=part)
         if not self._kept:
             return as_array(deltas), None

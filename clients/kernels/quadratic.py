@@ -1,4 +1,4 @@
-"""Local work on f_i(w) = curvature_i / 2 ||w - c_i||^2, in closed arithmetic: no model, no autograd."""
+"""The `quadratic` kernel: local training on f_i(w) = curvature_i / 2 ||w - c_i||^2 with closed-form gradients."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ Matrix = npt.NDArray[np.float64]
 
 
 class QuadraticKernel:
-    """Trains all clients of a lane together: gradient curvature_i (w - c_i) + noise z, z ~ N(0, I).
+    """Trains all clients of a lane at once, with the gradient curvature_i (w - c_i) + noise z, z ~ N(0, I).
 
-    z is drawn for (seed, round, client, step). Arithmetic is float64 and the delta is rounded to float32 once, so a
-    toy example in halves and quarters comes out exactly. Every client has one example: an epoch is one step.
+    z is seeded by (seed, round, client, step). The arithmetic is float64, and the update is rounded to float32 once, so
+    small examples with halves and quarters are exact. Every client has one example, so an epoch is one step.
     """
 
     name = "quadratic"
@@ -31,7 +31,7 @@ class QuadraticKernel:
         self._data, self._work, self._seed = data, work, seed
         self._update = Update.of(work)
 
-    @np.errstate(over="ignore", invalid="ignore")  # what overflows is refused, by name, where deltas are gated
+    @np.errstate(over="ignore", invalid="ignore")  # The check of the updates reports an overflow and names the client.
     def train(
         self,
         params: Parameters,
@@ -59,7 +59,7 @@ class QuadraticKernel:
             losses += 0.5 * curvature[:, 0] * (away * away).sum(axis=1)
             gradient = curvature * away
             if update.heavy_ball:
-                # all other steps go through `Stacked.apply`, which adds these
+                # For all other steps, `Stacked.apply` adds these terms.
                 gradient = gradient + work.weight_decay * local + work.proximal_mu * (local - start)
             if self._data.noise:
                 gradient += self._data.noise * _normals(key, clients, step, centers.shape[1])
@@ -95,7 +95,7 @@ def _move(
     vectors = tuple(torch.from_numpy(slots[:, slot]) for slot in range(slots.shape[1]))
     stacked = Stacked(
         (torch.from_numpy(local),),
-        (torch.from_numpy(np.array(start)),),  # copied: torch warns of arrays that cannot be written
+        (torch.from_numpy(np.array(start)),),  # A copy, because torch warns about read-only arrays.
         (vectors,),
         None if done is None else torch.from_numpy(done),
         pacing=pacing,
@@ -104,10 +104,10 @@ def _move(
 
 
 def _normals(key: int, clients: Ids, step: int, size: int) -> Matrix:
-    """Return standard normal numbers (C, size) for each (client, step, coordinate), by Box and Muller's transform."""
+    """Return standard normal numbers (C, size), keyed by (client, step, coordinate), by the Box-Muller transform."""
     coordinates = np.arange(size)[None, :]
     radius = rng.uniforms(key, clients[:, None], step, coordinates, 0)
     angle = rng.uniforms(key, clients[:, None], step, coordinates, 1)
-    # 1 - radius is never 0, radius may be
+    # `radius` can be 0, but 1 - radius cannot.
     normals: Matrix = np.sqrt(-2.0 * np.log1p(-radius)) * np.cos(2.0 * np.pi * angle)
     return normals

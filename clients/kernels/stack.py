@@ -1,20 +1,19 @@
-"""Stacks of linear layers with ReLU (linear, mlp), many clients at once: batched products and a hand-written backward.
+"""The `stack` kernel: linear layers with ReLU, for many clients at once, with a hand-written backward pass.
 
-For layer l of one client, with weights W (out, in), bias b (out,), input A (B, in) and batch weights s (B,), which are
-1/size for the examples of the batch and 0 for rows that only fill up:
+Layer l of one client has weights W (out, in), a bias b (out,) and the input A (B, in). The batch weights s (B,) are
+1/size for the examples of the batch and 0 for padding:
 
     Z_l = A_{l-1} W_l^T + b_l                 A_l = max(Z_l, 0)
     E_L = s dloss/dZ_L                        E_{l-1} = (E_l W_l) [A_{l-1} > 0]
     dW_l = E_l^T A_{l-1}                      db_l = sum over B of E_l
 
-E_L is the loss's own (`Loss.errors`): softmax(Z) - onehot(y) for cross-entropy, 2 (Z - y) / K for squared error.
-Clients' tensors are stacked along a leading axis and `bmm` carries out the product of each. A plain step needs no
-gradient of its own: W -= lr E^T A is one product that accumulates in place.
+`Loss.errors` supplies E_L: softmax(Z) - onehot(y) for cross-entropy, and 2 (Z - y) / K for squared error. The clients'
+tensors are stacked along a leading axis, and `bmm` computes each client's product. A plain SGD step does not store the
+gradient, because W -= lr E^T A is a single in-place product.
 
-Several lanes may lie in one stack, each with the bits that it has alone. torch computes a log-softmax over the first
-axis in whole vectors of the processor; what is left over at the end of a lane, fewer examples than a vector holds, goes
-through another exponential, whose last bit may differ. Where lanes are laid one after the other, what was left over in
-each goes through that other one again.
+Several lanes can share one stack, and each lane's results are bitwise identical to those it gets alone. That needs care
+in the log-softmax. PyTorch processes the examples in SIMD vectors, and uses a scalar exponential for the remainder at
+the end, which may round differently. `log_softmax` therefore sends each lane's remainder through the scalar code.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from fedsim.task.losses.cross_entropy import CrossEntropy
 
 
 class StackStepper:
-    """One local step of stacked clients whose model is linear layers with ReLU between them."""
+    """Takes one local step for stacked clients whose model is linear layers with ReLU between them."""
 
     name = "stack"
 
@@ -60,7 +59,7 @@ class StackStepper:
         losses, error = self.loss.errors(logits, biases[-1], batch.y, batch.scale)
         gradients: list[Tensor] = []
         for depth in reversed(range(len(weights))):
-            before = _back(error, weights[depth], inputs[depth]) if depth else error  # before these weights move
+            before = _back(error, weights[depth], inputs[depth]) if depth else error  # Before the weights change.
             if update.plain:
                 _move(weights[depth], error, inputs[depth], update.rate)
                 biases[depth].sub_(error.sum(1), alpha=update.rate)
@@ -68,7 +67,7 @@ class StackStepper:
                     weights[depth].sub_(stacked.shift[2 * depth], alpha=update.rate)
                     biases[depth].sub_(stacked.shift[2 * depth + 1], alpha=update.rate)
             else:
-                # bias first, as the list is turned round
+                # The bias comes first, because the list is reversed below.
                 gradients += [error.sum(1), torch.bmm(error.mT, inputs[depth])]
             error = before
         if gradients:
@@ -77,66 +76,66 @@ class StackStepper:
 
 
 def _move(weight: Tensor, error: Tensor, inputs: Tensor, rate: float) -> None:
-    """Move weights (A, out, in) by -rate E^T A, in place; each client's to the same bits in any company."""
+    """Add -rate E^T A to weights (A, out, in) in place. A client's result does not depend on the other clients."""
     if error.shape[:2] != (1, 1):
         weight.baddbmm_(error.mT, inputs, alpha=-rate)
         return
-    # one example of one client alone: on some processors MKL has a shortcut that rounds otherwise, but none for two
+    # On some processors MKL rounds differently for one example of one client, so compute two copies of the client.
     pair = weight.expand(2, -1, -1).clone()
     weight.copy_(pair.baddbmm_(error.mT.expand(2, -1, -1), inputs.expand(2, -1, -1), alpha=-rate)[:1])
 
 
 def _back(error: Tensor, weight: Tensor, activation: Tensor) -> Tensor:
-    """Return the error of the layer below, (A, B, in)."""
-    # relu is 0 exactly where it has no slope; a product with numbers takes a tenth of one with truth values
+    """Backpropagate the error to the previous layer, (A, B, in)."""
+    # The sign of a ReLU's output is its slope. Multiplying by floats is ten times faster than by booleans.
     return torch.bmm(error, weight).mul_(activation.sign())
 
 
 Integers = npt.NDArray[np.int64]
 WIDTHS = (16, 8, 4)
-"""How many float32 a vector holds, by processor."""
+"""The possible numbers of float32 values in a SIMD vector."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class CrossEntropyOfLanes(CrossEntropy):
-    """Cross-entropy over A clients of several lanes; `left_over` (T,) are the examples at the lanes' ends."""
+    """Cross-entropy for A clients from several lanes. `left_over` (T,) indexes the remainders of the lanes."""
 
     left_over: Integers
     vector: int
 
     def log_softmax(self, front: Tensor) -> Tensor:
-        """Return the log-softmax of logits (C, A, B) over their classes, as each lane alone has it."""
+        """Return the log-softmax of logits (C, A, B) over the classes, rounded as for each lane alone."""
         return log_softmax(front, self.left_over, self.vector)
 
 
 def log_softmax(front: Tensor, left_over: Integers, vector: int) -> Tensor:
-    """Return the log-softmax of logits (C, A, B) over their first axis.
+    """Return the log-softmax of logits (C, A, B) over the first axis.
 
-    The examples `left_over`, places in A * B, are computed as what is left over, all others in whole vectors.
+    The examples `left_over`, which are indices into A * B, use the scalar code. All others use the SIMD code.
     """
     classes, clients, broad = front.shape
     count = clients * broad
     if not count % vector and not len(left_over):
         return torch.log_softmax(front, dim=0)
-    # numpy moves the numbers about: a call of it takes a third of one of torch, and there is little to move
+    # The arrays are small, so call overhead dominates, and NumPy's is a third of PyTorch's.
     whole = np.zeros((classes, count + -count % vector), np.float32)
     whole[:, :count] = front.numpy().reshape(classes, count)
     logs = torch.log_softmax(torch.from_numpy(whole), dim=0).numpy()
-    # (T, classes, 1): with 1 behind the classes no vector is full, and torch takes the other exponential
+    # With the shape (T, classes, 1) no SIMD vector is full, so PyTorch uses the scalar exponential.
     single = torch.from_numpy(whole.T[left_over, :, None])
     logs.T[left_over, :, None] = torch.log_softmax(single, dim=1).numpy()
     return torch.from_numpy(logs[:, :count].reshape(classes, clients, broad))
 
 
 def left_over(lanes: Integers, broad: int, vector: int) -> Integers:
-    """Return the places in A * B that are left over: the last (clients * broad) mod `vector` of each lane.
+    """Return the indices into A * B of each lane's remainder: its last (clients * broad) mod `vector` examples.
 
-    `lanes` (A,) says which lane each row belongs to; a lane's rows need not lie together, but in their order.
+    `lanes` (A,) gives the lane of each row. A lane's rows must be in order, but need not be adjacent.
 
     >>> left_over(np.array([0, 0, 1]), 3, 4).tolist()
     [4, 5, 6, 7, 8]
     """
-    # a few lanes of a few examples each: plain Python is quicker than a dozen calls of numpy
+    # For a few short lanes, plain Python is faster than a dozen NumPy calls.
     rows, places, end = lanes.argsort(kind="stable").tolist(), [], 0
     for count in np.bincount(lanes).tolist():
         end += count * broad
@@ -146,12 +145,12 @@ def left_over(lanes: Integers, broad: int, vector: int) -> Integers:
 
 @cache
 def vector() -> int | None:
-    """Return how many float32 torch's softmax takes at a time; None where lanes together do not equal lanes alone."""
+    """Return the SIMD width of PyTorch's softmax, or None if no width makes joined lanes equal separate lanes."""
     return next((width for width in WIDTHS if _equal(width)), None)
 
 
 def _equal(width: int) -> bool:
-    """Return whether lanes together have the bits of lanes alone, over many compositions of random logits."""
+    """Return whether joined lanes are bitwise identical to separate lanes, for several shapes of random logits."""
     stream = torch.Generator().manual_seed(0)
     for classes, sizes in ((2, (5, 1, 40)), (10, (7, 16, 3, 33)), (10, (160, 9, 31, 2, 250)), (62, (100, 5))):
         if not _same(torch.randn((classes, sum(sizes), 1), generator=stream).mul_(3), sizes, width):

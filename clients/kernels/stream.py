@@ -1,8 +1,8 @@
-"""Lanes of several nodes, and of several runs, trained in one stream, each with the bits that it has alone.
+"""Streams: train the lanes of several nodes or runs in one batch, with results bitwise identical to separate lanes.
 
-What a client's training comes to depends on its lane by two things only: how wide each step's batches are filled up,
-and which examples the softmax has left over at the lane's end. Lanes that fill up alike and take the same steps may
-share a stream: products and sums give each client the same bits in any company, and `stack` keeps account of ends.
+A client's result depends on its lane in only two ways: the width to which each step's batches are padded, and which
+examples fall into the remainder of the softmax. Lanes with the same padding and the same step settings can share a
+stream. Products and sums round the same way for any number of clients, and `stack` handles the remainders.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from torch import Tensor
 
 from fedsim.clients.batches import Batches, Cuts, draw
 from fedsim.clients.kernels.base import Kernel, LaneResult
-from fedsim.clients.kernels.feed import Step
+from fedsim.clients.kernels.feed import Step, may_draw
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.stack import CrossEntropyOfLanes, StackStepper, left_over, vector
 from fedsim.clients.kernels.stacked import Stacked
@@ -32,15 +32,16 @@ from fedsim.privacy.clipping import shorten
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
 WINDOW_BYTES = 64 << 20
-"""Deltas that wait at a time until their nodes have added them up."""
+"""The most bytes of updates that may wait for their nodes to sum them."""
 Integers = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True, eq=False)
 class Lane:
-    """A lane that a node asks for: clients (C,) of a round, all from the parameters (d,); `room` clients at most.
+    """A node's request to train the clients (C,) in one round, all starting from the parameters (d,).
 
-    `given` tells what they train with beside the model, when they do; no delta ends up longer than `longest`.
+    `room` is the most clients that the lane may hold. `given` returns the strategy's corrections for some clients.
+    `longest` is the norm to which updates are clipped.
     """
 
     kernel: Kernel
@@ -53,27 +54,27 @@ class Lane:
 
     @property
     def beside(self) -> Given:
-        """What the clients train with beside the model."""
+        """The strategy's corrections for the lane's clients."""
         return PLAIN if self.given is None else self.given(self.clients)
 
     def alone(self, given: Given) -> LaneResult:
-        """Train the clients by themselves; their deltas are the ways from the model, wherever they start."""
+        """Train the lane separately. The updates are relative to `params`, even if the clients start elsewhere."""
         if given.start is None:
             return self.kernel.train(self.params, self.clients, self.round, given=given)
         result = self.kernel.train(given.start, self.clients, self.round, given=given)
-        # in place; `+=` would also set the field, which is frozen
+        # `+=` would also assign to the field of a frozen dataclass.
         result.deltas.__iadd__(given.start - self.params)
         return result
 
     @property
     def full(self) -> bool:
-        """Whether there is no room for company."""
+        """Whether the lane has no room for more clients."""
         return len(self.clients) >= self.room
 
 
 @dataclass(frozen=True, eq=False)
 class Cutter:
-    """Cuts the clients that a trainer is to train into lanes of at most `room`; the rest is as in `Lane`."""
+    """Splits a node's clients into lanes of at most `room` clients. See `Lane` for the attributes."""
 
     kernel: Kernel
     room: int
@@ -82,7 +83,7 @@ class Cutter:
     def cut(
         self, params: Parameters, clients: Ids, round: int, given: Callable[[Ids], Given] | None = None
     ) -> list[Lane]:
-        """Return the lanes in which clients (C,), ids ascending, train from the parameters (d,) and what is `given`."""
+        """Return the lanes for clients (C,) with ascending ids, which all start from the parameters (d,)."""
         return [
             Lane(self.kernel, params, clients[first : first + self.room], round, self.room, given, self.longest)
             for first in range(0, len(clients), self.room)
@@ -90,47 +91,47 @@ class Cutter:
 
 
 class Streams:
-    """Trains lanes together; what it keeps between rounds is one block of deltas, and who leads."""
+    """Trains lanes together. Between rounds it keeps one array for updates, and the kernels that run the streams."""
 
     def __init__(self) -> None:
         self._pool = np.empty((0, 0), np.float32)
         self._leads: dict[tuple[Layout, Update], LaneKernel] = {}
 
     def train(self, lanes: Sequence[Lane]) -> Results:
-        """Return the results of lanes, which are trained as they are asked for."""
+        """Return the results of the lanes. Each lane is trained when its result is first needed."""
         return Results(self, lanes)
 
     def lead(self, kernel: LaneKernel) -> LaneKernel:
-        """Return always the same of all kernels that take this one's steps: only its buffers grow to a stream's."""
+        """Return the one kernel that runs all streams with these settings, so that only its buffers have to grow."""
         return self._leads.setdefault((kernel.layout, kernel.update), kernel)
 
     def pool(self, rows: int, size: int) -> npt.NDArray[np.float32]:
-        """Return rows of d numbers to write into; what they held before is void."""
+        """Return an array (rows, size) to write into. It invalidates the array of the previous call."""
         if self._pool.size < rows * size:
             self._pool = np.empty((rows * size, 1), np.float32)
         return self._pool.reshape(-1)[: rows * size].reshape(rows, size)
 
 
 class Results:
-    """What lanes came to, by their numbers, ascending; those before the last one asked for are void."""
+    """The results of lanes, to be read in ascending order. Reading a result invalidates the earlier ones."""
 
     def __init__(self, streams: Streams, lanes: Sequence[Lane]) -> None:
         self._streams, self._lanes = streams, lanes
         self._ready: dict[int, LaneResult | Exception] = {}
         self._shares: dict[int, float] = {}
         self.seconds = 0.0
-        """What training has taken so far."""
+        """The time spent on training so far."""
 
     def share(self, numbers: range) -> float:
-        """Return the seconds of training that fall to some lanes, by their clients."""
+        """Return the training time of some lanes. The time of a stream is divided by the number of clients."""
         return sum(self._shares.get(number, 0.0) for number in numbers)
 
     def of(self, numbers: range) -> Iterator[LaneResult]:
-        """Yield the results of some lanes; raise what a lane's training raised."""
+        """Yield the results of some lanes, or raise the error that occurred in a lane's training."""
         for number in numbers:
             if number not in self._ready:
                 began = perf_counter()
-                self._ready = self._window(number)  # may write over the rows of the lanes before
+                self._ready = self._window(number)  # This may overwrite the results of earlier lanes.
                 self._account(perf_counter() - began)
             found = self._ready.pop(number)
             if isinstance(found, Exception):
@@ -146,16 +147,16 @@ class Results:
         self._shares |= {n: seconds * len(self._lanes[n].clients) / max(1, clients) for n in self._ready}
 
     def _window(self, first: int) -> dict[int, LaneResult | Exception]:
-        """Train a lane, and after it as many as may wait."""
+        """Train the lane `first`, together with as many following lanes as fit into `WINDOW_BYTES`."""
         lane = self._lanes[first]
         if lane.full or not spans(lane.kernel):
             return {first: lane.alone(lane.beside)}
         size, rows, numbers = len(lane.params), 0, []
-        most = max(len(lane.clients), WINDOW_BYTES // (4 * size))  # the first lane is trained whatever it takes
+        most = max(len(lane.clients), WINDOW_BYTES // (4 * size))  # The first lane is trained whatever its size.
         for number in range(first, len(self._lanes)):
             lane = self._lanes[number]
             rows += len(lane.clients)
-            # lanes come in order, so that a window ends at the first one that cannot join
+            # Results are read in order, so a window ends at the first lane that cannot join it.
             if len(lane.params) != size or rows > most or lane.full or not spans(lane.kernel):
                 break
             numbers.append(number)
@@ -167,20 +168,22 @@ class Results:
 
 
 def spans(kernel: Kernel) -> bool:
-    """Return whether lanes of a kernel can share a stream: stacks by SGD, with cross-entropy, on a CPU."""
+    """Return whether a kernel's lanes can share a stream. That needs `stack`, SGD, cross-entropy and a CPU."""
     return (
         isinstance(kernel, LaneKernel)
         and isinstance(kernel.stepper, StackStepper)
         and type(kernel.stepper.loss) is CrossEntropy
         and kernel.device.type == "cpu"
         and kernel.update.heavy_ball
-        and not kernel.work.augment  # keyed by the client, which a stream knows as a row
+        # Random draws are seeded by the client's id, and a stream knows only row numbers.
+        and not kernel.work.augment
+        and not may_draw(kernel.source)
         and vector() is not None
     )
 
 
 class _Drawn(NamedTuple):
-    """A lane with its batches: its rows in those of a draw, and how wide each of its steps is when it is alone."""
+    """A lane with its batches. `rows` are its rows in `batches`, and `widths` its padded batch size in each step."""
 
     number: int
     lane: Lane
@@ -192,7 +195,7 @@ class _Drawn(NamedTuple):
 
 
 def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Exception]:
-    """Train lanes of one model, those in one stream that go together; results in their order."""
+    """Train lanes of one model size, with compatible lanes in one stream, and return the results in the same order."""
     pool = streams.pool(sum(len(lane.clients) for lane in lanes), len(lanes[0].params))
     found: dict[int, LaneResult | Exception] = {}
     given: dict[int, Given] = {}
@@ -202,8 +205,8 @@ def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Excep
             if beside.start is None and beside.taken is None and beside.pace is None:
                 given[number] = beside
                 continue
-            result = lane.alone(beside)  # a stream has one start, one pace and one way to draw
-        except Exception as error:  # each lane is tried by itself where it is asked for
+            result = lane.alone(beside)  # A stream supports no per-client starts, adaptive rates or carried batches.
+        except Exception as error:  # The error is raised when this lane's result is read.
             found[number] = error
             continue
         rows, pool = pool[: len(lane.clients)], pool[len(lane.clients) :]
@@ -221,9 +224,9 @@ def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Excep
 
 
 def _companies(drawn: Sequence[_Drawn]) -> list[list[_Drawn]]:
-    """Put lanes together that have the same shapes and take the same steps."""
+    """Group the lanes that have the same shapes and the same step settings."""
     kinds: dict[Hashable, dict[Hashable, list[_Drawn]]] = {}
-    # the lanes of a run follow each other, and their kind takes long to hash
+    # The lanes of one run are adjacent, so the expensive key is hashed once per run.
     for (kernel, round, _), (first, *others) in groupby(drawn, lambda one: (one.kernel, one.lane.round, id(one.given))):
         kind = kinds.setdefault((kernel.layout, kernel.update.begun(round, first.given), first.given.shift is None), {})
         for one in (first, *others):
@@ -232,7 +235,7 @@ def _companies(drawn: Sequence[_Drawn]) -> list[list[_Drawn]]:
 
 
 def _parts(company: Sequence[_Drawn]) -> list[list[_Drawn]]:
-    """Cut a company into streams of as many clients as a lane may have."""
+    """Split a group of lanes into streams with at most as many clients as one lane may hold."""
     parts: list[list[_Drawn]] = [[]]
     rows = 0
     for one in company:
@@ -245,9 +248,9 @@ def _parts(company: Sequence[_Drawn]) -> list[list[_Drawn]]:
 
 
 def _drawn(lanes: Sequence[Lane], given: Mapping[int, Given]) -> list[_Drawn]:
-    """Draw the batches of the lanes in `given`; clients that several have of the same data, seed and round, once."""
+    """Draw the batches of the lanes in `given`. Runs with the same data, seed and round share one draw."""
     groups: dict[Hashable, list[int]] = {}
-    kernels = {number: cast("LaneKernel", lanes[number].kernel) for number in given}  # no other kernel `spans` lanes
+    kernels = {number: cast("LaneKernel", lanes[number].kernel) for number in given}  # `spans` accepts no other kernel.
     for (kernel, round), numbers in groupby(given, lambda number: (kernels[number], lanes[number].round)):
         groups.setdefault((kernel.source.key, kernel.draws, kernel.seed, round), []).extend(numbers)
     found = []
@@ -255,7 +258,7 @@ def _drawn(lanes: Sequence[Lane], given: Mapping[int, Given]) -> list[_Drawn]:
         kernel, clients = kernels[group[0]], [lanes[number].clients for number in group]
         ids, ends = np.concatenate(clients), [0, *accumulate(map(len, clients))]
         rows = np.arange(len(ids))
-        if kernels[group[-1]] is not kernel:  # of several runs
+        if kernels[group[-1]] is not kernel:  # The lanes belong to several runs.
             ids, rows = np.unique(ids, return_inverse=True)
         batches = draw(kernel.work, kernel.seed, lanes[group[0]].round, ids, kernel.source.counts[ids])
         cuts = batches.cuts
@@ -269,16 +272,16 @@ def _drawn(lanes: Sequence[Lane], given: Mapping[int, Given]) -> list[_Drawn]:
 def _stream(
     lead: LaneKernel, part: Sequence[_Drawn], pool: npt.NDArray[np.float32]
 ) -> dict[int, LaneResult | Exception]:
-    """Train the lanes of a part in one stream; their deltas are left in `pool`."""
+    """Train lanes in one stream, and write their updates into `pool`."""
     joined = _Joined(part)
     params: Parameters | Tensor = part[0].lane.params
     counts = [len(one.rows) for one in part]
     lanes = np.arange(len(part)).repeat(counts)
     ends = [*pairwise((0, *accumulate(counts)))]
-    # lanes of one run hold the same array, not an equal one, so that nothing has to be compared
+    # The lanes of one run hold the same array object, so no values need to be compared.
     if any(one.lane.params is not params for one in part):
         for one, (first, last) in zip(part, ends, strict=True):
-            pool[first:last] = one.lane.params  # each row holds its start until its delta takes the place
+            pool[first:last] = one.lane.params  # Each row holds the starting weights until its update replaces them.
         params = torch.from_numpy(pool)
     order = joined.batches.order
     stepper = _Stepper(lead.layout, lanes if order is None else lanes[order])
@@ -287,7 +290,7 @@ def _stream(
         given = replace(given, shift=np.concatenate([one.given.shift for one in part if one.given.shift is not None]))
     who, round = np.arange(len(lanes)), part[0].lane.round
     done = lead.go(joined, joined.batches, params, who, round, given=given, stepper=stepper, into=pool)
-    if order is not None:  # they were written with the most steps first
+    if order is not None:  # The rows were written in sorted order, most steps first.
         np.copyto(pool, done.deltas)
     found: dict[int, LaneResult | Exception] = {}
     for one, (first, last) in zip(part, ends, strict=True):
@@ -299,7 +302,7 @@ def _stream(
 
 
 class _Joined:
-    """The examples of several lanes as one source; its clients are the rows of the stream."""
+    """Presents the examples of several lanes as one source, whose client ids are the rows of the stream."""
 
     def __init__(self, part: Sequence[_Drawn]) -> None:
         steps, broad = len(part[0].widths), max(part[0].widths, default=0)
@@ -311,18 +314,18 @@ class _Joined:
         self._sources = [some[0].kernel.source for some in draws]
         self._of = np.arange(len(draws)).repeat([len(rows) for _, rows in drawn])
         self._several = any(one.kernel is not part[0].kernel for one in part)
-        cuts = part[0].batches.cuts  # where all are alike: as wide as each other, so of the same sizes
+        cuts = part[0].batches.cuts  # If each lane is uniform, equal widths imply equal batch sizes.
         if not all(batches.cuts.alike for batches, _ in drawn):
             cuts = Cuts.made(np.concatenate([batches.cuts.at(rows)[:, :steps] for batches, rows in drawn]))
         self.batches = Batches(np.concatenate([one.positions[rows, :steps, :broad] for one, rows in drawn]), cuts)
 
     @property
     def counts(self) -> Integers:
-        """Examples of each row's client."""
+        """The number of examples of each row's client."""
         return np.concatenate([one.counts[self._clients[self._of == k]] for k, one in enumerate(self._sources)])
 
     def rows(self, clients: Ids, positions: Integers) -> tuple[Tensor, Tensor]:
-        """Return the examples, see `Source.rows`; those that several runs have drawn alike are gathered once."""
+        """Return the examples; see `Source.rows`. Batches that several runs share are gathered once."""
         of, ids = self._of[clients], self._clients[clients]
         if len(self._sources) == 1 and not self._several:
             return self._sources[0].rows(ids, positions)
@@ -336,7 +339,7 @@ class _Joined:
 
 
 class _Stepper:
-    """Steps of a stack whose rows are of several lanes; `lanes` says of which, in the stream's order."""
+    """Takes steps for a stack with rows from several lanes. `lanes` gives the lane of each row, in sorted order."""
 
     name = "stack"
 
