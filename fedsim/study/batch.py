@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
@@ -13,11 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.outcome import GOOD, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
+from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import Input, changes, hold, place_of
 from fedsim.core.config.plain import plain_value
 from fedsim.core.formats import KEY, Format, NewerFormatError
 from fedsim.engine.round.suspension import Play, alone
-from fedsim.engine.run.folder import LOCK, NOTE_ERRORS, SCENARIO, Note, RunFolder, wait_for_writers
+from fedsim.engine.run.folder import LOCK, NOTE_ERRORS, SCENARIO, FrozenWeights, Note, RunFolder, wait_for_writers
 from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import (
@@ -42,6 +44,8 @@ if TYPE_CHECKING:
     from fedsim.core import ClientData
     from fedsim.engine.run.run import Run
     from fedsim.system.signals import Signals
+
+log = logging.getLogger(__name__)
 
 STORE = "fedsim.db"
 RESULTS = ("comparison.json", "sweep.csv", "phase.csv", STORE, "tuning")
@@ -173,9 +177,18 @@ def run_folders(parent: Path, plan: Sequence[Planned]) -> list[Path]:
 
 
 def recognised(folder: Path, planned: Planned) -> RunResult | None:
-    """Return the result of a planned run if it has already finished in `folder`, and None otherwise."""
+    """Return the result of a planned run if it has already finished in `folder`, and None otherwise.
+
+    Raises
+    ------
+    InputsChangedError : the run in `folder` used other frozen weights than the model loads now.
+    NewerFormatError : a newer fedsim wrote the folder.
+    """
+    frozen = None
     with suppress(*NOTE_ERRORS):
-        Note.read(folder)  # Rejects a newer format.
+        frozen = Note.read(folder).frozen
+    if frozen is not None:
+        _check_frozen_weights(folder, frozen, planned)
     try:
         summary = read_summary(folder)
     except ValueError:  # not JSON: not ours
@@ -188,6 +201,22 @@ def recognised(folder: Path, planned: Planned) -> RunResult | None:
     if status in GOOD and whole and same and same_objects(summary.get("run"), planned.scenario):
         return RunResult(folder, str(status), summary, recognised=True)
     return None
+
+
+def _check_frozen_weights(folder: Path, before: FrozenWeights, planned: Planned) -> None:
+    """Build the model of a planned run, and compare its frozen weights with those of the stored run."""
+    # Imported here, because a study of other models does not load torch in this process.
+    from fedsim.engine.experiment import build
+    from fedsim.engine.run.frozen_weights import check_frozen_weights
+
+    try:
+        with accepted():
+            experiment = build(planned.scenario, None, planned.inputs)
+    except FedsimError as error:  # The files may exist only on the cluster.
+        log.warning("%s: cannot check whether the model's frozen weights have changed: %s", folder, error)
+        return
+    for line in check_frozen_weights(folder, before, experiment, "use another --out, or --overwrite"):
+        log.warning("%s: %s", folder, line)
 
 
 def reasons(parent: Path, plan: Sequence[Planned]) -> list[str]:

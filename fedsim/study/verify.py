@@ -26,6 +26,7 @@ from fedsim.engine.checkpoint.place import checkpoints_of
 from fedsim.engine.experiment import build
 from fedsim.engine.run.checksums import broken, is_sealed
 from fedsim.engine.run.folder import NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, RunFolder, read_past
+from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.session import Session
 from fedsim.metrics.registry import metric_of
 from fedsim.metrics.rounds_csv import read_rows, whole_rounds
@@ -131,6 +132,7 @@ def _trained_again(folder: Path, rounds: int | None, signals: Signals | None) ->
         held = RunFolder(out)
         with accepted():
             experiment = build(scenario, None, past.inputs)
+        doubts = check_frozen_weights(folder, past.frozen, experiment, "start a new run with `fedsim run`")
         session = Session(
             experiment,
             held,
@@ -144,6 +146,7 @@ def _trained_again(folder: Path, rounds: int | None, signals: Signals | None) ->
         done = session.run()
         found = _compare(first, last, done, folder, out, is_old=past.is_old)
         remarks = [f"{', '.join(past.unhashed)}: not hashed when the run began"] if past.unhashed else []
+        remarks += doubts
         if found.differences and past.is_old:
             remarks += past.corrected or [OLDER_RELEASE]
         return replace(found, differences=(*passed, *found.differences), remark="\n".join(remarks))

@@ -88,6 +88,7 @@ def summary_of(session: Session, status: str, why: str | None) -> dict[str, Any]
         "clients": experiment.population.num_clients,
         "rounds": session.done,
         "scenario_hash": session.hash,
+        **({"frozen_sha256": frozen} if (frozen := experiment.trainer.frozen_sha256) else {}),
         "inputs": [listed(one) for one in experiment.inputs],
         **({"unhashed": list(bare)} if (bare := unhashed(scenario)) else {}),
         "schedule_hash": loop.schedule.hexdigest() if loop else None,

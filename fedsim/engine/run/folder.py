@@ -222,6 +222,8 @@ class PreviousRun:
     """The corrections of results that were made after the run began and that affect it."""
     is_old: bool = False
     """Whether the run began under an older format of the run folder."""
+    frozen: FrozenWeights | None = None
+    """The record of the model's frozen weights."""
 
     def with_rounds(self, rounds: int) -> Scenario:
         """Return the scenario with more rounds."""
@@ -259,8 +261,22 @@ NOTE_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, Overflo
 """What reading a missing or damaged note raises."""
 
 
+@dataclass(frozen=True)
+class FrozenWeights:
+    """The hash of a custom model's frozen tensors, and the software and processor type that built the model."""
+
+    sha256: str
+    built_with: str
+
+
 def remember(
-    folder: Path, run: str, scenario: Scenario, hash: str, inputs: Sequence[Input], home: Path | None = None
+    folder: Path,
+    run: str,
+    scenario: Scenario,
+    hash: str,
+    inputs: Sequence[Input],
+    home: Path | None = None,
+    frozen: FrozenWeights | None = None,
 ) -> None:
     """Write the note that `resume` reads: the scenario, where the run began, and the hashes of its input files.
 
@@ -277,6 +293,7 @@ def remember(
         "folder": os.path.abspath(home or folder),
         "scenario": to_mapping(scenario),
         "scenario_hash": hash,
+        **({} if frozen is None else {"frozen_weights": asdict(frozen)}),
         "inputs": [asdict(i) for i in inputs],
     }
     atomic_write(folder / NOTE, json.dumps(note, indent=1).encode())
@@ -291,6 +308,7 @@ class Note:
     inputs, scenario_hash : None if release 0.1 wrote the note.
     first_format : the format of the folder when the run began. Resuming does not change it.
     folder : where the run folder was when the note was written, if that is known.
+    frozen : None if the model has no frozen weights, or if release 0.1 or 0.2 wrote the note.
     """
 
     run: str
@@ -299,6 +317,7 @@ class Note:
     scenario_hash: str | None
     first_format: int = RUN_FORMAT.version
     folder: str | None = None
+    frozen: FrozenWeights | None = None
 
     @classmethod
     def read(cls, folder: Path) -> Note:
@@ -310,7 +329,7 @@ class Note:
         One of `NOTE_ERRORS` : the note is missing or damaged.
         """
         note = RUN_FORMAT.upgrade(json.loads((folder / NOTE).read_text(encoding="utf-8")), folder)
-        inputs = note.get("inputs")
+        inputs, frozen = note.get("inputs"), note.get("frozen_weights")
         if not isinstance(note["scenario"], dict) or not isinstance(note["scenario"]["folder"], str):
             raise TypeError("its scenario is not a mapping")
         if not isinstance(note["scenario"]["memory"], dict):
@@ -323,6 +342,7 @@ class Note:
             note.get("scenario_hash"),
             int(note["first_format"]),
             None if place is None else str(place),
+            None if frozen is None else FrozenWeights(str(frozen["sha256"]), str(frozen["built_with"])),
         )
 
     def corrected_results(self, scenario: Scenario) -> list[str]:
@@ -411,6 +431,7 @@ def read_past(folder: Path) -> PreviousRun:
         unhashed=tuple(map(str, inputs)) if note.inputs is None else (),
         corrected=tuple(note.corrected_results(now)),
         is_old=note.first_format < RUN_FORMAT.version,
+        frozen=note.frozen,
     )
 
 

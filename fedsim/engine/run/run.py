@@ -21,6 +21,7 @@ from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.rounds import nowhere
 from fedsim.engine.run.checksums import rows_altered
 from fedsim.engine.run.folder import LOCK, ROUNDS, PreviousRun, create, read_past, refuse_others, reopen
+from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_device
 from fedsim.engine.run.plugin_files import keep_traceback
 from fedsim.engine.run.previous_result import FINISHED, let_go, tell_again
@@ -239,6 +240,7 @@ def continued(
         require_device(scenario.engine)
         with accepted():
             experiment = build(scenario, data, past.inputs)
+        doubts = check_frozen_weights(folder.path, past.frozen, experiment, "start a new run with `fedsim run`")
         session = Session(
             experiment,
             folder,
@@ -272,6 +274,8 @@ def continued(
             session.warn(
                 f"{ROUNDS} was altered after the run ended; its rows before this resume stay as they stand there"
             )
+        for line in (*past.corrected, *doubts):
+            session.warn(line)
         if past.unhashed:
             session.warn(f"{', '.join(past.unhashed)}: not hashed when the run began, so nobody knows if it changed")
         session.check_machine()

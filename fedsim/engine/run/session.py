@@ -31,6 +31,7 @@ from fedsim.engine.run.checksums import FILES, seal
 from fedsim.engine.run.description import head, how_far, machine, started, summary_of
 from fedsim.engine.run.empty_run import nobody_took_part
 from fedsim.engine.run.folder import ROUNDS, SCENARIO, SUMMARY, RunFolder, remember
+from fedsim.engine.run.frozen_weights import frozen_weights
 from fedsim.engine.run.open_backend import open_grid, open_loop
 from fedsim.engine.run.plugin_files import keep_code
 from fedsim.engine.run.previous_result import Earlier, let_go, lost, tell_again
@@ -145,7 +146,8 @@ class Session:
         self.earlier = Earlier.of(self.folder.path)  # before anything in the folder is written anew
         text = dump(self.scenario)
         atomic_write(self.folder.path / SCENARIO, (head(self.experiment, self.hash) + text).encode())
-        remember(self.folder.path, self.run_id, self.scenario, self.hash, self.experiment.inputs, self.bound_for)
+        inputs, frozen = self.experiment.inputs, frozen_weights(self.experiment)
+        remember(self.folder.path, self.run_id, self.scenario, self.hash, inputs, self.bound_for, frozen)
         keep_code(self.folder, self.scenario)
         status = "failed"
         error: BaseException | None = None

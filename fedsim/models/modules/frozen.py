@@ -30,8 +30,9 @@ def _frozen(module: nn.Module, layout: Layout) -> Iterator[tuple[str, Tensor]]:
     """Yield frozen parameters, buffers whose initial values matter in every round, and plain tensor attributes."""
     yield from ((name, value) for name, value in module.named_parameters() if not value.requires_grad)
     for name, value in module.named_buffers():
-        # Other types are stored as a difference from the initial value.
-        if name not in layout.buffers.names or value.dtype not in AS_IT_IS:
+        # Other types are stored as a difference from the initial value. BatchNorm's counter is not a weight.
+        relative = value.dtype not in AS_IT_IS and not name.endswith("num_batches_tracked")
+        if relative or name not in layout.buffers.names:
             yield name, value
     for path, layer in module.named_modules():
         for key, value in vars(layer).items():

@@ -1,0 +1,50 @@
+"""Detect that a custom model's frozen weights have changed since a run began.
+
+A module may load frozen weights by itself, from a file or a model hub. They are neither in the scenario nor in a
+checkpoint, so the run folder records their hash beside the scenario hash.
+"""
+
+from __future__ import annotations
+
+import platform
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from fedsim.core.errors import InputsChangedError
+from fedsim.engine.experiment import Experiment
+from fedsim.engine.run.folder import FrozenWeights
+
+
+def frozen_weights(experiment: Experiment) -> FrozenWeights | None:
+    """Return the record of the model's frozen weights, or None if the model has none."""
+    digest = experiment.trainer.frozen_sha256
+    processor = f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()}"
+    built_with = f"torch {torch.__version__}, numpy {np.__version__}, {processor}"
+    return None if digest is None else FrozenWeights(digest, built_with)
+
+
+def check_frozen_weights(folder: Path, before: FrozenWeights | None, experiment: Experiment, remedy: str) -> list[str]:
+    """Compare the model's frozen weights with the record `before` of the run in `folder`, and return any warnings.
+
+    Weights that a module computes may round differently with other software or on another processor. In that case a
+    different hash proves nothing, and only causes a warning.
+
+    Raises
+    ------
+    InputsChangedError : the weights differ, although the software and the processor type are the same.
+    """
+    now = frozen_weights(experiment)
+    if before is None or (now is not None and now.sha256 == before.sha256):
+        return []
+    text = (
+        f"model: the frozen weights of {experiment.scenario.model.name} have changed since the run began "
+        f"(sha256 was {before.sha256[:12]}, is {now.sha256[:12] if now else 'none'})"
+    )
+    if now is not None and now.built_with != before.built_with:
+        return [
+            f"{text}; this may be rounding, because they were built with {before.built_with} and now with "
+            f"{now.built_with}. Check that the files that the model loads are the same."
+        ]
+    raise InputsChangedError(f"{folder}: {text}; restore the files that the model loads, or {remedy}")

@@ -1,0 +1,102 @@
+"""A run records the frozen weights that its module loads by itself, and does not continue with other ones."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import fedsim
+from fedsim.cli import main
+from fedsim.engine.run.folder import NOTE
+
+NET = """
+import numpy as np
+import torch
+from torch import nn
+
+
+class Net(nn.Module):
+    def __init__(self, kind: str = "parameter"):
+        super().__init__()
+        base = torch.from_numpy(np.load("base.npy"))
+        if kind == "buffer":
+            self.register_buffer("base", base, persistent=False)
+        else:
+            self.base = nn.Parameter(base, requires_grad=False) if kind == "parameter" else base
+        self.head = nn.Linear(8, 10)
+
+    def forward(self, x):
+        return self.head(x.flatten(1) @ self.base)
+"""
+SCENARIO = """
+name: case
+rounds: 2
+data: {dataset: digits, clients: 4}
+model: {name: ./net.py:Net}
+client: {lr: 0.1, local_steps: 2, batch_size: 8}
+checkpoint: {every: 2}
+engine: {kind: serial}
+"""
+
+
+def write_base(seed: int) -> None:
+    np.save("base.npy", np.random.default_rng(seed).standard_normal((64, 8), np.float32))
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("net.py").write_text(NET)
+    Path("s.yaml").write_text(SCENARIO)
+    write_base(0)
+
+
+@pytest.mark.parametrize("kind", ["parameter", "buffer", "attribute"])
+@pytest.mark.slow
+def test_resume_and_verify_notice_a_changed_base(kind: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["run", "s.yaml", "--out", "a", "--quiet", "--set", f"model.kind={kind}"]) == 0
+    before = Path("a/summary.json").read_bytes()
+    write_base(1)
+    assert main(["resume", "a", "--rounds", "3"]) == 2
+    assert "frozen weights" in capsys.readouterr().err
+    assert Path("a/summary.json").read_bytes() == before
+    assert main(["verify", "a"]) != 0
+    assert "frozen weights" in "".join(capsys.readouterr())
+    write_base(0)
+    assert main(["resume", "a", "--rounds", "3"]) == 0
+
+
+def test_the_hash_stands_beside_an_unchanged_scenario_hash() -> None:
+    one = fedsim.run("s.yaml", out="a").summary
+    write_base(1)
+    other = fedsim.run("s.yaml", out="b").summary
+    assert one["scenario_hash"] == other["scenario_hash"]
+    assert one["frozen_sha256"] != other["frozen_sha256"]
+
+
+@pytest.mark.parametrize("record", [None, {"sha256": "0" * 64, "built_with": "another processor"}])
+def test_a_run_of_an_older_release_or_another_machine_resumes(
+    record: dict[str, str] | None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    fedsim.run("s.yaml", out="a")
+    note = json.loads(Path("a", NOTE).read_text())
+    del note["frozen_weights"]
+    Path("a", NOTE).write_text(json.dumps(note | ({"frozen_weights": record} if record else {})))
+    assert main(["resume", "a", "--rounds", "3"]) == 0
+    assert ("frozen weights" in "".join(capsys.readouterr())) == (record is not None)
+
+
+@pytest.mark.slow
+def test_a_repeated_study_does_not_reuse_runs_on_another_base(capsys: pytest.CaptureFixture[str]) -> None:
+    command = ["compare", "s.yaml", "--strategies", "fedavg,mifa", "--out", "study"]
+    assert main(command) == 0
+    summaries = {path: path.read_bytes() for path in Path("study").glob("*/summary.json")}
+    assert len(summaries) >= 2
+    assert main(command) == 0
+    write_base(1)
+    assert main(command) == 2
+    assert "frozen weights" in capsys.readouterr().err
+    assert all(path.read_bytes() == content for path, content in summaries.items())
