@@ -1,7 +1,7 @@
-"""Strategies: one rule a file, pure mathematics; the Flower adapters are the subpackage `flower`.
+"""Federated learning algorithms, one per module.
 
-Every module here, and in the rooms `shorthands` and `clusters`, that defines a `Strategy` with a field `name` is
-discovered by itself: a new one touches one file.
+A module in this package, in `shorthands` or in `clusters` that defines a `Strategy` with a `name` field is discovered
+automatically. `fedsim.server` connects the algorithms to Flower.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ if __name__ == "strategies":  # Imported from a checkout by its name in release 
 
 @cache
 def catalogue() -> dict[str, type[Any]]:
-    """Return every strategy by the word that names it in `strategy: {name: ...}`."""
+    """Return the built-in strategies by their name in `strategy: {name: ...}`."""
     found = discover(__name__, __path__, "name")
-    for room in (shorthands, clusters):
-        found |= discover(room.__name__, room.__path__, "name")
+    for package in (shorthands, clusters):
+        found |= discover(package.__name__, package.__path__, "name")
     return dict(sorted(found.items()))
