@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import subprocess
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -127,6 +128,11 @@ def test_every_fedsim_image_is_built_here_and_the_gpu_worker_has_cuda(services: 
 def test_ray_containers_can_write_datasets_and_model_weights(services: dict[str, Any]) -> None:
     for name in ("ray-head", "ray-worker", "ray-worker-gpu"):
         assert "cache:/home/fedsim/.cache:rw" in services[name]["volumes"]
+
+
+def test_the_health_check_of_ray_imports_a_function_that_exists() -> None:
+    ((module, name),) = re.findall(r"from (fedsim\S+) import (\w+)", (ROOT / "docker-compose.yml").read_text())
+    assert callable(getattr(import_module(module), name))
 
 
 def test_the_role_of_the_database_is_no_superuser() -> None:
