@@ -314,26 +314,31 @@ def resume(
     *,
     rounds: int | None = None,
     strict: bool = False,
+    out: str | os.PathLike[str] | None = None,
     **objects: Any,
 ) -> Run:
-    """Continue a run after any stop; it ends as if it had never stopped.
+    """Continue a run. The results are bitwise identical to those of a run that never stopped.
 
     Parameters
     ----------
-    folder, rounds, strict : as of `fedsim resume`.
-    objects : what the run was given as Python objects, by the same keywords as of `run`; needed for those that have no
-        source.
+    folder : the run's folder, or the URL of its checkpoints, such as `s3://bucket/path/<run id>`.
+    rounds : the new total number of rounds, to extend the run.
+    strict : raise an error instead of a warning if the software or hardware has changed.
+    out : with a URL, the run folder to create. The default is `runs/<run id>`.
+    objects : the Python objects that were passed to `run`, under the same keywords. Only objects without a source file
+        are required.
 
     Raises
     ------
-    ScenarioError : no run is there, another object than the run had, or a changed file.
-    NoCheckpointError : the run has checkpoints, and none is good.
-    FedsimError : another stop with a reason, as of `run`.
+    ScenarioError : there is no run, an object differs from the original one, or an input file has changed.
+    NoCheckpointError : none of the run's checkpoints is usable.
+    FedsimError : the run fails for another reason, as in `run`.
     """
     _refuse_being_imported()
+    from fedsim.engine.run.bucket import run_folder_of
     from fedsim.engine.run.run import resume as go_on
     from fedsim.scenario.loading import given
 
     options = dotted(objects)
     with given(options):
-        return go_on(os.fspath(folder), rounds=rounds, strict=strict, unchanged=options)
+        return go_on(run_folder_of(os.fspath(folder), out), rounds=rounds, strict=strict, unchanged=options)

@@ -9,12 +9,13 @@ import typer
 
 
 def resume(
-    folder: Annotated[Path, typer.Argument(help="The run's folder.")],
+    folder: Annotated[str, typer.Argument(help="The run's folder, or the URL of its checkpoints (s3://...).")],
     rounds: Annotated[int | None, typer.Option(help="Add rounds: the total after which the run ends.", min=1)] = None,
-    strict: Annotated[bool, typer.Option("--strict", help="Refuse where software or machine are others now.")] = False,
+    strict: Annotated[bool, typer.Option("--strict", help="Fail if the software or hardware has changed.")] = False,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print nothing but errors.")] = False,
+    out: Annotated[Path | None, typer.Option(help="With a URL: the run folder to create, by default in runs/.")] = None,
 ) -> None:
-    """Continue a run; it ends with the same bits and rows as if it had never stopped.
+    """Continue a run. The results are bitwise identical to those of a run that never stopped.
 
     Examples
     --------
@@ -23,13 +24,15 @@ def resume(
     from rich.console import Console
 
     from fedsim.core import NonFiniteError
+    from fedsim.engine.run.bucket import run_folder_of
     from fedsim.engine.run.run import resume as continue_run
     from fedsim.metrics.sinks.console import ConsoleSink
     from fedsim.metrics.summary import read_summary
 
-    before = read_summary(folder)
-    done = continue_run(folder, rounds=rounds, strict=strict, sinks=[] if quiet else [ConsoleSink(Console())])
+    path = run_folder_of(folder, out)
+    before = read_summary(path)
+    done = continue_run(path, rounds=rounds, strict=strict, sinks=[] if quiet else [ConsoleSink(Console())])
     if not quiet and done.summary == before:
-        typer.echo(f"{folder}: {done.status} after {done.summary['rounds']} rounds; nothing is left to do")
+        typer.echo(f"{path}: {done.status} after {done.summary['rounds']} rounds; nothing is left to do")
     if done.status == "diverged":
         raise NonFiniteError(done.summary["reason"])

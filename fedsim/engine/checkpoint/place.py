@@ -1,4 +1,4 @@
-"""Where the checkpoints of a run lie."""
+"""Find the location of a run's checkpoints, and check that it can be used."""
 
 from __future__ import annotations
 
@@ -7,14 +7,21 @@ from pathlib import Path
 from fedsim.engine.checkpoint.local import FOLDER, possible_base
 from fedsim.metrics.outputs import output
 from fedsim.scenario import Scenario
-from fedsim.system.remote_folder import CheckpointURL
+from fedsim.system.remote_folder import CheckpointURL, is_url
 
 
 def checkpoints_of(scenario: Scenario, folder: Path, run: str) -> Path | CheckpointURL:
-    """Return where the checkpoints of a run are: in its folder, in another one, or at a URL."""
+    """Return the location of a run's checkpoints: in the run folder, in another folder, or at a URL."""
     chosen = scenario.checkpoint and scenario.checkpoint.path
     if not chosen:
         return folder / FOLDER
-    if "://" in chosen and not chosen.startswith("file://"):
+    if is_url(chosen):
         return CheckpointURL(chosen).check() / run
     return possible_base(output(chosen.removeprefix("file://"), folder) / run)
+
+
+def check_checkpoint_path(scenario: Scenario) -> None:
+    """Raise ScenarioError if `checkpoint.path` is not a valid folder name, or is a URL that cannot be used."""
+    place = checkpoints_of(scenario, Path(), "")
+    if isinstance(place, CheckpointURL):
+        place.check_access()

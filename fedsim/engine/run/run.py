@@ -15,7 +15,7 @@ from fedsim.core import FedsimError, NoCheckpointError
 from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import Input, place_of
 from fedsim.engine.checkpoint.local import found_in, newest
-from fedsim.engine.checkpoint.place import checkpoints_of
+from fedsim.engine.checkpoint.place import check_checkpoint_path
 from fedsim.engine.experiment import build
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.rounds import nowhere
@@ -167,7 +167,7 @@ def begun(
     """Open a run that begins at round 1, in a folder that is held meanwhile; who drives it is left to the caller."""
     require_device(scenario.engine)
     experiment = build(scenario, data, inputs)
-    checkpoints_of(scenario, Path(), "")  # a URL that nobody can open is refused before a folder is made
+    check_checkpoint_path(scenario)  # before the run folder is created
     default = f"{slug(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
     folder = create(out, default, overwrite=overwrite)
     try:
@@ -253,6 +253,8 @@ def continued(
         )
         if isinstance(session.checkpoints, Path):
             remove_temporaries(session.checkpoints)
+        else:
+            check_checkpoint_path(scenario)
         # of one that keeps its state to itself a checkpoint, which earlier versions wrote, holds too little
         barred = past.unrepeatable(scenario) if scenario.strategy.resumable else 0
         known = whole_rounds(folder.path / ROUNDS)

@@ -27,6 +27,7 @@ from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.rounds import Rounds, RunState, nowhere
 from fedsim.engine.round.suspension import Play, alone
+from fedsim.engine.run.bucket import upload_run_files
 from fedsim.engine.run.checksums import FILES, seal
 from fedsim.engine.run.description import head, how_far, machine, started, summary_of
 from fedsim.engine.run.empty_run import nobody_took_part
@@ -50,7 +51,7 @@ from fedsim.scenario.sections import requested_device
 from fedsim.store.completeness import lacking, rounds_of
 from fedsim.store.sink import Database, Later
 from fedsim.system.files import atomic_write
-from fedsim.system.remote_folder import CheckpointURL, Digests
+from fedsim.system.remote_folder import CHECK_ACCESS, CheckpointURL, Digests
 from fedsim.system.signals import Signals, Stopped
 
 if TYPE_CHECKING:
@@ -209,6 +210,9 @@ class Session:
                 heard=self.heard,
                 metrics=[metric for metric in map(find, reported) if metric.of is not None],
             )
+            if isinstance(self.checkpoints, CheckpointURL) and isinstance(grid, HostedGrid):
+                # Hosts upload their own files, and their machines may lack the driver's credentials.
+                grid.each(CHECK_ACCESS, {nodes[0]: (self.checkpoints.parent,) for nodes in grid.nodes_of})
             self._go_back(loop, self.saved, told=not self.fresh)
             self.place = grid.place()
             log.info("training: %s", self.place.get("training"))
@@ -293,6 +297,8 @@ class Session:
         round, grid = self.loop.progress.round, self.loop.grid
 
         def nodes(folder: Path | CheckpointURL) -> Digests:
+            if isinstance(folder, CheckpointURL):
+                upload_run_files(folder, self.folder.path, self.experiment.inputs)
             told = grid.each("save", dict.fromkeys(range(grid.num_nodes), (folder, round)))
             return {
                 name: digest
