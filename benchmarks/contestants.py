@@ -41,24 +41,25 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
         return ends, run.summary["peak_rss_bytes"]
 
 
-def plain(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
+def plain(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tuple[list[float], int]:
     """One client after another: an nn.Module, torch.optim.SGD, one thread, and an average in float64."""
     import torch
 
     from fedsim.metrics.summary import peak_rss_bytes
 
     torch.set_num_threads(1)
-    module = _module(workload)
+    module = _module(workload).to(device)
     start = {name: value.clone() for name, value in module.state_dict().items()}
     stream, ends = np.random.default_rng(1), []
     for _ in range(rounds):
         totals = {name: torch.zeros_like(value, dtype=torch.float64) for name, value in start.items()}
         for client in np.sort(stream.choice(workload.clients, workload.cohort, replace=False)):
             module.load_state_dict(start)
-            _train(module, workload, data, int(client), stream)
+            _train(module, workload, data, int(client), stream, device)
             for name, value in module.state_dict().items():
                 totals[name] += value
         start = {name: (total / workload.cohort).float() for name, total in totals.items()}
+        _wait_for(device)
         ends.append(time.time())
     return ends, peak_rss_bytes()
 
@@ -121,9 +122,10 @@ def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], in
     return ends, peaks[0]
 
 
-def pfl(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
+def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tuple[list[float], int]:
     """pfl-research 0.6: its FedAvg on its simulated backend, one process; PFL is the folder where it is installed."""
     sys.path.append(os.environ["PFL"])
+    os.environ["PFL_PYTORCH_DEVICE"] = device
     import torch
     from pfl.aggregate.simulate import SimulatedBackend
     from pfl.algorithm.base import NNAlgorithmParams
@@ -143,6 +145,7 @@ def pfl(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
 
     class Clock(TrainingProcessCallback):  # type: ignore[misc]  # pfl-research has no types here
         def after_central_iteration(self, aggregate_metrics: Any, model: Any, *, central_iteration: int) -> Any:
+            _wait_for(device)
             ends.append(time.time())
             return False, Metrics()
 
@@ -161,9 +164,9 @@ def pfl(workload: Workload, rounds: int, data: Path) -> tuple[list[float], int]:
         own = slice(client * workload.examples, (client + 1) * workload.examples)
         return Dataset([x[own], y[own]], user_id=client)
 
-    x, y = _examples(data)
+    x, y = _examples(data, device)
     users = FederatedDataset(user, get_user_sampler("random", range(workload.clients)))
-    net = Net()
+    net = Net().to(device)
     FederatedAveraging().run(
         NNAlgorithmParams(rounds, evaluation_frequency=10**6, train_cohort_size=workload.cohort, val_cohort_size=0),
         SimulatedBackend(users, users),
@@ -188,11 +191,13 @@ def _module(workload: Workload) -> Any:
     return module
 
 
-def _train(module: Any, workload: Workload, data: Path, client: int, stream: np.random.Generator) -> None:
+def _train(
+    module: Any, workload: Workload, data: Path, client: int, stream: np.random.Generator, device: str = "cpu"
+) -> None:
     import torch
 
-    x, y = _examples(data)
-    own = client * workload.examples + torch.from_numpy(stream.permutation(workload.examples))
+    x, y = _examples(data, device)
+    own = client * workload.examples + torch.from_numpy(stream.permutation(workload.examples)).to(device)
     optimizer = torch.optim.SGD(module.parameters(), lr=workload.work.lr)
     for batch in own.split(workload.work.batch_size):
         optimizer.zero_grad()
@@ -201,11 +206,18 @@ def _train(module: Any, workload: Workload, data: Path, client: int, stream: np.
 
 
 @cache
-def _examples(data: Path) -> tuple[Any, Any]:
+def _examples(data: Path, device: str) -> tuple[Any, Any]:
     import torch
 
     with np.load(data) as file:
-        return torch.from_numpy(file["x"]), torch.from_numpy(file["y"])
+        return torch.from_numpy(file["x"]).to(device), torch.from_numpy(file["y"]).to(device)
+
+
+def _wait_for(device: str) -> None:
+    import torch
+
+    if device == "cuda":
+        torch.cuda.synchronize()
 
 
 def _fedsim(**engine: Any) -> Callable[..., tuple[list[float], int]]:

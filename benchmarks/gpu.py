@@ -1,14 +1,25 @@
-"""Lanes on a GPU: lane 1 against auto for W1 to W3 and ResNet-18. Run: python -m benchmarks.gpu [--save].
+"""Measure fedsim on a GPU. Run: python -m benchmarks.gpu [CASE ...] [--save].
 
-Examples a second, the device memory that a round takes, and whether one and two hosts that share the GPU end with the
-same bits. Then study lanes: the cohorts of 100 runs in one lane against one run after the other, and whether each keeps
-its bits; studies join runs on a CPU alone until that has been seen on GPUs.
-Without CUDA nothing is measured. `--device cpu` goes through the same code, to try the script itself.
+The script prints three tables:
+
+1. Seconds per round of FedAvg: fedsim with and without `engine.deterministic`, a plain PyTorch loop, and pfl-research,
+   all on the same device and with the data on it. The last two use PyTorch's default, nondeterministic settings.
+2. Examples per second with `lane: 1` and `lane: auto`, the peak device memory, and whether one host and two hosts that
+   share the GPU give bitwise identical results.
+3. The cohorts of 100 small runs in one lane, against one run after the other.
+
+pfl-research is measured if PFL names the folder where it is installed:
+
+    pip install --no-deps --target /tmp/pfl pfl multiprocess dill 'dp-accounting<0.6' prv-accountant
+    PFL=/tmp/pfl python -m benchmarks.gpu
+
+To try the script without a GPU, use `--device cpu` or the simulated device, with a small `--examples`.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -20,15 +31,35 @@ from time import perf_counter
 import numpy as np
 import torch
 
+from benchmarks import contestants
 from benchmarks.report import circumstances, save, table
 from benchmarks.workloads import WORKLOADS, Workload
+from fedsim.clients.numerics import restoring_gpu_settings
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork
+from fedsim.models.cnn import Cnn
 from fedsim.models.resnet18_gn import ResNet18
 
 CASES = WORKLOADS | {
-    "ResNet-18": Workload(ResNet18(), (3, 32, 32), 40, 10, 100, LocalWork(batch_size=20, lr=0.05), ("auto", 1))
+    "CIFAR-CNN": Workload(Cnn(), (3, 32, 32), 1000, 50, 50, LocalWork(batch_size=10, lr=0.05), ("auto", 1)),
+    "ResNet-18": Workload(ResNet18(), (3, 32, 32), 10, 10, 100, LocalWork(batch_size=20, lr=0.05), ("auto", 1)),
 }
+SYSTEMS = ("fedsim", "fedsim, deterministic: false", "plain PyTorch loop", "pfl-research")
+
+
+def round_seconds(workload: Workload, device: str, rounds: int) -> list[str]:
+    """Return the median seconds per round of each of the `SYSTEMS`. The first round warms up and does not count."""
+    engine = {"kind": "serial", "nodes": 1, "device": device}
+    with tempfile.TemporaryDirectory() as folder:
+        given = workload, rounds + 1, workload.write(Path(folder) / "data.npz")
+        results = [
+            contestants.fedsim(*given, **engine),
+            contestants.fedsim(*given, **engine, deterministic=False),
+            contestants.plain(*given, device),
+            contestants.pfl(*given, device) if "PFL" in os.environ else None,
+        ]
+    contestants._examples.cache_clear()  # frees the device's copy of the data
+    return ["not installed" if result is None else f"{median(np.diff(result[0])):.3g}" for result in results]
 
 
 def rate(workload: Workload, lane: object, device: str, seconds: float) -> tuple[str, float, float]:
@@ -43,7 +74,7 @@ def rate(workload: Workload, lane: object, device: str, seconds: float) -> tuple
         cohort = np.sort(stream.choice(workload.clients, workload.cohort, replace=False))
         began = perf_counter()
         examples = sum(int(result.examples.sum()) for result in trainer.lanes(params, cohort, len(taken) + 1))
-        taken.append((perf_counter() - began) / examples)  # deltas are on the host: the device has finished
+        taken.append((perf_counter() - began) / examples)  # reading the losses has waited for the device
     memory = torch.cuda.max_memory_allocated() / 1e9 if device == "cuda" else 0.0
     return f"{trainer.plan.kernel}, {trainer.plan.lane} a lane", 1 / median(taken[1:]), memory
 
@@ -56,8 +87,7 @@ def same_bits(workload: Workload, device: str) -> bool:
         data = workload.write(Path(folder) / "data.npz")
         found = set()
         for hosts in (1, 2):
-            share = 1 / hosts if device == "cuda" else 0.0
-            engine = {"kind": "ray", "nodes": 2, "hosts": hosts, "gpus_per_host": share}
+            engine = {"kind": "processes", "nodes": 2, "hosts": hosts, "device": device}
             run = fedsim.run(workload.scenario(data, 3, engine), out=Path(folder) / str(hosts))
             found.add(run.summary["params_sha256"])
     return len(found) == 1
@@ -92,16 +122,20 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("cases", nargs="*", metavar="CASE", help=", ".join(CASES))
     parser.add_argument("--seconds", type=float, default=5.0, help="per case and lane")
+    parser.add_argument("--rounds", type=int, default=10, help="timed rounds of each system")
+    parser.add_argument("--examples", type=int, help="of each client, in place of the case's own number")
     parser.add_argument("--runs", type=int, default=100, help="of a study, in one lane")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     given = parser.parse_args(arguments)
     if given.device == "cuda" and not torch.cuda.is_available():
         sys.exit("no CUDA device here: this benchmark needs one (--device cpu only tries the script)")
-    rows = []
+    rows, systems = [], []
     for name in given.cases or CASES:
-        workload = CASES[name]
-        slow, fast = (rate(workload, lane, given.device, given.seconds) for lane in (1, "auto"))
+        workload = replace(CASES[name], examples=given.examples or CASES[name].examples)
+        systems.append([name, *round_seconds(workload, given.device, given.rounds)])
+        with restoring_gpu_settings():  # the next case's plain loop must run with PyTorch's defaults
+            slow, fast = (rate(workload, lane, given.device, given.seconds) for lane in (1, "auto"))
         bits = "yes" if same_bits(workload, given.device) else "NO"
         speedup = f"{fast[1] / slow[1]:.1f}"
         rows.append([name, fast[0], f"{slow[1]:,.0f}", f"{fast[1]:,.0f}", speedup, f"{fast[2]:.2f}", bits])
@@ -116,7 +150,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "same bits, 1 and 2 hosts",
     ]
     device = torch.cuda.get_device_name() if given.device == "cuda" else "cpu"
-    text = f"{table(header, rows)}\n\n{study_lanes(given.device, given.runs)}\n\nOn {device}. {circumstances()}."
+    tables = table(["seconds per round", *SYSTEMS], systems), table(header, rows), study_lanes(given.device, given.runs)
+    text = "\n\n".join([*tables, f"On {device}. {circumstances()}."])
     print(text)
     if given.save:
         save("GPU", text)

@@ -221,6 +221,8 @@ class Trainer:
         if self._whole is None:
             examples, decay = max(1, int(self._counts.max(initial=1))), self._work.weight_decay
             work = LocalWork(local_epochs=1, batch_size=examples, lr=1.0, weight_decay=decay)
+            if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too
+                work = replace(work, lane_bytes=self._work.lane_bytes)
             # the objective itself has no noise
             data = replace(self._data, noise=0.0) if isinstance(self._data, QuadraticData) else self._data
             self._whole = Trainer(self._config, work, data, self._seed, str(self._device), self._loss)

@@ -26,7 +26,6 @@ from fedsim.scenario import (
     Auto,
     Ray,
     Scenario,
-    Serial,
     by_content,
     read_inputs,
     slug,
@@ -35,6 +34,7 @@ from fedsim.scenario.corrected import corrected_results
 from fedsim.scenario.identity import known_hashes
 from fedsim.scenario.loading import given
 from fedsim.scenario.plugins import keep, objects, same_objects, unhashed
+from fedsim.scenario.sections import as_serial
 from fedsim.study.cluster.connection import kept_open
 from fedsim.study.earlier import NOT_IN_KEY, earlier_study, likeliest_first, stored_runs
 from fedsim.system.files import atomic_write, possible, remove_temporaries, told_plainly
@@ -74,10 +74,10 @@ class Planned:
     def __post_init__(self) -> None:
         engine = self.scenario.engine
         if isinstance(engine, Auto):
-            engine = engine.on_ray or Serial(nodes=engine.nodes)
+            engine = engine.on_ray or as_serial(engine)
         if isinstance(engine, Ray) and engine.address != "local" and not engine.placed:
             object.__setattr__(self, "cluster", engine.address)
-            engine = Serial(nodes=engine.nodes)
+            engine = as_serial(engine)
         object.__setattr__(self, "scenario", replace(self.scenario, engine=engine))
 
     @classmethod

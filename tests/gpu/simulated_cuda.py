@@ -11,8 +11,11 @@ Run any command on it, including the worker processes that the command starts:
 It needs g++ and PyTorch's headers. It cannot show the bits or the speed of real kernels, cuDNN workspaces, fused
 attention, races between asynchronous copies, or a second GPU in one process. It cannot be uninstalled.
 
-Environment variables: SIMULATED_CUDA_NAME (the GPU model), SIMULATED_CUDA_COUNT (the GPUs of the machine),
-SIMULATED_CUDA_BYTES (the memory of each GPU) and SIMULATED_CUDA_CACHE (the folder of the compiled library).
+Environment variables:
+
+- SIMULATED_CUDA_NAME: the GPU model. `{visible}` in it stands for the process's CUDA_VISIBLE_DEVICES.
+- SIMULATED_CUDA_COUNT, SIMULATED_CUDA_BYTES: the number of GPUs of the machine, and the memory of each.
+- SIMULATED_CUDA_CACHE: the folder of the compiled library.
 """
 
 from __future__ import annotations
@@ -152,6 +155,7 @@ def _replace_driver_calls(torch) -> None:
     def properties(device=None):
         init()
         name = os.environ.get("SIMULATED_CUDA_NAME", "Simulated GPU")
+        name = name.format(visible=os.environ.get("CUDA_VISIBLE_DEVICES"))
         return types.SimpleNamespace(name=name, total_memory=_total_bytes(), major=8, minor=0)
 
     replacements = {

@@ -132,6 +132,8 @@ def count_hosts(
         return min(asked, num_nodes)
     if num_nodes == 0:
         return 0
+    if 0 < gpus_per_host < 1:  # A fraction cannot span two GPUs, so a host with 0.6 uses up a whole one.
+        gpus_per_host = int(10_000 / int(1 / gpus_per_host + 1e-9)) / 10_000
     each = {"CPU": 1.0, "GPU": gpus_per_host}
     needed = {**each, **resources}
     others = [{**each, **kind.resources} for kind in classes for _ in range(kind.hosts)]

@@ -66,10 +66,11 @@ def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> Placement | None:
             return None
         if local:
             raise CapacityError("engine.device: PyTorch finds a GPU, but Ray does not; use `engine.kind: processes`")
-    if not local and not (isinstance(engine.hosts, int) and engine.gpus_per_host):
-        each = engine.gpus_per_host or 1.0
-        count_hosts("auto", max(1, nodes), each, engine.resources, capacity_s=engine.capacity_timeout_s, notice=notice)
-    hosts, machines = engine.hosts if isinstance(engine.hosts, int) else None, _machines()
+    hosts = engine.hosts if isinstance(engine.hosts, int) else None
+    if not local and not (hosts and engine.gpus_per_host):  # the placement depends on the machines that will join
+        wanted, each = max(1, min(hosts or nodes, nodes)), engine.gpus_per_host or 1.0
+        count_hosts("auto", wanted, each, engine.resources, capacity_s=engine.capacity_timeout_s, notice=notice)
+    machines = _machines()
     placement = place(
         machines,
         nodes,

@@ -1,0 +1,97 @@
+"""The number of GPU hosts, their share of a GPU, and `--device` on a machine without CUDA. None needs a GPU."""
+
+from pathlib import Path
+
+import pytest
+import yaml
+
+from fedsim.backends.gpus import Placement, place
+from fedsim.clients import gpu
+from fedsim.engine.run.gpu_hosts import place_on_ray, report_idle_gpus
+from fedsim.scenario import Ray, from_dict, scenario_hash
+from fedsim.scenario.sections import requested_device
+from tests.commands import fedsim
+
+SCENARIO = {"name": "a", "rounds": 1, "data": {"dataset": "digits", "clients": 4}, "model": {"name": "linear"}}
+
+
+@pytest.mark.parametrize(
+    ("gpus", "nodes", "hosts", "gpus_per_host", "expected"),
+    [
+        ([1], 4, None, 1, Placement(1, 1, 1, 0)),
+        ([2], 4, None, 0, Placement(2, 1, 1, 0)),
+        ([2], 4, None, 0.5, Placement(4, 0.5, 0.5, 0)),
+        ([2], 2, None, 0.5, Placement(2, 1, 0.5, 0)),
+        ([2], 4, None, 0.6, Placement(2, 1, 0.6, 0)),
+        ([1], 4, 3, 0, Placement(3, 0.3333, 0.3333, 0)),
+        ([8], 4, None, 0, Placement(4, 1, 1, 4)),
+        ([3, 3, 3], 8, None, 2, Placement(3, 2, 1, 3)),
+    ],
+)
+def test_hosts_default_to_what_fits_and_spread(gpus, nodes, hosts, gpus_per_host, expected):
+    assert place([{"GPU": count} for count in gpus], nodes, hosts, gpus_per_host) == expected
+
+
+def test_gpus_on_machines_without_the_other_resources_do_not_count():
+    machines = [{"GPU": 1, "CPU": 8, "big": 4}, {"GPU": 4, "CPU": 8}]
+    assert place(machines, 4, resources={"big": 1}).hosts == 1
+    assert place(machines, 4, 2, resources={"big": 1}).reserved == 0.5
+
+
+def test_idle_gpus_are_reported_with_the_number_of_nodes_that_uses_them():
+    notices = []
+    for gpus in (4, 8):
+        report_idle_gpus(place([{"GPU": gpus}], 4), 4, lambda text, **_: notices.append(text))
+    (notice,) = notices
+    assert "engine.nodes: 8" in notice
+
+
+@pytest.mark.parametrize(
+    ("gpus", "options", "expected"),
+    [
+        (0, {"device": "auto"}, None),
+        (2, {"device": "auto"}, Placement(2, 1, 1, 0)),
+        (2, {"hosts": "auto", "gpus_per_host": 0.6}, Placement(2, 1, 0.6, 0)),
+        (2, {"hosts": 2, "gpus_per_host": 0.5}, Placement(2, 0.5, 0.5, 1)),  # leaves room for another run, as asked
+    ],
+)
+def test_placement_on_a_cluster(gpus, options, expected, monkeypatch):
+    resources = {"CPU": 8.0, "GPU": float(gpus)}
+    monkeypatch.setattr("ray.nodes", lambda: [{"Alive": True, "Resources": resources}])
+    monkeypatch.setattr("ray.cluster_resources", lambda: resources)
+    monkeypatch.setattr("fedsim.backends.ray.autoscaler.status", lambda: None)
+    assert place_on_ray(Ray(address="auto", **options), 4, pytest.fail) == expected
+
+
+def test_the_device_keys_change_no_hash_and_cpu_overrides_gpus_per_host():
+    engines = [{}, {"device": "cuda"}, {"kind": "ray", "device": "auto", "deterministic": False}]
+    assert len({scenario_hash(from_dict(SCENARIO | {"engine": engine})) for engine in engines}) == 1
+    assert requested_device(Ray(gpus_per_host=1, device="cpu")) == "cpu"
+
+
+def test_a_driver_that_is_too_old_is_named(monkeypatch):
+    import warnings
+
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr("torch.version.cuda", "13.0")
+    monkeypatch.setattr("torch.cuda.is_available", lambda: warnings.warn("The driver is too old", stacklevel=1))
+    assert "too old" in gpu.why_unusable()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("run", "a.yaml"),
+        ("compare", "a.yaml", "--strategies", "fedavg,fedstale"),
+        ("sweep", "a.yaml", "--set", "sweep={seed: [1, 2]}"),
+        ("reproduce", "fedvarp-digits", "--quick"),
+    ],
+    ids=lambda words: words[0],
+)
+def test_cuda_without_a_gpu_exits_with_code_4(words, tmp_path: Path):
+    (tmp_path / "a.yaml").write_text(yaml.safe_dump(SCENARIO))
+    done = fedsim(*words, "--device", "cuda", cwd=tmp_path, env={"CUDA_VISIBLE_DEVICES": ""})
+    assert done.returncode == 4
+    assert done.stderr.count("engine.device") == 1
+    assert not list(tmp_path.rglob("summary.json"))
