@@ -19,6 +19,7 @@ import numpy.typing as npt
 from fedsim.core import ClientData, Examples, ScenarioError, rng
 from fedsim.plugins.errors import told
 from fedsim.plugins.randomness import UnseededError, keyed, no_unseeded
+from fedsim.plugins.reference import carried
 
 Integers = npt.NDArray[np.int64]
 _CHECKED = 16
@@ -39,6 +40,10 @@ class SeededRows:
         if name == "_data" or name.startswith("__"):  # Pickle looks for attributes before the object has any.
             raise AttributeError(name)
         return getattr(self._data, name)
+
+    def __getstate__(self) -> dict[str, Any]:
+        # A host needs the source of the user's class before it can unpickle the data.
+        return {**vars(self), "_data": carried(self._data)}
 
     def rows(self, clients: Integers, positions: Integers) -> Examples:
         """Return examples as `ClientData.rows` does. Each example always gets the same random draws."""

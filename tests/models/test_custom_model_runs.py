@@ -125,6 +125,14 @@ def test_the_default_lane_gives_the_model_of_lane_one(net: str) -> None:
         assert np.array_equal(default["up.weight"], default["down.weight"].T)
 
 
+@pytest.mark.slow
+def test_fisher_merging_does_not_depend_on_how_the_module_is_written() -> None:
+    settings = "strategy.name=fisher", "rounds=1", "client.lane=1"
+    expected = train("Net", "plain", *settings)["last.weight"]
+    np.testing.assert_allclose(train("MaxNorm", "a", *settings)["last.weight"], expected, atol=1e-5)
+    np.testing.assert_allclose(train("Scripted", "b", *settings)["1.weight"], expected, atol=1e-5)
+
+
 def test_a_module_instance_whose_copy_would_lose_shared_memory_is_rejected() -> None:
     module = nn.Sequential(nn.Flatten(), nn.Linear(64, 64), nn.Linear(64, 64), nn.Linear(64, 10))
     module[2].weight = nn.Parameter(module[1].get_parameter("weight").T)

@@ -1,4 +1,4 @@
-"""The diagonal Fisher information of a module: how much its answer to an example hangs on each parameter."""
+"""The diagonal Fisher information of a module: how strongly its predictions depend on each parameter."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from fedsim.models.modules.sharing import call_with
 from fedsim.task import Loss
 
 ROOM = 1 << 22
-"""Numbers of Jacobians that are held at a time."""
+"""The most Jacobian entries that are held in memory at once."""
 
 
 def information(module: nn.Module, loss: Loss, weights: dict[str, Tensor], x: Tensor) -> Tensor:
-    """Return the sum over examples x (B, ...) of E_{y ~ p(.|x)} (grad log p)^2, (d,), at some weights by name.
+    """Return the sum over examples x (B, ...) of E_{y ~ p(.|x)} (grad log p)^2, (d,), at the named `weights`.
 
-    `loss.scores` turns an answer into numbers whose squared derivatives are that expectation. The examples are taken
-    in parts of a size that only the module decides.
+    `loss.scores` maps an output to numbers whose squared derivatives sum to that expectation. The examples are
+    processed in chunks whose size depends only on the module.
     """
 
     def scores(parameters: dict[str, Tensor], one: Tensor) -> Tensor:
@@ -31,7 +31,7 @@ def information(module: nn.Module, loss: Loss, weights: dict[str, Tensor], x: Te
         return _by_autograd(scores, weights, x)
     size = sum(weight.numel() for weight in weights.values())
     rows = scores(weights, x[0]).numel()
-    part = max(1, ROOM // (size * rows))  # of the module alone, as parts decide how sums are rounded
+    part = max(1, ROOM // (size * rows))  # The chunk size affects rounding, so only the module decides it.
     each = vmap(jacrev(scores), in_dims=(None, 0))
     total = torch.zeros(size, dtype=torch.float64, device=x.device)
     for first in range(0, len(x), part):

@@ -17,6 +17,8 @@ def call_with(module: nn.Module, parameters: Mapping[str, Tensor], x: Tensor) ->
     `torch.func.functional_call` alone swaps the parameters of a layer once for each name of the layer, and then
     restores the wrong ones. This function names each slot once, so the module is unchanged afterwards.
     """
+    if isinstance(module, torch.jit.ScriptModule):  # functional_call accepts TorchScript only as a submodule.
+        return call_with(nn.Sequential(module), {f"0.{name}": value for name, value in parameters.items()}, x)
     replacements = {id(value): parameters[name] for name, value in module.named_parameters() if name in parameters}
     slots = {
         f"{path}.{key}" if path else key: replacements[id(value)]
