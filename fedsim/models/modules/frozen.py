@@ -42,6 +42,6 @@ def _frozen(module: nn.Module, layout: Layout) -> Iterator[tuple[str, Tensor]]:
 
 def _dense_parts(tensor: Tensor) -> tuple[Tensor, ...]:
     if tensor.layout != torch.strided:
-        sparse = tensor.to_sparse_coo().coalesce()
+        sparse = tensor.to_sparse_coo().coalesce()  # type: ignore[no-untyped-call]
         return sparse.indices(), sparse.values()
     return (tensor.dequantize() if tensor.is_quantized else tensor.resolve_conj().resolve_neg(),)

@@ -43,7 +43,7 @@ def same(one: Tensor, other: Tensor) -> bool:
     if (one.shape, one.dtype, one.layout) != (other.shape, other.dtype, other.layout):
         return False
     if one.layout != torch.strided:
-        one, other = one.to_sparse_coo().coalesce(), other.to_sparse_coo().coalesce()
+        one, other = one.to_sparse_coo().coalesce(), other.to_sparse_coo().coalesce()  # type: ignore[no-untyped-call]
         return same(one.indices(), other.indices()) and same(one.values(), other.values())
     return bool(((one == other) | ((one != one) & (other != other))).all())
 
