@@ -145,7 +145,7 @@ class CheckpointURL:
             files.invalidate_cache()  # other processes write here too
             yield files, root.rstrip("/")
         except Exception as error:  # each store's library has exceptions of its own
-            raise DiskError(f"{self.url}: cannot be reached or written: {error or type(error).__name__}") from error
+            raise DiskError(f"{self.url}: cannot be reached or written: {error!r}") from error
 
 
 def _file_system(url: str) -> tuple[Any, str]:

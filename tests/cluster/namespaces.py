@@ -50,13 +50,14 @@ class Machine:
         command = ["ip", "netns", "exec", self.name, *map(str, words)]
         with (self.net.folder / "log").open("a") as log:
             options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log, "text": True}
-            process = subprocess.Popen(command, env=self.net.environment, **(options | more))
+            process = subprocess.Popen(command, env=self.net.environment, start_new_session=True, **(options | more))
         self.started.append(process)
         return process
 
     def ray(self, *options: str) -> None:
         """Start Ray here: the head when no other machine is named."""
         common = [f"--node-ip-address={self.address}", "--disable-usage-stats", "--object-store-memory=100000000"]
+        common.append("--include-log-monitor=false")
         # on a busy machine Ray now and then gives up while it starts
         again = 'for attempt in 1 2 3; do "$@" && break; done'
         start = (BIN / "ray", "start", "--block", *common, *options)

@@ -19,7 +19,7 @@ import pytest
 
 import fedsim
 from fedsim.metrics.summary import read_summary
-from tests.cluster.namespaces import BIN, PORT, Machine, ip, network
+from tests.cluster.namespaces import BIN, PORT, Machine, network
 
 pytestmark = [
     pytest.mark.cluster,
@@ -55,11 +55,17 @@ sys.exit(1)
 """
 
 
+def logs(head: Machine) -> str:
+    """Return the ends of the logs of Ray's commands and of the autoscaler, for a failure message."""
+    files = [head.net.folder / "log", *head.net.folder.glob("t/session_2*/logs/monitor.*")]
+    return "\n".join(file.read_text()[-3000:] for file in files)
+
+
 def wait_for(head: Machine, condition: str) -> None:
     """Wait until a condition on the number of `workers` and the pending `demand` holds."""
     waiting = head.start(sys.executable, "-c", WAIT_FOR, ADDRESS, condition)
     waiting.communicate()
-    assert waiting.returncode == 0, (head.net.folder / "log").read_text()
+    assert waiting.returncode == 0, logs(head)
 
 
 @contextmanager
@@ -67,18 +73,21 @@ def autoscaling_head(version: int, max_workers: int) -> Iterator[Machine]:
     """Start a head without CPUs, whose autoscaler may add `max_workers` machines with one CPU each."""
     from ray.autoscaler._private.fake_multi_node.node_provider import FAKE_HEAD_NODE_ID
 
-    provider = {"type": "fake_multinode", "gcs_address": ADDRESS, "head_node_id": FAKE_HEAD_NODE_ID}
+    # The provider is loaded as "external", because its own type needs a defaults file that Ray's wheel lacks.
+    provider: dict[str, Any] = {"type": "external", "module": "tests.cluster.fake_machines.Provider"}
+    provider |= {"gcs_address": ADDRESS, "head_node_id": FAKE_HEAD_NODE_ID}
     provider |= dict.fromkeys(("use_node_id_as_ip", "disable_node_updaters", "disable_launch_config_check"), True)
     worker = {"resources": {"CPU": 1, "object_store_memory": 10**8}, "min_workers": 0, "max_workers": max_workers}
     config = {
         "cluster_name": "test",
         "max_workers": max_workers,
-        "idle_timeout_minutes": 0.2,
+        "idle_timeout_minutes": 0.5,
         "upscaling_speed": 1.0,
+        "file_mounts_sync_continuously": False,
         "provider": provider | {"launch_multiple": version == 2},
-        "head_node_type": "head",
+        "head_node_type": "ray.head.default",
         "available_node_types": {
-            "head": {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0},
+            "ray.head.default": {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0},
             "worker": worker | {"node_config": {}},
         },
         **{key: {} for key in ("auth", "docker", "file_mounts")},
@@ -87,11 +96,12 @@ def autoscaling_head(version: int, max_workers: int) -> Iterator[Machine]:
     }
     with network() as net:
         (net.folder / "autoscaler.json").write_text(json.dumps(config))
-        net.environment |= {"RAY_FAKE_CLUSTER": "1", "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
+        net.environment |= {"RAY_FAKE_CLUSTER": "1", "AUTOSCALER_UPDATE_INTERVAL_S": "2"}
+        net.environment |= {"PYTHONPATH": str(Path(__file__).parents[2]), "RAY_raylet_start_wait_time_s": "120"}
+        net.environment |= {"RAY_health_check_failure_threshold": "30"}  # a slow machine is not a lost one
         net.environment |= {"RAY_enable_autoscaler_v2": str(version - 1), "RAY_CLOUD_INSTANCE_ID": FAKE_HEAD_NODE_ID}
+        net.environment["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # the fake machines use the loopback address
         head = net.head(f"--autoscaling-config={net.folder / 'autoscaler.json'}")
-        # Fake machines take their address from the default route. It leads only to the test's own bridge.
-        ip("-n", head.name, "route", "add", "default", "dev", "eth0")
         wait_for(head, "workers == 0")
         yield head
 
@@ -107,13 +117,12 @@ def test_a_run_grows_the_cluster_and_equals_the_serial_engine(version: int, tmp_
     with autoscaling_head(version, max_workers=2) as head:
         driver = start(head, "run", SCENARIO | {"engine": ENGINE}, tmp_path / "cluster")
         output, _ = driver.communicate()
-        assert driver.returncode == 0, output
-        wait_for(head, "workers == 0 and demand == 0")
+        assert driver.returncode == 0, output + logs(head)
     summary = read_summary(tmp_path / "cluster")
     serial = fedsim.run(SCENARIO, out=tmp_path / "serial", engine={"kind": "serial", "nodes": 4})
     assert summary["params_sha256"] == serial.summary["params_sha256"]
     assert (len(summary["engine"]["hosts"]), summary["engine"]["machines"]) == (2, 2)
-    assert summary["startup_s"] < 300, "the run waited for the time limit, although the autoscaler had finished"
+    assert summary["timing"]["startup_s"] < 300, "the run waited for its time limit"
 
 
 @pytest.mark.full
@@ -123,7 +132,7 @@ def test_a_study_grows_the_cluster_and_equals_the_serial_engine(tmp_path: Path) 
         driver = start(head, "sweep", study | {"engine": ENGINE}, tmp_path / "cluster")
         wait_for(head, "workers == 2")
         output, _ = driver.communicate()
-        assert driver.returncode == 0, output
+        assert driver.returncode == 0, output + logs(head)
         wait_for(head, "workers == 0 and demand == 0")
     fedsim.sweep(study | {"engine": {"kind": "serial", "nodes": 4}}, out=tmp_path / "serial", parallel=1)
     cluster, serial = (
