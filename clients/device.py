@@ -43,7 +43,12 @@ def as_array(tensor: Tensor) -> Array:
 
 def as_tensor(array: Array) -> Tensor:
     """Return a writable array as a tensor that shares its memory; the inverse of `as_array`."""
-    return array.tensor if isinstance(array, DeviceArray) else torch.from_numpy(array)
+    return tensor if (tensor := gpu_tensor(array)) is not None else torch.from_numpy(array)
+
+
+def gpu_tensor(array: object) -> Tensor | None:
+    """Return the tensor of a `DeviceArray`, and None for anything else."""
+    return array.tensor if isinstance(array, DeviceArray) else None
 
 
 def upload(array: Array, device: torch.device) -> Tensor:
@@ -63,7 +68,7 @@ class ArrayDevice:
 
     def put(self, array: Array) -> Array:
         """Return an array on this device; it is copied only if it is not there yet."""
-        if not self.is_gpu or isinstance(array, DeviceArray):
+        if not self.is_gpu or gpu_tensor(array) is not None:
             return array
         return as_array(upload(array, self.device))
 
@@ -73,7 +78,7 @@ class ArrayDevice:
         All nodes of a host, and the evaluation before them, thus share one upload of the model. Values are compared
         because identity says nothing: messages arrive in shared memory that the next round overwrites.
         """
-        if not self.is_gpu or isinstance(array, DeviceArray):
+        if not self.is_gpu or gpu_tensor(array) is not None:
             return array
         if name not in self._cached or not _same_bits(self._cached[name][0], array):
             self._cached[name] = array.copy(), self.put(array)
@@ -192,7 +197,7 @@ class DeviceArray(NDArrayOperatorsMixin):
             raise AttributeError(name)
         return getattr(_downloaded(self), name)
 
-    def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:  # type: ignore[override]
+    def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:
         (out, *_) = options.get("out", (None,))
         function = _UFUNCS.get(ufunc) if method == "__call__" and options.keys() <= {"out"} else None
         if function is not None and not isinstance(out, np.ndarray):
@@ -345,11 +350,11 @@ def _einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: npt.DType
         return NotImplemented
     one, other = map(like.operand, operands, dtypes)
     columns = max(1, FLOAT64_BYTES // (8 * max(1, len(other))))
-    parts = other.split(columns, 1)
+    parts = torch.split(other, columns, 1)
     if subscripts == "i,ij->j":
         sums = [one.double() @ part.double() for part in parts]
         return sums[0] if len(sums) == 1 else torch.cat(sums)
-    products = [(mine.double() * part).sum(1) for mine, part in zip(one.split(columns, 1), parts, strict=True)]
+    products = [(mine.double() * part).sum(1) for mine, part in zip(torch.split(one, columns, 1), parts, strict=True)]
     return sum(products[1:], products[0])
 
 

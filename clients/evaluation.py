@@ -245,7 +245,7 @@ class Evaluator:
             if self._custom:
                 generators.turn(key, self._device)
             flat = shared(self.arrays.cached("model", params), self._device)
-            *parts, buffers = flat.split([*self._layout.sizes, len(flat) - self._layout.size])
+            *parts, buffers = torch.split(flat, [*self._layout.sizes, len(flat) - self._layout.size])
             if self._held is not None:
                 self._held.load(buffers)
             for weight, part in zip(trained(self._module), parts, strict=True):

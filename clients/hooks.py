@@ -12,7 +12,7 @@ from typing import cast
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.device import Array, DeviceArray
+from fedsim.clients.device import Array, gpu_tensor
 from fedsim.clients.formats import Rows
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
@@ -63,8 +63,8 @@ class Halves:
             shift = None if not shifts else _float32(shifts[0] if len(shifts) == 1 else sum(shifts[1:], shifts[0]))
             start = _float32(starts[0]) if starts else None
             pace = next((part.pace for part in parts if part.pace is not None), None)
-            if pace is not None and isinstance(pace.last, DeviceArray):  # `Pacing` passes it to PyTorch.
-                pace = replace(pace, last=cast(Array, pace.last.tensor))
+            if pace is not None and (last := gpu_tensor(pace.last)) is not None:  # `Pacing` passes it to PyTorch.
+                pace = replace(pace, last=cast(Array, last))
             return Given(shift, start, task.order.pull, task.order.rate, pace=pace)
 
         return given

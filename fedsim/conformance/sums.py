@@ -59,7 +59,8 @@ def _part(one: Any, clients: Ids, made: dict[str, Vector], now: Moment, node: in
     here = np.flatnonzero(clients % 3 == node)
     cut = {name: None if (v := getattr(one, name, None)) is None else v[here] for name in ("fresh", "stale", "weights")}
     some = replace(one, **{name: value for name, value in cut.items() if value is not None})
-    return some.compute(clients[here], {name: rows[here] for name, rows in made.items()}, now.memories)
+    part: Vector = some.compute(clients[here], {name: rows[here] for name, rows in made.items()}, now.memories)
+    return part
 
 
 def stands_alone(rule: Rule) -> Verdict:
