@@ -46,7 +46,7 @@ from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import hash_so_far
 from fedsim.scenario import dump, scenario_hash
-from fedsim.scenario.plugins import blamed, unhashed
+from fedsim.scenario.plugins import blamed, foreign, unhashed
 from fedsim.scenario.sections import requested_device
 from fedsim.store.completeness import lacking, rounds_of
 from fedsim.store.sink import Database, Later
@@ -275,7 +275,8 @@ class Session:
         """Put everything where it was after a checkpoint's round, or before round 1."""
         # also the template: it says which arrays a checkpoint must hold
         first = RunState(loop.first(), EarlyStopping())
-        loop.stand(first if saved is None else saved.state(first))
+        plugins = [plugin.module for plugin in foreign(self.scenario).values()]
+        loop.stand(first if saved is None else saved.state(first, plugins))
         loop.found = {"final": {}, "probe": {}, **(saved.manifest.found if saved else {})}
         round = loop.progress.round
         loop.schedule = hash_so_far(self.experiment.process, round)  # a hash cannot forget rounds: it is made anew
