@@ -40,12 +40,13 @@ class Directions:
 
         slopes, losses = [], []
         local = start.copy()
+        gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
         with torch.no_grad():
             for x, y in batches:
                 step = np.zeros_like(local)
                 for _ in range(self.samples):
                     z = rng.standard_normal(len(local), np.float32)
-                    with torch.random.fork_rng([x.device] if x.is_cuda else [], device_type="cuda"):
+                    with torch.random.fork_rng(gpus, device_type="cuda"):
                         above = batches.loss_at(local + np.float32(self.epsilon) * z, x, y)
                     below = batches.loss_at(local - np.float32(self.epsilon) * z, x, y)
                     # float32, as it is sent

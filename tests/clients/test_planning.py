@@ -37,8 +37,8 @@ def chosen(config: Model, shape: tuple[int, ...], work: LocalWork = WORK, device
         (ResNet18(), (3, 32, 32), "cpu", "sequential", 1),
         (Point(init=(1.0,)), (1,), "cpu", "quadratic", LONGEST),
         (Linear(), (60,), "cuda", "stack", LONGEST),
-        (Cnn(), (3, 32, 32), "cuda", "vmap", 811),
-        (ResNet18(), (3, 32, 32), "cuda", "vmap", 46),
+        (Cnn(), (3, 32, 32), "cuda", "vmap", 405),
+        (ResNet18(), (3, 32, 32), "cuda", "vmap", 23),
     ],
     ids=lambda value: getattr(value, "name", str(value)),
 )
