@@ -53,7 +53,7 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
         "plugin": TOY | {"strategy": {"name": "./rule.py:Remembering"}},
         "module": BASE | {"model": {"name": "./net.py:Net", "buffers": "average"}, "strategy": {"name": "fedstale"}},
         "scaffold": BASE | {"strategy": {"name": "scaffold"}, "uplink": {"codec": "topk", "k": 0.1}},
-        "fednova": TOY | {"strategy": {"name": "fednova"}, "client": {"local_steps": 3, "lr": 0.1, "momentum": 0.5}},
+        "fednova": TOY | {"strategy": {"name": "fednova"}, "client": {"local_steps": 3, "lr": 0.1, "proximal_mu": 0.5}},
     },
 }
 """Scenarios by the first release that supports them."""
