@@ -1,4 +1,4 @@
-"""Edge lists as text: two client ids a line. Every line is understood, or refused with its number."""
+"""Read an edge list: a file with two client ids per row."""
 
 from __future__ import annotations
 
@@ -8,61 +8,89 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import Problem, ScenarioError
+from fedsim.core import Problem
+from fedsim.tabular.cells import Dialect, candidates, matching_columns, read_cells
+from fedsim.tabular.errors import raise_problems
+from fedsim.tabular.header import SAMPLE_ROWS, name_key, trimmed
+from fedsim.tabular.records import ANY_DELIMITER, Record, is_blank
 
-_ID = re.compile(r"[0-9]{1,18}\Z")
-_MOST = 20
+HEADERS = (("source", "target"), ("from", "to"), ("src", "dst"), ("u", "v"))
+"""The column names by which the two ends of an edge are found among other columns."""
+_ID = re.compile(r"([0-9]{1,18})(?:\.0+)?")
+_WEIGHT = re.compile(r"[-+]?\.?[0-9]|\{")
 
 
 def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDArray[np.int64]:
-    """Return the edges (E, 2) of a text file.
+    """Return the edges (E, 2) of a file in any format that `fedsim.tabular` reads.
 
-    A line holds two client ids, quoted or not, apart by blanks, a tab, a comma or a semicolon; `#` begins a remark,
-    and the empty `{}` that networkx writes after an edge is allowed. Weights are refused: what a neighbour counts
-    is for `mixing`.
+    In a text file, spaces may separate the ids too, `#` starts a comment, and the `{}` that networkx writes is allowed.
+    A header is optional. Weights are rejected, because `mixing` determines them.
 
-    With `strict=False`, further fields on a line and lines with only one field are ignored, as in release 0.1.
+    With `strict=False`, further fields and lines with only one field are ignored, as in release 0.1.
 
     Raises
     ------
-    ScenarioError : with FILE:LINE for every line that is not an edge between two clients (the first twenty of them).
+    ScenarioError : with FILE:LINE for the first twenty rows that are not an edge between two clients.
     """
-    try:
-        lines = path.read_text(encoding="utf-8-sig").split("\n")  # -sig: some editors put a mark in front
-    except OSError as error:
-        raise ScenarioError(f"{path} cannot be read: {error.strerror or error}") from None
-    except UnicodeDecodeError:
-        raise ScenarioError(f"{path}: is not a text file (UTF-8)") from None
-    edges: list[tuple[int, int]] = []
+    edges: list[list[int]] = []
     problems: list[Problem] = []
-    for number, line in enumerate(lines, start=1):
-        text = line.partition("#")[0].replace('"', "").strip().removesuffix("{}").strip()
-        if not text:
-            continue
-        fields = [field.strip() for field in re.split(r"[,;]|\s+(?![,;\s])", re.sub(r"\s*([,;])\s*", r"\1", text))]
+    for line, fields in _rows(path):
         if not strict and len(fields) < 2:
             continue
-        wrong = _problem(fields if strict else fields[:2], num_clients)
+        ids = [int(match[1]) for field in fields[:2] if (match := _ID.fullmatch(field))]
+        wrong = _problem(fields if strict else fields[:2], ids, num_clients)
         if wrong is None:
-            edges.append((int(fields[0]), int(fields[1])))
+            edges.append(ids)
         else:
-            problems.append(Problem(str(path), number, 1, "", wrong))
-    if problems:
-        left_out = len(problems) - _MOST
-        more = [Problem(str(path), problems[_MOST].line, 1, "", f"... and {left_out} more")] if left_out > 0 else []
-        raise ScenarioError([*problems[:_MOST], *more])
+            problems.append(Problem(str(path), line, 1, "", wrong))
+    raise_problems(path, problems)
     return np.array(edges, np.int64).reshape(-1, 2)
 
 
-def _problem(fields: list[str], num_clients: int) -> str | None:
-    """Return what is wrong with the fields of a line, None when they are an edge."""
+def _rows(path: Path) -> list[Record]:
+    """Return the rows below the titles and the header: two ids each, followed by a weight if there is one."""
+    sheets = [
+        [(line, fields) for line, cells in one.records() if (fields := _fields(cells))]
+        for one in candidates(path, Dialect(delimiter=ANY_DELIMITER))
+    ]
+    rows = max(sheets, key=lambda found: sum(bool(_ID.fullmatch(fields[0])) for _, fields in found))
+    # Titles and the header have no number among their first two fields.
+    numeric = (place for place, (_, fields) in enumerate(rows) if any(map(_WEIGHT.match, fields[:2])))
+    start = next(numeric, 0)
+    for _, fields in rows[:SAMPLE_ROWS]:
+        for ends in HEADERS:
+            if set(ends) <= set(map(name_key, fields)) and (named := _named_rows(path, ends)):
+                return named
+    if start:  # Below a header, text in further columns is a remark.
+        return [(line, [*fields[:2], *filter(_WEIGHT.match, fields[2:])]) for line, fields in rows[start:]]
+    return rows
+
+
+def _fields(cells: list[str]) -> list[str]:
+    if is_blank(cells) or cells[0].startswith(("#", "```")):
+        return []
+    fields = trimmed([cell.strip() for cell in cells])
+    return trimmed([*fields[:-1], fields[-1].removesuffix("{}")])
+
+
+def _named_rows(path: Path, ends: tuple[str, str]) -> list[Record]:
+    """Return the rows by their column names, or an empty list if only spaces separate the names."""
+    cells = read_cells(path, ends)
+    source, target, weight = (matching_columns(cells.names, name)[:1] for name in (*ends, "weight"))
+    if not (source and target):
+        return []
+    rows = zip(*map(cells.column, source + target + weight), strict=True)
+    return [(int(line), trimmed([cell.strip() for cell in row])) for line, row in zip(cells.lines, rows, strict=True)]
+
+
+def _problem(fields: list[str], ids: list[int], num_clients: int) -> str | None:
+    """Return what is wrong with a row, or None if it is an edge."""
     given = " ".join(fields)
     given = repr(given if len(given) <= 60 else f"{given[:60]}...")
-    if not all(_ID.match(field) for field in fields[:2]) or len(fields) < 2:
+    if len(ids) < 2:
         return f"must be two client ids, got {given}"
     if len(fields) > 2:
-        return f"has more than two client ids: {given}; weights are not read, they follow from `mixing`: leave them out"
-    first, second = map(int, fields)
-    if max(first, second) >= num_clients:
+        return f"has more than two client ids: {given}; weights are not read, because `mixing` sets them; remove them"
+    if max(ids) >= num_clients:
         return f"client ids go from 0 to {num_clients - 1}, got {given}"
-    return f"an edge joins two different clients, got {given}" if first == second else None
+    return f"an edge joins two different clients, got {given}" if ids[0] == ids[1] else None

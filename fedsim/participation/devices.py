@@ -1,9 +1,9 @@
-"""How fast the clients' devices are, and what the server does about the slow ones: the section `devices:`."""
+"""The section `devices:`: the speeds of the clients' devices, and how the server handles stragglers."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import ceil
 from typing import Annotated
 
@@ -13,6 +13,7 @@ from annotated_types import Ge, Gt, Le
 from fedsim.core import Process, ScenarioError, World
 from fedsim.core.config.explicit_keys import Written
 from fedsim.core.config.inputs import InputPath, place_of
+from fedsim.core.config.plain import LATER
 from fedsim.core.contracts import Vector
 from fedsim.participation import fedscale
 from fedsim.participation.clock import Clock
@@ -21,46 +22,49 @@ from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.select import Select
 from fedsim.participation.speeds import Speeds, resolve_speeds, speed_problems
 from fedsim.participation.table import read_table, unknown_clients
+from fedsim.tabular.numbers import DecimalMark
 
 _SPEEDS = ("steps_per_s", "up_bytes_per_s", "down_bytes_per_s")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Devices(Written):
-    """The clients' devices: compute speed, bandwidth, and what the server does about the slow ones.
+    """The clients' compute speed and bandwidth, and how the server handles stragglers.
 
-    Each speed is a number, a list with one entry per client, or a law; or all three come from a CSV file with the
-    header client,steps_per_s,up_bytes_per_s,down_bytes_per_s and one line for each client, or from FedScale's own
-    `client_device_capacity`, of which client i is the i-th device.
+    Each speed is a number, a list with one entry per client, or a distribution (`law`). Alternatively, all three come
+    from a file. The file is a table with the columns client, steps_per_s, up_bytes_per_s and down_bytes_per_s and one
+    row per client, or FedScale's `client_device_capacity`, in which client i is the i-th device.
 
-    A client's time is that of its steps and of all that travels: where there is a deadline, a strategy that sends more
-    vectors has more absences.
+    A client's time covers its local steps, its download and its upload. With a deadline, a strategy that sends more
+    vectors therefore loses more clients.
     """
 
     file: InputPath | None = None
-    """CSV file with the speeds of every client, or FedScale's, relative to the scenario; replaces the three speeds."""
+    """A table (CSV, Excel or JSON Lines) or FedScale's file, relative to the scenario file; replaces the speeds."""
     batch_size: Annotated[int, Ge(1)] | None = None
-    """Examples in a local step, of which FedScale's file tells the time of one; needed with it, and only with it."""
+    """The examples per local step. Only FedScale's file needs it, because that file gives the time per example."""
     steps_per_s: Speeds = 100.0
-    """Local SGD steps a second."""
+    """Local SGD steps per second."""
     up_bytes_per_s: Speeds = 1e6
     """Bandwidth from the client to the server."""
     down_bytes_per_s: Speeds = 1e7
     """Bandwidth from the server to the client."""
     jitter: Annotated[float, Ge(0), Le(10)] = 0.0
-    """Spread of the logarithm of a client's time from round to round."""
+    """The standard deviation of the logarithm of a client's time, from round to round."""
     deadline_s: Annotated[float, Gt(0)] | None = None
-    """Replies after this virtual time do not count: the client is absent from the round."""
+    """Replies after this virtual time are dropped, and the client counts as absent from the round."""
     invite: Annotated[float, Ge(1)] = 1.0
     """Over-selection: `uniform`, and a process with `select`, invite ceil(invite * size) clients and keep the first
     `size` replies; with other processes the first floor(present / invite) replies are kept."""
+    decimal: DecimalMark | None = field(default=None, metadata=LATER)
+    """The decimal mark of the file. It is needed only if numbers such as 1,234 leave it open."""
 
     def invited(self, size: int) -> int:
-        """Return how many clients are invited for so many replies."""
-        return ceil(round(self.invite * size, 9))  # rounded first, for 1.1 * 50 is 55.00000000000001
+        """Return how many clients the server invites to get `size` replies."""
+        return ceil(round(self.invite * size, 9))  # Round first, because 1.1 * 50 is 55.00000000000001
 
     def clock(self, world: World) -> Clock:
-        """Return the virtual clock of a world; raises ScenarioError when the two do not fit."""
+        """Return the virtual clock. Raise ScenarioError if the speeds do not fit the number of clients."""
         found = [*self.problems(), *self._length_problems(world)]
         if found:
             raise ScenarioError("\n".join(f"devices.{key}: {message}" for key, message in found))
@@ -73,9 +77,9 @@ class Devices(Written):
         return Clock(world.seed, steps, up, down, deadline_s=self.deadline_s, invite=self.invite, jitter=self.jitter)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that are wrong whatever the world."""
+        """Yield (key, message) for invalid options, apart from those that depend on the number of clients."""
         given = {name for name in _SPEEDS if self.wrote(name)}
-        if len(given) == len(_SPEEDS):  # a scenario that was written out gives them all, at their defaults
+        if len(given) == len(_SPEEDS):  # A stored scenario lists all three, at their defaults.
             given = set()
         for name in _SPEEDS:
             yield from ((f"{name}.{key}".rstrip("."), message) for key, message in speed_problems(getattr(self, name)))
@@ -83,7 +87,7 @@ class Devices(Written):
                 yield name, "comes from the file; leave it out or leave out `file`"
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for lists of the wrong length, and for everything that is wrong in the file."""
+        """Yield (key, message) for lists of the wrong length and for each problem in the file."""
         yield from self._length_problems(world)
         pickled = self.file is not None and fedscale.is_pickled(place_of(self.file, world.folder))
         batch = self._batch_problem(pickled)
@@ -96,9 +100,9 @@ class Devices(Written):
                 yield from (("file", line) for line in str(error).splitlines())
 
     def _batch_problem(self, pickled: bool) -> str | None:
-        """Return what is wrong with `batch_size`: given in vain, or missing."""
+        """Return a message if `batch_size` is missing or has no effect."""
         if pickled and self.batch_size is None:
-            return "say how many examples a local step has: FedScale's file has milliseconds an example"
+            return "is required, because FedScale's file gives milliseconds per example"
         return "is for FedScale's device file only" if self.batch_size is not None and not pickled else None
 
     def _length_problems(self, world: World) -> Iterator[tuple[str, str]]:
@@ -113,7 +117,7 @@ class Devices(Written):
             if self.batch_size is None:
                 raise ScenarioError(f"devices.batch_size: {self._batch_problem(True)}")
             return fedscale.speeds(path, world.num_clients, self.batch_size)
-        table = read_table(path, ("client", *_SPEEDS))
+        table = read_table(path, ("client", *_SPEEDS), self.decimal)
         given = table.columns["client"]
         _, places = np.unique(given, return_index=True)
         twice = np.ones(len(table), bool)
@@ -133,10 +137,9 @@ class Devices(Written):
 
 
 def environment(participation: Participation, devices: Devices | None, world: World) -> tuple[Process, Clock | None]:
-    """Return who is invited in each round, and the clock that says whose reply counts (None without devices).
+    """Return the process that invites clients, and the clock that decides whose reply counts (None without devices).
 
-    Over-selection enlarges a `uniform` or selected cohort here, so that a schedule and its hash speak of those who are
-    invited.
+    Over-selection enlarges a `uniform` or selected cohort here, so a schedule lists the invited clients.
     """
     if devices is None:
         return participation.process(world), None
@@ -150,7 +153,7 @@ def environment(participation: Participation, devices: Devices | None, world: Wo
 
 
 def _over_selected(picked: Select | Uniform, devices: Devices, world: World) -> Select | Uniform:
-    """Return a choice by number that invites more."""
+    """Return the client selection with its size enlarged by `invite`."""
     invited = devices.invited(picked.size)
     if invited > world.num_clients:
         text = f"{devices.invite:g} x {picked.size} = {invited} clients, but there are {world.num_clients}"

@@ -1,10 +1,12 @@
 """FedScale's two device files (Lai et al., "FedScale: benchmarking model and system performance", ICML 2022).
 
-Both are pickled mappings with an entry a device; client i is the i-th entry, and the first again after the last, as
-there. `client_behave_trace` has `active` and `inactive`, the seconds at which windows begin and end, both included,
-and `finish_time`, after which a device's windows begin anew. `client_device_capacity` has `computation`, the
-milliseconds that a model's inference takes an example, three times which a training step takes, and `communication`,
-kilobits a second.
+Both are pickled mappings with one entry per device. Client i is the i-th entry. As in FedScale, the entries repeat if
+there are more clients than devices.
+
+- `client_behave_trace` has `active` and `inactive`, the seconds at which windows begin and end (both inclusive), and
+  `finish_time`, after which the device's windows repeat.
+- `client_device_capacity` has `computation`, the milliseconds of inference per example, and `communication`, in
+  kilobits per second. Training takes three times as long as inference.
 """
 
 from __future__ import annotations
@@ -20,11 +22,11 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.system.safe_pickle import unpickled, word
 
 TRAINING = 3.0
-"""Inferences that a training step takes: the backward pass costs two."""
+"""The cost of a training step in forward passes. The backward pass costs two."""
 
 
 def is_pickled(path: Path) -> bool:
-    """Return whether a file begins as pickles do, and no text does."""
+    """Return whether a file starts with the first byte of a pickle, which no text starts with."""
     try:
         with path.open("rb") as stream:
             return stream.read(1) == b"\x80"
@@ -33,9 +35,9 @@ def is_pickled(path: Path) -> bool:
 
 
 def windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Vector, Vector]:
-    """Return client, start and end (half-open) of each window, and the length (N,) after which a client starts again.
+    """Return the client, start and end of each half-open window, and each client's cycle length (N,).
 
-    Without a number of clients there are as many as devices.
+    By default, there is one client per device.
     """
     entries = _entries(path, num_clients)
     rows: list[tuple[int, float, float]] = []
@@ -49,17 +51,17 @@ def windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Ve
             problems.append(f"entry {name!r}: each of `active` must have an `inactive` that is no earlier")
         else:
             lengths[client] = finish[0]
-            # there a window holds its last moment, here it ends just before its end
+            # FedScale's windows include their end, and fedsim's do not.
             rows += [(client, float(a), float(np.nextafter(b, np.inf))) for a, b in zip(start, end, strict=True)]
-    _refuse(path, problems)
+    _raise_problems(path, problems)
     if not rows:
-        raise ScenarioError(f"{path}: no device is ever there")
+        raise ScenarioError(f"{path}: no device is ever available")
     owners, starts, ends = zip(*rows, strict=True)
     return np.array(owners, np.int64), np.array(starts), np.array(ends), lengths
 
 
 def speeds(path: Path, num_clients: int, batch_size: int) -> list[Vector]:
-    """Return each client's steps, bytes up and bytes down a second, (N,) each; a step has `batch_size` examples."""
+    """Return the steps, uploaded bytes and downloaded bytes per second, each of shape (N,)."""
     entries = _entries(path, num_clients)
     found, problems = np.ones((len(entries), 2)), []
     for client, (name, held) in enumerate(entries):
@@ -68,8 +70,8 @@ def speeds(path: Path, num_clients: int, batch_size: int) -> list[Vector]:
             problems.append(f"entry {name!r} has no positive numbers `computation` and `communication`")
         else:
             found[client] = pair
-    _refuse(path, problems)
-    # kilobits of 1024 bits -> bytes, the same both ways
+    _raise_problems(path, problems)
+    # A kilobit has 1024 bits. Upload and download have the same bandwidth.
     steps, link = 1000.0 / (TRAINING * batch_size * found[:, 0]), found[:, 1] * 1024 / 8
     return [steps, link, link.copy()]
 
@@ -80,13 +82,13 @@ def _entries(path: Path, num_clients: int | None) -> Sequence[tuple[str, dict[st
     except Exception as error:
         raise ScenarioError(f"{path}: cannot be read as a device file of FedScale: {error}") from error
     if not isinstance(content, dict) or not content or not all(isinstance(one, dict) for one in content.values()):
-        raise ScenarioError(f"{path}: is no device file of FedScale: expected a mapping with a mapping for each device")
+        raise ScenarioError(f"{path}: is not a FedScale device file: expected a mapping with a mapping for each device")
     devices = [(word(name), {word(key): value for key, value in held.items()}) for name, held in content.items()]
     return [devices[client % len(devices)] for client in range(len(devices) if num_clients is None else num_clients)]
 
 
 def _numbers(values: object) -> Vector | None:
-    """Return finite numbers, or None for anything else."""
+    """Return the values as a vector if they are all finite numbers, and None otherwise."""
     try:
         found = np.asarray(values, dtype=np.float64)
     except (TypeError, ValueError):
@@ -94,12 +96,12 @@ def _numbers(values: object) -> Vector | None:
     return found if found.ndim == 1 and np.isfinite(found).all() else None
 
 
-def _refuse(path: Path, problems: Sequence[str]) -> None:
+def _raise_problems(path: Path, problems: Sequence[str]) -> None:
     if problems:
-        raise ScenarioError("\n".join(_told(path, list(dict.fromkeys(problems)))))
+        raise ScenarioError("\n".join(_messages(path, list(dict.fromkeys(problems)))))
 
 
-def _told(path: Path, problems: Sequence[str], most: int = 20) -> Iterator[str]:
+def _messages(path: Path, problems: Sequence[str], most: int = 20) -> Iterator[str]:
     yield from (f"{path}: {problem}" for problem in problems[:most])
     if len(problems) > most:
         yield f"{path}: ... and {len(problems) - most} more"

@@ -1,4 +1,4 @@
-"""Speeds of clients' devices: a number, a list, or a law that draws one for each client."""
+"""Device speeds: a number, a list, or a distribution from which each client's speed is drawn."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ Positive = Annotated[float, Gt(0)]
 
 @dataclass(frozen=True, kw_only=True)
 class SpeedLaw(ABC):
-    """A way to give each client a speed. Concrete classes carry `law: Literal["..."]`."""
+    """A distribution of client speeds. Each subclass has a field `law: Literal["..."]`."""
 
     @abstractmethod
     def draw(self, rng: np.random.Generator, num_clients: int) -> Vector:
-        """Return positive speeds (N,), clients in order: one more client changes nobody else's."""
+        """Return positive speeds (N,). Adding a client must not change the speeds of the others."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that exclude each other."""
@@ -36,9 +36,9 @@ class LogNormal(SpeedLaw):
 
     law: Literal["lognormal"] = "lognormal"
     median: Positive
-    """Half of the clients are faster."""
+    """The median speed."""
     sigma: Annotated[float, Ge(0)] = 1.0
-    """Spread of the logarithm."""
+    """The standard deviation of the logarithm."""
 
     def draw(self, rng: np.random.Generator, num_clients: int) -> Vector:
         """Return the speeds (N,)."""
@@ -90,7 +90,7 @@ Speeds = (
 
 
 def speed_problems(speeds: Speeds) -> Iterator[tuple[str, str]]:
-    """Yield (key below the speed's own, message) for speeds that are wrong whatever the number of clients."""
+    """Yield (key relative to the speed, message) for speeds that are invalid for any number of clients."""
     if isinstance(speeds, SpeedLaw):
         yield from speeds.problems()
     elif not all(0 < speed < np.inf for speed in np.atleast_1d(np.asarray(speeds, dtype=np.float64))):
@@ -98,7 +98,7 @@ def speed_problems(speeds: Speeds) -> Iterator[tuple[str, str]]:
 
 
 def resolve_speeds(speeds: Speeds, seed: int, name: str, num_clients: int) -> Vector:
-    """Return the speeds (N,) of one kind; kinds draw independently of each other."""
+    """Return the speeds (N,) for the option `name`. Each option has its own random stream."""
     if isinstance(speeds, SpeedLaw):
         return np.asarray(speeds.draw(stream(seed, f"devices.{name}"), num_clients), dtype=np.float64)
     return np.broadcast_to(np.asarray(speeds, dtype=np.float64), (num_clients,)).copy()

@@ -1,26 +1,33 @@
-"""Small CSV files of numbers that a user typed or exported, with errors that name file and line."""
+"""Read availability traces and device speeds: tables of numbers with fixed column names."""
 
 from __future__ import annotations
 
-import csv
 from collections.abc import Callable
 from dataclasses import dataclass
-from math import isfinite, nan
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core import Problem, ScenarioError
+from fedsim.core import Problem
 from fedsim.core.contracts import Ids, Vector
+from fedsim.tabular.cells import Cells, matching_columns, read_cells
+from fedsim.tabular.errors import ReadError, raise_problems
+from fedsim.tabular.numbers import DecimalMark, NumberParser
 
 Mask = npt.NDArray[np.bool_]
-_MOST = 20
 
 
 @dataclass(frozen=True, eq=False)
 class CsvTable:
-    """A CSV file: its columns as float64 vectors, the line on which each row stands, and what could not be read."""
+    """A table of numbers.
+
+    Attributes
+    ----------
+    columns : the columns by name, without the rows that could not be read.
+    lines : the line of each row in the file.
+    unread : the problems of the rows that could not be read.
+    """
 
     path: Path
     columns: dict[str, Vector]
@@ -31,112 +38,66 @@ class CsvTable:
         return len(self.lines)
 
     def problems_where(self, wrong: Mask, key: str, message: Callable[[int], str]) -> list[Problem]:
-        """Return what is wrong with one column in the rows of a mask."""
+        """Return a problem with the column `key` for each row of a mask. `message` gets the index of the row."""
         rows: list[int] = np.flatnonzero(wrong).tolist()
         return [Problem(str(self.path), int(self.lines[row]), 1, key, message(row)) for row in rows]
 
     def refuse(self, problems: list[Problem]) -> None:
-        """Raise all problems at once, in the order of the lines; nothing when there are none."""
-        _refuse(self.path, [*self.unread, *problems])
+        """Raise a ScenarioError with these problems and the unread rows, if there are any."""
+        raise_problems(self.path, [*self.unread, *problems])
 
 
-def _refuse(path: Path, problems: list[Problem]) -> None:
-    if not problems:
-        return
-    ordered = sorted(problems, key=lambda problem: (problem.line, problem.column))
-    left_out = len(ordered) - _MOST
-    if left_out > 0:
-        line = ordered[_MOST].line
-        ordered = [*ordered[:_MOST], Problem(str(path), line, 1, "", f"... and {left_out} more")]
-    raise ScenarioError(ordered)
+def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None = None) -> CsvTable:
+    """Read the columns `names` of a table, in any format that `fedsim.tabular` reads. Other columns are ignored.
 
+    Rows with a cell that is not a finite number are left out and kept in `unread`, so that `refuse` can report them
+    together with the caller's own checks.
 
-def read_table(path: Path, names: tuple[str, ...]) -> CsvTable:
-    """Read a CSV file whose first line names exactly the given columns, in any order; blank lines are skipped.
-
-    Read as other programs write them: fields apart by commas, semicolons or tabs, quoted or not, names in any case, and
-    columns without a name, such as the row numbers of pandas and R, left out.
-
-    Raises ScenarioError with FILE:LINE:COLUMN for a missing or unreadable file, a wrong header, a wrong number of
-    fields. Lines with something that is not a finite number are left out and kept as `unread` problems, so that
-    `refuse` can tell them together with what is wrong in the others.
+    Raises
+    ------
+    ScenarioError : the file cannot be read, lacks a column, has no valid row, or has an ambiguous decimal mark.
     """
-    try:
-        # -sig: spreadsheets put a mark in front; not splitlines, which cuts at more than an editor does and moves line
-        # numbers
-        lines = path.read_text(encoding="utf-8-sig").split("\n")
-    except OSError as error:
-        raise ScenarioError(f"{path}: cannot be read: {error.strerror or error}") from None
-    except UnicodeDecodeError:
-        raise ScenarioError(f"{path}: is not a text file (UTF-8)") from None
-    wanted = ",".join(names)
-    filled = [(number, line) for number, line in enumerate(lines, 1) if line.strip()]
-    if not filled:
-        raise ScenarioError([Problem(str(path), 1, 1, "", f"is empty; the first line must be {wanted}")])
-    number, first = filled[0]
-    separator = next((mark for mark in ",;\t" if mark in first), ",")
-    header = [name.strip().lower() for name in _fields(first, separator)]
-    if sorted(filter(None, header)) != sorted(names):
-        raise ScenarioError([Problem(str(path), number, 1, "", f"the first line must be {wanted}, got {first!r}")])
-    if len(filled) == 1:
-        raise ScenarioError([Problem(str(path), number, 1, "", "has no rows below its first line")])
-    rows = [_numbers(_fields(line, separator), header) for _, line in filled[1:]]
-    values = np.array(rows, dtype=np.float64)
-    problems: list[Problem] = []
-    for row in np.flatnonzero(~np.isfinite(values).all(axis=1)).tolist():
-        problems += _explain(path, *filled[row + 1], separator, header)
-    good = np.isfinite(values).all(axis=1)
-    lines_of_rows = np.array([number for number, _ in filled[1:]], dtype=np.int64)[good]
+    cells = read_cells(path, names)
+    matches = [matching_columns(cells.names, name) for name in names]
+    if any(len(found) != 1 for found in matches):
+        message = f"the header must have the columns {','.join(names)}, got {','.join(cells.names)[:200]!r}"
+        raise ReadError(path, message, cells.header_line)
+    if not len(cells.lines):
+        raise ReadError(path, "has no rows below its header", cells.header_line)
+    places = {name: found[0] for name, found in zip(names, matches, strict=True)}
+    parser = NumberParser(cells, decimal)
+    columns = {name: parser.parse(place).values for name, place in places.items()}
+    good = np.all([np.isfinite(values) for values in columns.values()], axis=0)
+    # A short row is fine if only ignored columns are missing.
+    ragged = {row: count for row, count in cells.irregular.items() if count > len(cells.names) or not good[row]}
+    good[list(ragged)] = False
+    problems = [] if good.all() else _row_problems(cells, places, columns, ragged)
     if not good.any():
-        _refuse(path, problems)
-    columns = {name: values[good, place] for place, name in enumerate(filter(None, header))}
-    return CsvTable(path, columns, lines_of_rows, tuple(problems))
+        raise_problems(path, problems)
+    return CsvTable(path, {name: values[good] for name, values in columns.items()}, cells.lines[good], tuple(problems))
+
+
+def _row_problems(
+    cells: Cells, places: dict[str, int], columns: dict[str, Vector], ragged: dict[int, int]
+) -> list[Problem]:
+    file, width = str(cells.path), len(cells.names)
+    problems = [
+        Problem(file, int(cells.lines[row]), 1, "", f"has {count} fields instead of {width}")
+        for row, count in ragged.items()
+    ]
+    texts = [cells.column(place) for place in range(max(places.values()) + 1)]
+    for name, place in places.items():
+        for row in np.flatnonzero(~np.isfinite(columns[name])).tolist():
+            if row not in ragged:
+                start = 1 + sum(len(column[row]) + 1 for column in texts[:place])
+                message = f"must be a finite number, got {texts[place][row].strip()!r}"
+                problems.append(Problem(file, int(cells.lines[row]), start, name, message))
+    return problems
 
 
 def unknown_clients(table: CsvTable, num_clients: int) -> list[Problem]:
-    """Return what is wrong in the column `client`: it must hold ids 0..N-1."""
+    """Return a problem for each row whose `client` is not an id from 0 to N - 1."""
     given = table.columns["client"]
     wrong = (given != np.floor(given)) | (given < 0) | (given >= num_clients)
     allowed = f"clients are numbered 0 to {num_clients - 1}"
     return table.problems_where(wrong, "client", lambda row: f"{given[row]:g} does not exist ({allowed})")
-
-
-def _fields(line: str, separator: str) -> list[str]:
-    """Return the fields of a line; only where one is quoted may it hold a separator."""
-    return next(csv.reader([line], delimiter=separator)) if '"' in line else line.split(separator)
-
-
-def _numbers(fields: list[str], header: list[str]) -> list[float]:
-    """Return the numbers of a line below the names of a header, or as many NaN when it has others than it should."""
-    try:
-        if len(fields) == len(header):
-            return [_number(field) for name, field in zip(header, fields, strict=True) if name]
-    except ValueError:
-        pass
-    return [nan] * sum(map(bool, header))
-
-
-def _explain(path: Path, number: int, line: str, separator: str, header: list[str]) -> list[Problem]:
-    fields = _fields(line, separator)
-    if len(fields) != len(header):
-        return [Problem(str(path), number, 1, "", f"has {len(fields)} fields instead of {len(header)}")]
-    column, found = 1, []
-    for name, field in zip(header, fields, strict=True):
-        if name and not _is_number(field):
-            found.append(Problem(str(path), number, column, name, f"must be a finite number, got {field.strip()!r}"))
-        column += len(field) + 1
-    return found
-
-
-def _is_number(field: str) -> bool:
-    try:
-        return isfinite(_number(field))
-    except ValueError:
-        return False
-
-
-def _number(field: str) -> float:
-    """Return the number in a field; Python alone reads 1_000 as a thousand, other programs as text."""
-    if "_" in field or not field.isascii():
-        raise ValueError(field)
-    return float(field)

@@ -44,7 +44,7 @@ def replay(path: str | Path, rounds: int | None = None) -> Verified:
         recorded = read_scalars(folder / SCALARS)
     except (OSError, ValueError) as error:
         raise ScenarioError(f"{folder / SCALARS}: cannot be read ({error})") from error
-    with accepted():
+    with accepted(old_release=past.is_old):
         experiment = replace(build(past.scenario, None, past.inputs), recorded=recorded)
     now = params_sha256(made(experiment, last))
     differences = () if now == digest else (f"params_sha256: was {digest}, is {now}",)

@@ -130,7 +130,7 @@ def _trained_again(folder: Path, rounds: int | None, signals: Signals | None) ->
         if rows.is_file():
             shutil.copy(rows, out / ROUNDS)  # the session cuts them where it goes on, and adds to them
         held = RunFolder(out)
-        with accepted():
+        with accepted(old_release=past.is_old):
             experiment = build(scenario, None, past.inputs)
         doubts = check_frozen_weights(folder, past.frozen, experiment, "start a new run with `fedsim run`")
         session = Session(

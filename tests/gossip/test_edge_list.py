@@ -38,7 +38,7 @@ def test_the_forms_of_other_tools_are_understood(tmp_path: Path, text: str) -> N
     [
         ("1", "must be two client ids, got '1'"),
         ("source,target", "must be two client ids, got 'source target'"),
-        ("1.0 2", "must be two client ids, got '1.0 2'"),
+        ("1.5 2", "must be two client ids, got '1.5 2'"),
         ("-1 2", "must be two client ids, got '-1 2'"),
         ("1,,2", "must be two client ids, got '1  2'"),
         ("1 2 0.5", "has more than two client ids: '1 2 0.5'; weights are not read"),

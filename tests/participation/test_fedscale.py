@@ -60,7 +60,7 @@ def test_such_a_trace_can_be_fitted(tmp_path: Path) -> None:
         (pickle.dumps(Path("a")), "pathlib"),
         ({7: {"active": [1], "finish_time": 4}}, "entry '7' has no numbers `active`, `inactive` and `finish_time`"),
         ({7: {"active": [3], "inactive": [1], "finish_time": 4}}, "must have an `inactive` that is no earlier"),
-        ({7: {"active": [], "inactive": [], "finish_time": 4}}, "no device is ever there"),
+        ({7: {"active": [], "inactive": [], "finish_time": 4}}, "no device is ever available"),
     ],
 )
 def test_other_files_are_refused_by_what_they_lack(tmp_path: Path, content: Any, said: str) -> None:
@@ -71,7 +71,7 @@ def test_other_files_are_refused_by_what_they_lack(tmp_path: Path, content: Any,
 @pytest.mark.parametrize(
     ("devices", "said"),
     [
-        (Devices(file="capacity"), "batch_size: say how many examples a local step has"),
+        (Devices(file="capacity"), "batch_size: is required"),
         (Devices(batch_size=3), "batch_size: is for FedScale's device file only"),
         (Devices(file="trace", batch_size=3), "has no positive numbers `computation` and `communication`"),
     ],

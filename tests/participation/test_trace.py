@@ -106,7 +106,7 @@ def test_bisection_agrees_with_looking_at_every_window(tmp_path: Path) -> None:
         ("0,1\n", "trace.csv:2:1: has 2 fields instead of 3"),
         ("0\n", "trace.csv:2:1: has 1 fields instead of 3"),
         ("0,1,2,3\n", "trace.csv:2:1: has 4 fields instead of 3"),
-        ("", "trace.csv:1:1: has no rows below its first line"),
+        ("", "trace.csv:1:1: has no rows below its header"),
     ],
 )
 def test_a_wrong_line_is_named(tmp_path: Path, rows: str, said: str) -> None:
@@ -164,11 +164,11 @@ def test_a_window_beyond_the_given_length_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        (b"", "trace.csv:1:1: is empty; the first line must be client,start_s,end_s"),
+        (b"", "trace.csv:1:1: is empty; it needs the columns client, start_s, end_s"),
         (b"\n \n", "trace.csv:1:1: is empty"),
-        (b"0,0,10\n", "trace.csv:1:1: the first line must be client,start_s,end_s, got '0,0,10'"),
-        (b"client,start,end\n0,0,1\n", "the first line must be client,start_s,end_s"),
-        (b"\xff\xfe\x00\x01", "is not a text file"),
+        (b"0,0,10\n", "trace.csv:1:1: the header must have the columns client,start_s,end_s, got '0,0,10'"),
+        (b"client,start,end\n0,0,1\n", "the header must have the columns client,start_s,end_s"),
+        (b"\x89PNG\x00\x01", "is not a text file"),
     ],
 )
 def test_a_file_that_is_no_trace_is_refused(tmp_path: Path, content: bytes, said: str) -> None:

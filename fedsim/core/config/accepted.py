@@ -1,4 +1,4 @@
-"""Whether a run has begun already: what it reads was accepted then, also by a version that asked less."""
+"""Marks input that belongs to a stored run. Checks and readings that were added later must not apply to it."""
 
 from __future__ import annotations
 
@@ -7,18 +7,25 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 _accepted: ContextVar[bool] = ContextVar("accepted", default=False)
+_old_release: ContextVar[bool] = ContextVar("old_release", default=False)
 
 
 @contextmanager
-def accepted() -> Iterator[None]:
-    """Read scenario and data of a run that has begun: nobody could change them any more."""
-    token = _accepted.set(True)
+def accepted(*, old_release: bool = False) -> Iterator[None]:
+    """Read the scenario and data of a run that has already begun; with `old_release`, under release 0.1 or 0.2."""
+    token, old_token = _accepted.set(True), _old_release.set(old_release or _old_release.get())
     try:
         yield
     finally:
+        _old_release.reset(old_token)
         _accepted.reset(token)
 
 
 def is_accepted() -> bool:
-    """Return whether what is read belongs to a run that has begun."""
+    """Return whether the input belongs to a run that has already begun."""
     return _accepted.get()
+
+
+def began_in_old_release() -> bool:
+    """Return whether the input belongs to a run that began under release 0.1 or 0.2 and keeps that reading."""
+    return _old_release.get()

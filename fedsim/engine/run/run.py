@@ -238,8 +238,8 @@ def continued(
             yield Run(past.run, folder.path.absolute(), store, summary)
             return
         require_device(scenario.engine)
-        with accepted():
-            experiment = build(scenario, data, past.inputs)
+        with accepted(old_release=past.is_old):  # The caller's `data` has today's reading of the files.
+            experiment = build(scenario, None if past.is_old else data, past.inputs)
         doubts = check_frozen_weights(folder.path, past.frozen, experiment, "start a new run with `fedsim run`")
         session = Session(
             experiment,

@@ -1,9 +1,9 @@
-"""Recorded availability: windows of time in which each client was there, looked up round by round."""
+"""Client availability from a recorded trace of time windows."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 import numpy as np
@@ -11,18 +11,20 @@ from annotated_types import Ge, Gt
 
 from fedsim.core import ScenarioError, World
 from fedsim.core.config.inputs import InputPath, place_of
+from fedsim.core.config.plain import LATER
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import fedscale
 from fedsim.participation.config import Participation
 from fedsim.participation.table import read_table, unknown_clients
+from fedsim.tabular.numbers import DecimalMark
 
 
 @dataclass(frozen=True, eq=False)
 class TraceProcess:
-    """Client i is there in round r iff t = offset_s + (r - 1) round_s lies in one of its windows [start, end).
+    """Client i is available in round r iff t = offset_s + (r - 1) round_s lies in one of its windows [start, end).
 
-    The windows of client `clients[k]` are numbers first[k] .. first[k + 1] - 1, ascending and apart from each other.
-    With `cycle` t goes from `begin_s` on in circles of `length_s`, one number for all, or one for each of `clients`.
+    Client `clients[k]` has the windows first[k] to first[k + 1] - 1, which are sorted and disjoint. With `cycle`, t
+    wraps around to `begin_s` after `length_s`, which is one number or one for each of `clients`.
     """
 
     num_clients: int
@@ -38,12 +40,12 @@ class TraceProcess:
     probabilities: None = None
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids available at the start of the round: one bisection, for all clients together."""
+        """Return the clients that are available at the start of a round, by one binary search for all clients."""
         now = self.times(np.full(len(self.clients), round))
         low, high = self.first[:-1].copy(), self.first[1:].copy()
-        while (low < high).any():  # low ends as the number of the first window that starts after now
+        while (low < high).any():  # `low` ends at the first window that starts after now.
             middle = (low + high) // 2
-            # who has been found may point behind the last window; the mask leaves it where it is
+            # A finished search may point past the last window. The mask keeps it unchanged.
             started = (low < high) & (self.start_s[np.minimum(middle, len(self.start_s) - 1)] <= now)
             low, high = np.where(started, middle + 1, low), np.where(started | (low >= high), high, middle)
         inside = (low > self.first[:-1]) & (now < self.end_s[np.maximum(low - 1, 0)])
@@ -57,35 +59,41 @@ class TraceProcess:
 
 @dataclass(frozen=True, kw_only=True)
 class Trace(Participation):
-    """A recorded trace says when each client is available (as FedScale's device traces).
+    """Client availability from a recorded trace, such as FedScale's device traces.
 
-    The file is a CSV with the header client,start_s,end_s: one availability window [start_s, end_s) a line, in any
-    order; windows of a client that touch or overlap are one. A client without a window is never there. Round r has
-    the clients available at offset_s + (r - 1) * round_s. FedScale's own `client_behave_trace` is read as it is: client
-    i is its i-th device, and each starts again after its own `finish_time`.
+    The file is a table with the columns client, start_s and end_s. Each row is one availability window
+    [start_s, end_s). Rows may be in any order, and a client's windows are merged if they touch or overlap. A client
+    without a window is never available. Round r uses the clients that are available at offset_s + (r - 1) * round_s.
+
+    FedScale's `client_behave_trace` is read directly. Client i is its i-th device, and each device repeats its windows
+    after its own `finish_time`.
     """
 
     kind: Literal["trace"] = "trace"
     file: InputPath
-    """CSV file, or FedScale's, relative to the scenario."""
+    """A table (CSV, Excel or JSON Lines) or FedScale's file, relative to the scenario file."""
     round_s: Annotated[float, Gt(0)]
     """Seconds from the start of one round to the start of the next."""
     offset_s: Annotated[float, Ge(0)] = 0.0
     """Time in the trace at which round 1 starts."""
     cycle: bool = True
-    """Start again when the trace is over: at time 0, or where it begins if `offset_s` skips more time than it lasts, as
-    in Unix time; otherwise nobody comes any more."""
+    """Repeat the trace when it ends; otherwise no client is available afterward. The trace restarts at time 0, or at
+    its own beginning if `offset_s` skips more time than the trace lasts, as with Unix times."""
     length_s: Annotated[float, Gt(0)] | None = None
-    """Length of a cycle; by default the trace is over when its last window ends."""
+    """The length of a cycle. By default, the trace ends with its last window."""
+    decimal: DecimalMark | None = field(default=None, metadata=LATER)
+    """The decimal mark of the file. It is needed only if numbers such as 1,234 leave it open."""
 
     def bare(self, world: World) -> TraceProcess:
-        """Return the process in a world; raises ScenarioError with FILE:LINE for every wrong line."""
+        """Read the file and return the process. Raise ScenarioError with FILE:LINE for every invalid row."""
         path = place_of(self.file, world.folder)
         if fedscale.is_pickled(path):
             owners, start, end, lengths = fedscale.windows(path, world.num_clients)
             ids = np.unique(owners)
-            return self._there(world, 0.0, lengths[ids] if self.length_s is None else self.length_s, owners, start, end)
-        table = read_table(path, ("client", "start_s", "end_s"))
+            return self._process(
+                world, 0.0, lengths[ids] if self.length_s is None else self.length_s, owners, start, end
+            )
+        table = read_table(path, ("client", "start_s", "end_s"), self.decimal)
         clients, start, end = table.columns["client"], table.columns["start_s"], table.columns["end_s"]
         skipped = min(self.offset_s, float(start.min()))
         begin = skipped if skipped > end.max() - skipped else 0.0
@@ -104,9 +112,9 @@ class Trace(Participation):
                 lambda row: f"lies beyond length_s ({length:g}), got {end[row] - begin:g}",
             )
         table.refuse(problems)
-        return self._there(world, begin, length, clients.astype(np.int64), start, end)
+        return self._process(world, begin, length, clients.astype(np.int64), start, end)
 
-    def _there(
+    def _process(
         self, world: World, begin: float, length: float | Vector, owners: Ids, start: Vector, end: Vector
     ) -> TraceProcess:
         owners, start, end = merged(owners, start, end)
@@ -116,24 +124,24 @@ class Trace(Participation):
         return TraceProcess(world.num_clients, *clock, ids, bounds, start, end)
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for everything that is wrong in the file."""
+        """Yield (key, message) for each problem in the file."""
         try:
             self.bare(world)
         except ScenarioError as error:
             yield from (("file", line) for line in str(error).splitlines())
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
-        """Return why no window of the trace holds the start of a round."""
+        """Return the reason if no client is available in any round, and None otherwise."""
         found = self.bare(world)
         last = self.offset_s + (rounds - 1) * self.round_s
-        if rounds > _LOOKED_AT:
+        if rounds > _MAX_CHECKED_ROUNDS:
             return None
-        if not isinstance(found.length_s, float):  # each client has its own time
+        if not isinstance(found.length_s, float):  # Each client has its own cycle.
             if any(found.cohort(round).size for round in range(1, rounds + 1)):
                 return None
-            return f"no round starts inside a window, and {rounds:,} were looked at: change offset_s or round_s"
+            return f"none of the {rounds:,} rounds starts inside a window: change offset_s or round_s"
         times = found.times(np.arange(1, rounds + 1))
-        # somebody is there at t when more windows have started than ended
+        # A client is available at t if more windows have started than ended.
         started = np.searchsorted(np.sort(found.start_s), times, side="right")
         ended = np.searchsorted(np.sort(found.end_s), times, side="right")
         if (started > ended).any():
@@ -144,22 +152,21 @@ class Trace(Participation):
         if not self.cycle and self.offset_s >= end:
             text = f"the last window ends at {end:.15g} s, before round 1 at {self.offset_s:.15g} s"
             return f"{text}: lower offset_s, or give cycle: true"
-        return f"no round starts inside a window, and {rounds:,} were looked at: change offset_s or round_s"
+        return f"none of the {rounds:,} rounds starts inside a window: change offset_s or round_s"
 
 
-_LOOKED_AT = 1_000_000
-"""Rounds of a trace that are looked at before it is called one in which nobody comes."""
+_MAX_CHECKED_ROUNDS = 1_000_000
+"""`nobody_comes` does not check runs with more rounds than this."""
 
 
 def merged(clients: Ids, start: Vector, end: Vector) -> tuple[Ids, Vector, Vector]:
-    """Return the windows by client and time, those of one client that touch or overlap made one.
+    """Sort the windows by client and time, and merge a client's windows that touch or overlap.
 
     >>> [a.tolist() for a in merged(np.array([1, 0, 1]), np.array([5.0, 0.0, 2.0]), np.array([9.0, 1.0, 5.0]))]
     [[0, 1], [0.0, 2.0], [1.0, 9.0]]
     """
     order = np.lexsort((start, clients))
     clients, start, end = clients[order], start[order], end[order]
-    # Running maximum of the ends inside each client: offsets keep the clients apart.
     rank = np.cumsum(np.concatenate([[0], np.diff(clients) != 0]))
     reach = _running_max(rank, end)
     opens = np.concatenate([[True], (np.diff(rank) != 0) | (start[1:] > reach[:-1])])
@@ -171,7 +178,7 @@ def merged(clients: Ids, start: Vector, end: Vector) -> tuple[Ids, Vector, Vecto
 def _running_max(group: Ids, values: Vector) -> Vector:
     """Return the running maximum of the values inside each group; groups are consecutive and ascending.
 
-    Ranks replace values, so that the offset which keeps groups apart costs no precision.
+    Each group gets an offset. The offset is added to ranks instead of values, so that no precision is lost.
     """
     sorted_values, rank = np.unique(values, return_inverse=True)
     lifted = np.maximum.accumulate(group * len(sorted_values) + rank)

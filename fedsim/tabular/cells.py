@@ -1,0 +1,223 @@
+"""Read a tabular file of any supported format into columns of text."""
+
+from __future__ import annotations
+
+import re
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import islice
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.tabular.decoding import decode, is_workbook, read_bytes
+from fedsim.tabular.errors import ReadError
+from fedsim.tabular.header import SAMPLE_ROWS, Header, find_header, given_header, is_comment, name_key, trimmed
+from fedsim.tabular.records import Record, is_blank, json_records, text_records, worksheets
+
+DELIMITERS = (",", ";", "\t", "|")
+"""The delimiters that are detected."""
+_SEP_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(?=[\r\n])', re.IGNORECASE)
+_TOTAL = re.compile(r"\s*(grand total|totals?|sum):?\s*", re.IGNORECASE)
+_END_OF_CELL = "\x00"
+_CHUNK_CELLS = 1 << 16
+
+
+@dataclass(frozen=True)
+class Dialect:
+    """What the user has said about a file's format. None means that the reader detects it."""
+
+    encoding: str | None = None
+    delimiter: str | None = None
+    sheet: str | None = None
+    columns: tuple[str, ...] | None = None
+    """The column names of a file without a header."""
+
+
+DETECT = Dialect()
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """One way to split a file into records: with one delimiter, or from one sheet."""
+
+    records: Callable[[], Iterator[Record]]
+    delimiter: str | None = None
+    sheet: str | None = None
+
+
+@dataclass(frozen=True, eq=False)
+class Cells:
+    """The data rows of a file, as text.
+
+    Attributes
+    ----------
+    names : the column names; an unnamed column has the name "".
+    header_line : the line of the header.
+    lines : (n,) the line on which each row starts.
+    delimiter : None for a workbook and for JSON Lines.
+    irregular : the number of cells in each row that is shorter or longer than the header. Short rows are padded.
+    total_line : the line of a row of totals at the end, which was left out.
+    """
+
+    path: Path
+    names: tuple[str, ...]
+    header_line: int
+    lines: npt.NDArray[np.int64]
+    delimiter: str | None
+    irregular: dict[int, int]
+    total_line: int | None
+    _chunks: list[list[str]]
+    """Each column in chunks of joined cells. One Python string per cell would need ten times the memory."""
+
+    def column(self, index: int) -> list[str]:
+        """Return the cells of a column as they were written."""
+        chunks = self._chunks[index]
+        return _END_OF_CELL.join(chunks).split(_END_OF_CELL) if chunks else []
+
+
+def matching_columns(names: Sequence[str], name: str) -> list[int]:
+    """Return the columns with this name, or else those whose names differ only in case, spaces, `-` and `_`.
+
+    >>> matching_columns(["a", "A", "Start S"], "A"), matching_columns(["a", "A", "Start S"], "start_s")
+    ([1], [2])
+    """
+    exact = [index for index, one in enumerate(names) if one == name]
+    return exact or [index for index, one in enumerate(names) if one and name_key(one) == name_key(name)]
+
+
+def candidates(path: Path, dialect: Dialect = DETECT) -> list[Candidate]:
+    """Open a file and return the ways to split it, the likeliest first.
+
+    Raises
+    ------
+    ReadError : the file cannot be read or decoded.
+    """
+    content = read_bytes(path)
+    if is_workbook(content):
+        sheets = worksheets(content, path, dialect.sheet)
+        return [Candidate(rows.__iter__, sheet=name) for name, rows in sheets.items()]
+    if dialect.sheet is not None:
+        raise ReadError(path, "is not an Excel workbook; remove `sheet`", option="sheet")
+    text = decode(content, path, dialect.encoding)
+    if _END_OF_CELL in text:
+        raise ReadError(path, "is not a text file")
+    suffixes = {suffix.lower() for suffix in path.suffixes}
+    if suffixes & {".jsonl", ".ndjson"} or re.match(r'\s*\{\s*"', text):
+        return [Candidate(partial(json_records, text, path))]
+    delimiters: Sequence[str] = sorted(DELIMITERS, key=lambda one: one != "\t") if ".tsv" in suffixes else DELIMITERS
+    if hint := _SEP_LINE.match(text):
+        text, delimiters = text[hint.end() :], [hint[1]]  # The line stays, empty, so that line numbers are right.
+    if dialect.delimiter is not None:
+        delimiters = [dialect.delimiter]
+    return [Candidate(partial(text_records, text, one, path), delimiter=one) for one in delimiters]
+
+
+def read_cells(path: Path, expected: Sequence[str], dialect: Dialect = DETECT, *, row_names: bool = False) -> Cells:
+    """Read a table. Skip titles above the header, comments, empty rows, repeated headers and a final row of totals.
+
+    Parameters
+    ----------
+    path : a delimited text file, JSON Lines or an Excel workbook; it may be compressed.
+    expected : column names by which the header is recognized. The caller must check that the result has them.
+    dialect : the parts of the format that should not be detected.
+    row_names : whether rows may start with a name that has no cell in the header, as R's `write.table` writes them.
+
+    Raises
+    ------
+    ReadError : the file cannot be read, has no rows, or has several sheets with the expected columns.
+    """
+    found: list[tuple[Header, Candidate, list[Record]]] = []
+    for candidate in candidates(path, dialect):
+        sample: list[Record] = []
+        with suppress(ReadError):  # With a wrong delimiter, quotes may seem unbalanced.
+            sample.extend(islice(candidate.records(), SAMPLE_ROWS))
+        header = given_header(sample, dialect.columns) if dialect.columns else find_header(sample, expected)
+        if header is None:
+            next(candidate.records(), None)  # If an error cut the sample short, this raises it.
+        else:
+            found.append((header, candidate, sample))
+    if not found:
+        raise ReadError(path, f"is empty; it needs the columns {', '.join(expected)}", 1)
+    sheets = [candidate.sheet for header, candidate, _ in found if header.is_match and candidate.sheet]
+    if len(sheets) > 1:
+        raise ReadError(path, f"the sheets {', '.join(sheets)} all have the expected columns", option="sheet")
+    header, candidate, sample = max(found, key=lambda one: one[0].score)
+    if dialect.columns and not header.is_match:
+        header, candidate, sample = max(found, key=lambda one: len(one[2][one[0].start][1]))
+        message = f"has {len(sample[header.start][1])} columns, but `columns` lists {len(dialect.columns)} names"
+        raise ReadError(path, message, header.line, "columns")
+    written = header.names
+    if row_names and _has_row_names(sample[header.start :], len(written)):
+        header = replace(header, names=("", *written))
+    rows = _data_rows(islice(candidate.records(), header.start, None), written, len(header.names))
+    return _collect(path, header, candidate, rows)
+
+
+def _has_row_names(sample: Sequence[Record], width: int) -> bool:
+    rows = [cells for _, cells in sample if not is_blank(cells)]
+    is_wider = all(len(cells) == width + 1 for cells in rows) and any(cells[-1].strip() for cells in rows)
+    return is_wider and len({cells[0] for cells in rows}) == len(rows)
+
+
+def _data_rows(records: Iterable[Record], names: Sequence[str], width: int) -> Iterator[Record]:
+    keys = list(map(name_key, trimmed(list(names))))
+    first_name = names[0].casefold()
+    for line, cells in records:
+        first = cells[0].strip() if cells else ""
+        if not first and is_blank(cells):
+            continue
+        if first.startswith(("#", "```")) and is_comment(cells, width):
+            continue
+        if first.casefold() == first_name and _repeats_header(cells, keys):
+            continue
+        yield line, cells
+
+
+def _repeats_header(cells: list[str], keys: list[str]) -> bool:
+    return len(cells) >= len(keys) and all(name_key(cell) == key for cell, key in zip(cells, keys, strict=False))
+
+
+def _collect(path: Path, header: Header, candidate: Candidate, rows: Iterable[Record]) -> Cells:
+    width, named = len(header.names), len(trimmed(list(header.names)))
+    chunks: list[list[str]] = [[] for _ in range(width)]
+    lines, irregular = array("q"), {}
+    pending: list[list[str]] = []
+
+    def flush() -> None:
+        for chunk, column in zip(chunks, zip(*pending, strict=True), strict=False):
+            chunk.append(_END_OF_CELL.join(column).replace("\r\n", "\n"))
+        pending.clear()
+
+    for line, cells in rows:
+        if len(pending) * width >= _CHUNK_CELLS and len(pending) >= 64:
+            flush()
+        if len(cells) != width:
+            # A workbook does not store the empty cells at the end of a row.
+            if len(trimmed(cells)) > width or (len(cells) < named and candidate.sheet is None):
+                irregular[len(lines)] = len(cells)
+            cells = (cells + [""] * width)[:width]
+        pending.append(cells)
+        lines.append(line)
+    total_line = None
+    if len(pending) > 0 and _is_total(pending[-1], pending[:-1]):
+        pending.pop()
+        total_line = lines.pop()
+        irregular.pop(len(lines), None)
+    flush()
+    return Cells(
+        path, header.names, header.line, np.array(lines, np.int64), candidate.delimiter, irregular, total_line, chunks
+    )
+
+
+def _is_total(last: list[str], above: list[list[str]]) -> bool:
+    """Return whether the last row is a word such as "Total", which is new in its column, followed by numbers."""
+    filled = [index for index, cell in enumerate(last) if cell.strip()]
+    if not filled or not _TOTAL.fullmatch(last[filled[0]]):
+        return False
+    is_new = all(row[filled[0]] != last[filled[0]] for row in above)
+    return is_new and not any(character.isalpha() for index in filled[1:] for character in last[index])

@@ -1,0 +1,32 @@
+"""The error of the tabular reader."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fedsim.core import Problem, ScenarioError
+
+MAX_REPORTED = 20
+"""The number of wrong lines that an error lists."""
+
+
+class ReadError(ScenarioError):
+    """A file cannot be read. `option` names the setting that resolves the problem, if there is one."""
+
+    def __init__(self, path: Path, message: str, line: int = 0, option: str | None = None) -> None:
+        super().__init__([Problem(str(path), line, 1 if line else 0, "", message)])
+        self.path, self.message, self.line, self.option = path, message, line, option
+
+    def __reduce__(self) -> tuple[type[ReadError], tuple[Path, str, int, str | None]]:
+        return ReadError, (self.path, self.message, self.line, self.option)
+
+
+def raise_problems(path: Path, problems: list[Problem]) -> None:
+    """Raise a ScenarioError with the first problems in the order of their lines. Do nothing if there are none."""
+    if not problems:
+        return
+    ordered = sorted(problems, key=lambda problem: (problem.line, problem.column))
+    if len(ordered) > MAX_REPORTED:
+        rest = Problem(str(path), ordered[MAX_REPORTED].line, 1, "", f"... and {len(ordered) - MAX_REPORTED} more")
+        ordered = [*ordered[:MAX_REPORTED], rest]
+    raise ScenarioError(ordered)

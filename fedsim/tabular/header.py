@@ -1,0 +1,137 @@
+"""Find the header of a table, and with it the delimiter or the sheet.
+
+The caller knows some column names, such as the label. Searching for them is more reliable than guessing the format from
+character counts.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from fedsim.tabular.records import Record, is_blank
+
+SAMPLE_ROWS = 200
+"""The header must be among this many first rows."""
+_FRACTION = re.compile(r"\s*[-+]?[0-9]*[.,][0-9]+\s*")
+
+
+@dataclass(frozen=True)
+class Header:
+    """Where a table starts, under one way of splitting the file.
+
+    Attributes
+    ----------
+    start : the number of records above the data.
+    line : the line of the header.
+    names : the column names; an unnamed column has the name "".
+    is_match : whether the header has the expected names, or the rows have the expected number of cells.
+    regularity : the share of the rows below that have as many cells as the header.
+    """
+
+    start: int
+    line: int
+    names: tuple[str, ...]
+    is_match: bool
+    regularity: float
+
+    @property
+    def score(self) -> tuple[bool, bool, float]:
+        """The key by which the best way of splitting the file is chosen."""
+        return self.is_match, len(self.names) > 1, self.regularity
+
+
+def clean(text: str) -> str:
+    r"""Return text without surrounding spaces, and with accented letters in one form (Unicode NFC).
+
+    >>> clean(" Su\u0308d ") == "Süd"
+    True
+    """
+    return unicodedata.normalize("NFC", text.strip())
+
+
+def name_key(name: str) -> str:
+    """Return a column name without case, spaces, hyphens and underscores.
+
+    >>> name_key(" Start S"), name_key("start_s")
+    ('starts', 'starts')
+    """
+    return re.sub(r"[\s_-]+", "", unicodedata.normalize("NFKC", name).casefold())
+
+
+def trimmed(cells: list[str]) -> list[str]:
+    """Return the cells without the empty ones at the end."""
+    end = len(cells)
+    while end and not cells[end - 1].strip():
+        end -= 1
+    return cells[:end]
+
+
+def is_comment(cells: list[str], width: int) -> bool:
+    """Return whether a row is a comment. A data row may start with `#` too, as in `#ff0000,3`, but it fills the table.
+
+    >>> is_comment(["# from 2024", ""], 2), is_comment(["#ff0000", "3"], 2), is_comment(["# one", " two"], 2)
+    (True, False, True)
+    """
+    first = cells[0].lstrip()
+    if not first.startswith(("#", "```")):
+        return False
+    is_prose = first.startswith("# ") and all(cell[:1] == " " and cell[1:2].isalpha() for cell in cells[1:])
+    return is_prose or is_blank(cells[1:]) or not len(trimmed(cells)) <= width <= len(cells)
+
+
+def find_header(sample: Sequence[Record], expected: Sequence[str]) -> Header | None:
+    """Return the first row that has the expected names, or else the likeliest header. Return None if all are blank."""
+    rows = [(place, cells) for place, (_, cells) in enumerate(sample) if not is_blank(cells)]
+    if not rows:
+        return None
+    wanted = {name_key(name) for name in expected}
+    for place, cells in rows:
+        # NumPy writes the header as a comment.
+        for names in (cells, [cells[0].lstrip("# "), *cells[1:]]):
+            if wanted <= set(map(name_key, names)) and _is_preamble(sample[:place], cells):
+                found = _header(sample, place, names, is_match=True)
+                if _filled(cells) > 1 and (found.regularity or not cells[0].startswith("#")):
+                    return found
+    width = Counter(len(cells) for _, cells in rows).most_common(1)[0][0]
+    full = (row for row in rows if len(row[1]) == width and _filled(row[1]) > 1 and not is_comment(row[1], width))
+    return _header(sample, *next(full, rows[0]), is_match=False)
+
+
+def given_header(sample: Sequence[Record], names: Sequence[str]) -> Header | None:
+    """Return the header of a file whose column names are given. Rows with a single cell at its top are titles."""
+    rows = [(place, cells) for place, (_, cells) in enumerate(sample) if not is_blank(cells)]
+    if not rows:
+        return None
+    data = (row for row in rows if _filled(row[1]) > 1 and not is_comment(row[1], len(names)))
+    start, first = next(data, rows[0])
+    is_match = len(trimmed(first)) <= len(names) <= len(first)
+    return Header(start, sample[start][0], tuple(names), is_match, _regularity(sample[start:], len(names)))
+
+
+def _header(sample: Sequence[Record], place: int, cells: list[str], *, is_match: bool) -> Header:
+    names = tuple(map(clean, cells))
+    return Header(place + 1, sample[place][0], names, is_match, _regularity(sample[place + 1 :], len(trimmed(cells))))
+
+
+def _regularity(records: Sequence[Record], width: int) -> float:
+    rows = [cells for _, cells in records if not is_blank(cells)]
+    return sum(len(trimmed(cells)) <= width <= len(cells) for cells in rows) / max(1, len(rows))
+
+
+def _filled(cells: list[str]) -> int:
+    return sum(1 for cell in cells if cell.strip())
+
+
+def _is_preamble(above: Sequence[Record], header: list[str]) -> bool:
+    """Return whether the rows above a possible header are titles and comments, so that skipping them loses no data."""
+    rows = [cells for _, cells in above if not is_blank(cells) and not cells[0].lstrip().startswith("#")]
+    if not rows:
+        return True
+    if any(map(_FRACTION.fullmatch, header)):  # This is a data row in which a value equals a column name.
+        return False
+    is_set_apart = is_blank(above[-1][1]) and len(rows) < 3
+    return is_set_apart or all(_filled(cells) < _filled(header) for cells in rows)

@@ -1,0 +1,157 @@
+"""Parse a column of numbers, written with a decimal point or a decimal comma and optional thousands separators."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.core.config.accepted import began_in_old_release
+from fedsim.tabular.cells import Cells
+from fedsim.tabular.errors import ReadError
+
+DecimalMark = Literal["point", "comma"]
+Vector = npt.NDArray[np.float64]
+Mask = npt.NDArray[np.bool_]
+
+MISSING = frozenset({"", "?", "na", "n/a", "nan", "-nan", "null", "none", "#n/a", "#na", "<na>"})
+"""The cells, in lower case, that mean a missing value in a column of numbers."""
+
+_MARKS: dict[DecimalMark, tuple[str, str]] = {"point": (".", ","), "comma": (",", ".")}
+"""The decimal mark and the thousands separator."""
+_PATTERNS = {
+    name: re.compile(
+        rf"[-+]?(?:(?:(?:[0-9]+|[1-9][0-9]{{0,2}}(?:[{group} '’][0-9]{{3}})+)(?:[{mark}][0-9]*)?|[{mark}][0-9]+)"
+        r"(?:e[-+]?[0-9]+)?|inf|infinity)"
+    )
+    for name, (mark, group) in _MARKS.items()
+}
+_AMBIGUOUS = re.compile(r"\s*[-+]?[1-9][0-9]{0,2}[.,][0-9]{3}\s*")
+
+
+@dataclass(frozen=True)
+class Numbers:
+    """A column read as numbers.
+
+    Attributes
+    ----------
+    values : (n,) the numbers; NaN where a cell is missing or is text.
+    is_text : (n,) the cells that are neither a number nor a missing value.
+    mark : the decimal mark that was used.
+    """
+
+    values: Vector
+    is_text: Mask
+    mark: DecimalMark = "point"
+
+
+def plain_number(cell: str, mark: DecimalMark) -> str | None:
+    """Return a cell in the form that `float` reads: "nan" for a missing value, and None for text.
+
+    >>> plain_number("1.234,5", "comma"), plain_number("1.234,5", "point"), plain_number(" ? ", "point")
+    ('1234.5', None, 'nan')
+    """
+    if not cell.isascii():  # no-break spaces, full-width digits, the typographic minus; but 10² is not 102
+        cell = "".join(one if one.isdigit() and not one.isdecimal() else _compatible(one) for one in cell)
+    cell = cell.strip().lower()
+    if cell in MISSING:
+        return "nan"
+    if not _PATTERNS[mark].fullmatch(cell):
+        return None
+    point, group = _MARKS[mark]
+    return cell.replace(group, "").replace(" ", "").replace("'", "").replace("’", "").replace(point, ".")
+
+
+def _compatible(character: str) -> str:
+    return "-" if character == "\u2212" else unicodedata.normalize("NFKC", character)
+
+
+class NumberParser:
+    """Parses the columns of one file.
+
+    A column such as 3,5 or 1,234.5 shows its decimal mark. A column such as 1,234 does not. It takes the mark from
+    `decimal`, or else from the other columns. If that does not settle the mark, the parser raises an error.
+
+    Parameters
+    ----------
+    cells : the file.
+    decimal : the decimal mark of ambiguous columns.
+    identifiers : columns that say nothing about the decimal mark, such as client ids.
+    """
+
+    def __init__(self, cells: Cells, decimal: DecimalMark | None = None, identifiers: Iterable[int] = ()) -> None:
+        self._cells, self._decimal, self._identifiers = cells, decimal, set(identifiers)
+        self._marks: set[DecimalMark] | None = None
+
+    def parse(self, column: int) -> Numbers:
+        """Return a column as numbers. Raise ReadError if its decimal mark is ambiguous."""
+        cells = self._cells.column(column)
+        readings = _readings(cells)
+        if len(readings) == 1:
+            return readings[0]
+        point, comma = readings
+        row = int(np.flatnonzero(_differ(point.values, comma.values))[0])
+        mark = self._decimal or self._mark_of_file(has_comma=any("," in cell for cell in cells))
+        if mark is None:
+            meanings = f"{point.values[row]:.15g} or {comma.values[row]:.15g}"
+            message = f"{cells[row].strip()!r} in the column {self._cells.names[column]!r} can mean {meanings}"
+            advice = "set `decimal: point` or `decimal: comma`"
+            raise ReadError(self._cells.path, f"{message}; {advice}", int(self._cells.lines[row]), "decimal")
+        return point if mark == "point" else comma
+
+    def _mark_of_file(self, *, has_comma: bool) -> DecimalMark | None:
+        if self._marks is None:
+            others = (column for column in range(len(self._cells.names)) if column not in self._identifiers)
+            self._marks = {mark for column in others if (mark := _shown_mark(self._cells.column(column)))}
+        delimiter = self._cells.delimiter
+        if not has_comma:
+            # Spreadsheets write semicolons where the comma is the decimal mark. Elsewhere, 1.234 is what it seems.
+            if began_in_old_release() or ("comma" not in self._marks and delimiter != ";"):
+                return "point"
+            if delimiter == "," and self._marks == {"comma"}:  # The other column may hold lists, such as "1,2".
+                return None
+        return next(iter(self._marks)) if len(self._marks) == 1 else None
+
+
+def _readings(cells: Sequence[str]) -> list[Numbers]:
+    """Return the reading in which most cells are numbers, or both readings (point, comma) if they tie and differ."""
+    joined = "".join(cells)
+    if joined.isascii() and "_" not in joined:  # Python would read 1_000 as a number.
+        with suppress(ValueError):
+            plain = Numbers(np.array(cells, np.float64), np.zeros(len(cells), bool))
+            if "." not in joined or any("." in cell and not _AMBIGUOUS.fullmatch(cell) for cell in cells):
+                return [plain]
+    point = _read(cells, "point")
+    if "," not in joined and "." not in joined:
+        return [point]
+    comma = _read(cells, "comma")
+    as_point, as_comma = point.is_text.sum(), comma.is_text.sum()
+    if as_point == as_comma <= len(cells) / 2 and _differ(point.values, comma.values).any():
+        return [point, comma]
+    return [comma if as_comma < as_point else point]
+
+
+def _differ(one: Vector, other: Vector) -> Mask:
+    different: Mask = (one != other) & ~np.isnan(one) & ~np.isnan(other)
+    return different
+
+
+def _read(cells: Sequence[str], mark: DecimalMark) -> Numbers:
+    distinct = {cell: plain_number(cell, mark) for cell in set(cells)}
+    plain = [distinct[cell] for cell in cells]
+    values = np.array([one or "nan" for one in plain], np.float64)
+    return Numbers(values, np.array([one is None for one in plain], bool), mark)
+
+
+def _shown_mark(cells: Sequence[str]) -> DecimalMark | None:
+    """Return the decimal mark that a column of numbers shows, or None."""
+    readings = _readings([cell for cell in cells if "." in cell or "," in cell])
+    only = readings[0]
+    shows = len(readings) == 1 and len(only.values) and not only.is_text.any()
+    return only.mark if shows and not _read(cells[:1000], only.mark).is_text.any() else None

@@ -1,0 +1,112 @@
+"""Split delimited text, JSON Lines or a worksheet into records: a line number and the cells as text."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import re
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from fedsim.tabular.errors import ReadError
+
+Record = tuple[int, list[str]]
+"""The line on which a row starts, as an editor counts lines, and the row's cells."""
+
+ANY_DELIMITER = "any"
+"""The delimiter of edge lists: spaces, a tab, a comma or a semicolon. A `#` starts a comment anywhere in a line."""
+
+_LINE = re.compile(r"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
+_ANY = re.compile(r"\s*[,;]\s*|\s+")
+_MAX_CELL = 1 << 30
+
+
+def is_blank(cells: list[str]) -> bool:
+    """Return whether all cells are empty or hold only spaces."""
+    return not any(map(str.strip, cells))
+
+
+def text_records(text: str, delimiter: str, path: Path) -> Iterator[Record]:
+    r"""Yield the records of delimited text. Cells may be quoted as in RFC 4180.
+
+    >>> list(text_records('a;"b\n;c"\r\n1;2', ";", Path("a.csv")))
+    [(1, ['a', 'b\n;c']), (3, ['1', '2'])]
+    """
+    csv.field_size_limit(max(csv.field_size_limit(), _MAX_CELL))
+    lines = enumerate((match[0] for match in _LINE.finditer(text)), start=1)
+    for number, line in lines:
+        if delimiter == ANY_DELIMITER:
+            yield number, _ANY.split(line.partition("#")[0].replace('"', "").strip())
+        elif '"' not in line:
+            line = line.rstrip("\r\n")
+            yield number, line.split() if delimiter == " " else line.split(delimiter)
+        else:
+            # A quote in a comment must not swallow the lines below it.
+            source = [line] if line.startswith("# ") else _continued(line, lines, path, number)
+            yield number, next(csv.reader(source, delimiter=delimiter, skipinitialspace=True))
+
+
+def _continued(first: str, lines: Iterator[tuple[int, str]], path: Path, number: int) -> Iterator[str]:
+    """Yield a line, and further lines for as long as the CSV parser asks for them, which it does inside quotes."""
+    yield first
+    for _, line in lines:
+        yield line
+    raise ReadError(path, 'a quote (") opens here and never closes', number)
+
+
+def json_records(text: str, path: Path) -> Iterator[Record]:
+    """Yield the records of JSON Lines. If the lines are objects, the first record holds all their keys."""
+    names = dict.fromkeys(name for _, row in _json_rows(text, path) if isinstance(row, dict) for name in row)
+    if names:
+        yield 1, list(names)
+    for number, row in _json_rows(text, path):
+        yield number, [_as_text(value) for value in (map(row.get, names) if isinstance(row, dict) else row)]
+
+
+def _json_rows(text: str, path: Path) -> Iterator[tuple[int, dict[str, Any] | list[Any]]]:
+    for number, match in enumerate(_LINE.finditer(text), start=1):
+        if not match[0].strip():
+            continue
+        try:
+            row = json.loads(match[0])
+        except (ValueError, RecursionError) as error:
+            raise ReadError(path, f"is not valid JSON Lines: {getattr(error, 'msg', error)}", number) from None
+        if not isinstance(row, dict | list):
+            raise ReadError(path, "each line of JSON Lines must be an object or a list", number)
+        yield number, row
+
+
+def worksheets(content: bytes, path: Path, only: str | None = None) -> dict[str, list[Record]]:
+    """Return the records of each visible sheet of a workbook, or of the sheet `only`. Formulas give their values."""
+    import openpyxl
+
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # openpyxl warns about styles and extensions, which do not matter here.
+            book = openpyxl.load_workbook(io.BytesIO(content), read_only=True, data_only=True)
+            found = {}
+            for sheet in book.worksheets:
+                if sheet.title == only or (only is None and sheet.sheet_state == "visible"):
+                    sheet.reset_dimensions()  # type: ignore[attr-defined]  # Some programs write a wrong size.
+                    rows = enumerate(sheet.iter_rows(values_only=True), start=1)
+                    found[sheet.title] = [(number, list(map(_as_text, row))) for number, row in rows]
+    except Exception as error:  # A damaged workbook raises errors of the zip, XML and openpyxl modules.
+        raise ReadError(path, f"cannot be read as an Excel workbook: {error}") from None
+    if not found:
+        message = f"has no sheet {only!r}" if only else "has no visible sheet"
+        raise ReadError(path, f"{message}; its sheets are {', '.join(book.sheetnames)}", option="sheet")
+    return found
+
+
+def _as_text(value: object) -> str:
+    """Return a typed value as a cell.
+
+    >>> [_as_text(value) for value in (None, 2, 2.5, 1.234, True)]
+    ['', '2', '2.5', '1.2340', 'True']
+    """
+    text = "" if value is None else str(value)
+    # The extra zero keeps the point from looking like a thousands separator.
+    return f"{text}0" if isinstance(value, float) and text[-4:-3] == "." and "e" not in text else text
