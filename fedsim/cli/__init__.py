@@ -1,7 +1,8 @@
-"""Floor 4: the command line. One file a command; heavy imports stay inside the commands.
+"""The `fedsim` command line, with one file per command.
 
-A command is a plain function with typer's annotations. It is loaded when it is called and not before, so that
-`fedsim --help` and `fedsim validate` need neither torch nor ray.
+A command is a plain function with Typer annotations. Its module is imported only when the command is called, and it
+imports heavy packages inside the function. `fedsim --help` and `fedsim validate` therefore load neither PyTorch nor
+Ray.
 """
 
 from __future__ import annotations
@@ -23,39 +24,39 @@ from fedsim.system.signals import Stopped, listener
 from fedsim.system.terminal import Rim
 
 COMMANDS: dict[str, tuple[str, str]] = {
-    "new": ("fedsim.cli.scenario.new:new", "Write a commented scenario to start from."),
-    "demo": ("fedsim.cli.run.demo:demo", "Run the quickstart scenario, in one process, with no file."),
-    "validate": ("fedsim.cli.scenario.validate:validate", "Check scenarios and print everything that is wrong."),
-    "run": ("fedsim.cli.run.run:run", "Run a scenario and leave its results in a folder."),
-    "resume": ("fedsim.cli.run.resume:resume", "Continue a run after any stop, with the same bits."),
-    "verify": ("fedsim.cli.study.verify:verify", "Train some rounds of a run again and compare the bits."),
-    "check": ("fedsim.cli.study.check:check", "Try every law on a rule, a process, local work or a Flower strategy."),
-    "compare": ("fedsim.cli.study.compare:compare", "Compare strategies on the same absences, paired over seeds."),
-    "sweep": ("fedsim.cli.study.sweep:sweep", "Run every combination of the values under `sweep:`, or search."),
-    "phase": ("fedsim.cli.study.phase:phase", "Map which strategy errs least in which world."),
-    "reproduce": ("fedsim.cli.study.reproduce:reproduce", "Run a paper's set-up, with a verdict on every claim."),
-    "plan": ("fedsim.cli.study.plan:plan", "Show what a run would take: cohorts, memory, time."),
-    "data": ("fedsim.cli.scenario.data:data", "Show how the data is split over the clients."),
-    "participation": ("fedsim.cli.scenario.participation:participation", "Show who would be there, before training."),
-    "schedule": ("fedsim.cli.scenario.schedule:schedule", "Write the schedule of a scenario into a file."),
-    "profile": ("fedsim.cli.study.profile:profile", "Run a few rounds and show where their time goes."),
-    "runs": ("fedsim.cli.results.runs:runs", "List the runs in a store."),
-    "tag": ("fedsim.cli.results.tag:tag", "Tag a run, with a note, to find it again."),
-    "delete": ("fedsim.cli.results.delete:delete", "Delete runs from a store, for good."),
-    "report": ("fedsim.cli.results.report:report", "Write runs as one page or picture, to attach to a paper."),
-    "figure": ("fedsim.cli.results.figure:figure", "Draw metrics over rounds, time or bytes, for a paper."),
-    "export": ("fedsim.cli.results.export:export", "Write the metrics of runs as CSV or Parquet."),
-    "serve": ("fedsim.cli.results.serve:serve", "Serve a live page of all runs, and the same as REST."),
-    "flower-app": ("fedsim.cli.run.flower_app:flower_app", "Run an unmodified Flower app on this engine."),
-    "list": ("fedsim.cli.scenario.listing:listing", "List strategies, datasets, processes, models, ..."),
+    "new": ("fedsim.cli.scenario.new:new", "Create a commented scenario file to start from."),
+    "demo": ("fedsim.cli.run.demo:demo", "Run the built-in quickstart scenario."),
+    "validate": ("fedsim.cli.scenario.validate:validate", "Check scenario files and print all errors."),
+    "run": ("fedsim.cli.run.run:run", "Run a scenario and save its results in a folder."),
+    "resume": ("fedsim.cli.run.resume:resume", "Continue a stopped run from its last checkpoint."),
+    "verify": ("fedsim.cli.study.verify:verify", "Rerun some rounds and check that the results are identical."),
+    "check": ("fedsim.cli.study.check:check", "Run conformance checks on a strategy or another plugin."),
+    "compare": ("fedsim.cli.study.compare:compare", "Compare strategies, with paired tests over seeds."),
+    "sweep": ("fedsim.cli.study.sweep:sweep", "Run a grid or a hyperparameter search from `sweep:`."),
+    "phase": ("fedsim.cli.study.phase:phase", "Map the strategy with the lowest error over two settings."),
+    "reproduce": ("fedsim.cli.study.reproduce:reproduce", "Reproduce a paper's experiment and test its claims."),
+    "plan": ("fedsim.cli.study.plan:plan", "Estimate a run's cohort sizes, memory and time."),
+    "data": ("fedsim.cli.scenario.data:data", "Show how the data is partitioned over the clients."),
+    "participation": ("fedsim.cli.scenario.participation:participation", "Show client availability without training."),
+    "schedule": ("fedsim.cli.scenario.schedule:schedule", "Save a scenario's participation schedule."),
+    "profile": ("fedsim.cli.study.profile:profile", "Run a few rounds and show the time of each phase."),
+    "runs": ("fedsim.cli.results.runs:runs", "List the runs in the results database."),
+    "tag": ("fedsim.cli.results.tag:tag", "Add a tag and an optional note to a run."),
+    "delete": ("fedsim.cli.results.delete:delete", "Permanently delete runs from the results database."),
+    "report": ("fedsim.cli.results.report:report", "Write a report of runs as HTML, PNG, PDF or SVG."),
+    "figure": ("fedsim.cli.results.figure:figure", "Plot metrics against rounds, time or bytes."),
+    "export": ("fedsim.cli.results.export:export", "Export the metrics of runs as CSV or Parquet."),
+    "serve": ("fedsim.cli.results.serve:serve", "Start the live dashboard and the REST API."),
+    "flower-app": ("fedsim.cli.run.flower_app:flower_app", "Run an unmodified Flower app in fedsim."),
+    "list": ("fedsim.cli.scenario.listing:listing", "List the available strategies, datasets, models and more."),
     "schema": ("fedsim.cli.scenario.schema:schema", "Print the JSON Schema of scenario files, for editors."),
 }
-"""Every command: where it is, as module:function, and its line in `fedsim --help`."""
+"""For each command, its function as `module:function` and its summary in `fedsim --help`."""
 
 INTERRUPTED = 130
 BROKEN_PIPE = 141
-FULL = (errno.ENOSPC, errno.EDQUOT, errno.EIO)
-"""What a disk answers that takes no more of what is printed."""
+WRITE_FAILURES = (errno.ENOSPC, errno.EDQUOT, errno.EIO)
+"""The error numbers with which writing to stdout fails on a full or faulty disk."""
 
 
 def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
@@ -69,8 +70,8 @@ def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 _commands = Commands(
     COMMANDS,
     name="fedsim",
-    help="Federated learning when clients come and go: reproducible bits, measured variance.",
-    epilog="`fedsim COMMAND --help` explains a command.",
+    help="A reproducible federated learning simulator for intermittent client participation.",
+    epilog="Run `fedsim COMMAND --help` for a command's options and examples.",
     no_args_is_help=True,
     params=[
         click.Option(
@@ -86,35 +87,38 @@ _commands = Commands(
 )
 
 
-def _never_refuse_a_letter() -> None:
-    """Have a terminal that is not UTF-8 show `?` for what it has no letter for, instead of ending the program."""
+def _replace_unencodable_characters() -> None:
+    """Print `?` for characters that a non-UTF-8 terminal cannot encode, instead of raising an error."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")
 
 
 def main(args: Sequence[str] | None = None) -> int:
-    """Run the command line and return its exit code; every error of ours is plain lines on stderr."""
-    _never_refuse_a_letter()
+    """Run the command line with `args` (default: `sys.argv[1:]`) and return the exit code.
+
+    fedsim's own errors are printed to stderr without a traceback.
+    """
+    _replace_unencodable_characters()
     with redirect_stdout(cast(TextIO, Rim(sys.stdout))), redirect_stderr(cast(TextIO, Rim(sys.stderr))):
-        return _called(args)
+        return _run_command(args)
 
 
 def _drop_output() -> None:
-    """Let go of output that cannot be written: Python would complain once more at its exit."""
-    with suppress(OSError):  # in a notebook it is no file
+    """Redirect stdout to the null device, so that Python's final flush does not fail again at exit."""
+    with suppress(OSError):  # In a notebook, stdout has no file descriptor.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _called(args: Sequence[str] | None) -> int:
-    answered = completion.answered(_commands)
-    if answered is not None:
-        return answered
+def _run_command(args: Sequence[str] | None) -> int:
+    exit_code = completion.answer_request(_commands)
+    if exit_code is not None:
+        return exit_code
     try:
         with listener().caught():
             with _commands.make_context("fedsim", list(sys.argv[1:] if args is None else args)) as context:
                 _commands.invoke(context)
-            sys.stdout.flush()  # in here, where a reader who has gone is told in one word
+            sys.stdout.flush()  # Flush inside `try`, so that a broken pipe is handled below.
     except click.exceptions.Exit as end:
         return end.exit_code
     except click.ClickException as error:
@@ -124,23 +128,23 @@ def _called(args: Sequence[str] | None) -> int:
         click.echo(str(error), err=True)
         return error.exit_code
     except Stopped as stop:
-        with suppress(OSError):  # the terminal may be what has gone
+        with suppress(OSError):  # After SIGHUP, the terminal may be closed.
             click.echo(str(stop), err=True)
         return stop.exit_code
     except click.Abort:
         click.echo("interrupted", err=True)
         return INTERRUPTED
-    except BrokenPipeError:  # the reader went away, as in `fedsim list | head -1`
+    except BrokenPipeError:  # The reader closed the pipe, as in `fedsim list | head -1`.
         _drop_output()
         return BROKEN_PIPE
     except OSError as error:
         if error.errno not in (errno.EMFILE, errno.ENFILE):
             if error.filename is None:
-                if error.errno not in FULL:  # no word of whose file it is: our mistake
+                if error.errno not in WRITE_FAILURES:  # Any other error without a file name is a bug in fedsim.
                     raise
                 _drop_output()
             click.echo(f"{error.filename or 'the output'}: {error.strerror}", err=True)
             return DiskError.exit_code
-        click.echo(f"no file can be opened any more: {error.strerror}; `ulimit -n` says how many may be", err=True)
+        click.echo(f"cannot open another file: {error.strerror}; raise the limit with `ulimit -n`", err=True)
         return CapacityError.exit_code
     return 0

@@ -1,4 +1,4 @@
-"""A group of commands that are imported when they are called; its help comes from a table."""
+"""A Click command group that imports each command only when it is called."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Table = Mapping[str, tuple[str, str]]
 
 
 class Commands(click.Group):
-    """Commands by name: where each is, as module:function, and its line in the help."""
+    """A command group defined by a table of name -> (`module:function`, help summary)."""
 
     def __init__(self, table: Table, **options: Any) -> None:
         super().__init__(**options)
@@ -32,7 +32,7 @@ class Commands(click.Group):
         return list(self.table)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import a command."""
+        """Import and return the command, or None if the name is unknown."""
         if cmd_name not in self.table:
             return None
         module, function = self.table[cmd_name][0].split(":")
@@ -41,31 +41,34 @@ class Commands(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command that is called; an unknown one is answered with the nearest that there is."""
+        """Find the requested command. For an unknown name, fail and suggest the closest one."""
         if args and args[0] not in self.table and not args[0].startswith("-"):
             from fedsim.scenario.messages import did_you_mean
 
-            ctx.fail(f"there is no command {args[0]!r}{did_you_mean(args[0], self.table)}")
+            ctx.fail(f"unknown command {args[0]!r}{did_you_mean(args[0], self.table)}")
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """Return the commands and options that begin so, importing nothing."""
+        """Return the commands and options that start with `incomplete`, without importing any command."""
         names = [
             CompletionItem(name, help=text) for name, (_, text) in self.table.items() if name.startswith(incomplete)
         ]
         return [*names, *click.Command.shell_complete(self, ctx, incomplete)]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the table, importing nothing."""
+        """Write the list of commands for `--help`, without importing them."""
         with formatter.section("Commands"):
             formatter.write_dl([(name, text) for name, (_, text) in self.table.items()])
 
 
 class _PlainCommand(TyperCommand):
-    """A command whose help is plain text. typer escapes brackets for rich, and newer clicks lose arguments' help."""
+    """A command with plain-text help.
+
+    Typer escapes brackets for Rich, and newer versions of Click drop the help of arguments. This class undoes both.
+    """
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Call the command, unless the system takes no such path as it is given."""
+        """Call the command, after rejecting path arguments that the operating system cannot accept."""
         problems = []
         for parameter in self.get_params(ctx):
             path = ctx.params.get(parameter.name or "")
@@ -95,7 +98,7 @@ class _PlainCommand(TyperCommand):
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Examples"):
             for line in self.examples:
-                formatter.write(f"{'':{formatter.current_indent}}{line}\n")  # never folded: it is there to be copied
+                formatter.write(f"{'':{formatter.current_indent}}{line}\n")  # Not wrapped, so that it can be copied.
 
     argument_help: Mapping[str, str] = {}
     examples: Sequence[str] = ()

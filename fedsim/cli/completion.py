@@ -1,6 +1,6 @@
-"""Completion in shells: `fedsim --install-completion`, and what a shell asks when TAB is pressed.
+"""Shell completion: the `--install-completion` option, and the response when the user presses Tab.
 
-The scripts are typer's; the words come from the table of commands and from the command that is being written.
+Typer provides the shell scripts. The candidates come from the command table and from the command being typed.
 """
 
 from __future__ import annotations
@@ -15,26 +15,26 @@ from fedsim.core import DiskError
 
 SHELLS = ("bash", "zsh", "fish", "powershell", "pwsh")
 VARIABLE = "_FEDSIM_COMPLETE"
-"""The environment variable by which a shell's script asks for words."""
-_THIS = "this one"
+"""The environment variable through which a shell script requests completions."""
+_THIS = "current"
 
 
 def options() -> list[click.Option]:
-    """Return the two options of the top level: each alone for the shell that it is typed in, or with a shell's name."""
+    """Return the two completion options. Each takes a shell name, and uses the current shell by default."""
     return [
-        _option("--install-completion", "Have TAB complete commands and options in this shell, or the one named."),
-        _option("--show-completion", "Print the script that does so."),
+        _option("--install-completion", "Install tab completion for the current shell, or for SHELL."),
+        _option("--show-completion", "Print the completion script."),
     ]
 
 
-def answered(commands: click.Command) -> int | None:
-    """Answer a shell that asks for words, and return the exit code; None when no shell asks."""
+def answer_request(commands: click.Command) -> int | None:
+    """Print the completions that a shell requested and return the exit code. Return None if there is no request."""
     asked = os.environ.get(VARIABLE)
     if not asked:
         return None
     from typer.completion import get_completion_inspect_parameters, shell_complete
 
-    get_completion_inspect_parameters()  # tells click of typer's shells
+    get_completion_inspect_parameters()  # Registers Typer's shell classes with Click.
     return shell_complete(commands, {}, "fedsim", VARIABLE, asked)
 
 
@@ -47,32 +47,32 @@ def _option(name: str, text: str) -> click.Option:
         is_eager=True,
         expose_value=False,
         metavar="[SHELL]",
-        callback=_called,
+        callback=_handle_option,
         help=text,
     )
 
 
-def _called(ctx: click.Context, option: click.Parameter, shell: Any) -> None:
+def _handle_option(ctx: click.Context, option: click.Parameter, shell: Any) -> None:
     if shell is None or ctx.resilient_parsing:
         return
     from typer.completion import install_callback, show_callback
 
     if shell == _THIS:
-        shell = _detected(option.opts[0])
+        shell = _detect_shell(option.opts[0])
     callback = install_callback if option.opts[0] == "--install-completion" else show_callback
     try:
-        with suppress(SystemExit):  # typer ends the program here, where ours still has its streams to put back
+        with suppress(SystemExit):  # Typer exits here, but `main` still has to restore the output streams.
             callback(ctx, option, shell)
     except OSError as error:
         raise DiskError(f"{option.opts[0]}: {error}") from None
     ctx.exit()
 
 
-def _detected(option: str) -> str:
+def _detect_shell(option: str) -> str:
     from shellingham import ShellDetectionFailure, detect_shell
 
     with suppress(ShellDetectionFailure):
         name = str(detect_shell()[0])
         if name in SHELLS:
             return name
-    raise click.UsageError(f"cannot tell which shell this is; name it, for instance {option} bash")
+    raise click.UsageError(f"cannot detect the current shell; name it, for example {option} bash")

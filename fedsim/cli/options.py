@@ -16,7 +16,7 @@ class Device(StrEnum):
     auto = "auto"
 
 
-DeviceOption = Annotated[Device | None, typer.Option(help="Where clients train; auto is a GPU if there is one.")]
+DeviceOption = Annotated[Device | None, typer.Option(help="The training device; auto uses a GPU if one is available.")]
 
 
 def overrides(settings: list[str] | None, device: Device | None) -> list[str]:

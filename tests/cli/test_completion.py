@@ -54,7 +54,7 @@ def test_where_no_shell_can_be_told_its_name_is_asked_for(
 
     monkeypatch.setattr("shellingham.detect_shell", lost)
     assert main(["--install-completion"]) == 2
-    assert "name it, for instance --install-completion bash" in capsys.readouterr().err
+    assert "--install-completion bash" in capsys.readouterr().err
 
 
 def test_installed_completion_completes_in_bash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

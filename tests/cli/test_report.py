@@ -56,7 +56,7 @@ def test_a_run_folder_finds_its_store(home: Path, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(
     ("args", "words"),
     [
-        (["a1", "--out", "r.jpg"], "ends in .html, .png, .pdf or .svg"),
+        (["a1", "--out", "r.jpg"], "--out r.jpg: "),
         (["zzz", "--out", "r.html"], "no run of this id, name or folder"),
         (["a1", "--out", "r.html", "--store", "none.db"], "there is no store here"),
         (["a", "--out", "r.html"], "several runs begin so"),

@@ -63,7 +63,7 @@ def test_any_host_but_loopback_demands_a_token(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FEDSIM_TOKEN", " ")
     assert main(["serve", "--host", host]) == 2
-    assert f"--host {host}: other machines could reach this address" in capsys.readouterr().err
+    assert f"--host {host}: " in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
 
 

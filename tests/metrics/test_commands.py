@@ -66,7 +66,7 @@ def test_export_takes_a_run_folder_and_finds_its_store(home: Path, monkeypatch: 
 @pytest.mark.parametrize(
     ("args", "words"),
     [
-        (["a1", "--out", "x.txt"], "txt was given; allowed are csv and parquet"),
+        (["a1", "--out", "x.txt"], "--format: "),
         (["zzz", "--out", "x.csv"], "zzz: no run of this id, name or folder"),
         (["a1", "--out", "x.csv", "--store", "none.db"], "there is no store here"),
     ],

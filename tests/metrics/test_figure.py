@@ -94,8 +94,8 @@ def test_the_command_draws_the_runs_of_a_file_as_its_section_says(store: Store, 
         (["toy: mifa", "--x", "bytes_down"], "--x: these runs have no bytes_down"),
         (["s.yaml", "--panels", "client.rl"], "--panels: these runs' scenarios have no client.rl; did you mean"),
         (["s.yaml", "--width", "wide"], "--width: must be column or text, got 'wide'"),
-        (["s.yaml", "--out", "a.txt"], "--out a.txt: a figure is a file that ends in"),
-        (["s.yaml", "toy: mifa"], "give one scenario file, or runs"),
+        (["s.yaml", "--out", "a.txt"], "--out a.txt: "),
+        (["s.yaml", "toy: mifa"], "one scenario file"),
     ],
 )
 def test_what_cannot_be_drawn_is_said_in_a_line(

@@ -94,7 +94,7 @@ def test_the_list_shows_group_difference_and_tags(home: Path, capsys: pytest.Cap
     assert [line.split()[0] for line in listed(capsys, "--tag", "best")] == ["run", "a1"]
     assert [line.split()[0] for line in listed(capsys, "--search", "PAPER toy")] == ["run", "a1"]
     assert [line.split()[0] for line in listed(capsys, "--search", "pair/tw")] == ["run", "a2"]
-    assert "no run is so" in listed(capsys, "--search", "toy nowhere")[-1]
+    assert "no run matches" in listed(capsys, "--search", "toy nowhere")[-1]
     assert main(["tag", "a1", "best", "--remove"]) == 0
     assert "best" not in "".join(listed(capsys))
 

@@ -35,7 +35,7 @@ def test_all_runs_under_way_are_saved(signum: signal.Signals, code: int, tmp_pat
         assert until(lambda: len(rows()) == 2 and min(rows()) > 3)
         os.killpg(study.pid, signum)
         _, errors = study.communicate()
-    assert (study.returncode, "say the same again to go on" in errors) == (code, True)
+    assert (study.returncode, "the same command again" in errors) == (code, True)
     ends = [json.loads(path.read_text()) for path in tmp_path.glob("all/*/summary.json")]
     assert [(end["status"], end["rounds"] >= 3) for end in ends] == [("interrupted", True)] * 2
 

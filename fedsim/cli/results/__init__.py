@@ -1,1 +1,1 @@
-"""Commands that read what runs have left."""
+"""Commands that read or manage the results of runs."""

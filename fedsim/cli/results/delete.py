@@ -1,4 +1,4 @@
-"""fedsim delete: runs that nobody wants any more."""
+"""`fedsim delete`: permanently delete runs."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ if TYPE_CHECKING:
 
 
 def delete(
-    runs: Annotated[list[str], typer.Argument(help="Run ids, unique beginnings of them, names, or run folders.")],
+    runs: Annotated[list[str], typer.Argument(help="Run ids, unique id prefixes, run names or run folders.")],
     folders: Annotated[bool, typer.Option("--folders", help="Delete the run folders too.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     store: Annotated[
-        str | None, typer.Option(help="The store; default that of the first run folder, else runs/fedsim.db.")
+        str | None, typer.Option(help="The results database; default that of the first run folder, or runs/fedsim.db.")
     ] = None,
 ) -> None:
-    """Delete runs from a store, for good; `fedsim tag RUN archived` only hides them.
+    """Permanently delete runs from the results database. To hide a run instead, use `fedsim tag RUN archived`.
 
     Examples
     --------
@@ -35,16 +35,17 @@ def delete(
     from fedsim.store.tags import forget
 
     with open_for_writing(store_for(runs, store)) as opened:
-        rows = chosen(opened.runs(), runs, moved=False)  # of a copy, what is stored is the original
+        # For a copied folder, the database row belongs to the original.
+        rows = chosen(opened.runs(), runs, moved=False)
         held = [row for row in rows if _is_folder_of(row)]
         for row in rows:
             where = f", and {row.folder}" if folders and row in held else ""
             typer.echo(f"{row.run}  {row.name}  {row.strategy}, seed {row.seed}, {row.status}{where}")
-        if not yes and not _agreed(f"Delete {len(rows)} run{'s' if len(rows) > 1 else ''} for good?"):
+        if not yes and not _confirm(f"Permanently delete {len(rows)} run{'s' if len(rows) > 1 else ''}?"):
             raise ScenarioError("nothing was deleted; --yes deletes without asking")
         with ExitStack() as stack:
             taken = []
-            for row in held:  # a run that is being written is refused before anything is deleted
+            for row in held:  # Lock all folders first, so that an active run is rejected before anything is deleted.
                 taken.append(reopen(row.folder))
                 stack.callback(taken[-1].release)
             forget(opened, [row.run for row in rows])
@@ -54,20 +55,20 @@ def delete(
             try:
                 Path(row.folder).rmdir()
             except OSError:
-                typer.echo(f"{row.folder}: stays, with files that the run did not write", err=True)
+                typer.echo(f"{row.folder}: not removed, because it contains files that the run did not write", err=True)
     typer.echo(f"deleted: {len(rows)}")
 
 
-def _agreed(question: str) -> bool:
+def _confirm(question: str) -> bool:
     try:
         return typer.confirm(question)
-    except click.Abort:  # nobody is there to answer
+    except click.Abort:  # The input was closed or interrupted.
         typer.echo()
         return False
 
 
 def _is_folder_of(row: RunRow) -> bool:
-    """Return whether the folder is there and still holds this run: another may have taken its place."""
+    """Return whether the run's folder exists and still holds this run, not one that overwrote it."""
     from fedsim.engine.run.folder import NOTE
 
     try:

@@ -1,4 +1,4 @@
-"""fedsim export: metrics of runs as a tidy table in one file."""
+"""`fedsim export`: write the metrics of runs as one tidy table."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import typer
 
 
 def export(
-    runs: Annotated[list[str], typer.Argument(help="Run ids, unique beginnings of them, names, or run folders.")],
+    runs: Annotated[list[str], typer.Argument(help="Run ids, unique id prefixes, run names or run folders.")],
     out: Annotated[Path, typer.Option(help="The file to write.")],
-    format: Annotated[str | None, typer.Option(help="csv or parquet; default by the ending of --out.")] = None,
+    format: Annotated[str | None, typer.Option(help="csv or parquet; default from the extension of --out.")] = None,
     store: Annotated[
-        str | None, typer.Option(help="The store; default that of the first run folder, else runs/fedsim.db.")
+        str | None, typer.Option(help="The results database; default that of the first run folder, or runs/fedsim.db.")
     ] = None,
-    metric: Annotated[list[str] | None, typer.Option(help="Only this metric; may be repeated.")] = None,
+    metric: Annotated[list[str] | None, typer.Option(help="Export only this metric; may be repeated.")] = None,
 ) -> None:
     """Write the metrics of runs to one file: columns run, name, strategy, seed, round, metric, value.
 
@@ -52,4 +52,4 @@ def _kind(format: str | None, out: Path) -> Literal["csv", "parquet"]:
         return "csv"
     if word == "parquet":
         return "parquet"
-    raise ScenarioError(f"--format: {word or 'nothing'} was given; allowed are csv and parquet")
+    raise ScenarioError(f"--format: must be csv or parquet, got {word or 'nothing'}")

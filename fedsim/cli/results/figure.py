@@ -1,4 +1,4 @@
-"""fedsim figure: the figure of a paper, from runs that are there."""
+"""`fedsim figure`: plot the metrics of existing runs for a paper."""
 
 from __future__ import annotations
 
@@ -15,24 +15,28 @@ if TYPE_CHECKING:
 
 def figure(
     what: Annotated[
-        list[str], typer.Argument(help="A scenario file, whose runs are drawn, or run ids, names or folders.")
+        list[str], typer.Argument(help="A scenario file whose runs to plot, or run ids, names or folders.")
     ],
     out: Annotated[Path, typer.Option(help="The file to write: .pdf, .svg, .png or .html.")] = Path("figure.pdf"),
-    x: Annotated[str | None, typer.Option("--x", help="round, or a metric, e.g. virtual_s, bytes_up.")] = None,
-    y: Annotated[str | None, typer.Option("--y", help="Metrics, a panel each: test_accuracy,test_loss.")] = None,
-    panels: Annotated[
-        str | None, typer.Option(help="A key of the scenario with a panel for each value: data.partition.alpha.")
+    x: Annotated[
+        str | None, typer.Option("--x", help="The x axis: round, or a metric such as virtual_s or bytes_up.")
     ] = None,
-    width: Annotated[str | None, typer.Option(help="column or text, of a two-column paper.")] = None,
-    each: Annotated[bool, typer.Option("--each", help="One file for each panel.")] = False,
+    y: Annotated[
+        str | None, typer.Option("--y", help="Metrics to plot, one panel each: test_accuracy,test_loss.")
+    ] = None,
+    panels: Annotated[
+        str | None, typer.Option(help="Draw one panel per value of this scenario key, e.g. data.partition.alpha.")
+    ] = None,
+    width: Annotated[str | None, typer.Option(help="The figure's width in a two-column paper: column or text.")] = None,
+    each: Annotated[bool, typer.Option("--each", help="Write one file per panel.")] = False,
     store: Annotated[
         str | None,
-        typer.Option(help="The store; default that of the scenario or first run folder, else runs/fedsim.db."),
+        typer.Option(help="The results database; default that of the scenario or first run folder, or runs/fedsim.db."),
     ] = None,
 ) -> None:
-    """Draw metrics of runs over rounds, time or bytes: bands over seeds, a curve for each strategy or variant.
+    """Plot metrics against rounds, time or bytes, with one curve per strategy or variant and a band over seeds.
 
-    What is not said here is taken from the section `figure:` of the scenario file.
+    Options that you omit are taken from the `figure:` section of the scenario file.
 
     Examples
     --------
@@ -45,10 +49,12 @@ def figure(
 
     kind = next((one for one in KINDS if out.suffix.lower() == f".{one}"), None)
     if kind is None:
-        raise ScenarioError(f"--out {out}: a figure is a file that ends in .pdf, .svg, .png or .html")
+        raise ScenarioError(f"--out {out}: the file name must end in .pdf, .svg, .png or .html")
     names = None if y is None else tuple(name.strip() for name in y.split(",") if name.strip())
     written = _scenario(what)
-    asked = _with(None if written is None else written.figure, {"x": x, "y": names, "panels": panels, "width": width})
+    asked = _apply_options(
+        None if written is None else written.figure, {"x": x, "y": names, "panels": panels, "width": width}
+    )
     own = None if written is None else written.metrics.store
     with open_for_reading(store_for(what, store or own)) as opened:
         rows = chosen(opened.runs(), what) if written is None else _of_scenario(opened.runs(), written.name)
@@ -63,18 +69,18 @@ def figure(
 
 
 def _scenario(what: list[str]) -> Scenario | None:
-    """Return the scenario of a file; None where runs are named."""
+    """Load the scenario file named in the arguments. Return None if the arguments name runs."""
     from fedsim.core import ScenarioError
     from fedsim.scenario import load
 
     files = [word for word in what if word.endswith((".yaml", ".yml"))]
     if files and len(what) > 1:
-        raise ScenarioError("give one scenario file, or runs")
+        raise ScenarioError("give either one scenario file or a list of runs")
     return load(files[0]) if files else None
 
 
-def _with(written: Figure | None, given: dict[str, Any]) -> Figure:
-    """Return a figure with what the options say over what the scenario says."""
+def _apply_options(written: Figure | None, given: dict[str, Any]) -> Figure:
+    """Return the scenario's figure settings, overridden by the command-line options."""
     from dataclasses import replace
 
     from fedsim.core import ScenarioError
@@ -87,10 +93,10 @@ def _with(written: Figure | None, given: dict[str, Any]) -> Figure:
 
 
 def _of_scenario(rows: list[RunRow], name: str) -> list[RunRow]:
-    """Return the runs of a scenario, those of its comparisons and sweeps too, the last ones of each kind."""
+    """Return the runs of the named scenario, including those of its comparisons and sweeps."""
     from fedsim.core import ScenarioError
 
     found = [row for row in rows if row.name == name or row.name.startswith(f"{name}: ")]
     if not found:
-        raise ScenarioError(f"{name}: no run of this scenario is in the store; fedsim run, compare or sweep makes some")
+        raise ScenarioError(f"{name}: the store has no run of this scenario; use fedsim run, compare or sweep first")
     return found

@@ -1,4 +1,4 @@
-"""fedsim report: runs as one file to attach to a paper."""
+"""`fedsim report`: write a self-contained report of runs."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ import typer
 
 
 def report(
-    runs: Annotated[list[str], typer.Argument(help="Run ids, unique beginnings of them, names, or run folders.")],
+    runs: Annotated[list[str], typer.Argument(help="Run ids, unique id prefixes, run names or run folders.")],
     out: Annotated[Path, typer.Option(help="The file to write: .html, .png, .pdf or .svg.")],
     store: Annotated[
-        str | None, typer.Option(help="The store; default that of the first run folder, else runs/fedsim.db.")
+        str | None, typer.Option(help="The results database; default that of the first run folder, or runs/fedsim.db.")
     ] = None,
-    title: Annotated[str | None, typer.Option(help="Heading; default the runs' name.")] = None,
+    title: Annotated[str | None, typer.Option(help="The report's title; default the name of the runs.")] = None,
 ) -> None:
-    """Write a self-contained report: set-up, curves with bands, paired tests, participation, versions and hashes.
+    """Write a self-contained report: settings, curves with bands, paired tests, participation, versions and hashes.
 
-    PDF and SVG hold the curves and differences alone, as wide as a column of a paper, with the fonts inside.
+    PDF and SVG files contain only the curves and the paired differences. They are one paper column wide and embed their
+    fonts.
 
     Examples
     --------
@@ -30,7 +31,7 @@ def report(
 
     kind = out.suffix.lower().lstrip(".")
     if kind not in ("html", "png", "pdf", "svg"):
-        raise ScenarioError(f"--out {out}: a report is a file that ends in .html, .png, .pdf or .svg")
+        raise ScenarioError(f"--out {out}: the file name must end in .html, .png, .pdf or .svg")
     with open_for_reading(store_for(runs, store)) as opened:
         rows = chosen(opened.runs(), runs)
         from fedsim.analysis.report import report as reported

@@ -1,4 +1,4 @@
-"""fedsim runs: the runs of a store, the latest first."""
+"""`fedsim runs`: list the runs in a store, newest first."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ if TYPE_CHECKING:
 
 
 FINAL = {"test_accuracy": ".4f", "test_loss": ".4g"}
-"""What is told of the last evaluation, and how it is written."""
+"""The metrics shown from the last evaluation, with their number formats."""
 
 
 def runs(
-    store: Annotated[str, typer.Option(help="The store: a file, a folder or a URL.")] = "runs/fedsim.db",
-    limit: Annotated[int, typer.Option(min=1, help="How many to show.")] = 50,
+    store: Annotated[str, typer.Option(help="The results database: a file, a folder or a URL.")] = "runs/fedsim.db",
+    limit: Annotated[int, typer.Option(min=1, help="The maximum number of runs to show.")] = 50,
     tag: Annotated[
-        str | None, typer.Option(help="Only runs with this tag; `archived` shows those hidden else.")
+        str | None, typer.Option(help="Show only runs with this tag; `archived` shows the hidden runs.")
     ] = None,
-    search: Annotated[str | None, typer.Option(help="Only runs that all these words are found in.")] = None,
+    search: Annotated[str | None, typer.Option(help="Show only runs that match all of these words.")] = None,
 ) -> None:
-    """List runs: id, name, strategy, seed, status, rounds, when, and the last evaluation.
+    """List runs with their id, name, strategy, seed, status, rounds, start time and last evaluation.
 
-    Where there is something to tell: the folder that a run shares with others (a comparison, a sweep), what differs
-    between runs of one name, and tags with their notes. --search looks into all of these but differences, for part of a
-    word, whatever its case.
+    Three more columns appear when they are not empty: the comparison or sweep that a run belongs to (group), the
+    settings that differ between runs of the same name (differs), and tags with their notes. --search matches parts of
+    words, ignores case, and does not search the differences.
 
     Examples
     --------
@@ -68,23 +68,23 @@ def runs(
     for place, one in enumerate(shown):
         first, last = _cells(rows[one.run])
         cells = (*first, *(column[place] for column in more.values()), *last)
-        table.add_row(*(Text(visible(cell)) for cell in cells))  # as it is: a name may hold what rich reads as markup
+        table.add_row(*(Text(visible(cell)) for cell in cells))  # Text() stops Rich from reading names as markup.
     console = Console()
     if not console.is_terminal:
-        console = Console(width=10_000)  # a pipe has no width to obey: nothing is cut or folded there
+        console = Console(width=10_000)  # Do not cut or wrap lines when the output is piped.
     console.print(table)
     if len(every) > limit:
         console.print(f"{len(every) - limit} more; --limit shows them", highlight=False)
     if some and not every:
-        console.print("no run is so; `fedsim runs` alone lists all that are not archived", highlight=False)
+        console.print("no run matches; `fedsim runs` without options lists all unarchived runs", highlight=False)
     if not some:
         console.print(
-            "no runs yet; `fedsim new mine` writes a scenario to start from, `fedsim demo` runs one", highlight=False
+            "no runs yet; `fedsim new mine` creates a scenario, and `fedsim demo` runs an example", highlight=False
         )
 
 
 def _cells(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return what is told of a run before the columns that only some lists have, and after them."""
+    """Return a run's table cells before and after the optional columns."""
     final = row.summary.get("final")
     final = final if isinstance(final, dict) else {}
     done = f"{row.round}/{row.rounds}"
@@ -94,7 +94,7 @@ def _cells(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 
 def _when(seconds: float) -> str:
-    """Return a time for people; a dash for one that no calendar has."""
+    """Format a timestamp as local time. Return a dash if it is out of range."""
     try:
         return datetime.fromtimestamp(seconds).strftime("%Y-%m-%d %H:%M")
     except (ValueError, OverflowError, OSError):

@@ -1,4 +1,4 @@
-"""fedsim serve: the runs of a store over HTTP, with a live page."""
+"""`fedsim serve`: serve the dashboard and the REST API for a store."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ TOKEN_ENV = "FEDSIM_TOKEN"
 
 
 def serve(
-    store: Annotated[str, typer.Option(help="The store: a file, a folder or a URL.")] = "runs/fedsim.db",
-    host: Annotated[str, typer.Option(help="Address to listen at; other than loopback needs a token.")] = "127.0.0.1",
-    port: Annotated[int, typer.Option(min=0, max=65535, help="Port; 0 takes a free one.")] = 8080,
+    store: Annotated[str, typer.Option(help="The results database: a file, a folder or a URL.")] = "runs/fedsim.db",
+    host: Annotated[str, typer.Option(help="The address to listen on; any but loopback needs a token.")] = "127.0.0.1",
+    port: Annotated[int, typer.Option(min=0, max=65535, help="The port; 0 picks a free one.")] = 8080,
     token_env: Annotated[
         str,
-        typer.Option(metavar="NAME", help="Environment variable that holds the token; several with commas between."),
+        typer.Option(metavar="NAME", help="The environment variable with the access token, or comma-separated tokens."),
     ] = TOKEN_ENV,
 ) -> None:
-    """Serve a page with all runs, live, and the same as REST; other machines may send their runs here.
+    """Start the live dashboard and the REST API. Other machines can send their runs to this server.
 
     Examples
     --------
@@ -38,21 +38,21 @@ def serve(
     near = is_near(host)
     if not near and token is None:
         raise ScenarioError(
-            f"--host {host}: other machines could reach this address, so that a token is needed; "
-            f"put one into the environment, e.g. {token_env}=$(openssl rand -hex 16)"
+            f"--host {host}: other machines can reach this address, so an access token is required; "
+            f"set one in the environment, e.g. {token_env}=$(openssl rand -hex 16)"
         )
     opened, writes = _open(store)
     from fedsim.service.app import create_app
     from fedsim.service.guard import Access
 
-    # with a token any name will do: who comes from outside may call this machine as they like
-    door = Access(token, (*LOOPBACK, host) if near else ())
+    # On a public address, the token protects the server, so any Host header is accepted.
+    access = Access(token, (*LOOPBACK, host) if near else ())
     with opened:
-        _listen(create_app(opened, door, writes=writes), host, port, f"{opened}" + ("" if writes else ", read only"))
+        _listen(create_app(opened, access, writes=writes), host, port, f"{opened}" + ("" if writes else ", read only"))
 
 
 def _open(store: str) -> tuple[Store, bool]:
-    """Return the store, and whether it can be written."""
+    """Open the store. Return it, and whether it is writable."""
     from sqlalchemy.exc import OperationalError, SQLAlchemyError
 
     from fedsim.analysis.frames import open_for_reading, place_of_store
@@ -71,7 +71,7 @@ def _open(store: str) -> tuple[Store, bool]:
 
 
 def _listen(app: FastAPI, host: str, port: int, what: str) -> None:
-    """Serve until a signal; the address is printed once the port is open."""
+    """Open the port, print the address, and serve until a signal arrives."""
     from fedsim.core import ScenarioError
     from fedsim.service.listening import Server, listener
 
@@ -82,6 +82,6 @@ def _listen(app: FastAPI, host: str, port: int, what: str) -> None:
         raise ScenarioError(f"--host {host} --port {port}: cannot listen there: {reason}") from error
     with opened:
         shown = f"[{host}]" if ":" in host else host
-        typer.echo(f"serving {what} at http://{shown}:{opened.getsockname()[1]}/ (Ctrl-C ends)")
-        sys.stdout.flush()  # who reads this through a pipe waits for the address
+        typer.echo(f"serving {what} at http://{shown}:{opened.getsockname()[1]}/ (press Ctrl-C to stop)")
+        sys.stdout.flush()  # A program that reads this output through a pipe is waiting for the address.
         Server(app).run(sockets=[opened])

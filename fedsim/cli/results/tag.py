@@ -1,4 +1,4 @@
-"""fedsim tag: a word and a note for runs, to find them again."""
+"""`fedsim tag`: add or remove a tag on runs."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ import typer
 
 
 def tag(
-    run: Annotated[str, typer.Argument(help="A run's id, the unique beginning of one, a name, or a run folder.")],
+    run: Annotated[str, typer.Argument(help="A run id, unique id prefix, run name or run folder.")],
     word: Annotated[str, typer.Argument(metavar="TAG", help="One word; `archived` hides a run from `fedsim runs`.")],
-    note: Annotated[str | None, typer.Option(help="A text that goes with the tag.")] = None,
-    remove: Annotated[bool, typer.Option("--remove", help="Take the tag away.")] = False,
+    note: Annotated[str | None, typer.Option(help="A note to store with the tag.")] = None,
+    remove: Annotated[bool, typer.Option("--remove", help="Remove the tag.")] = False,
     store: Annotated[
-        str | None, typer.Option(help="The store; default that of the first run folder, else runs/fedsim.db.")
+        str | None, typer.Option(help="The results database; default that of the first run folder, or runs/fedsim.db.")
     ] = None,
 ) -> None:
-    """Tag a run, or all runs of a name; `fedsim runs --tag TAG` lists them.
+    """Tag a run, or all runs with the given name. `fedsim runs --tag TAG` lists the tagged runs.
 
     Examples
     --------
@@ -27,7 +27,7 @@ def tag(
     from fedsim.store import tags
 
     if remove and note is not None:
-        raise ScenarioError("--note and --remove: a tag that is taken away has no note; say one of them")
+        raise ScenarioError("--note and --remove cannot be used together")
     tags.checked(word)
     with open_for_writing(store_for([run], store)) as opened:
         ids = [row.run for row in chosen(opened.runs(), [run])]
@@ -35,7 +35,7 @@ def tag(
             count = tags.remove(opened, ids, word)
             if not count:
                 raise ScenarioError(f"{run}: has no tag {word}")
-            typer.echo(f"{word}: taken from {count} run{'s' if count > 1 else ''}")
+            typer.echo(f"{word}: removed from {count} run{'s' if count > 1 else ''}")
             return
         tags.add(opened, ids, word, note)
     typer.echo(f"{word}: {', '.join(ids)}")

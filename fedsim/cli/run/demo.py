@@ -1,4 +1,4 @@
-"""fedsim demo: the quickstart scenario, from wherever fedsim is installed."""
+"""`fedsim demo`: run the quickstart scenario that is installed with the package."""
 
 from __future__ import annotations
 
@@ -9,17 +9,18 @@ from typing import Annotated
 import typer
 
 SCENARIO = "quickstart.yaml"
-"""Beside this file: the scenario of the same name under `scenarios/`."""
+"""The packaged copy of `scenarios/quickstart.yaml`, in this module's folder."""
 
 
 def demo(
     out: Annotated[Path | None, typer.Option(help="Folder for the results; default runs/quickstart-HASH.")] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace the run that is in --out.")] = False,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print the last line only.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace an existing run in --out.")] = False,
+    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the final line.")] = False,
 ) -> None:
-    """Run the quickstart scenario in one process: 100 clients with few labels each, who come when they can.
+    """Run the quickstart scenario in one process: 100 intermittently available clients with non-IID data.
 
-    It needs no file and no network, and has the bits that `scenarios/quickstart.yaml` has on any engine.
+    The demo needs no file and no network. Its results are bitwise identical to those of `scenarios/quickstart.yaml` on
+    any engine.
 
     Examples
     --------
@@ -43,5 +44,5 @@ def demo(
     accuracy = done.summary["final"]["test_accuracy"]
     typer.echo(
         f"demo: {called('test_accuracy')} {accuracy:.4f} after {done.summary['rounds']} rounds;"
-        " `fedsim new mine` writes a scenario of your own"
+        " `fedsim new mine` creates your own scenario"
     )

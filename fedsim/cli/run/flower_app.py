@@ -1,4 +1,4 @@
-"""fedsim flower-app: an unmodified Flower app on this engine."""
+"""`fedsim flower-app`: run an unmodified Flower app."""
 
 from __future__ import annotations
 
@@ -10,25 +10,25 @@ import typer
 
 def flower_app(
     path: Annotated[Path, typer.Argument(help="The app's folder, with its pyproject.toml.")],
-    nodes: Annotated[int, typer.Option(min=1, help="How many nodes (Flower: SuperNodes).")] = 10,
-    hosts: Annotated[int, typer.Option(min=0, help="Ray processes that run them; 0 stays in this one.")] = 0,
-    address: Annotated[str, typer.Option(help="Where Ray is: local, auto or host:port.")] = "local",
+    nodes: Annotated[int, typer.Option(min=1, help="The number of nodes (Flower SuperNodes).")] = 10,
+    hosts: Annotated[int, typer.Option(min=0, help="The number of Ray workers; 0 runs all nodes in this process.")] = 0,
+    address: Annotated[str, typer.Option(help="The Ray address: local, auto or host:port.")] = "local",
     run_config: Annotated[
-        list[str] | None, typer.Option(help="Values over the app's own, as of `flwr run`: 'num-server-rounds=5'.")
+        list[str] | None, typer.Option(help="Override the app's run config, as in `flwr run`: 'num-server-rounds=5'.")
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, help="What the app's random generators start from.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="The seed of the app's random number generators.")] = 0,
     participation: Annotated[
-        str | None, typer.Option(help="Who is there when, as in a scenario: '{kind: bernoulli, probabilities: 0.5}'.")
+        str | None, typer.Option(help="Node availability, as in a scenario: '{kind: bernoulli, probabilities: 0.5}'.")
     ] = None,
     out: Annotated[
-        str | None, typer.Option(help="The run's folder; with --participation, runs/NAME by default.")
+        str | None, typer.Option(help="Folder for the results; default runs/NAME with --participation.")
     ] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace the run in that folder.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace an existing run in --out.")] = False,
 ) -> None:
-    """Run somebody's Flower app (ServerApp and ClientApp) as it is, with fixed node ids and seeded generators.
+    """Run an unmodified Flower app (ServerApp and ClientApp) with fixed node ids and seeded random number generators.
 
-    With --participation nodes come and go, and the run is written down: a folder, the store, the page; --out alone
-    writes it down with everybody there.
+    With --participation, nodes are only intermittently available, and fedsim records the run in a folder and in the
+    results database, where the dashboard shows it. With --out alone, fedsim records the run with all nodes available.
 
     Examples
     --------
@@ -36,7 +36,7 @@ def flower_app(
     """
     from fedsim.system.terminal import as_written
 
-    with as_written():  # also while Flower is imported, whose logger keeps the stream that it finds
+    with as_written():  # Includes the import of Flower, whose logger keeps the stream that is current at import.
         from fedsim.backends.flower.app_folder import read_app
         from fedsim.backends.flower.app_run import run_app
 

@@ -1,4 +1,4 @@
-"""fedsim resume: continue a run after any stop."""
+"""`fedsim resume`: continue a stopped run from its last checkpoint."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ import typer
 
 def resume(
     folder: Annotated[str, typer.Argument(help="The run's folder, or the URL of its checkpoints (s3://...).")],
-    rounds: Annotated[int | None, typer.Option(help="Add rounds: the total after which the run ends.", min=1)] = None,
+    rounds: Annotated[
+        int | None, typer.Option(help="The new total number of rounds, to extend the run.", min=1)
+    ] = None,
     strict: Annotated[bool, typer.Option("--strict", help="Fail if the software or hardware has changed.")] = False,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print nothing but errors.")] = False,
+    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only errors.")] = False,
     out: Annotated[Path | None, typer.Option(help="With a URL: the run folder to create, by default in runs/.")] = None,
 ) -> None:
     """Continue a run. The results are bitwise identical to those of a run that never stopped.

@@ -1,4 +1,4 @@
-"""fedsim run: one scenario, one run."""
+"""`fedsim run`: run one scenario."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from fedsim.cli.options import DeviceOption, overrides
 def run(
     scenario: Annotated[Path, typer.Argument(help="The scenario file.")],
     out: Annotated[Path | None, typer.Option(help="Folder for the results; default runs/NAME-HASH.")] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace the run that is in --out.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace an existing run in --out.")] = False,
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print nothing but errors.")] = False,
+    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only errors.")] = False,
     device: DeviceOption = None,
 ) -> None:
-    """Run a scenario and leave its results in a folder.
+    """Run a scenario and save its results in a folder.
 
     Examples
     --------
@@ -35,7 +35,7 @@ def run(
     with started_ahead(loaded) as zygote:
         from rich.console import Console
 
-        # loaded only now: what is wrong with a scenario is told at once
+        # Import the engine only now, so that scenario errors are reported without waiting for PyTorch.
         from fedsim.engine.run.run import execute
         from fedsim.metrics.sinks.console import ConsoleSink
 

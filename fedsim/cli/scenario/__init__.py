@@ -1,1 +1,1 @@
-"""Commands about a scenario, before anything is trained."""
+"""Commands that create or inspect a scenario without training."""

@@ -1,4 +1,4 @@
-"""`fedsim list`: what a scenario can name, one line each, from the docstrings."""
+"""`fedsim list`: list the components that a scenario can name, with the first line of each docstring."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from fedsim.plugins.entry_points import entry_points
 
 
 def _catalogues() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
-    """Return the catalogues by their words, each with where in a scenario its names stand."""
+    """Return, for each category, the scenario key that takes its names and a function that lists its members."""
     from fedsim import compression, data, models, optimizers, participation, strategies
     from fedsim.core import client_work
     from fedsim.data import partitions
@@ -47,15 +47,13 @@ def _catalogues() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
 def listing(
     what: Annotated[
         str | None,
-        typer.Argument(
-            help="strategies, datasets, models, losses and so on, as the list is headed; all when left out."
-        ),
+        typer.Argument(help="One category, such as strategies, datasets, models or losses; default all."),
     ] = None,
     with_: Annotated[
-        Path | None, typer.Option("--with", metavar="SCENARIO", help="List this scenario's references too.")
+        Path | None, typer.Option("--with", metavar="SCENARIO", help="Also list the plugins that this scenario uses.")
     ] = None,
 ) -> None:
-    """List what a scenario can name, one line each; what installed packages have registered is there too.
+    """List the strategies, datasets, models and other components, including plugins from installed packages.
 
     Examples
     --------
@@ -65,7 +63,7 @@ def listing(
 
     known = _catalogues()
     if what is not None and what not in known:
-        raise ScenarioError(f"{what!r} is none of {', '.join(known)}{did_you_mean(what, known)}")
+        raise ScenarioError(f"unknown category {what!r}; choose from {', '.join(known)}{did_you_mean(what, known)}")
     from fedsim.scenario import load
     from fedsim.scenario.plugins import classes
 
@@ -77,20 +75,20 @@ def listing(
         group = f"fedsim.{word.replace('-', '_')}"
         found = {str(vars(cls)["thing"].text): cls for cls in own if vars(cls)["door"].group == group}
         places = {text: f" ({vars(cls)['thing'].place})" for text, cls in found.items()}
-        registered = {name: _from(point) for name, point in entry_points(group).items()}
+        registered = {name: _describe_entry_point(point) for name, point in entry_points(group).items()}
         lines = _table({**catalogue(), **found}, width, places)
         lines += [f"  {name}  {whose}" for name, whose in registered.items()]
         for line in lines:
             typer.echo(line)
 
 
-def _from(point: EntryPoint) -> str:
-    """Say which package registered a word, and for what; its code is not imported."""
+def _describe_entry_point(point: EntryPoint) -> str:
+    """Return an entry point's target and the package that registered it, without importing the target."""
     return f"{point.value}" + (f" (package {point.dist.name} {point.dist.version})" if point.dist is not None else "")
 
 
 def _table(members: Mapping[str, type], width: int | None, places: Mapping[str, str]) -> list[str]:
-    """Return one aligned line for each member; on a terminal long lines are wrapped below their own column."""
+    """Return one aligned line per member. If `width` is given, wrap long descriptions within their column."""
     from fedsim.scenario.types import first_line
 
     column = max(map(len, members), default=0) + 4

@@ -1,4 +1,4 @@
-"""`fedsim new NAME`: a commented scenario to start from."""
+"""`fedsim new NAME`: create a commented scenario file to start from."""
 
 from __future__ import annotations
 
@@ -16,36 +16,36 @@ SCHEMA_FILE = "fedsim.schema.json"
 TEMPLATE = """\
 # yaml-language-server: $schema=<schema>
 #
-#   fedsim validate <file>           check it
+#   fedsim validate <file>           check this file
 #   fedsim run <file>                run it
-#   fedsim run <file> --set seed=2   ... with another value
+#   fedsim run <file> --set seed=2   run it with a different value
 #
-# A key that is left out has its default. `fedsim list` shows what can be named; `fedsim schema` holds every key.
+# Omitted keys have their defaults. `fedsim list` shows the available components, and `fedsim schema` prints all keys.
 
 name: <name>
-seed: 1                     # every random draw is a function of it: the same seed gives the same bits
+seed: 1                     # seeds all randomness: the same seed gives bitwise identical results
 rounds: 100
 
 data:
   dataset: digits           # 1,797 real 8x8 images, bundled; also synthetic, quadratic, idx, cifar, npz
-  clients: 50               # they are numbered from 0
-  partition: {kind: dirichlet, alpha: 0.3}    # small alpha: few labels a client; also iid, shards, quantity
+  clients: 50               # client ids start at 0
+  partition: {kind: dirichlet, alpha: 0.3}    # a smaller alpha is more non-IID; also iid, shards, quantity
 
 model: {name: mlp, hidden: [64]}              # also linear, lenet, cnn, resnet18-gn
 
-client:                     # what a client does in one round
-  local_steps: 5            # SGD steps; or local_epochs, passes over the client's examples
+client:                     # local training in each round
+  local_steps: 5            # SGD steps; or set local_epochs, the number of passes over the client's data
   batch_size: 16
   lr: 0.1
   # momentum: 0.9
   # weight_decay: 0.0001
   # proximal_mu: 0.01       # FedProx
-  # lr_decay: 0.99          # the rate of round r is lr * lr_decay^(r-1)
-  # lane: auto              # how many clients train in one batched stream; 1 is the plain loop
+  # lr_decay: 0.99          # the learning rate in round r is lr * lr_decay^(r-1)
+  # lane: auto              # clients trained together in one batched operation; 1 trains them one at a time
 
-participation:              # who is there: the world's doing, the same for every strategy
+participation:              # client availability and sampling; independent of the strategy
   kind: bernoulli           # also full, uniform, markov, cyclic, schedule, trace, groups, ...
-  probabilities: 0.2        # a number, a list with one entry a client, or a law:
+  probabilities: 0.2        # one number, a list with one entry per client, or a distribution:
   # probabilities: {law: label_dirichlet, alpha: 0.1, mean: 0.2, min: 0.02}
 
 strategy:
@@ -54,27 +54,27 @@ strategy:
   server_lr: 1.0
   # server_optimizer: {kind: adam}            # or momentum, yogi, amplify, fedhyper, ...
 
-evaluate: {every: 10}       # rounds between evaluations on held-out data; the last round always is evaluated
+evaluate: {every: 10}       # rounds between evaluations on the test data; the last round is always evaluated
 
-engine: {kind: auto}        # one process, or as many as there are cores, whatever ends sooner. Or, with the same bits:
+engine: {kind: auto}        # one process or one per core, whichever is faster. Other engines give the same results:
 # engine:
-#   kind: ray               # or processes, on this machine without Ray; or serial
-#   nodes: 4                # groups of clients; part of what decides the bits
-#   hosts: 2                # processes that run the nodes; changes no bit
+#   kind: ray               # or processes (this machine, without Ray), or serial
+#   nodes: 4                # groups of clients; sets the order of summation, so it affects rounding
+#   hosts: 2                # worker processes that run the nodes; does not affect results
 #   address: local          # or auto, or host:port of a running cluster
 
 # metrics: {store: runs/fedsim.db}            # the database of all runs
-# checkpoint: {every: 20}                     # `fedsim resume` continues with the same bits
-# on_client_error: drop                       # a failing client is counted as crashed; default: fail
-# sweep: {client.lr: [0.03, 0.1, 0.3], seed: [1, 2, 3]}    # one file, nine runs: `fedsim sweep`
+# checkpoint: {every: 20}                     # `fedsim resume` continues from the last checkpoint
+# on_client_error: drop                       # treat a failing client as crashed; default: fail
+# sweep: {client.lr: [0.03, 0.1, 0.3], seed: [1, 2, 3]}    # a grid of nine runs for `fedsim sweep`
 """
 
 
 def new(
     name: Annotated[str, typer.Argument(help="The scenario's name.", show_default=False)],
-    out: Annotated[str | None, typer.Option(metavar="FILE", help="Where to; default NAME.yaml here.")] = None,
+    out: Annotated[str | None, typer.Option(metavar="FILE", help="The file to write; default NAME.yaml.")] = None,
 ) -> None:
-    """Write a commented scenario to start from, and the schema that editors check it with.
+    """Create a commented scenario file, and a JSON Schema that lets editors complete and check it.
 
     Examples
     --------
@@ -85,28 +85,28 @@ def new(
     name = name.removesuffix(".yaml")
     path = Path(out if out is not None else f"{slug(name)}.yaml")
     if path.exists():
-        raise ScenarioError(f"{path} exists already; choose another name or place with --out")
+        raise ScenarioError(f"{path} exists already; choose another name, or another path with --out")
     if not path.parent.is_dir():
         raise ScenarioError(f"there is no folder {path.parent}")
     quadratic = {"data": {"dataset": "quadratic", "centers": [[0.0]]}, "model": {"name": "point", "init": [0.0]}}
-    from_dict({"name": name, "rounds": 1, **quadratic})  # refuses a name that no scenario may have
+    from_dict({"name": name, "rounds": 1, **quadratic})  # Raises an error if the name is invalid.
     schema = _schema_beside(path)
     text = TEMPLATE.replace("<schema>", schema.name).replace("<file>", path.name)
     atomic_write(path, text.replace("<name>", _quoted(name)).encode())
     typer.echo(f"wrote {path}; run it: fedsim run {path}")
     if not schema.exists():
         atomic_write(schema, schema_text().encode())
-        typer.echo(f"wrote {schema}, with which editors complete and check scenarios in this folder")
+        typer.echo(f"wrote {schema}; editors use it to complete and check the scenarios in this folder")
 
 
 def _schema_beside(path: Path) -> Path:
-    """Return the schema file of the scenario's folder: `schema.json` when that is one of ours, else our own name."""
+    """Return the schema path for a scenario: an existing fedsim `schema.json` next to it, or else `SCHEMA_FILE`."""
     shared = path.with_name("schema.json")
     ours = shared.is_file() and '"title": "fedsim scenario"' in shared.read_text(errors="replace")
     return shared if ours else path.with_name(SCHEMA_FILE)
 
 
 def _quoted(name: str) -> str:
-    """Return a name as YAML; JSON's quotes are YAML's double quotes."""
+    """Return a name as a YAML string, quoted if necessary. A JSON string is a valid YAML string."""
     plain = name.replace("-", "").replace("_", "")
     return name if plain.isascii() and plain.isalpha() and len(plain) > 5 else json.dumps(name, ensure_ascii=False)

@@ -1,4 +1,4 @@
-"""fedsim participation: look at who will come before anything is trained."""
+"""`fedsim participation`: show client availability without training, or fit a process to a trace."""
 
 from __future__ import annotations
 
@@ -11,24 +11,25 @@ if TYPE_CHECKING:
     from fedsim.core.contracts import Ids
     from fedsim.participation.schedules.statistics import ScheduleSummary
 
-LABELLED = 20_000
-"""Clients whose labels are looked at; of a larger population an evenly spaced sample."""
+MAX_LABEL_CLIENTS = 20_000
+"""The maximum number of clients whose labels are counted. A larger population is sampled at even intervals."""
 
 
 def participation(
-    scenario: Annotated[str, typer.Argument(help="The scenario file, or the word fit.")],
-    trace: Annotated[str | None, typer.Argument(help="After fit: a CSV trace, or a schedule file.")] = None,
-    rounds: Annotated[int | None, typer.Option(min=1, help="How many rounds; the scenario's by default.")] = None,
+    scenario: Annotated[str, typer.Argument(help="The scenario file, or `fit` to fit a process to a trace.")],
+    trace: Annotated[str | None, typer.Argument(help="With `fit`: a CSV trace or a schedule file.")] = None,
+    rounds: Annotated[int | None, typer.Option(min=1, help="The number of rounds; default the scenario's.")] = None,
     out: Annotated[
-        Path | None, typer.Option(help="Folder for pictures; default runs/NAME-participation. After fit: a PNG.")
+        Path | None, typer.Option(help="Folder for the plots; default runs/NAME-participation. With `fit`: a PNG file.")
     ] = None,
-    set: Annotated[list[str] | None, typer.Option(help="Change a value: a.b=c; may be repeated.")] = None,
-    kind: Annotated[str | None, typer.Option(help="What fit fits: markov, cyclic or sine.")] = None,
-    round_s: Annotated[float | None, typer.Option(help="Seconds of a round of fit's CSV trace.")] = None,
+    set: Annotated[list[str] | None, typer.Option(help="Override a key, as KEY=VALUE; may be repeated.")] = None,
+    kind: Annotated[str | None, typer.Option(help="With `fit`: markov, cyclic or sine.")] = None,
+    round_s: Annotated[float | None, typer.Option(help="With `fit`: seconds per round in a CSV trace.")] = None,
 ) -> None:
-    """Show who comes when: a table, pictures, and the same numbers as participation.json. Trains nothing.
+    """Show client availability without training: print a table, and write plots and participation.json.
 
-    `fedsim participation fit TRACE --kind markov` fits a process to a trace and prints its block.
+    `fedsim participation fit TRACE --kind markov` fits a participation process to a recorded trace and prints the
+    `participation:` section to put in a scenario.
 
     Examples
     --------
@@ -51,7 +52,7 @@ def participation(
     wrong = {"TRACE": trace, "--kind": kind, "--round-s": round_s}
     for name, value in wrong.items():
         if value is not None:
-            raise ScenarioError(f"{name}: is for fit: fedsim participation fit TRACE --kind markov")
+            raise ScenarioError(f"{name}: applies only to `fedsim participation fit TRACE --kind markov`")
     if out is not None and out.exists() and not out.is_dir():
         raise ScenarioError(f"--out {out}: is a file, not a folder")
     loaded = load(scenario, set or [])
@@ -65,7 +66,7 @@ def participation(
     known = facts(found, labels, rates)
     if hasattr(process, "frequencies_of") and found.probabilities is not None:
         known["frequencies"] = found.probabilities.tolist()
-    kind = _told(loaded.participation)
+    kind = _describe_process(loaded.participation)
     _print(known, found, f"{loaded.name}: {kind}, {found.num_clients:,} clients, {found.rounds:,} rounds")
     folder = Path("runs") / f"{slug(loaded.name)}-participation" if out is None else out
     title = f"{visible(loaded.name)}  \N{MIDDLE DOT}  {kind}"
@@ -74,8 +75,8 @@ def participation(
     typer.echo(f"\npictures in {folder}: {', '.join(path.name for path in paths)}; numbers in participation.json")
 
 
-def _told(config: Any) -> str:
-    """Return the kind of a process, and what modifies it."""
+def _describe_process(config: Any) -> str:
+    """Return the kind of a participation process, with its modulation and client selection."""
     changed = getattr(config.modulate, "kind", None)
     taken = getattr(config.select, "size", None)
     words = [config.kind, f"modulated by {changed}" if changed else "", f"{taken:,} selected" if taken else ""]
@@ -90,7 +91,7 @@ def _fit(
     out: Path | None,
     set: list[str] | None,
 ) -> None:
-    """Fit a process to a trace, print its block and its errors, and draw it beside the trace."""
+    """Fit a process to a trace, print its scenario section and standard errors, and plot it next to the trace."""
     from fedsim.core import ScenarioError
     from fedsim.participation.fit import KINDS, draw, fitted, recorded
     from fedsim.system.terminal import visible
@@ -98,13 +99,13 @@ def _fit(
     if trace is None:
         raise ScenarioError("fit: give a trace: fedsim participation fit TRACE --kind markov")
     if kind is None:
-        raise ScenarioError(f"--kind: say what to fit: {', '.join(KINDS)}")
+        raise ScenarioError(f"--kind: choose the process to fit: {', '.join(KINDS)}")
     if set:
-        raise ScenarioError("--set: is for scenarios, and a trace has no keys")
+        raise ScenarioError("--set: applies only to a scenario, not to `fit`")
     if round_s is not None and not 0 < round_s < float("inf"):
         raise ScenarioError(f"--round-s: must be positive, got {round_s:g}")
     if out is not None and (out.suffix.lower() != ".png" or out.is_dir()):
-        raise ScenarioError(f"--out: the picture is a PNG; give a name that ends in .png, got {out}")
+        raise ScenarioError(f"--out: the file name must end in .png, got {out}")
     there, how = recorded(Path(trace), round_s)
     there = there[:rounds]
     found = fitted(kind, there)
@@ -120,7 +121,7 @@ def _fit(
 def _sample(num_clients: int) -> Ids:
     import numpy as np
 
-    return np.unique(np.linspace(0, num_clients - 1, min(num_clients, LABELLED)).astype(np.int64))
+    return np.unique(np.linspace(0, num_clients - 1, min(num_clients, MAX_LABEL_CLIENTS)).astype(np.int64))
 
 
 def _print(known: dict[str, Any], found: ScheduleSummary, title: str) -> None:
@@ -133,7 +134,7 @@ def _print(known: dict[str, Any], found: ScheduleSummary, title: str) -> None:
 
     console = Console(highlight=False)
     if not console.is_terminal:
-        console.width = 200  # a pipe has no width to obey: nothing is cut there
+        console.width = 200  # Do not cut lines when the output is piped.
     table = Table(title=Text(visible(title)), title_justify="left", title_style="bold", box=None, pad_edge=False)
     table.add_column("quantity", no_wrap=True)
     table.add_column("expected", justify="right", no_wrap=True)

@@ -1,4 +1,4 @@
-"""fedsim schedule: write down who comes when."""
+"""`fedsim schedule`: save which clients participate in each round."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import typer
 def schedule(
     scenario: Annotated[str, typer.Argument(help="The scenario file.")],
     out: Annotated[Path, typer.Option(help="The schedule file to write (.npz).")],
-    rounds: Annotated[int | None, typer.Option(min=1, help="How many rounds; the scenario's by default.")] = None,
-    set: Annotated[list[str] | None, typer.Option(help="Change a value: a.b=c; may be repeated.")] = None,
+    rounds: Annotated[int | None, typer.Option(min=1, help="The number of rounds; default the scenario's.")] = None,
+    set: Annotated[list[str] | None, typer.Option(help="Override a key, as KEY=VALUE; may be repeated.")] = None,
 ) -> None:
     """Write a scenario's participation as a file of rounds x clients that can be hashed, shared and replayed.
 

@@ -12,13 +12,15 @@ from fedsim.system.files import atomic_write
 
 def schema(
     with_: Annotated[
-        Path | None, typer.Option("--with", metavar="SCENARIO", help="Know the options of this scenario's references.")
+        Path | None, typer.Option("--with", metavar="SCENARIO", help="Include the options of this scenario's plugins.")
     ] = None,
-    out: Annotated[str | None, typer.Option(metavar="FILE", help="Write it there instead of printing it.")] = None,
+    out: Annotated[
+        str | None, typer.Option(metavar="FILE", help="Write the schema to FILE instead of printing it.")
+    ] = None,
 ) -> None:
-    """Print the JSON Schema of scenario files; editors use it to complete and to check while you type.
+    """Print the JSON Schema of scenario files. Editors use it to complete and check keys as you type.
 
-    The first line of a scenario tells the editor where the schema is: # yaml-language-server: $schema=schema.json
+    To use it, start a scenario with this line: # yaml-language-server: $schema=schema.json
 
     Examples
     --------

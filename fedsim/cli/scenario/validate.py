@@ -16,9 +16,9 @@ def validate(
         typer.Option("--set", metavar="KEY=VALUE", help="Override a value, e.g. strategy.beta=0.3; repeatable."),
     ] = None,
 ) -> None:
-    """Check scenario files and print everything that is wrong, one line each; exit code 2 if anything is.
+    """Check scenario files and print one line per error. The exit code is 2 if there are errors.
 
-    No model is built and no data set loaded: `fedsim plan` tells whether these go together.
+    This command builds no model and loads no dataset. Use `fedsim plan` to check that the model fits the data.
 
     Examples
     --------
@@ -40,7 +40,7 @@ def _summary(file: str, overrides: list[str]) -> str:
     scenario = load(file, overrides)
     for warning in warnings(scenario):
         typer.echo(str(warning), err=True)
-    clients = "clients as the data has" if scenario.num_clients is None else _counted(scenario.num_clients, "client")
+    clients = "clients set by the data" if scenario.num_clients is None else _counted(scenario.num_clients, "client")
     parts = [f"hash {scenario_hash(scenario)[:8]}", clients, _counted(scenario.rounds, "round")]
     if scenario.origin is not None and scenario.origin.search is not None:
         parts.append(_counted(scenario.origin.search.how.trials, "trial"))

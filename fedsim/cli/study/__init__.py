@@ -1,1 +1,1 @@
-"""Commands about many runs, and questions about one."""
+"""Commands that run studies (compare, sweep, phase, reproduce) or examine one run or plugin."""

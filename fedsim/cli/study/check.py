@@ -1,4 +1,4 @@
-"""fedsim check: try every law that a rule, a process, a codec or local work must obey."""
+"""`fedsim check`: run the conformance checks on a strategy, participation process, codec or local training."""
 
 from __future__ import annotations
 
@@ -14,21 +14,23 @@ def check(
     thing: Annotated[
         str,
         typer.Argument(
-            metavar="THING",
+            metavar="COMPONENT",
             help="fedstale:beta=0.3, ./rule.py:Fading:fade=0.05, ./process.py:Mine, ./work.py:Local, topk:k=0.1, ...",
         ),
     ],
     as_json: Annotated[bool, typer.Option("--json", help="Print the table as JSON.")] = False,
 ) -> None:
-    """Try every law on a rule, a participation process, a codec, local work or a Flower strategy; 1 when one fails.
+    """Run the conformance checks on a strategy or another plugin. The exit code is 1 if a check fails.
+
+    COMPONENT is an aggregation rule, a Flower strategy, a participation process, a codec or custom local training.
 
     Examples
     --------
     fedsim check fedstale:beta=0.3
     """
-    from fedsim.study.checking import check as try_laws
+    from fedsim.study.checking import check as run_checks
 
-    found = try_laws(thing)
+    found = run_checks(thing)
     if as_json:
         typer.echo(found.as_json())
     else:
@@ -46,10 +48,10 @@ def _print(found: Checked) -> None:
 
     console = Console(highlight=False)
     if not console.is_terminal:
-        console.width = 300  # a pipe has no width to obey: nothing is cut there
+        console.width = 300  # Do not cut lines when the output is piped.
     table = Table(title=Text(visible(f"{found.what}: {found.kind}")), title_justify="left", box=None, pad_edge=False)
-    for name in ("law", "what it says", "outcome", "what was seen"):
-        table.add_column(name, no_wrap=name in ("law", "outcome"))
+    for name in ("check", "property", "outcome", "observed"):
+        table.add_column(name, no_wrap=name in ("check", "outcome"))
     for row in found.rows:
         table.add_row(*(Text(visible(part)) for part in (row.law, row.says, row.outcome, row.seen)))
     console.print(table)

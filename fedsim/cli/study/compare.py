@@ -1,4 +1,4 @@
-"""fedsim compare: several strategies on the same absences, paired over seeds."""
+"""`fedsim compare`: compare strategies under the same client availability, paired over seeds."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fedsim.cli.options import DeviceOption, overrides
-from fedsim.cli.study.progress import interruptible, tell, tell_empty, tell_failed, warn
+from fedsim.cli.study.progress import interruptible, print_empty, print_failed, print_outcome, warn
 
 if TYPE_CHECKING:
     from fedsim.analysis.comparison import ComparedRun, Comparison
@@ -21,53 +21,61 @@ def compare(
         str | None,
         typer.Option(
             metavar="LIST",
-            help="fedavg,fedstale:beta=0.3,... (other options at their defaults); default the file's `compare:` list.",
+            help="E.g. fedavg,fedstale:beta=0.3 (other options at their defaults); default the file's `compare:` list.",
         ),
     ] = None,
     variant: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME:KEY=VALUE,...", help="One more line: the scenario with some keys changed."),
+        typer.Option(
+            metavar="NAME:KEY=VALUE,...", help="Also compare the scenario with these keys changed; may be repeated."
+        ),
     ] = None,
     seeds: Annotated[
-        str, typer.Option(metavar="N|LIST", help="So many from the scenario's own, or a list 1,4,7.")
+        str,
+        typer.Option(metavar="N|LIST", help="A number of seeds, starting at the scenario's seed, or a list: 1,4,7."),
     ] = "5",
     tune: Annotated[
         list[str] | None,
         typer.Option(
             metavar="KEY=VALUE,...",
-            help="Find the best value for each line first, on held-out training examples; several make a grid.",
+            help="First tune this key for each strategy on a validation split; repeat the option for a grid.",
         ),
     ] = None,
     tune_seeds: Annotated[
-        int, typer.Option(min=1, metavar="K", help="Seeds of each value; the comparison has others.")
+        int, typer.Option(min=1, metavar="K", help="Seeds per tuned value. The comparison uses different seeds.")
     ] = 2,
     tune_metric: Annotated[
-        str | None, typer.Option(metavar="METRIC", help="What values are judged by; default accuracy, else loss.")
+        str | None,
+        typer.Option(metavar="METRIC", help="The metric to tune for; default accuracy if there is one, or loss."),
     ] = None,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/compare-NAME-HASH.")] = None,
     baseline: Annotated[
-        str | None, typer.Option(metavar="NAME", help="What the others are compared with; default the first.")
+        str | None,
+        typer.Option(metavar="NAME", help="The strategy that the others are compared with; default the first."),
     ] = None,
     target: Annotated[
-        str | None, typer.Option(metavar="METRIC=VALUE", help="For rounds to target, e.g. test_accuracy=0.9.")
+        str | None,
+        typer.Option(
+            metavar="METRIC=VALUE", help="Report the rounds needed to reach a target, e.g. test_accuracy=0.9."
+        ),
     ] = None,
     last: Annotated[
         int, typer.Option(min=1, metavar="K", help="Average final values over the last K evaluations.")
     ] = 1,
     parallel: Annotated[
-        int | None, typer.Option(min=1, metavar="K", help="On how many processes; default all cores.")
+        int | None, typer.Option(min=1, metavar="K", help="The number of processes; default one per core.")
     ] = None,
     lanes: Annotated[
-        bool, typer.Option("--lanes/--no-lanes", help="Many runs in one stream, or one at a time in each process.")
+        bool, typer.Option("--lanes/--no-lanes", help="Train several runs in one batched operation, or one at a time.")
     ] = True,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat runs that are finished in --out.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat the finished runs in --out.")] = False,
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print the tables only.")] = False,
+    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the tables.")] = False,
     device: DeviceOption = None,
 ) -> None:
-    """Compare strategies on the same data and absences: tables with paired differences, a picture and a page.
+    """Compare strategies on the same data and client availability. Write paired differences, plots and a report.
 
-    Interrupted, the same command goes on where it was: finished runs are not repeated.
+    After an interruption, run the same command again to continue. Finished runs are not repeated.
 
     Examples
     --------
@@ -89,7 +97,7 @@ def compare(
     numbers = seed_numbers(parse_seeds(seeds), loaded.seed)
     own = loaded.engine.kind in ("auto", "serial") and not getattr(loaded.engine, "address", None)
     if forking.processes(parallel, loaded.rounds * len(loaded.compare or ()) * len(numbers), own=own) > 1:
-        forking.start()  # while this process loads the rest
+        forking.start()  # The fork server starts up while this process imports the remaining modules.
 
     from fedsim.analysis.comparison_files import FIGURE, PAGE, PICTURE, RESULT, TABLE
     from fedsim.analysis.comparison_tables import tables
@@ -111,7 +119,7 @@ def compare(
             overwrite=overwrite,
             parallel=parallel,
             lanes=lanes,
-            tell=None if quiet else tell_run,
+            tell=None if quiet else print_run,
             say=None if quiet else partial(typer.echo, err=True),
         )
     for table in tables(found):
@@ -120,21 +128,21 @@ def compare(
     papers = ", ".join((FIGURE, TEX, MARKDOWN, CSV))
     typer.echo(f"\n{found.folder}/: {names}; for a paper {papers}; and a folder for each run")
     for reason in found.anew:
-        typer.echo(f"trained anew, not taken from before: {reason}", err=True)
-    tell_remarks(found)
+        typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
+    print_remarks(found)
     if found.exit_code:
         raise typer.Exit(found.exit_code)
 
 
-def tell_remarks(found: Comparison) -> None:
-    """Print what must be known of single runs: which failed, in which nobody took part, and of which rows are gone."""
-    tell_failed((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in found.failed)
-    tell_empty((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in found.entries)
+def print_remarks(found: Comparison) -> None:
+    """Print the runs that failed, had no participants, or are missing from their store."""
+    print_failed((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in found.failed)
+    print_empty((f"{entry.label}, seed {entry.seed}", entry.outcome) for entry in found.entries)
     if found.lost:
         count = f"{len(found.lost)} of {len(found.entries)} runs are not in their store"
-        typer.echo(f"{count}: without probes and the first model; --overwrite runs them again", err=True)
+        typer.echo(f"{count}: their probes and round 0 are missing; --overwrite runs them again", err=True)
 
 
-def tell_run(entry: ComparedRun) -> None:
+def print_run(entry: ComparedRun) -> None:
     """Print how a run ended, in one line."""
-    tell(f"seed {entry.seed}  {entry.label}", entry.outcome)
+    print_outcome(f"seed {entry.seed}  {entry.label}", entry.outcome)

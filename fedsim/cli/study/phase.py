@@ -1,4 +1,4 @@
-"""fedsim phase: which strategy errs least in which world."""
+"""`fedsim phase`: map the strategy with the lowest update error over a grid of two settings."""
 
 from __future__ import annotations
 
@@ -8,45 +8,59 @@ from typing import Annotated
 
 import typer
 
-from fedsim.cli.study.progress import warn
+from fedsim.cli.study.progress import interruptible, warn
 
 
 def phase(
-    scenario: Annotated[Path, typer.Argument(help="The scenario file; its own strategy goes the way that is probed.")],
-    x: Annotated[str, typer.Option("--x", metavar="KEY=a..b", help="A key of the world and a range, or a list a,b,c.")],
-    y: Annotated[
-        str, typer.Option("--y", metavar="KEY=a..b", help="Another; a range over a factor of 10 goes by ratio.")
+    scenario: Annotated[Path, typer.Argument(help="The scenario file. Errors are measured along its strategy's run.")],
+    x: Annotated[
+        str, typer.Option("--x", metavar="KEY=a..b", help="The key on the x axis, with a range or a list a,b,c.")
     ],
-    grid: Annotated[str, typer.Option(metavar="CxR", help="How many values ranges have, across and up.")] = "8x8",
+    y: Annotated[
+        str,
+        typer.Option(
+            "--y", metavar="KEY=a..b", help="The key on the y axis. A range wider than a factor of 10 is logarithmic."
+        ),
+    ],
+    grid: Annotated[str, typer.Option(metavar="CxR", help="The number of values in the x and y ranges.")] = "8x8",
     family: Annotated[
         str | None,
-        typer.Option(metavar="LIST", help="As --strategies of compare; default the file's `compare:`, or seven."),
+        typer.Option(
+            metavar="LIST",
+            help="Strategies, as in `compare --strategies`; default the file's `compare:`, or seven built-in ones.",
+        ),
     ] = None,
     seeds: Annotated[
-        str, typer.Option(metavar="N|LIST", help="So many from the scenario's own, or a list 1,4,7.")
+        str,
+        typer.Option(metavar="N|LIST", help="A number of seeds, starting at the scenario's seed, or a list: 1,4,7."),
     ] = "5",
     updates: Annotated[
         int | None,
-        typer.Option(min=1, metavar="K", help="Judge the mean of K updates; default all of the run, 1: a single one."),
+        typer.Option(
+            min=1, metavar="K", help="Measure the error of the mean of K updates; default all rounds of the run."
+        ),
     ] = None,
-    probes: Annotated[int, typer.Option(min=1, metavar="K", help="How often each run is probed.")] = 5,
+    probes: Annotated[
+        int, typer.Option(min=1, metavar="K", help="The number of bias and variance probes per run.")
+    ] = 5,
     trials: Annotated[
-        int | None, typer.Option(min=0, metavar="K", help="Pairs at borders to try by real runs; default all.")
+        int | None,
+        typer.Option(min=0, metavar="K", help="Pairs of cells at region borders to test by training; default all."),
     ] = None,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/phase-NAME-HASH.")] = None,
     parallel: Annotated[
-        int | None, typer.Option(min=1, metavar="K", help="On how many processes; default all cores.")
+        int | None, typer.Option(min=1, metavar="K", help="The number of processes; default one per core.")
     ] = None,
     lanes: Annotated[
-        bool, typer.Option("--lanes/--no-lanes", help="Many runs in one stream, or one at a time in each process.")
+        bool, typer.Option("--lanes/--no-lanes", help="Train several runs in one batched operation, or one at a time.")
     ] = True,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat runs that are finished in --out.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat the finished runs in --out.")] = False,
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print the map only.")] = False,
+    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the map.")] = False,
 ) -> None:
-    """Map which strategy errs least in which world, and try the borders of the map by real runs.
+    """Map the strategy with the lowest update error over two settings, and test the region borders by training.
 
-    Interrupted, the same command goes on where it was: finished runs are not repeated.
+    After an interruption, run the same command again to continue. Finished runs are not repeated.
 
     Examples
     --------
@@ -60,12 +74,11 @@ def phase(
     from fedsim.study.phase import phase as run_all
     from fedsim.study.phase import read_family
     from fedsim.study.seeds import parse_seeds, seed_numbers
-    from fedsim.system.signals import Stopped
 
     loaded = read_family(scenario, family, set_ or [])
     if not quiet:
         warn(loaded, (across.key, up.key))
-    try:
+    with interruptible():
         found = run_all(
             loaded,
             across,
@@ -80,15 +93,12 @@ def phase(
             overwrite=overwrite,
             say=None if quiet else partial(typer.echo, err=True),
         )
-    except Stopped as stop:
-        typer.echo(f"{stop}; say the same again to go on: finished runs are not repeated", err=True)
-        raise typer.Exit(stop.exit_code) from None
 
     from fedsim.analysis.phase.files import BORDERS, FIGURE, PICTURE, TABLE
 
     typer.echo(f"\n{found.as_table().as_text()}")
     if found.trials:
-        typer.echo("\nat borders the predicted strategy, against its neighbour's,")
+        typer.echo("\nat the borders, compared with the neighboring cell's strategy, the predicted strategy")
         typer.echo(f"  ended nearer to the model of full participation in {found.nearer}")
         typer.echo(f"  ended with the lower test loss in {found.lower}")
     typer.echo(f"\n{found.folder}/: {', '.join((TABLE, BORDERS, PICTURE, FIGURE))}, and a folder for each run")

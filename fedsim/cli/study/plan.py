@@ -1,4 +1,4 @@
-"""fedsim plan: what a run would take, before it runs."""
+"""`fedsim plan`: estimate the cohort sizes, memory and time of a run."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ if TYPE_CHECKING:
 def plan(
     scenario: Annotated[Path, typer.Argument(help="The scenario file.")],
     probe_rounds: Annotated[
-        int, typer.Option(min=0, help="Rounds that are run for an estimate of the time; 0 runs nothing.")
+        int, typer.Option(min=0, help="The number of rounds to run for the time estimate; 0 skips it.")
     ] = 5,
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
 ) -> None:
-    """Show every value with its source, the cohorts to expect, memory, and time; exit code 4 if it cannot fit.
+    """Show every setting with its source, and estimate the cohort sizes, memory and time of a run.
+
+    The exit code is 4 if the run does not fit in memory or on disk.
 
     Examples
     --------
@@ -72,7 +74,7 @@ def _needs(found: RunEstimate) -> list[str]:
 
     rows = [(need.name, megabytes(need.count), need.place, need.note) for need in found.needs]
     wide = max(len(row[0]) for row in rows)
-    lines = [f"memory  ({found.num_parameters:,} parameters; besides what this process holds already)"]
+    lines = [f"memory  ({found.num_parameters:,} parameters; in addition to what this process already uses)"]
     lines += [f"  {name:<{wide}}  {size:>10}  {place:<12}  {note}" for name, size, place, note in rows]
     for place, free in found.free.items():
         lines.append(f"  {'all of ' + place:<{wide}}  {megabytes(found.needed(place)):>10}  of {megabytes(free)} free")

@@ -1,4 +1,4 @@
-"""fedsim profile: where the time of a round goes."""
+"""`fedsim profile`: measure the time of each phase of a round."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ PICTURE = "profile.png"
 
 def profile(
     scenario: Annotated[Path, typer.Argument(help="The scenario file.")],
-    rounds: Annotated[int, typer.Option(min=2, help="How many rounds are run; the first one only warms up.")] = 20,
-    out: Annotated[Path | None, typer.Option(help="Folder for a picture of the median round, and the run.")] = None,
+    rounds: Annotated[int, typer.Option(min=2, help="The number of rounds to run; the first is a warm-up.")] = 20,
+    out: Annotated[Path | None, typer.Option(help="Folder for the run and a timeline of its median round.")] = None,
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
 ) -> None:
-    """Run a few rounds and show what the driver and every host spent them on.
+    """Run a few rounds and show the time that the driver and each host spend in each phase.
 
     Examples
     --------
@@ -57,7 +57,7 @@ def _print(found: Profile) -> None:
 
     console = Console(highlight=False)
     if not console.is_terminal:
-        console.width = 200  # a pipe has no width to obey: nothing is cut there
+        console.width = 200  # Do not cut lines when the output is piped.
     title = f"{found.name}: {1e3 * found.wall_s:.2f} ms a round (median of {len(found.rounds)}); mean ms by phase"
     table = Table(title=Text(visible(title)), title_justify="left", title_style="bold", box=None, pad_edge=False)
     shown = [phase for phase in PHASES if any(found.mean(actor, phase) > 0 for actor in found.actors)]
@@ -72,4 +72,4 @@ def _print(found: Profile) -> None:
     for phase in shown:
         console.print(f"{phase:>10}  {MEANING[phase]}", markup=False)
     if "evaluate" not in shown and "driver" in found.actors:
-        console.print(f"{'evaluate':>10}  went on beside the rounds, in a thread: in none of these", markup=False)
+        console.print(f"{'evaluate':>10}  ran in a background thread and is not included above", markup=False)

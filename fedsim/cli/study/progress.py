@@ -1,4 +1,4 @@
-"""What the commands that carry out many runs say alike: how each run ended, what became of the whole, how to go on."""
+"""Progress messages and warnings shared by the commands that execute many runs."""
 
 from __future__ import annotations
 
@@ -15,51 +15,52 @@ if TYPE_CHECKING:
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """End the command after a signal, and say how it goes on."""
+    """On a stop signal, print how to continue and exit with the signal's exit code."""
     from fedsim.system.signals import Stopped
 
     try:
         yield
     except Stopped as stop:
-        typer.echo(f"{stop}; say the same again to go on: finished runs are not repeated", err=True)
+        typer.echo(f"{stop}; run the same command again to continue: finished runs are not repeated", err=True)
         raise typer.Exit(stop.exit_code) from None
 
 
-def tell(words: str, outcome: RunResult) -> None:
-    """Print how a run ended, in one line; `words` say which it is."""
+def print_outcome(label: str, outcome: RunResult) -> None:
+    """Print a run's label, status and final metrics on one line."""
     from fedsim.metrics.registry import called
 
     final = "  ".join(f"{called(name)} {value:.4g}" for name, value in outcome.headlines.items())
     again = " (finished before)" if outcome.recognised else ""
-    typer.echo(f"{words}  {outcome.status}{again}  {final}".rstrip())
+    typer.echo(f"{label}  {outcome.status}{again}  {final}".rstrip())
 
 
-RESTS_ON = {
+WARNING_DEPENDENCIES = {
     "memory": {"strategy", "uplink", "probe"},
     "devices": {"client", "data"},
     "participation": {"data", "rounds"},
     "probe": {"rounds"},
     "stop": {"rounds", "evaluate"},
 }
-"""Of which other sections a warning about one speaks, too."""
+"""For each section, the other sections that its warnings depend on."""
 
 
 def warn(scenario: Scenario, axes: Iterable[str] = ()) -> None:
-    """Print what is allowed in the scenario of a study and hardly meant, as `fedsim run` does.
+    """Print the warnings about a study's scenario, as `fedsim run` does.
 
-    Of sections that the study itself changes, by dotted keys as its `axes`, nothing can be said yet.
+    `axes` are the dotted keys that the study varies. Warnings that depend on their sections are skipped, because the
+    values are not final.
     """
     from fedsim.scenario import warnings
 
     changed = {key.partition(".")[0] for key in axes}
     for warning in warnings(scenario):
         section = warning.key.partition(".")[0]
-        if not changed & {section, *RESTS_ON.get(section, ())}:
+        if not changed & {section, *WARNING_DEPENDENCIES.get(section, ())}:
             typer.echo(str(warning), err=True)
 
 
-def tell_empty(ended: Iterable[tuple[str, RunResult | None]]) -> None:
-    """Print why nobody took part in runs: their models are the first ones, and their numbers no results."""
+def print_empty(ended: Iterable[tuple[str, RunResult | None]]) -> None:
+    """Print the runs that had no participants, with the reason. Their metrics describe the initial model."""
     found: dict[str, list[str]] = {}
     for words, outcome in ended:
         if outcome is not None and "empty" in outcome.summary:
@@ -69,7 +70,7 @@ def tell_empty(ended: Iterable[tuple[str, RunResult | None]]) -> None:
         typer.echo(f"{runs[0]}{others}: {why}", err=True)
 
 
-def tell_failed(failed: Iterable[tuple[str, RunResult]]) -> None:
-    """Print what stopped the runs that have no result."""
+def print_failed(failed: Iterable[tuple[str, RunResult]]) -> None:
+    """Print the error of each failed run."""
     for words, outcome in failed:
         typer.echo(f"{words}: {outcome.status}: {outcome.error}", err=True)

@@ -1,4 +1,4 @@
-"""fedsim reproduce: the set-up of a paper, with a verdict on every claim."""
+"""`fedsim reproduce`: run a paper's experiment and test each of its claims."""
 
 from __future__ import annotations
 
@@ -16,26 +16,33 @@ if TYPE_CHECKING:
 
 
 def reproduce(
-    card: Annotated[str | None, typer.Argument(metavar="CARD", help="A card by name, or a file of your own.")] = None,
+    card: Annotated[
+        str | None, typer.Argument(metavar="CARD", help="The name of a built-in card, or a card file.")
+    ] = None,
     listed: Annotated[bool, typer.Option("--list", help="List the cards that come with fedsim.")] = False,
     seeds: Annotated[
         str | None,
-        typer.Option(metavar="N|LIST", help="So many from the card's own, or a list 1,4,7; default the card's."),
+        typer.Option(
+            metavar="N|LIST",
+            help="A number of seeds, starting at the card's seed, or a list: 1,4,7; default the card's.",
+        ),
     ] = None,
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
-    quick: Annotated[bool, typer.Option("--quick", help="The card's quick form, of minutes.")] = False,
+    quick: Annotated[bool, typer.Option("--quick", help="Run the card's short version, which takes minutes.")] = False,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/cards/NAME.")] = None,
     parallel: Annotated[
-        int | None, typer.Option(min=1, metavar="K", help="On how many processes; default all cores.")
+        int | None, typer.Option(min=1, metavar="K", help="The number of processes; default one per core.")
     ] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat runs that are finished in --out.")] = False,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print the verdicts only.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat the finished runs in --out.")] = False,
+    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the verdicts.")] = False,
     device: DeviceOption = None,
 ) -> None:
-    """Run a paper's set-up and give a verdict on every claim: holds, fails, or undecided at this power.
+    """Reproduce a paper's experiment and report whether each claim holds, fails, or is undecided with these seeds.
 
-    Leaves curves, report.html and card.json in the folder; 0 when every claim got a verdict, whatever it is.
-    Interrupted, the same command goes on where it was.
+    A card is a scenario with a paper's settings and claims. The command writes plots, report.html and card.json. The
+    exit code is 0 if every claim has a verdict, even a negative one.
+
+    After an interruption, run the same command again to continue.
 
     Examples
     --------
@@ -48,9 +55,9 @@ def reproduce(
     from fedsim.core import ScenarioError
 
     if card is None:
-        raise ScenarioError("say which card; `fedsim reproduce --list` names them")
+        raise ScenarioError("no card given; `fedsim reproduce --list` shows the available cards")
     from fedsim.analysis.cards.files import FIGURE, PAGE, PICTURE, RESULT
-    from fedsim.cli.study.compare import tell_remarks, tell_run
+    from fedsim.cli.study.compare import print_remarks, print_run
     from fedsim.study.reproduce import read_card
     from fedsim.study.reproduce import reproduce as run
     from fedsim.study.seeds import parse_seeds
@@ -66,15 +73,15 @@ def reproduce(
             out=out,
             overwrite=overwrite,
             parallel=parallel,
-            tell=None if quiet else tell_run,
+            tell=None if quiet else print_run,
             say=None if quiet else partial(typer.echo, err=True),
         )
     if not quiet:
         for table in found.tables[1:]:
             typer.echo(f"\n{table.as_text()}")
     _verdicts(found)
-    typer.echo(f"\n{found.found.folder}/: {RESULT}, {PAGE}, {PICTURE}, {FIGURE}, and what `fedsim compare` leaves")
-    tell_remarks(found.found)
+    typer.echo(f"\n{found.found.folder}/: {RESULT}, {PAGE}, {PICTURE}, {FIGURE}, and the files of `fedsim compare`")
+    print_remarks(found.found)
 
 
 def _verdicts(found: CardResult) -> None:
@@ -88,11 +95,11 @@ def _verdicts(found: CardResult) -> None:
 def _list() -> None:
     from fedsim.study.reproduce import read_about, shelf
 
-    typer.echo("hours on two cores; `fedsim reproduce CARD --quick` runs the quick form")
+    typer.echo("Times are for two cores. `fedsim reproduce CARD --quick` runs the quick form.")
     for name, path in shelf().items():
         card, dataset = read_about(path)
-        assert card is not None, f"{name}: a card of ours is sound"
-        data = f"{dataset}{', which you bring' if card.files else ''}"
+        assert card is not None, f"{name}: the built-in card is invalid"
+        data = f"{dataset}{' (you provide the files)' if card.files else ''}"
         hours = f"full {card.hours.full:g} h, quick {60 * card.hours.quick:.2g} min"
         claims = f"{len(card.claims)} claim{'s' * (len(card.claims) > 1)}, {card.seeds} seeds"
         typer.echo(f"\n{name}  {card.title}\n  {claims}; {hours}; data: {data}")

@@ -1,4 +1,4 @@
-"""fedsim sweep: one file, many runs."""
+"""`fedsim sweep`: run a grid of settings or a hyperparameter search."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fedsim.cli.options import DeviceOption, overrides
-from fedsim.cli.study.progress import interruptible, tell, tell_empty, tell_failed, warn
+from fedsim.cli.study.progress import interruptible, print_empty, print_failed, print_outcome, warn
 
 if TYPE_CHECKING:
     from fedsim.analysis.tables import TextTable
@@ -20,20 +20,21 @@ if TYPE_CHECKING:
 def sweep(
     scenario: Annotated[Path, typer.Argument(help="The scenario file, with a `sweep:` block.")],
     parallel: Annotated[
-        int | None, typer.Option(min=1, metavar="K", help="On how many processes; default all cores.")
+        int | None, typer.Option(min=1, metavar="K", help="The number of processes; default one per core.")
     ] = None,
     lanes: Annotated[
-        bool, typer.Option("--lanes/--no-lanes", help="Many runs in one stream, or one at a time in each process.")
+        bool, typer.Option("--lanes/--no-lanes", help="Train several runs in one batched operation, or one at a time.")
     ] = True,
     out: Annotated[Path | None, typer.Option(help="Folder for all results; default runs/sweep-NAME-HASH.")] = None,
-    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat runs that are finished in --out.")] = False,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Repeat the finished runs in --out.")] = False,
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
-    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print the table only.")] = False,
+    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the table.")] = False,
     device: DeviceOption = None,
 ) -> None:
-    """Run every combination of the values under `sweep:`, or search, and list what each run came to in sweep.csv.
+    """Run the grid or the hyperparameter search under `sweep:`, and write the result of each run to sweep.csv.
 
-    Interrupted, the same command goes on where it was. A run that fails stops no other; the exit code is the worst.
+    After an interruption, run the same command again to continue. A failed run does not stop the others, and the exit
+    code is the worst among the runs.
 
     Examples
     --------
@@ -55,41 +56,41 @@ def sweep(
             parallel=parallel,
             lanes=lanes,
             overwrite=overwrite,
-            tell=None if quiet else _tell,
+            tell=None if quiet else _print_point,
             say=None if quiet else partial(typer.echo, err=True),
         )
     if found.judge is not None:
         typer.echo(f"\n{_best(found)}")
     typer.echo(f"\n{_table(found).as_text()}\n\n{found.folder}/: {TABLE}, and a folder for each run")
     for reason in found.anew:
-        typer.echo(f"trained anew, not taken from before: {reason}", err=True)
-    tell_failed((point.words, point.outcome) for point in found.failed if point.outcome is not None)
-    tell_empty((point.words, point.outcome) for point in found.points)
+        typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
+    print_failed((point.words, point.outcome) for point in found.failed if point.outcome is not None)
+    print_empty((point.words, point.outcome) for point in found.points)
     if found.exit_code:
         raise typer.Exit(found.exit_code)
 
 
-def _tell(point: GridPoint) -> None:
-    assert point.outcome is not None, "told of a run that has ended"
-    tell(point.words, point.outcome)
+def _print_point(point: GridPoint) -> None:
+    assert point.outcome is not None, "only finished runs are reported"
+    print_outcome(point.words, point.outcome)
 
 
 def _best(found: Sweep) -> str:
-    """Return what a search came to, in a line."""
+    """Return one line with the best trial of a search and the number of trials by outcome."""
     from fedsim.analysis.tables import value_words
 
-    assert found.judge is not None, "asked for only after a search"
+    assert found.judge is not None, "called only after a search"
     number, ended = found.judge.best, [one.how for one in found.judge.trials.values()]
     counts = ", ".join(f"{ended.count(how)} {how}" for how in dict.fromkeys(ended))
     if number is None or found.best is None:
-        return f"no trial came to its end ({counts})"
+        return f"no trial finished ({counts})"
     words = ", ".join(f"{key}={value_words(value)}" for key, value in found.best.items())
     value = found.judge.trials[number].value
     return f"best of {len(ended)} trials ({counts}): trial {number}, {words}: {found.judge.metric} {value:.4g}"
 
 
 def _table(found: Sweep) -> TextTable:
-    """Return a row for each run; for each combination of the other values, where seeds are one axis of several runs."""
+    """Return a table with one row per run. If the sweep has several seeds, each row is a mean over the seeds."""
     from fedsim.analysis.tables import TextTable, number, value_words, with_interval
     from fedsim.metrics.registry import HEADLINES, called
 

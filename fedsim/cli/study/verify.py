@@ -1,4 +1,4 @@
-"""fedsim verify: make some rounds of a run again and compare the bits."""
+"""`fedsim verify`: rerun some rounds of a run and check that the results are bitwise identical."""
 
 from __future__ import annotations
 
@@ -9,17 +9,19 @@ import typer
 
 
 def verify(
-    folder: Annotated[Path, typer.Argument(help="The run's folder; nothing in it changes.")],
-    rounds: Annotated[int | None, typer.Option(help="Train at most so many rounds again.", min=1)] = None,
+    folder: Annotated[Path, typer.Argument(help="The run's folder. It is not modified.")],
+    rounds: Annotated[int | None, typer.Option(help="The maximum number of rounds to rerun.", min=1)] = None,
     replay_scalars: Annotated[
         bool,
         typer.Option(
             "--replay-scalars",
-            help="Train nobody: make all rounds from the numbers that clients sent, as one who joins late does.",
+            help="Rebuild the model from the scalars that clients sent (zeroth-order runs), without training.",
         ),
     ] = False,
 ) -> None:
-    """Train some rounds of a run again, from a checkpoint or the start, and compare the bits; 1 when they differ.
+    """Rerun some rounds of a run, from a checkpoint or from the start, and check for bitwise identical results.
+
+    The exit code is 1 if the results differ.
 
     Examples
     --------
