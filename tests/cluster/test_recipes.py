@@ -86,7 +86,7 @@ def slurm() -> Iterator[Machine]:
             (folder / name).mkdir()
         (folder / "munge.key").write_bytes(os.urandom(128))
         net.environment |= {"SLURM_CONF": str(folder / "slurm.conf"), "PATH": f"{BIN}:{os.environ['PATH']}:/usr/sbin"}
-        net.environment["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # both nodes use the loopback address
+        net.environment |= {"RAY_raylet_start_wait_time_s": "120", "RAY_health_check_failure_threshold": "30"}
         files = (f"--{name}-file={folder}/munge.{name}" for name in ("key", "pid", "seed"))
         machine.start("munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
         while not (folder / "munge.socket").exists():
@@ -133,10 +133,15 @@ def test_a_submitted_job_runs_on_its_cluster_or_on_a_private_session(tmp_path: P
         packages = sysconfig.get_path("purelib", vars={"base": str(prefix)})
         net.environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), packages]))
         net.environment["PATH"] = f"{BIN}:{os.environ['PATH']}"
-        head = net.head("--num-cpus=2", "--include-dashboard=true")
-        shell(head, "timeout 300 sh -c 'until ray job list --address http://127.0.0.1:8265; do sleep 5; done'", project)
-        shell(head, submit, project)
-        shell(head, re.sub(r"--set .*=auto", private, submit).replace("first", "second"), project)
+        # The dashboard starts a process per module, which takes long on a busy computer.
+        net.environment |= {"RAY_DASHBOARD_SUBPROCESS_MODULE_WAIT_READY_TIMEOUT": "300"}
+        net.environment |= {"RAY_DASHBOARD_STARTUP_TIMEOUT_S": "300", "RAY_health_check_failure_threshold": "30"}
+        head = net.machine("head")
+        # Without `--block`, which would stop the head if Ray's unused client server timed out during a slow start.
+        options = f"--num-cpus=2 --object-store-memory=100000000 --node-ip-address={head.address}"
+        shell(head, f"ray start --head --include-log-monitor=false {options} >> {net.folder}/log 2>&1", project)
+        on_private = re.sub(r"--set .*=auto", private, submit).replace("first", "second")
+        shell(head, f"({submit}) & ({on_private}) && wait $!", project)
     first, second = (read_summary(tmp_path / "runs" / name) for name in ("first", "second"))
     assert (first["engine"]["kind"], len(first["engine"]["hosts"])) == ("ray", 2)
     assert first["params_sha256"] == second["params_sha256"] == serial_result(tmp_path / "serial")
