@@ -10,7 +10,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import fields, is_dataclass
-from functools import cache
+from functools import cache, wraps
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -20,6 +20,12 @@ from types import ModuleType
 from typing import Any
 
 MOVED = {
+    "fedsim.optimizers.server.adam:Adam.init(size)": "params",
+    "fedsim.optimizers.server.momentum:Momentum.init(size)": "params",
+    "fedsim.clients.kernels.base:LaneResult.__init__(velocity)": "kept",
+    "fedsim.clients.kernels.lane:LaneKernel.train(velocity)": "kept",
+    "fedsim.clients.kernels.quadratic:QuadraticKernel.train(velocity)": "kept",
+    "fedsim.clients.kernels.sequential:SequentialKernel.train(velocity)": "kept",
     "fedsim.analysis.cards.card": "fedsim.scenario.card",
     "fedsim.analysis.comparison:Comparison.write": "fedsim.analysis.comparison_files:write",
     "fedsim.analysis.curves.drawn": "fedsim.analysis.curves.plot",
@@ -179,12 +185,13 @@ MOVED = {
     "fedsim.study.lanes.company": "fedsim.study.lanes.batched_runs",
     "fedsim.task.foreign": "fedsim.task.plugin",
 }
-"""Old name -> current name. There are three kinds of entries:
+"""Old name -> current name. There are four kinds of entries:
 
 - `"old.module": "new.module"`. An entry for a package covers its modules, unless they have their own entries.
 - `"module:Old": "module:New"`, for a class, function or constant. If the module on the left has an `__all__`, the old
   name is added to it.
 - `"module:Class.old": "module:Class.new"`, for a method or attribute. The right side may also be `"module:function"`.
+- `"module:Class.method(old)": "new"`, for a keyword argument.
 
 The module on the left may be given by its old or its current name.
 """
@@ -267,7 +274,10 @@ def _add_old_names(module: ModuleType) -> None:
     space, lazy = vars(module), {}
     for name, target in _old_names()[module.__name__].items():
         owner, dot, member = name.partition(".")
-        if dot:
+        if member.endswith(")"):
+            method, _, keyword = member.removesuffix(")").partition("(")
+            setattr(space[owner], method, _with_old_keyword(getattr(space[owner], method), keyword, target))
+        elif dot:
             setattr(space[owner], member, _OldMember(target))
         elif ":" not in target:
             if name in space and not isinstance(space[name], ModuleType):
@@ -291,6 +301,17 @@ def _add_old_names(module: ModuleType) -> None:
     space["__getattr__"] = look_up
     if "__all__" in space:
         space["__all__"] = [*dict.fromkeys([*space["__all__"], *lazy])]
+
+
+def _with_old_keyword(function: Callable[..., Any], old: str, new: str) -> Callable[..., Any]:
+    """Return a function that also accepts the old name of a keyword argument."""
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        renamed = {new: kwargs.pop(old)} if old in kwargs else {}
+        return function(*args, **kwargs, **renamed)
+
+    return call
 
 
 def _make_callable(package: ModuleType, target: str) -> None:

@@ -46,7 +46,8 @@ def test_every_entry_of_the_alias_table_leads_somewhere() -> None:
         return getattr(found, member) if member else found
 
     for old, new in compat.MOVED.items():
-        if old != "fedsim.data:partitions":  # Now a package that can be called.
+        # `partitions` is now a package that can be called, and keywords have a test of their own.
+        if old != "fedsim.data:partitions" and not old.endswith(")"):
             assert find(old) is find(new), old
 
 
@@ -144,3 +145,30 @@ def test_a_comparison_has_its_old_target_its_old_store_path_and_write() -> None:
     Path("study/comparison.csv").unlink()
     found.write()
     assert "mifa" in Path("study/comparison.csv").read_text()
+
+
+def test_server_optimizers_take_the_arguments_of_0_1() -> None:
+    from fedsim.core.server import Adam, Momentum
+
+    momentum, adam = Momentum(momentum=0.5), Adam(beta1=0.0, beta2=0.0, tau=1.0)
+    state, _ = momentum.apply(momentum.init(1), np.array([4.0]))
+    assert momentum.apply(state, np.array([0.0]))[1].tolist() == [2.0]
+    assert adam.apply(adam.init(size=1), np.array([3.0]))[1].tolist() == [0.75]
+
+
+@pytest.mark.parametrize(("data", "lane"), [("quadratic", 1), ("digits", 1), ("digits", 2)])
+def test_kernels_take_the_keyword_velocity(data: str, lane: int) -> None:
+    from fedsim.clients.kernels import LaneResult
+    from fedsim.clients.training import Trainer
+
+    digits = {"data": {"dataset": "digits", "clients": 3}, "model": {"name": "linear"}, "participation": "full"}
+    scenario = from_dict(SMALL | (digits if data == "digits" else {}) | {"client": {"momentum": 0.5, "lane": lane}})
+    trainer = Trainer(scenario.model, scenario.client, scenario.load_data(), scenario.seed)
+    start, clients = trainer.initial(), np.arange(1)
+    velocity = np.ones((1, len(start)), np.float32)
+
+    def deltas(**keyword: Any) -> list[list[float]]:
+        return trainer._kernel.train(start, clients, 1, **keyword).deltas.tolist()
+
+    assert deltas(velocity=velocity.copy()) == deltas(kept=velocity.copy()) != deltas()
+    assert LaneResult(clients, velocity, np.zeros(1), clients, clients, velocity=velocity).kept is velocity

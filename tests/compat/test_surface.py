@@ -26,10 +26,10 @@ CHANGED_SIGNATURES = {
     ("Comparison", "write"),
     ("Metric", ""),
     ("partitions", ""),
-    # Changed between 0.1 and 0.2, and listed in docs/compatibility.md.
     ("Kernel", "train"),
     ("LaneResult", ""),
-    *((optimizer, method) for optimizer in ("Adam", "Momentum") for method in ("init", "apply")),
+    ("Adam", "init"),
+    ("Momentum", "init"),
 }
 NEVER_WRITTEN = {("columns", "probe_s"), ("columns", "save_s")}
 """Release 0.1 declared these columns, but its rounds.csv did not have them."""

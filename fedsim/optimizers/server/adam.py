@@ -44,11 +44,12 @@ class Adam(Transform):
     initial: Annotated[float, Ge(0)] = field(default=0.0, metadata=LATER)
     """The initial value of every entry of the second moment."""
 
-    def init(self, params: Parameters) -> Moments:
-        """Start with m = 0 and u = `initial`."""
-        return Moments(np.zeros(len(params)), np.full(len(params), self.initial))
+    def init(self, params: Parameters | int) -> Moments:
+        """Start with m = 0 and u = `initial`. `params` may also be the number of parameters."""
+        size = len(params) if isinstance(params, np.ndarray) else params
+        return Moments(np.zeros(size), np.full(size, self.initial))
 
-    def apply(self, state: Moments, update: Vector, server: Server) -> tuple[Moments, Vector]:
+    def apply(self, state: Moments, update: Vector, server: Server | None = None) -> tuple[Moments, Vector]:
         """Update both moments, and divide the first by the square root of the second."""
         first = self.beta1 * state.first + (1 - self.beta1) * update  # m
         second = self.beta2 * state.second + (1 - self.beta2) * update**2  # u

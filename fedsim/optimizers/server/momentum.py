@@ -33,11 +33,12 @@ class Momentum(Transform):
     momentum: Annotated[float, Ge(0), Lt(1)] = 0.9
     """The momentum coefficient."""
 
-    def init(self, params: Parameters) -> Moments:
-        """Start with m = 0."""
-        return Moments(np.zeros(len(params)), np.zeros(0))
+    def init(self, params: Parameters | int) -> Moments:
+        """Start with m = 0. `params` may also be the number of parameters."""
+        size = len(params) if isinstance(params, np.ndarray) else params
+        return Moments(np.zeros(size), np.zeros(0))
 
-    def apply(self, state: Moments, update: Vector, server: Server) -> tuple[Moments, Vector]:
+    def apply(self, state: Moments, update: Vector, server: Server | None = None) -> tuple[Moments, Vector]:
         """Add the update to the decayed m, and return m."""
         first = self.momentum * state.first + update
         return Moments(first, state.second), first
