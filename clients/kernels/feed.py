@@ -19,7 +19,7 @@ from torch import Tensor
 
 from fedsim.clients.augment import Augment
 from fedsim.clients.batches import Batches
-from fedsim.clients.device import DeviceArray, upload
+from fedsim.clients.device import gpu_tensor, upload
 from fedsim.core import CapacityError, ClientData, Examples
 from fedsim.core.contracts import Ids
 from fedsim.data import Partitioned
@@ -34,8 +34,8 @@ def fresh(array: npt.NDArray[Any], device: torch.device) -> Tensor:
     The rounding of a matrix product depends on the alignment of its operands. PyTorch's allocations are aligned, but an
     array from a message may have any address. The array may already be on the GPU (`DeviceArray`).
     """
-    if isinstance(array, DeviceArray):
-        return array.tensor.to(device, copy=True, memory_format=torch.contiguous_format)
+    if (tensor := gpu_tensor(array)) is not None:
+        return tensor.to(device, copy=True, memory_format=torch.contiguous_format)
     if device.type != "cpu":
         return upload(array, device)
     if array.flags.carray:
@@ -47,8 +47,8 @@ def fresh(array: npt.NDArray[Any], device: torch.device) -> Tensor:
 
 def shared(array: npt.NDArray[Any], device: torch.device) -> Tensor:
     """Return an array as a tensor that must not be modified. It is copied only if it is not on the device yet."""
-    if isinstance(array, DeviceArray):
-        return array.tensor.to(device)
+    if (tensor := gpu_tensor(array)) is not None:
+        return tensor.to(device)
     if device.type != "cpu":
         return fresh(array, device)
     if array.flags.writeable:

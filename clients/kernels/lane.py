@@ -14,7 +14,7 @@ from torch import Tensor
 
 from fedsim.clients.augment import Augment
 from fedsim.clients.batches import Batches, draw
-from fedsim.clients.device import as_array
+from fedsim.clients.device import Array, as_array, as_tensor
 from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.feed import Buffer, Source, fresh, shared, source
@@ -89,7 +89,7 @@ class LaneKernel:
     ) -> LaneResult:
         """Train on batches that are already drawn. `clients` are the ids by which `source` knows the clients.
 
-        If `into` (C, d) is given, the updates are written into it. It is in main memory, and may be `params` itself.
+        If `into` (C, d) is given, the updates are written into it. It is on the device, and may be `params` itself.
         """
         steps, order = batches.steps, batches.order
         update = self.update.begun(round, given)
@@ -103,7 +103,7 @@ class LaneKernel:
                 count = len(batch.x)
                 here = stacked if count == len(clients) else stacked.first(count)  # Finished clients are last.
                 losses[:count].add_((stepper or self.stepper).step(here, batch, update.at(number)))
-            rows = self._deltas.rows(len(clients)) if into is None else torch.from_numpy(into)
+            rows = self._deltas.rows(len(clients)) if into is None else as_tensor(into)
             deltas, slots = self._take(stacked, rows)  # (C, d), (C, slots * d), most steps first
         back = slice(None) if order is None else np.argsort(order)  # the inverse of a permutation
         return LaneResult(
@@ -159,10 +159,10 @@ class LaneKernel:
 
     def _sorted(self, rows: npt.NDArray[np.float32] | Tensor, order: Ids | None) -> Tensor:
         if isinstance(rows, Tensor):
-            return rows if order is None else rows[torch.from_numpy(order)]
+            return rows if order is None else rows[shared(order, self.device)]
         return fresh(rows if order is None or len(rows) == 1 else rows[order], self.device)
 
-    def _beside(self, rows: npt.NDArray[np.float32], order: Ids | None) -> Tensor:
+    def _beside(self, rows: Array, order: Ids | None) -> Tensor:
         """Return sorted rows as a tensor. No matrix product reads them, so they need no aligned copy."""
         return shared(rows if order is None else rows[order], self.device)
 

@@ -3,6 +3,9 @@
 A client's result depends on its lane in only two ways: the width to which each step's batches are padded, and which
 examples fall into the remainder of the softmax. Lanes with the same padding and the same step settings can share a
 stream. Products and sums round the same way for any number of clients, and `stack` handles the remainders.
+
+That holds on a CPU. cuBLAS chooses its kernel by the number of matrices in a batch, so on a GPU the last bits can
+change. GPU lanes therefore share a stream only with `engine.deterministic: false`.
 """
 
 from __future__ import annotations
@@ -19,8 +22,9 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.batches import Batches, Cuts, draw
+from fedsim.clients.device import as_array, as_tensor
 from fedsim.clients.kernels.base import Kernel, LaneResult
-from fedsim.clients.kernels.feed import Step, may_draw
+from fedsim.clients.kernels.feed import Step, may_draw, shared
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.stack import CrossEntropyOfLanes, StackStepper, left_over, vector
 from fedsim.clients.kernels.stacked import Stacked
@@ -32,7 +36,7 @@ from fedsim.privacy.clipping import shorten
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
 WINDOW_BYTES = 64 << 20
-"""The most bytes of updates that may wait for their nodes to sum them."""
+"""The most bytes of updates that may wait for their nodes to sum them. On a GPU the limit is one full lane."""
 Integers = npt.NDArray[np.int64]
 
 
@@ -105,10 +109,10 @@ class Streams:
         """Return the one kernel that runs all streams with these settings, so that only its buffers have to grow."""
         return self._leads.setdefault((kernel.layout, kernel.update), kernel)
 
-    def pool(self, rows: int, size: int) -> npt.NDArray[np.float32]:
+    def pool(self, rows: int, size: int, device: torch.device) -> npt.NDArray[np.float32]:
         """Return an array (rows, size) to write into. It invalidates the array of the previous call."""
-        if self._pool.size < rows * size:
-            self._pool = np.empty((rows * size, 1), np.float32)
+        if self._pool.size < rows * size or as_tensor(self._pool).device.type != device.type:
+            self._pool = as_array(torch.empty((rows * size, 1), dtype=torch.float32, device=device))
         return self._pool.reshape(-1)[: rows * size].reshape(rows, size)
 
 
@@ -152,7 +156,8 @@ class Results:
         if lane.full or not spans(lane.kernel):
             return {first: lane.alone(lane.beside)}
         size, rows, numbers = len(lane.params), 0, []
-        most = max(len(lane.clients), WINDOW_BYTES // (4 * size))  # The first lane is trained whatever its size.
+        fitting = WINDOW_BYTES // (4 * size) if _device(lane).type == "cpu" else lane.room
+        most = max(len(lane.clients), fitting)  # The first lane is trained whatever its size.
         for number in range(first, len(self._lanes)):
             lane = self._lanes[number]
             rows += len(lane.clients)
@@ -168,18 +173,22 @@ class Results:
 
 
 def spans(kernel: Kernel) -> bool:
-    """Return whether a kernel's lanes can share a stream. That needs `stack`, SGD, cross-entropy and a CPU."""
+    """Return whether a kernel's lanes can share a stream. That needs `stack`, SGD and cross-entropy."""
     return (
         isinstance(kernel, LaneKernel)
         and isinstance(kernel.stepper, StackStepper)
         and type(kernel.stepper.loss) is CrossEntropy
-        and kernel.device.type == "cpu"
         and kernel.update.heavy_ball
         # Random draws are seeded by the client's id, and a stream knows only row numbers.
         and not kernel.work.augment
         and not may_draw(kernel.source)
-        and vector() is not None
+        and (vector() is not None if kernel.device.type == "cpu" else not torch.are_deterministic_algorithms_enabled())
     )
+
+
+def _device(lane: Lane) -> torch.device:
+    """Return the device of a lane whose kernel `spans` lanes."""
+    return cast("LaneKernel", lane.kernel).device
 
 
 class _Drawn(NamedTuple):
@@ -196,7 +205,7 @@ class _Drawn(NamedTuple):
 
 def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Exception]:
     """Train lanes of one model size, with compatible lanes in one stream, and return the results in the same order."""
-    pool = streams.pool(sum(len(lane.clients) for lane in lanes), len(lanes[0].params))
+    pool = streams.pool(sum(len(lane.clients) for lane in lanes), len(lanes[0].params), _device(lanes[0]))
     found: dict[int, LaneResult | Exception] = {}
     given: dict[int, Given] = {}
     for number, lane in enumerate(lanes):
@@ -282,9 +291,10 @@ def _stream(
     if any(one.lane.params is not params for one in part):
         for one, (first, last) in zip(part, ends, strict=True):
             pool[first:last] = one.lane.params  # Each row holds the starting weights until its update replaces them.
-        params = torch.from_numpy(pool)
+        params = as_tensor(pool)
     order = joined.batches.order
-    stepper = _Stepper(lead.layout, lanes if order is None else lanes[order])
+    # Only a CPU has the softmax remainders that `_Stepper` reproduces.
+    stepper = _Stepper(lead.layout, lanes if order is None else lanes[order]) if lead.device.type == "cpu" else None
     given = part[0].given
     if given.shift is not None:
         given = replace(given, shift=np.concatenate([one.given.shift for one in part if one.given.shift is not None]))
@@ -334,7 +344,7 @@ class _Joined:
         ends = pairwise((0, *(np.flatnonzero(of[1:] != of[:-1]) + 1).tolist(), len(of)))
         parts = [self._sources[of[first]].rows(ids[first:last], positions[first:last]) for first, last in ends]
         x, y = parts[0] if len(parts) == 1 else map(torch.cat, zip(*parts, strict=True))
-        index = torch.from_numpy(again)
+        index = shared(again, x.device)
         return x.index_select(0, index), y.index_select(0, index)
 
 

@@ -231,7 +231,7 @@ def is_deterministic(engine: Engine) -> bool:
     return isinstance(engine, Flower) or engine.deterministic
 
 
-def as_serial(engine: Auto | Ray) -> Serial:
+def as_serial(engine: Auto | Processes | Ray) -> Serial:
     """Return the serial engine with the same nodes and device settings."""
     return Serial(nodes=engine.nodes, device=engine.device, deterministic=engine.deterministic)
 

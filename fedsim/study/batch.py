@@ -24,6 +24,7 @@ from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import (
     Auto,
+    Processes,
     Ray,
     Scenario,
     by_content,
@@ -60,10 +61,14 @@ GRACE_S = 30.0
 
 @dataclass(frozen=True)
 class Planned:
-    """One of many runs before it is run: what it is called, its scenario, and what its files held at that time.
+    """One run of a study before it starts: its label, its scenario, and the hashes of its input files.
 
-    Where its engine is left open it is one process, as there are as many runs at once as there are cores. So it is on
-    the `cluster` at an address, unless the scenario says how many hosts each run has, or on which machines they are.
+    A study runs many runs at once, so each trains in the study's worker process if the scenario allows it:
+
+    - with `engine.kind: auto`;
+    - on a GPU of this machine, unless the scenario sets the hosts or their share of a GPU. The worker is then the host
+      of all its runs, and starts CUDA and uploads the data only once;
+    - on the `cluster` at an address, unless the scenario sets the hosts or their resources.
     """
 
     words: str
@@ -75,6 +80,8 @@ class Planned:
         engine = self.scenario.engine
         if isinstance(engine, Auto):
             engine = engine.on_ray or as_serial(engine)
+        if isinstance(engine, Processes | Ray) and _takes_any_local_gpu(engine):
+            engine = as_serial(engine)
         if isinstance(engine, Ray) and engine.address != "local" and not engine.placed:
             object.__setattr__(self, "cluster", engine.address)
             engine = as_serial(engine)
@@ -84,6 +91,15 @@ class Planned:
     def of(cls, words: str, scenario: Scenario) -> Planned:
         """Plan a run; its files are read, and whatever they hold later is not what was planned."""
         return cls(words, scenario, read_inputs(scenario))
+
+
+def _takes_any_local_gpu(engine: Processes | Ray) -> bool:
+    """Return whether a run needs a GPU of this machine and leaves its hosts to fedsim."""
+    if isinstance(engine, Ray) and (
+        engine.address != "local" or engine.gpus_per_host or engine.resources or engine.classes
+    ):
+        return False
+    return engine.device == "cuda" and engine.hosts in (None, "auto", 1)
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,64 @@
+"""Studies on a GPU: one worker is the host of all runs, and it batches runs if their bits may change."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import fedsim
+from fedsim.study import workers
+from tests.gpu import simulated_cuda
+from tests.gpu.scenarios import parameters, run, scenario
+
+STRATEGIES = ["fedavg", "fedstale", "scaffold"]
+UNEVEN = {"local_steps": None, "local_epochs": 1, "batch_size": 64}
+
+
+def compare(out, engine, client=UNEVEN):
+    """Compare the strategies on two seeds, and return the summaries of the runs."""
+    source = scenario(client, engine={"nodes": 2, "device": "cuda"} | engine)
+    fedsim.compare(source, STRATEGIES, 2, out=out)
+    paths = sorted(Path(out).glob("*/summary.json"))
+    assert len(paths) == 6
+    return [json.loads(path.read_text()) | {"folder": path.parent} for path in paths]
+
+
+def test_the_runs_of_a_study_share_one_host_and_equal_single_runs():
+    summaries = compare("study", {"kind": "ray"})
+    assert {(one["engine"]["kind"], one["engine"]["device"]) for one in summaries} == {("serial", "cuda")}
+    alone = run(scenario(UNEVEN, strategy={"name": "scaffold"}), seed=1)
+    assert alone["params_sha256"] in [one["params_sha256"] for one in summaries]
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize(("client", "saving"), [(None, 4), (UNEVEN, 1)], ids=["equal batches", "uneven batches"])
+def test_nondeterministic_runs_are_batched(client, saving, monkeypatch):
+    monkeypatch.setattr(workers, "objects", lambda scenario: True)  # The runs stay in this process, with its counters.
+    products = []
+    for out, deterministic in (("exact", True), ("batched", False)):
+        simulated_cuda.reset()
+        products.append(
+            (compare(out, {"kind": "serial", "deterministic": deterministic}, client), simulated_cuda.operations())
+        )
+    (exact, separate), (batched, together) = products
+    # Joining only the two nodes of each run would save half. Lanes whose batches are padded differently stay apart.
+    assert together["bmm"] < separate["bmm"] / saving
+    for one, other in zip(exact, batched, strict=True):
+        np.testing.assert_allclose(parameters(one), parameters(other), atol=1e-5)
+
+
+@pytest.mark.full
+def test_each_gpu_gets_one_worker(monkeypatch):
+    started = []
+
+    def start(worker):
+        started.append(worker._gpu)
+        worker._gpu = None  # The machine may have only one GPU.
+        original(worker)
+
+    original = workers._Worker._start
+    monkeypatch.setattr(workers._Worker, "_start", start)
+    monkeypatch.setattr("fedsim.clients.gpu.visible", lambda: ["3", "5"])
+    assert {one["status"] for one in compare("study", {"kind": "auto"})} == {"completed"}
+    assert started == ["3", "5"]
