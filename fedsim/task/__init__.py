@@ -1,6 +1,6 @@
-"""The task: what is learnt from the targets, as a loss, and by what the result is judged, as metrics; one file each.
+"""The learning task: the training loss and the evaluation metrics. Each loss and each metric is one file.
 
-Importing this room loads no torch.
+Importing this package does not load PyTorch.
 """
 
 from __future__ import annotations

@@ -19,25 +19,29 @@ AnyMetric = Annotated[TaskMetric, OneOf("kind", metrics.catalogue, plugin.METRIC
 
 @dataclass(frozen=True, kw_only=True)
 class LearningTask:
-    """What is learnt from the targets, and by what the global model is judged on the held-out split."""
+    """The training loss, and the metrics with which the global model is evaluated on the test split."""
 
     loss: AnyLoss | None = None
-    """What training makes small: its word, or a mapping with its options. The default follows the targets: labels have
-    cross_entropy, numbers mse, rows of tokens token_cross_entropy, rows of 0 and 1 bce."""
+    """The training loss: a name, or a mapping with its options. The default depends on the targets: cross_entropy for
+    labels, mse for real numbers, token_cross_entropy for token sequences, bce for vectors of 0 and 1.
+    """
     metrics: tuple[AnyMetric, ...] | None = None
-    """What is measured beside `test_loss`, as `test_<name>`, by words (`top_5` too) or mappings with options. The
-    default follows the loss: accuracy; for tokens perplexity too; for numbers mse, mae and r2."""
+    """The metrics reported as `test_<name>` in addition to `test_loss`: names (such as `top_5`) or mappings with
+    options. The default is accuracy for classification, plus perplexity for tokens, and mse, mae and r2 for
+    regression.
+    """
 
     def __post_init__(self) -> None:
-        metrics.brought.update(zip(self.names, self.metrics or (), strict=True))  # goals and reports know them by name
+        # stop conditions and reports look metrics up by name
+        metrics.brought.update(zip(self.names, self.metrics or (), strict=True))
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of the metrics that are named."""
+        """The names of the configured metrics."""
         return tuple(metric.name for metric in self.metrics or ())
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for metrics that are there twice, or have no meaning under the loss."""
+        """Yield (key, message) for metrics that are listed twice or do not fit the loss."""
         for place, name in enumerate(self.names):
             if name in self.names[:place]:
                 yield f"metrics.{place}", f"{name} is there twice"
@@ -50,11 +54,11 @@ class LearningTask:
                 yield f"metrics.{place}", f"{metric.name} is for {wanted}, and {self.loss.kind} learns {given}"
 
     def filled(self, targets: Targets) -> LearningTask:
-        """Return the task with what was left out, as it follows from the targets.
+        """Return the task with the default loss and metrics for these targets filled in.
 
         Raises
         ------
-        ScenarioError : targets that are none for the loss, metrics that have no meaning for them.
+        ScenarioError : the loss or a metric does not fit the targets.
         """
         loss = self.loss or usual_loss(targets)
         refusal = loss.refusal(targets)

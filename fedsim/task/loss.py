@@ -1,4 +1,4 @@
-"""What every entry under `task: {loss: ...}` is: a frozen config that maps outputs and targets to losses."""
+"""The base class of `task.loss`: a frozen config that computes losses from outputs and targets."""
 
 from __future__ import annotations
 
@@ -13,31 +13,32 @@ if TYPE_CHECKING:
 
 
 Answer = Literal["classes", "yes or no", "numbers", "any"]
-"""What a model's outputs stand for: scores of classes, logits of yes or no, numbers; any, where nobody knows."""
+"""What a model's outputs mean: class scores, binary logits, real values, or unknown (`any`)."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Loss(ABC):
-    """A loss. Concrete classes carry `kind: Literal["..."]`, the word in the scenario.
+    """A loss function. Each subclass has a field `kind` with its name in the scenario.
 
-    Only `of` is needed. A file of a loss loads torch where it computes, so that reading a scenario does not.
+    A subclass implements `of`, `outputs` and `refusal`. It imports PyTorch inside its methods, so that validating a
+    scenario does not load it.
     """
 
     kind: str
-    """The word that chooses this loss."""
+    """The name of this loss."""
 
     answers: ClassVar[Answer]
-    """What outputs stand for under this loss, and so which metrics have a meaning."""
+    """What the outputs mean under this loss, which determines the metrics that apply."""
     usual: ClassVar[tuple[str, ...]] = ()
-    """The metrics, by their words, of a scenario that names none."""
+    """The names of the default metrics."""
     brought: ClassVar[bool] = False
-    """Whether it is somebody's own."""
+    """Whether this loss is user code."""
     stacked: ClassVar[bool] = False
-    """Whether it has `errors`, and so trains stacks of linear layers by batched products."""
+    """Whether this loss implements `errors`, which the batched kernel for linear layers needs."""
 
     @abstractmethod
     def of(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the loss of each example (B,), from what the model says (B, ...) and the targets (B, ...)."""
+        """Return the loss of each example (B,), given the model's outputs (B, ...) and the targets (B, ...)."""
 
     @abstractmethod
     def outputs(self, targets: Targets) -> int:
@@ -45,12 +46,12 @@ class Loss(ABC):
 
     @abstractmethod
     def refusal(self, targets: Targets) -> str | None:
-        """Return why such targets are none for this loss; None when they are."""
+        """Return why this loss does not fit the targets, or None if it does."""
 
     def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return outputs and targets as metrics read them, entry by entry.
+        """Reshape outputs and targets for the metrics.
 
-        Either scores (n, C) and classes (n,), or for numbers and for yes or no outputs and targets of one shape.
+        The result is scores (n, C) with labels (n,) for classification, and otherwise two tensors of the same shape.
         """
         return (output.reshape(y.shape), y) if output.numel() == y.numel() else (output, y)
 
@@ -59,28 +60,29 @@ class Loss(ABC):
         return self.of(output, y).mean()
 
     def weighted(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
-        """Return the sum of the examples' losses, each times its scale (B,): () inside torch.func."""
+        """Return the sum of the examples' losses, weighted by `scale` (B,). It must work inside torch.func."""
         return (self.of(output, y) * scale).sum()
 
     def remembered(self) -> dict[str, bytes]:
-        """Return digests of what it keeps from one batch to the next, by name: nothing, if it is one of ours."""
+        """Return digests of the state that the loss keeps between batches, by name. Built-in losses keep none."""
         return {}
 
     @property
     def informs(self) -> bool:
-        """Whether it has `scores`."""
+        """Whether this loss implements `scores`, which the Fisher information needs."""
         return type(self).scores is not Loss.scores
 
     def scores(self, output: Tensor) -> Tensor | None:
-        """Return numbers whose squared derivatives add up to E_{y ~ p} (grad log p)^2, p being what the output says.
+        """Return values whose squared gradients sum to the Fisher information E_{y ~ p} (grad log p)^2.
 
-        None where the loss is not the -log p of something whose expectation is a few numbers.
+        p is the distribution that the output predicts. Return None if the loss has no such closed form.
         """
         return None
 
     def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the weighted losses (A,) of A clients and their derivative E (A, B, K) after the outputs.
+        """Return the weighted losses (A,) of A clients, and their gradient E (A, B, K) with respect to the outputs.
 
-        `logits` (A, B, K) are the outputs without their `bias` (A, K); `y` is (A, B, ...), `scale` (A, B) or (1, B).
+        `logits` (A, B, K) are the outputs before adding `bias` (A, K). `y` is (A, B, ...), and `scale` is (A, B) or (1,
+        B).
         """
         raise NotImplementedError(f"{self.kind} has no derivative written by hand")

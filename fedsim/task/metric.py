@@ -1,4 +1,4 @@
-"""What every entry under `task: {metrics: [...]}` is: a frozen config that measures batches, whose measures add up."""
+"""The base class of `task.metrics`: a frozen config that accumulates statistics over batches."""
 
 from __future__ import annotations
 
@@ -17,32 +17,33 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 Measured = tuple[npt.NDArray[np.float64], ...]
-"""What a batch came to: arrays, at least one."""
+"""The statistics of a batch: one or more arrays."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TaskMetric(ABC):
-    """A metric of the task. Concrete classes carry `kind: Literal["..."]`, the word in the scenario.
+    """An evaluation metric. Each subclass has a field `kind` with its name in the scenario.
 
-    `measure` sees outputs and targets entry by entry, as the loss reads them (`Loss.read`). A file of a metric loads
-    torch where it computes, so that reading a scenario does not.
+    `measure` computes the statistics of a batch, `add` combines those of two batches, and `value` turns them into the
+    metric. Outputs and targets are shaped by `Loss.read`. A subclass imports PyTorch inside its methods, so that
+    validating a scenario does not load it.
     """
 
     kind: str
-    """The word that chooses this metric."""
+    """The name of this metric."""
 
     meaning: ClassVar[str]
-    """What it is, in a line."""
+    """A one-line description."""
     better: ClassVar[Literal["higher", "lower"] | None]
-    """Which way is better, None when neither is."""
+    """Whether higher or lower values are better; None if neither."""
     unit: ClassVar[str] = "1"
     """Its unit; 1 for a pure number."""
     signed: ClassVar[bool] = False
     """Whether it may be negative."""
     most: ClassVar[float] = inf
-    """No value is above."""
+    """The largest possible value."""
     of: ClassVar[tuple[Answer, ...]]
-    """For which answers it has a meaning."""
+    """The kinds of model output that the metric applies to."""
 
     @property
     def name(self) -> str:
@@ -51,29 +52,29 @@ class TaskMetric(ABC):
 
     @property
     def told(self) -> str:
-        """What it is, in a line, with its options."""
+        """The one-line description, with the options filled in."""
         return self.meaning
 
     @abstractmethod
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return what a batch came to: from scores (n, C) and classes (n,), or outputs and targets of one shape."""
+        """Return the statistics of a batch: scores (n, C) with labels (n,), or outputs and targets of one shape."""
 
     def add(self, one: Measured, other: Measured) -> Measured:
-        """Return what two parts came to together: sums add up."""
+        """Combine the statistics of two batches. By default they are added."""
         return tuple(a + b for a, b in zip(one, other, strict=True))
 
     @abstractmethod
     def value(self, whole: Measured) -> float:
-        """Return the metric, from what all batches came to."""
+        """Return the metric from the combined statistics of all batches."""
 
 
 def scores(output: Tensor, y: Tensor) -> bool:
-    """Whether outputs are scores of classes (n, C) for classes (n,), not answers in the targets' shape."""
+    """Return whether the outputs are class scores (n, C) for labels (n,), instead of having the targets' shape."""
     return output.ndim == y.ndim + 1
 
 
 def labelled(output: Tensor, y: Tensor) -> Tensor:
-    """Return the labels that outputs name: the class with the highest score, or 1 where an answer is above 0."""
+    """Return the predicted labels: the class with the highest score, or 1 where a binary logit is positive."""
     return output.argmax(dim=-1) if scores(output, y) else (output > 0).to(y.dtype)
 
 

@@ -1,10 +1,14 @@
-"""Losses and metrics that are not ours: functions of outputs and targets, classes, metrics of torchmetrics.
+"""Custom losses and metrics.
 
-A loss is a function `(output, y, **options)` that gives one value per example, or a class whose objects are such
-functions, as `torch.nn.L1Loss` with `reduction: none`; whole numbers reach it as classes from 0 on, or with
-`answers = "numbers"` as they are. A metric is a function that gives a value per example (their
-mean is reported), a class with `measure(output, y)`, `add(one, other)` and `value(whole)` as fedsim's own, or one of
-torchmetrics with `update` and `compute`. Outputs and targets are as the loss reads them.
+A loss is a function `(output, y, **options)` that returns one value per example, or a class whose instances are such
+functions, such as `torch.nn.L1Loss` with `reduction: none`. Integer targets are passed as class indices from 0, or
+unchanged if the loss has the attribute `answers = "numbers"`.
+
+A metric is one of these, and receives outputs and targets as `Loss.read` shapes them:
+
+- a function that returns one value per example, whose mean is reported;
+- a class with `measure(output, y)`, `add(one, other)` and `value(whole)`, like the built-in metrics;
+- a torchmetrics metric, with `update` and `compute`.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ if TYPE_CHECKING:
 Part = TypeVar("Part", bound=Loss | TaskMetric | None)
 
 TAKEN = {"loss": "every run reports as test_loss", "distance": "quadratic data report"}
-"""Names that an evaluation gives to numbers of its own, which a metric would overwrite."""
+"""The names that an evaluation already uses, and that a custom metric would overwrite."""
 RENAME = "rename it, or give it an attribute `name`"
 
 
@@ -47,11 +51,11 @@ def loss(door: Door, thing: Thing) -> type:
     def of(self: Any, output: Tensor, y: Tensor) -> Tensor:
         single = output.shape != y.shape and output.numel() == y.numel()
         with blamed(str(thing.text)):
-            if single and isinstance(thing.target, type):  # torch's own losses want one shape
+            if single and isinstance(thing.target, type):  # PyTorch's losses need equal shapes
                 return _each(thing, self.call(output.reshape(y.shape), y), len(y))
             found = self.call(output, y)
             if single and tuple(getattr(found, "shape", ())) != (len(y),):
-                found = self.call(output.reshape(y.shape), y)  # one number each, which was broadcast
+                found = self.call(output.reshape(y.shape), y)  # the first call broadcast (B, 1) against (B,)
         return _each(thing, found, len(y))
 
     def remembered(self: Any) -> dict[str, bytes]:
@@ -64,7 +68,7 @@ def loss(door: Door, thing: Thing) -> type:
 
 
 class ForeignLoss(Loss):
-    """A loss of the user's own; outputs are as many as the usual loss of such targets needs."""
+    """A custom loss. The model gets as many outputs as the default loss for the targets would need."""
 
     answers = "any"
     brought = True
@@ -74,11 +78,11 @@ class ForeignLoss(Loss):
         return usual_loss(targets).outputs(targets)
 
     def refusal(self, targets: Targets) -> str | None:
-        """Whatever its function takes."""
+        """Accept any targets: only the user's function knows what it supports."""
         return None
 
     def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return outputs and targets entry by entry: rows of classes flattened, numbers in the targets' shape."""
+        """Flatten token sequences to (n, C) and (n,), and give real-valued outputs the targets' shape."""
         if output.numel() == y.numel():
             return output.reshape(y.shape), y
         return (output.flatten(0, -2), y.flatten()) if output.ndim == y.ndim + 1 else (output, y)
@@ -119,7 +123,7 @@ def metric(door: Door, thing: Thing) -> type:
 
 
 class ForeignMetric(TaskMetric):
-    """A metric of the user's own."""
+    """A custom metric."""
 
     of = ("classes", "yes or no", "numbers", "any")
 
@@ -159,7 +163,7 @@ def _moved(user_object: Any, device: str) -> Any:
 
 
 def _called(door: Door, thing: Thing) -> tuple[Callable[[Any], Any], tuple[Option, ...]]:
-    """Return how a config gives a function of (output, y), and the options beside it."""
+    """Return a factory that builds the function of (output, y) from a config, and that function's options."""
     target = thing.target
     if isinstance(target, type):
         if not any("__call__" in vars(cls) for cls in target.__mro__):
@@ -181,14 +185,14 @@ def _called(door: Door, thing: Thing) -> tuple[Callable[[Any], Any], tuple[Optio
 
 
 def _named(make: Callable[[Any], Any], thing: Thing, name: str) -> Any:
-    """Return a property that is made once, its failures blamed on the user's file."""
+    """Return a cached property whose exceptions are reported with the user's file and line."""
 
     def making(self: Any) -> Any:
         with blamed(str(thing.text)):
             return make(self)
 
     once = cached_property(making)
-    once.__set_name__(object, name)  # as a class body would do, in which it never stood
+    once.__set_name__(object, name)  # Python calls this only for properties in a class body
     return once
 
 
@@ -216,7 +220,7 @@ def _mean(thing: Thing) -> dict[str, Any]:
 
 
 def _adding_up(thing: Thing, whose: type) -> dict[str, Any]:
-    """Return the methods of a class that measures and adds up as fedsim's own do."""
+    """Return the config methods for a user's class with `measure`, `value` and optionally `add`."""
     inner = _named(
         lambda self: thing.target(**self.options()) if isinstance(thing.target, type) else thing.target, thing, "inner"
     )
@@ -243,10 +247,10 @@ def _adding_up(thing: Thing, whose: type) -> dict[str, Any]:
 
 
 def _of_torchmetrics(thing: Thing) -> dict[str, Any]:
-    """Return the methods of a class with `update` and `compute`: it sees all batches at the end, in their order."""
+    """Return the config methods for a torchmetrics metric. It receives all batches at the end, in order."""
 
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
-        kinds = np.full(len(y), float(y.is_floating_point()))  # beside the rows, as nothing but arrays is kept
+        kinds = np.full(len(y), float(y.is_floating_point()))  # statistics must be arrays, so the dtype flag is one too
         return output.detach().cpu().double().numpy(), y.detach().cpu().double().numpy(), kinds
 
     def add(self: Any, one: Measured, other: Measured) -> Measured:
@@ -258,9 +262,9 @@ def _of_torchmetrics(thing: Thing) -> dict[str, Any]:
         output, y, kinds = whole
         with blamed(str(thing.text)):
             counted = thing.target(**self.options()) if isinstance(thing.target, type) else thing.target
-            counted.reset()  # an object that was given is the same in every evaluation
+            counted.reset()  # a given object is reused in every evaluation
             targets = torch.from_numpy(y)
-            # bce reads yes and no as floats, and here they are wanted whole
+            # bce passes binary targets as floats, but torchmetrics needs integers.
             sorts = any(cls.__module__.startswith("torchmetrics.classification") for cls in type(counted).__mro__)
             labels = not kinds.any() or (sorts and bool((targets == targets.round()).all()))
             counted.update(torch.from_numpy(output).float(), targets.long() if labels else targets.float())
@@ -270,7 +274,7 @@ def _of_torchmetrics(thing: Thing) -> dict[str, Any]:
 
 
 def _snake(name: str) -> str:
-    """Return a name as metrics are called.
+    """Convert a class or function name to a snake_case metric name.
 
     >>> _snake("WithinTen"), _snake("within_ten"), _snake("R2Score"), _snake("module.Own")
     ('within_ten', 'within_ten', 'r2_score', 'own')
@@ -280,10 +284,10 @@ def _snake(name: str) -> str:
 
 
 LOSS = Door("fedsim.losses", "a loss: a function of outputs and targets that gives one value per example", loss)
-"""How a reference stands under `task: {loss: ...}`."""
+"""The extension point for `task.loss`."""
 METRIC = Door(
     "fedsim.metrics",
     "a metric: a function of outputs and targets, a class with measure and value, or one of torchmetrics",
     metric,
 )
-"""How a reference stands among `task: {metrics: [...]}`."""
+"""The extension point for `task.metrics`."""

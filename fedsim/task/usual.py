@@ -1,4 +1,4 @@
-"""What is learnt where a scenario does not say: by the kind of the targets."""
+"""The default loss for each kind of target."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from fedsim.task.loss import Loss
 
 
 def usual_loss(targets: Targets) -> Loss:
-    """Return the loss of targets that nobody chose one for.
+    """Return the default loss for the given targets.
 
     >>> usual_loss(Targets((), 10)).kind, usual_loss(Targets((), 0)).kind
     ('cross_entropy', 'mse')

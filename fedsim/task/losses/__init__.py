@@ -1,4 +1,4 @@
-"""Losses, one file each, named by the word in a scenario: a new one touches one file."""
+"""The built-in losses. Each is one file, discovered automatically."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fedsim.core.config.catalogue import discover
 
 @cache
 def catalogue() -> Mapping[str, type[Any]]:
-    """Return the losses by the word that chooses them in `task: {loss: ...}`.
+    """Return every loss by its name in `task: {loss: ...}`.
 
     >>> sorted(catalogue())
     ['bce', 'cross_entropy', 'huber', 'mse', 'token_cross_entropy']

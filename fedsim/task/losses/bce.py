@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Bce(Entrywise):
-    """Binary cross-entropy of the logistic function of each output, for yes or no, or several labels at once.
+    """Binary cross-entropy with logits, for binary and multi-label classification.
 
-    Targets are 0 or 1, (n,) or (n, L): -y log s(output) - (1 - y) log(1 - s(output)), s(z) = 1 / (1 + exp(-z)), the
-    mean over an example's L. One output for each.
+    Targets are 0 or 1, of shape (n,) or (n, L), with one model output each. The loss is -y log s(output) - (1 - y)
+    log(1 - s(output)) with s(z) = 1 / (1 + exp(-z)), averaged over an example's L labels.
     """
 
     kind: Literal["bce"] = "bce"
@@ -27,19 +27,19 @@ class Bce(Entrywise):
     stacked: ClassVar[bool] = True
 
     def entries(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the loss of each answer."""
+        """Return the loss of each binary target."""
         from torch.nn.functional import binary_cross_entropy_with_logits
 
         return binary_cross_entropy_with_logits(output, y, reduction="none")
 
     def refusal(self, targets: Targets) -> str | None:
-        """Two classes at most, where targets are classes."""
+        """Reject labels with more than two classes."""
         if targets.classes > 2:
             return f"bce is for targets 0 and 1, and there are {targets.classes} labels; cross_entropy is for these"
         return None
 
     def scores(self, output: Tensor) -> Tensor:
-        """Return sqrt(s(z) (1 - s(z))) z, the root held fixed."""
+        """Return sqrt(s(z) (1 - s(z))) z, with the square root detached."""
         chance = output.detach().sigmoid()
         return (chance * (1.0 - chance)).sqrt() * output
 
@@ -47,5 +47,5 @@ class Bce(Entrywise):
         """Return losses (A,) and E = scale (s(Z) - y) / K, (A, B, K)."""
         output, wanted = logits + bias.unsqueeze(1), y.reshape(logits.shape).to(logits.dtype)
         losses = self.entries(output, wanted).mean(2).mul_(scale).sum(1)
-        # in place: the losses are read off by now
+        # In place, because the losses are already computed.
         return losses, output.sigmoid_().sub_(wanted).div_(logits.shape[2]).mul_(scale.unsqueeze(2))

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class CrossEntropy(Loss):
-    """Softmax cross-entropy: -log softmax(output)[y], for one label each; an output per class."""
+    """Softmax cross-entropy, -log softmax(output)[y], for one label per example and one output per class."""
 
     kind: Literal["cross_entropy"] = "cross_entropy"
     answers: ClassVar[Answer] = "classes"
@@ -28,11 +28,11 @@ class CrossEntropy(Loss):
         return cross_entropy(output, y, reduction="none")
 
     def outputs(self, targets: Targets) -> int:
-        """Return C."""
+        """Return the number of classes."""
         return targets.classes
 
     def refusal(self, targets: Targets) -> str | None:
-        """Labels are wanted, one each."""
+        """Reject targets that are not one label per example."""
         if targets.numbers:
             return "cross_entropy is for labels, and the targets are numbers; mse and huber are for numbers"
         if targets.shape:
@@ -64,7 +64,7 @@ class CrossEntropy(Loss):
         return -((logs * onehot).sum(1) * scale).sum()
 
     def scores(self, output: Tensor) -> Tensor:
-        """Return sqrt(p_y) log p_y, the root held fixed, for every class y."""
+        """Return sqrt(p_y) log p_y for every class y, with the square root detached."""
         import torch
 
         logs = torch.log_softmax(output, dim=-1)
@@ -80,7 +80,7 @@ class CrossEntropy(Loss):
         front = torch.add(logits.permute(2, 0, 1), bias.t().unsqueeze(2))  # (C, A, B)
         logs, labels = self.log_softmax(front), y.unsqueeze(0)
         losses = logs.gather(0, labels).squeeze(0).mul_(scale).sum(1).neg_()
-        softmax = logs.exp_()  # in place: the losses are read off by now
+        softmax = logs.exp_()  # in place, because the losses are already computed
         error = softmax.scatter_(0, labels, softmax.gather(0, labels).sub_(1.0)).mul_(scale)
         return losses, error.permute(1, 2, 0)
 

@@ -22,7 +22,7 @@ class Huber(Entrywise):
 
     kind: Literal["huber"] = "huber"
     delta: Annotated[float, Gt(0)] = 1.0
-    """From here on an error counts linearly."""
+    """The error above which the loss is linear instead of quadratic."""
 
     def entries(self, output: Tensor, y: Tensor) -> Tensor:
         """Return the loss of each difference."""

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Mse(Entrywise):
-    """Squared error (output - y)^2, for numbers; an example's loss is the mean over the numbers of its target."""
+    """Squared error (output - y)^2 for regression, averaged over the elements of an example's target."""
 
     kind: Literal["mse"] = "mse"
     stacked: ClassVar[bool] = True
@@ -23,7 +23,7 @@ class Mse(Entrywise):
         return (output - y).square()
 
     def scores(self, output: Tensor) -> Tensor:
-        """Return the output: that of a normal distribution of variance 1 around it."""
+        """Return the output, which is the mean of the predicted normal distribution with variance 1."""
         return output
 
     def errors(self, logits: Tensor, bias: Tensor, y: Tensor, scale: Tensor) -> tuple[Tensor, Tensor]:

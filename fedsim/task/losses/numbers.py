@@ -1,4 +1,4 @@
-"""What losses of numbers have in common: an output for each number of a target."""
+"""The base class of elementwise losses, which need one model output per element of the target."""
 
 from __future__ import annotations
 
@@ -16,25 +16,25 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Entrywise(Loss):
-    """A loss that compares outputs and targets number by number; an example's is the mean over its numbers."""
+    """A loss that compares outputs and targets elementwise, and averages over the elements of each example."""
 
     answers: ClassVar[Answer] = "numbers"
     usual: ClassVar[tuple[str, ...]] = ("mse", "mae", "r2")
 
     @abstractmethod
     def entries(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the loss of each number, for outputs and targets of one shape and type."""
+        """Return the loss of each element, for outputs and targets of the same shape and dtype."""
 
     def of(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the loss of each example (B,) from outputs and targets that hold as many numbers."""
+        """Return the loss of each example (B,). Outputs and targets must have the same number of elements."""
         return self.entries(*self.read(output, y)).reshape(len(y), -1).mean(1)
 
     def outputs(self, targets: Targets) -> int:
-        """Return how many numbers a target has."""
+        """Return the number of elements in a target."""
         return targets.size
 
     def refusal(self, targets: Targets) -> str | None:
-        """Numbers are wanted; labels 0..C-1 are numbers too."""
+        """Accept any targets: labels 0..C-1 can be treated as numbers too."""
         return None
 
     def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:

@@ -14,9 +14,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class TokenCrossEntropy(Loss):
-    """Softmax cross-entropy of each token, for rows of tokens (n, T); an example's loss is the mean over its row.
+    """Softmax cross-entropy for token sequences (n, T), averaged over the tokens of each example.
 
-    A model gives scores (B, T, V), an output for each token of the vocabulary at each place.
+    The model returns scores (B, T, V): one for each position and each token of the vocabulary.
     """
 
     kind: Literal["token_cross_entropy"] = "token_cross_entropy"
@@ -44,7 +44,7 @@ class TokenCrossEntropy(Loss):
         return targets.classes
 
     def refusal(self, targets: Targets) -> str | None:
-        """Rows of tokens are wanted."""
+        """Reject targets that are not token sequences."""
         if targets.numbers or not targets.shape:
             kind = "numbers" if targets.numbers else "one label each"
             return f"token_cross_entropy is for rows of tokens, and the targets are {kind}"

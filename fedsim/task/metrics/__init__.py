@@ -1,4 +1,4 @@
-"""Metrics of a task, one file each, named by the word in a scenario: a new one touches one file."""
+"""The built-in evaluation metrics. Each is one file, discovered automatically."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any
 from fedsim.core.config.catalogue import discover
 
 brought: dict[str, Any] = {}
-"""The metrics of all tasks so far, by name: of two of one name the latest."""
+"""The metrics of all tasks created in this process, by name. The latest one with a name wins."""
 
 
 @cache
 def catalogue() -> Mapping[str, type[Any]]:
-    """Return the metrics by the word that chooses them in `task: {metrics: [...]}`.
+    """Return every metric by its name in `task: {metrics: [...]}`.
 
     >>> sorted(catalogue())
     ['accuracy', 'auroc', 'f1', 'f1_binary', 'f1_macro', 'mae', 'mse', 'perplexity', 'r2', 'top_k']
@@ -24,7 +24,7 @@ def catalogue() -> Mapping[str, type[Any]]:
 
 
 def spelled(word: str) -> dict[str, Any]:
-    """Return a metric that is given by a word alone, spelled out.
+    """Expand a metric's name to its mapping of options.
 
     >>> spelled("accuracy"), spelled("top_5")
     ({'kind': 'accuracy'}, {'kind': 'top_k', 'k': 5})
@@ -34,7 +34,7 @@ def spelled(word: str) -> dict[str, Any]:
 
 
 def known(name: str) -> Any:
-    """Return the metric that a task has last brought by a name, else the shipped one, None when there is none."""
+    """Return the latest configured metric of this name, or else the built-in one, or None."""
     return brought.get(name) or named(name)
 
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Accuracy(TaskMetric):
-    """Share of labels that the model names correctly: of tokens one by one, of several labels each by itself."""
+    """The fraction of correctly predicted labels. Each token, and each label of a multi-label target, counts once."""
 
     kind: Literal["accuracy"] = "accuracy"
     meaning: ClassVar[str] = "share of the held-out split that the global model labels correctly"
@@ -23,10 +23,10 @@ class Accuracy(TaskMetric):
     of: ClassVar[tuple[Answer, ...]] = ("classes", "yes or no")
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return how many are right, and how many there are."""
+        """Return the number of correct predictions and the number of labels."""
         return floats((labelled(output, y) == y).sum(), y.numel())
 
     def value(self, whole: Measured) -> float:
-        """Return right / all."""
+        """Return correct / total."""
         right, count = whole
         return float(right / count)

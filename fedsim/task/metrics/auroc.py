@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Auroc(TaskMetric):
-    """Area under the ROC curve, exact, by torchmetrics (the extra `metrics`): macro, each class against the others.
+    """The exact area under the ROC curve, macro-averaged one-vs-rest. It needs torchmetrics (the extra `metrics`).
 
-    Of several yes or no, it is the mean over them; what always or never occurs is left out. It keeps the outputs of
-    all test examples until the end of an evaluation.
+    For multi-label targets it is the mean over the labels. Classes that always or never occur are left out. The outputs
+    for all test examples stay in memory during an evaluation.
     """
 
     kind: Literal["auroc"] = "auroc"
@@ -38,19 +38,19 @@ class Auroc(TaskMetric):
             yield "", "auroc needs the package torchmetrics: pip install torchmetrics"
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return outputs and targets as they are, and whether they are classes."""
+        """Return the outputs and targets themselves, because the area needs all of them."""
         classes = scores(output, y)
         return floats(output if classes else output.reshape(len(y), -1), y if classes else y.reshape(len(y), -1))
 
     def add(self, one: Measured, other: Measured) -> Measured:
-        """Return both parts, one after the other."""
+        """Concatenate the two batches."""
         return tuple(np.concatenate(pair) for pair in zip(one, other, strict=True))
 
     def value(self, whole: Measured) -> float:
-        """Return the mean area over those that both occur and do not; NaN where there are none."""
+        """Return the mean area over the classes with both positive and negative examples, or NaN if there is none."""
         output, y = whole
         if output.ndim > y.ndim:
-            # softmax: scores of two examples compare as shares only
+            # Apply softmax, because the logits of different examples are not comparable.
             powers = np.exp(output - output.max(axis=1, keepdims=True))
             output, y = powers / powers.sum(axis=1, keepdims=True), y[:, None] == np.arange(output.shape[1])
         mixed = [k for k in range(y.shape[1]) if 0 < np.count_nonzero(y[:, k]) < len(y)]
@@ -58,7 +58,7 @@ class Auroc(TaskMetric):
 
 
 def _area(scores: npt.NDArray[np.float64], y: npt.NDArray[Any]) -> float:
-    """Return the area for scores (n,) of yes or no (n,): of their ranks, as torchmetrics squeezes what is beyond 1."""
+    """Return the area for binary targets (n,). Ranks replace the scores, which torchmetrics would pass to a sigmoid."""
     import torch
     from torchmetrics.functional.classification import binary_auroc
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class MeanAbsoluteError(TaskMetric):
-    """Mean of |output - y| over all numbers of the targets."""
+    """The mean of |output - y| over all elements of the targets."""
 
     kind: Literal["mae"] = "mae"
     meaning: ClassVar[str] = "mean absolute error of the global model on the held-out split"
@@ -22,7 +22,7 @@ class MeanAbsoluteError(TaskMetric):
     of: ClassVar[tuple[Answer, ...]] = ("numbers",)
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return the sum of distances, and how many numbers there are."""
+        """Return the sum of absolute errors and the number of elements."""
         return floats((output.double() - y.double()).abs().sum(), y.numel())
 
     def value(self, whole: Measured) -> float:

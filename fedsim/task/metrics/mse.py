@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class MeanSquaredError(TaskMetric):
-    """Mean of (output - y)^2 over all numbers of the targets."""
+    """The mean of (output - y)^2 over all elements of the targets."""
 
     kind: Literal["mse"] = "mse"
     meaning: ClassVar[str] = "mean squared error of the global model on the held-out split"
@@ -22,7 +22,7 @@ class MeanSquaredError(TaskMetric):
     of: ClassVar[tuple[Answer, ...]] = ("numbers",)
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return the sum of squares, and how many numbers there are."""
+        """Return the sum of squared errors and the number of elements."""
         return floats((output.double() - y.double()).square().sum(), y.numel())
 
     def value(self, whole: Measured) -> float:

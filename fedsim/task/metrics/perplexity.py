@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Perplexity(TaskMetric):
-    """exp of the mean cross-entropy of a token: as if so many tokens were equally likely."""
+    """The exponential of the mean cross-entropy per token."""
 
     kind: Literal["perplexity"] = "perplexity"
     meaning: ClassVar[str] = "perplexity of the global model on the held-out split: exp of a token's mean cross-entropy"
@@ -30,7 +30,7 @@ class Perplexity(TaskMetric):
         return floats(cross_entropy(output, y, reduction="none").double().sum(), len(y))
 
     def value(self, whole: Measured) -> float:
-        """Return exp(mean), infinite where that is more than a float holds."""
+        """Return exp(mean), or infinity on overflow."""
         total, count = whole
         with np.errstate(over="ignore"):
             return float(np.exp(total / count))

@@ -16,11 +16,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class R2(TaskMetric):
-    """R^2 = 1 - sum (y - output)^2 / sum (y - mean y)^2, the mean over the numbers of a target.
+    """R^2 = 1 - sum (y - output)^2 / sum (y - mean y)^2, averaged over the elements of the target.
 
-    Where the targets do not vary it is 1 for outputs that are right, else 0. Parts add up by the rule of Chan, Golub
-    and LeVeque, "Updating formulae and a pairwise algorithm for computing sample variances", 1979: sums of squares
-    would cancel.
+    For a constant target it is 1 if the outputs are exact, and 0 otherwise. To avoid cancellation, batches are combined
+    as in Chan, Golub and LeVeque, "Updating formulae and a pairwise algorithm for computing sample variances", 1979.
     """
 
     kind: Literal["r2"] = "r2"
@@ -31,13 +30,13 @@ class R2(TaskMetric):
     of: ClassVar[tuple[Answer, ...]] = ("numbers",)
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return the count, and for each number of a target its mean, its squared deviations, and squared errors."""
+        """Return the count and, per target element, the mean, the squared deviations and the squared errors."""
         wanted, given = y.double().reshape(len(y), -1), output.double().reshape(len(y), -1)
         mean = wanted.mean(0)
         return floats(len(y), mean, (wanted - mean).square().sum(0), (wanted - given).square().sum(0))
 
     def add(self, one: Measured, other: Measured) -> Measured:
-        """Return what two parts came to together."""
+        """Combine the statistics of two batches."""
         (n, mean, spread, error), (m, mean2, spread2, error2) = one, other
         away = mean2 - mean
         return (
@@ -48,7 +47,7 @@ class R2(TaskMetric):
         )
 
     def value(self, whole: Measured) -> float:
-        """Return the mean over the numbers of a target."""
+        """Return R^2, averaged over the elements of the target."""
         _, _, spread, error = whole
         varies = spread > 0
         each = np.where(varies, 1 - error / np.where(varies, spread, 1), np.where(error > 0, 0.0, 1.0))

@@ -1,4 +1,4 @@
-"""Accuracy among the k best."""
+"""Top-k accuracy."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class TopK(TaskMetric):
-    """Share of labels that are among the k classes with the highest scores; `top_5` is `{kind: top_k, k: 5}`.
+    """The fraction of labels among the k highest-scoring classes; `top_5` is short for `{kind: top_k, k: 5}`.
 
-    Of classes with the same score those with the lower number come first.
+    Ties go to the class with the lower index.
     """
 
     kind: Literal["top_k"] = "top_k"
     k: Annotated[int, Ge(1), Le(999_999)] = 5
-    """How many classes may be named."""
+    """The number of highest-scoring classes that count as a hit."""
     meaning: ClassVar[str] = "share of the held-out split whose label is among the k classes with the highest scores"
     better: ClassVar[Literal["higher", "lower"]] = "higher"
     most: ClassVar[float] = 1.0
@@ -36,19 +36,20 @@ class TopK(TaskMetric):
 
     @property
     def told(self) -> str:
-        """What it is, with its k."""
+        """The one-line description, with the value of k."""
         return self.meaning.replace("the k classes", f"the {self.k} classes")
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
-        """Return how many labels are among the k best, and how many there are."""
+        """Return the number of hits and the number of labels."""
         import torch
 
         own = output.gather(1, y[:, None])
         later = torch.arange(output.shape[1], device=y.device) > y[:, None]
-        worse = ((output < own) | ((output == own) & later)).sum(1)  # and not the better: NaN is neither
+        # counts worse classes, so that a NaN score is never a hit
+        worse = ((output < own) | ((output == own) & later)).sum(1)
         return floats((output.shape[1] - worse <= self.k).sum(), len(y))
 
     def value(self, whole: Measured) -> float:
-        """Return found / all."""
+        """Return hits / total."""
         found, count = whole
         return float(found / count)
