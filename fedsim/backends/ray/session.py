@@ -249,7 +249,7 @@ def _mute() -> None:
 def _reaper(folder: Path) -> subprocess.Popen[bytes]:
     """Start the process that cleans up after the session even if the driver is killed. See `reaper`."""
     os.environ[MARK] = str(folder)
-    # -S starts faster, but without /proc the reaper needs psutil from site-packages.
+    # -S starts faster, but outside Linux the reaper needs psutil from site-packages.
     flags = ["-S"] if reaper.PROC.is_dir() else []
     command = [sys.executable, "-E", *flags, reaper.__file__, str(folder)]
     # Detached from the terminal, so that Ctrl-C does not reach it.
