@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import resource
 from collections.abc import Iterator
 
 from fedsim.system import cgroup, portable
@@ -16,10 +15,8 @@ def memory_limit() -> tuple[int, str]:
 
 def _limits() -> Iterator[tuple[int, str]]:
     yield os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), "the memory of this machine"
-    for kind, name in ((resource.RLIMIT_AS, "ulimit -v"), (resource.RLIMIT_DATA, "ulimit -d")):
-        soft, _ = resource.getrlimit(kind)
-        if soft != resource.RLIM_INFINITY:
-            yield soft, f"the limit set by `{name}`"
+    for command, size in portable.memory_ulimits().items():
+        yield size, f"the limit set by `{command}`"
     if (limit := cgroup.memory_limit(portable.PROC)) is not None:
         yield limit, "the limit of the container or job"
 

@@ -68,6 +68,15 @@ def most_files(usual: int) -> int:
     return usual if soft == resource.RLIM_INFINITY else soft
 
 
+def memory_ulimits() -> dict[str, int]:
+    """Return the limits on this process's memory in bytes, by the shell command that sets each of them."""
+    if not HAS_LOCKS:
+        return {}
+    kinds = {"ulimit -v": resource.RLIMIT_AS, "ulimit -d": resource.RLIMIT_DATA}
+    soft = {command: resource.getrlimit(kind)[0] for command, kind in kinds.items()}
+    return {command: size for command, size in soft.items() if size != resource.RLIM_INFINITY}
+
+
 def writes_files() -> bool:
     """Return whether a regular file other than the standard streams is open for writing. True if unknown."""
     try:
