@@ -1,4 +1,6 @@
-"""fedsim: federated learning in which clients come and go, with the same bits everywhere and the variance measured.
+"""fedsim: a reproducible federated learning simulator for intermittent client participation.
+
+Use `run` for one scenario, `compare`, `sweep` and `phase` for studies of many runs, and `load` to read results.
 
 >>> import fedsim
 >>> sorted(fedsim.__all__)[:4]
@@ -43,7 +45,7 @@ __all__ = ["LinearSum", "Rule", "Run", "Work", "__version__", "compare", "load",
 
 
 def __getattr__(name: str) -> Any:
-    """Load what a user asks for when it is asked for: importing fedsim loads neither torch nor ray."""
+    """Import a public name on first use, so that `import fedsim` loads neither PyTorch nor Ray."""
     if name in _WHERE:
         why = why_not()
         if why is not None:
@@ -54,7 +56,7 @@ def __getattr__(name: str) -> Any:
     if name == "__version__":
         from importlib.metadata import version
 
-        return version("fedsim-lab")  # the index has another project called fedsim
+        return version("fedsim-lab")  # On PyPI, the name fedsim belongs to another project.
     raise AttributeError(f"module 'fedsim' has no attribute '{name}'")
 
 

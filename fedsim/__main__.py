@@ -1,4 +1,4 @@
-"""`python -m fedsim`, and what the command `fedsim` calls: the command line, whatever moment Ctrl-C chooses."""
+"""The entry point of the `fedsim` command and of `python -m fedsim`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from fedsim.supported import why_not
 
 
 def main() -> int:
-    """Run the command line; loading it takes long enough to be interrupted, too."""
+    """Run the command line and return its exit code. Ctrl-C is handled during the imports too."""
     why = why_not()
     if why is not None:
         sys.stderr.write(f"{why}\n")
@@ -24,7 +24,7 @@ def main() -> int:
     except KeyboardInterrupt:
         sys.stderr.write("interrupted\n")
         code = 130
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # nothing is left that could be interrupted
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The work is done; a late Ctrl-C would only print a traceback.
     return code
 
 

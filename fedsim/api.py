@@ -1,4 +1,4 @@
-"""The Python face: run a scenario, get tidy frames."""
+"""The Python API: `run`, `compare`, `sweep`, `phase` and `resume`."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LOADER = "fedsim.plugins.reference"
-"""The module that imports files of a user's."""
+"""The module that imports plugin files."""
 
 
 def read(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Mapping[str, Any]) -> Scenario:
-    """Return the scenario of a file, of a mapping, or one that was read before.
+    """Return a validated scenario from a file, a mapping or a `Scenario`, with overrides applied.
 
-    `strategy__beta=0.3` overrides `strategy.beta`; values are Python's own: numbers and arrays of numpy, paths, any
-    text, and configs such as a rule.
+    `strategy__beta=0.3` overrides `strategy.beta`. Values can be Python or NumPy numbers, arrays, paths, strings, and
+    config objects such as a rule.
     """
     options = dotted(overrides)
     if isinstance(source, Scenario):
@@ -40,20 +40,24 @@ def read(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, override
     return from_dict(source, options) if isinstance(source, Mapping) else load(source, options)
 
 
-def _refuse_being_imported() -> None:
-    """Refuse a call at the top of a file that fedsim is importing, as a worker does for a model that stands in it."""
+def _reject_call_during_import() -> None:
+    """Raise ScenarioError if the caller is the top level of a plugin file that fedsim is importing.
+
+    Workers import the file that defines a custom model. An unguarded `fedsim.run` in that file would run in each
+    worker.
+    """
     frame: FrameType | None = sys._getframe(2)
     while frame is not None:
         if frame.f_globals.get("__name__") == LOADER:
-            text = (
-                "a file that other processes import calls fedsim at its top; put that under if __name__ == '__main__':"
+            raise ScenarioError(
+                "this file calls fedsim while it is being imported as a plugin; "
+                "move the call under if __name__ == '__main__':"
             )
-            raise ScenarioError(text)
         frame = frame.f_back
 
 
 def dotted(overrides: Mapping[str, Any]) -> list[tuple[str, Any]]:
-    """Return keywords as overrides of dotted keys.
+    """Convert keyword arguments to (dotted key, value) overrides.
 
     >>> dotted({"strategy__beta": 0.3, "loss": "mse", "metrics": ["mae"]})
     [('strategy.beta', 0.3), ('task.loss', 'mse'), ('task.metrics', ['mae'])]
@@ -62,7 +66,7 @@ def dotted(overrides: Mapping[str, Any]) -> list[tuple[str, Any]]:
 
 
 SHORT = {"loss": "task.loss", "client_work": "client.work"}
-"""Keywords that stand for a key inside a section."""
+"""Keywords that are shorthands for dotted keys."""
 
 
 def _key(name: str, value: Any) -> str:
@@ -79,25 +83,31 @@ def run(
     verbose: bool = False,
     **overrides: Any,
 ) -> Run:
-    """Run a scenario and return what it came to.
+    """Run a scenario and return its results.
 
     Parameters
     ----------
-    source : a scenario file, its content as a mapping, or a scenario that was read before.
-    out, overwrite : as `--out` and `--overwrite` of `fedsim run`.
-    callbacks : functions f(round, metrics), called after each round, and once before the first, with its metrics by
-        name and those of the last evaluation, whose round is `metrics["evaluated"]`. One that returns True ends the run
-        there, with status "stopped", as `stop:` would; nothing else that it returns counts.
-        They are no part of the scenario and move no bit. One that raises ends the run with its file and line.
+    source : the path of a scenario file, the same content as a mapping, or a `Scenario`.
+    out : the folder for the results. The default is `runs/NAME-HASH`.
+    overwrite : whether to replace an existing run in `out`.
+    callbacks : functions `f(round, metrics)`, called before the first round and after each round. `metrics` holds the
+        round's metrics and those of the last evaluation, whose round is `metrics["evaluated"]`. If a callback returns
+        True, the run ends with status "stopped"; other return values are ignored. If it raises an exception, the run
+        ends with an error that gives the file and line. Callbacks are not part of the scenario and do not change the
+        results.
     verbose : whether to print progress, as `fedsim run` does.
-    overrides : values by dotted key, as `--set`; in a keyword write two underscores for a dot. `model=`, `data=`,
-        `strategy=` and `participation=` replace the whole section, and may be classes, functions and objects;
-        `client_work=`, `loss=` and `metrics=[...]` stand for `client.work`, `task.loss` and `task.metrics`.
+    overrides : scenario values, as with `--set`. Write two underscores for a dot: `client__lr=0.1`. `model=`, `data=`,
+        `strategy=` and `participation=` replace the whole section, and accept classes, functions and objects.
+        `client_work=`, `loss=` and `metrics=[...]` set `client.work`, `task.loss` and `task.metrics`.
+
+    Returns
+    -------
+    Run : the run's status, summary, folder and metrics.
 
     Raises
     ------
-    ScenarioError : with every problem of the scenario at once.
-    FedsimError : another stop with a reason.
+    ScenarioError : the scenario is invalid. The error lists all problems.
+    FedsimError : the run fails for another reason, which the message gives.
 
     Examples
     --------
@@ -106,7 +116,7 @@ def run(
         run = fedsim.run("scenarios/quickstart.yaml", rounds=20, strategy__server_lr=0.5)
         run.rounds.query("metric == 'test_accuracy'").plot(x="round", y="value")
     """
-    _refuse_being_imported()
+    _reject_call_during_import()
     from fedsim.backends.processes.prestart import started_ahead
     from fedsim.engine.round.callbacks import Callbacks
 
@@ -151,24 +161,36 @@ def compare(
     verbose: bool = False,
     **overrides: Any,
 ) -> Comparison:
-    """Run several strategies on the same data and absences, and compare them seed by seed.
+    """Run several strategies with the same data and client availability, and compare them with tests paired by seed.
 
     Parameters
     ----------
-    source : a scenario file, its content as a mapping, or a scenario that was read before.
-    strategies : one or several, as on the command line ("fedstale:beta=0.3"), as blocks ({"name": "fedstale",
-        "beta": 0.3}) or as rules (FedStale(beta=0.3)), and variants ({"name": "slow", "client": {"lr": 0.01}}); those
-        under the scenario's `compare:` when None.
-    seeds : how many, from the scenario's own on, or which.
-    baseline, target, last, out, overwrite, parallel, lanes : as of `fedsim compare`.
-    tune : values by dotted key, {"client.lr": [0.01, 0.1]}: the best for each line is found first, on training examples
-        that are held out, over `tune_seeds` seeds that the comparison does not have, by `tune_metric`.
-    verbose : whether to print how each run ended, as it ends.
-    overrides : values by dotted key, as `--set`; in a keyword write two underscores for a dot.
+    source : the path of a scenario file, the same content as a mapping, or a `Scenario`.
+    strategies : one or several strategies, each as text ("fedstale:beta=0.3"), a mapping ({"name": "fedstale", "beta":
+        0.3}) or a rule (FedStale(beta=0.3)). A mapping can also be a variant, which changes other keys: {"name":
+        "slow", "client": {"lr": 0.01}}. The default is the scenario's `compare:` list.
+    seeds : a number of seeds, starting at the scenario's seed, or the seeds themselves.
+    baseline : the strategy that the others are compared with. The default is the first.
+    target : a goal such as "test_accuracy=0.9". The comparison reports the rounds needed to reach it.
+    last : final values are averaged over this many evaluations.
+    tune : candidate values by dotted key, such as {"client.lr": [0.01, 0.1]}. Before the comparison, the best value for
+        each strategy is chosen on a validation split of the training data.
+    tune_seeds : the number of seeds per candidate value. The comparison uses different seeds.
+    tune_metric : the metric to tune for. The default is accuracy if there is one, or the loss.
+    out : the folder for all results. The default is `runs/compare-NAME-HASH`.
+    overwrite : whether to repeat the finished runs in `out`.
+    parallel : the number of processes. The default is one per core.
+    lanes : whether to train several runs in one batched operation.
+    verbose : whether to print a line for each run as it ends.
+    overrides : scenario values, as in `run`.
+
+    Returns
+    -------
+    Comparison : the runs, their summaries and the paired differences.
 
     Raises
     ------
-    ScenarioError : strategies that do not fit the scenario, all of them at once, before anything runs.
+    ScenarioError : the scenario or a strategy is invalid. All problems are reported before anything runs.
 
     Examples
     --------
@@ -177,7 +199,7 @@ def compare(
         found = fedsim.compare("scenarios/quickstart.yaml", ["fedavg", "fedstale:beta=0.3"], seeds=5)
         found.table["test_accuracy_difference"]
     """
-    _refuse_being_imported()
+    _reject_call_during_import()
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target
     from fedsim.study.search.tuning import Asked
@@ -194,11 +216,11 @@ def compare(
         overwrite=overwrite,
         parallel=parallel,
         lanes=lanes,
-        tell=_tell if verbose else None,
+        tell=_print_run if verbose else None,
     )
 
 
-def _tell(run: ComparedRun) -> None:
+def _print_run(run: ComparedRun) -> None:
     numbers = "  ".join(f"{name} {value:.4g}" for name, value in run.outcome.headlines.items())
     _console().print(
         f"{run.label}, seed {run.seed}: {run.outcome.status}  {numbers}".rstrip(),
@@ -217,17 +239,23 @@ def sweep(
     overwrite: bool = False,
     **overrides: Any,
 ) -> Sweep:
-    """Run every combination of the values under a scenario's `sweep:`.
+    """Run the grid or the hyperparameter search under a scenario's `sweep:`.
 
     Parameters
     ----------
-    source : a scenario file, its content as a mapping, or a scenario that was read before.
-    out, parallel, lanes, overwrite : as of `fedsim sweep`.
-    overrides : as of `run`. Objects without a source run one after the other in this process.
+    source : the path of a scenario file, the same content as a mapping, or a `Scenario`.
+    out : the folder for all results. The default is `runs/sweep-NAME-HASH`.
+    parallel, lanes, overwrite : as in `compare`.
+    overrides : scenario values, as in `run`. If they include objects without a source file, the runs execute one after
+        another in this process.
+
+    Returns
+    -------
+    Sweep : the values and the result of each run.
 
     Raises
     ------
-    ScenarioError : with every problem of every combination, before anything runs.
+    ScenarioError : a combination of values is invalid. All problems are reported before anything runs.
 
     Examples
     --------
@@ -236,7 +264,7 @@ def sweep(
         found = fedsim.sweep("scenario.yaml", model=Net, sweep={"model.hidden": [16, 64], "seed": [1, 2, 3]})
         found.table
     """
-    _refuse_being_imported()
+    _reject_call_during_import()
     from fedsim.study.sweep import sweep as run_all
 
     place = None if out is None else os.fspath(out)
@@ -261,21 +289,31 @@ def phase(
     verbose: bool = False,
     **overrides: Any,
 ) -> PhaseMap:
-    """Map which strategy errs least in which world, and try the borders of the map by real runs.
+    """Map the strategy with the lowest update error over two settings, and test the region borders by training.
 
     Parameters
     ----------
-    source : a scenario file, its content as a mapping, or a scenario that was read before.
-    x, y : a key of the scenario and its values: {"client.lr": [0.1, 0.2]}, or as on the command line,
-        "data.partition.alpha=0.05..10".
-    family : as the strategies of `compare`.
-    seeds, grid, updates, probes, trials, out, parallel, lanes, overwrite : as of `fedsim phase`.
-    verbose : whether to print how far it is.
-    overrides : values by dotted key, as `--set`; in a keyword write two underscores for a dot.
+    source : the path of a scenario file, the same content as a mapping, or a `Scenario`.
+    x, y : a scenario key and its values, as a mapping ({"client.lr": [0.1, 0.2]}) or as text with a list or a range
+        ("data.partition.alpha=0.05..10").
+    family : the strategies to consider, given like `strategies` in `compare`.
+    seeds : a number of seeds, starting at the scenario's seed, or the seeds themselves.
+    grid : the number of values in the x and y ranges.
+    updates : the error is that of the mean of this many updates. The default is all rounds of the run.
+    probes : the number of bias and variance probes per run.
+    trials : the number of pairs of cells at region borders to test by training. The default is all.
+    out : the folder for all results. The default is `runs/phase-NAME-HASH`.
+    parallel, lanes, overwrite : as in `compare`.
+    verbose : whether to print progress.
+    overrides : scenario values, as in `run`.
+
+    Returns
+    -------
+    PhaseMap : the error of each strategy in each cell of the grid, and the results of the border tests.
 
     Raises
     ------
-    ScenarioError : worlds that cannot be, or strategies that cannot be probed, before anything runs.
+    ScenarioError : a cell's scenario is invalid, or a strategy cannot be probed. This is checked before anything runs.
 
     Examples
     --------
@@ -284,7 +322,7 @@ def phase(
         found = fedsim.phase("s.yaml", {"data.partition.alpha": [0.1, 1, 10]}, "client.batch_size=2..32", grid="3x4")
         found.table.query("least")
     """
-    _refuse_being_imported()
+    _reject_call_during_import()
     from fedsim.study.axes import axis, parse_grid
     from fedsim.study.phase import phase as run_all
     from fedsim.study.phase import read_family
@@ -328,17 +366,21 @@ def resume(
     objects : the Python objects that were passed to `run`, under the same keywords. Only objects without a source file
         are required.
 
+    Returns
+    -------
+    Run : the results of the whole run, including the rounds before it stopped.
+
     Raises
     ------
     ScenarioError : there is no run, an object differs from the original one, or an input file has changed.
     NoCheckpointError : none of the run's checkpoints is usable.
     FedsimError : the run fails for another reason, as in `run`.
     """
-    _refuse_being_imported()
+    _reject_call_during_import()
     from fedsim.engine.run.bucket import run_folder_of
-    from fedsim.engine.run.run import resume as go_on
+    from fedsim.engine.run.run import resume as continue_run
     from fedsim.scenario.loading import given
 
     options = dotted(objects)
     with given(options):
-        return go_on(run_folder_of(os.fspath(folder), out), rounds=rounds, strict=strict, unchanged=options)
+        return continue_run(run_folder_of(os.fspath(folder), out), rounds=rounds, strict=strict, unchanged=options)

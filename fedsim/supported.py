@@ -1,15 +1,15 @@
-"""Where fedsim runs, told in one line to whoever starts it elsewhere. Any Python 3 can read this file."""
+"""Check that the operating system and Python version are supported. Older Python 3 versions can import this file."""
 
 from __future__ import annotations
 
 import sys
 
 FIRST, BEYOND = (3, 11), (3, 14)
-"""Versions of Python: the first that will do, and the first that has not been tried. `pyproject.toml` says the same."""
+"""The first supported and the first unsupported Python version. Keep them equal to those in `pyproject.toml`."""
 
 
 def why_not() -> str | None:
-    """Return why fedsim does not run here; None where it does."""
+    """Return the reason why fedsim cannot run on this platform, or None if it can."""
     if sys.platform == "win32":
         return "fedsim does not run on Windows; it does inside WSL, the Windows Subsystem for Linux"
     if not FIRST <= sys.version_info[:2] < BEYOND:

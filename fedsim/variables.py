@@ -1,6 +1,6 @@
-"""Variables that libraries read once, when they are loaded or first compute: whoever imports fedsim has them in time.
+"""Environment variables that libraries read only once, at import or on first use. `import fedsim` sets them.
 
-A value that the user has set stays. No library is imported here: that would take seconds, and be too late for some.
+Values that the user has set are kept. This module imports no library, because the variables must be set first.
 """
 
 from __future__ import annotations
@@ -8,18 +8,20 @@ from __future__ import annotations
 import os
 
 ONE_THREAD = {"OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-"""For processes of our own alone: bits do not depend on the number of cores, and nothing but one thread is forked."""
+"""Set only in processes that fedsim starts. With one thread, results do not depend on the number of cores, and
+forking is safe.
+"""
 
 EARLY = {
-    "MKL_CBWR": "AVX2",  # read at MKL's first call of any kind, such as the product with which a user's module starts
-    "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # read at the first product on a GPU
-    "FLWR_TELEMETRY_ENABLED": "0",  # read when Flower is imported, which would tell its makers of every simulation
+    "MKL_CBWR": "AVX2",  # Read at MKL's first call, which can be in the constructor of a user's model.
+    "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # Read at the first matrix product on a GPU.
+    "FLWR_TELEMETRY_ENABLED": "0",  # Read when Flower is imported. Flower sends telemetry by default.
     "FLWR_DISABLE_UPDATE_CHECK": "1",
 }
-"""For this process too."""
+"""Set in every process, including the user's."""
 
 
 def set_early() -> None:
-    """Set what must be there before anything is computed, and before Flower is imported."""
+    """Set the `EARLY` variables. Call this before any computation and before importing Flower."""
     for name, value in EARLY.items():
         os.environ.setdefault(name, value)

@@ -1,4 +1,4 @@
-"""Floor 2: the scenario. One YAML file in, one validated, frozen value out; or every problem at once, with its line."""
+"""Read a YAML file into a validated, immutable `Scenario`, or report all of its problems with file and line."""
 
 from fedsim.scenario.checks.notices import warnings, why_nobody
 from fedsim.scenario.identity import by_content, holder, read_inputs, scenario_hash

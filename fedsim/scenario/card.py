@@ -1,4 +1,4 @@
-"""A card: what a scenario needs beside itself to be the set-up of a paper, with its claims and a quick form."""
+"""The `card:` section, which describes a paper's experiment: its source, its claims and a quick form."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ NOT_READ = "not read"
 
 @dataclass(frozen=True, kw_only=True)
 class Source:
-    """Where a set-up and its claims come from."""
+    """The paper and code that the experiment and its claims come from."""
 
     paper: Text
-    """Authors, title or method, where it appeared, its arXiv number."""
+    """The citation: authors, title or method, venue and arXiv number."""
     code: Text = NOT_READ
-    """The authors' code, if it was read."""
+    """The authors' code repository, if it was consulted."""
     commit: Text = NOT_READ
-    """The commit of it that was read."""
+    """The commit of that repository that was consulted."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Goal:
-    """A level of a metric, for rounds_to_target."""
+    """The target value of a metric, for rounds_to_target."""
 
     metric: Text
-    """The metric."""
+    """The name of the metric."""
     value: float
-    """The level that is to be reached."""
+    """The value to reach."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a level that nothing reaches."""
+        """Yield (key, message) if the target can never be reached."""
         if (why := no_goal(self.metric)) is not None:
             yield "metric", why
         elif (never := out_of_reach(self.metric, self.value)) is not None:
@@ -46,61 +46,61 @@ class Goal:
 
 @dataclass(frozen=True, kw_only=True)
 class Published:
-    """A number that the paper prints, as it was read there."""
+    """A result that the paper reports."""
 
     of: Text
-    """The line of the comparison."""
+    """The label of the `compare:` entry that corresponds to the result."""
     metric: Text = "test_accuracy"
-    """The metric, in fedsim's unit: accuracies are shares."""
+    """The metric, in fedsim's units: accuracies are fractions, not percentages."""
     value: float
-    """The number."""
+    """The reported value."""
     spread: float | None = None
-    """What stands behind its plus-minus."""
+    """The reported uncertainty: the number after the plus-minus sign."""
     where: Text
-    """The table, figure or page."""
+    """The table, figure or page of the paper."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Hours:
-    """Hours of machine to expect, on two cores."""
+    """The expected running time on two cores."""
 
     full: Annotated[float, Gt(0)]
-    """The whole card."""
+    """Hours for the full experiment."""
     quick: Annotated[float, Gt(0)]
-    """Its quick form."""
+    """Hours for the quick form."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Card:
-    """What makes a scenario the set-up of a paper: source, what is ours, claims, hours and a quick form.
+    """A paper's experiment: its source, differences from the paper, claims, running time and quick form.
 
-    `fedsim reproduce` runs it; its lines are those of `compare:`.
+    `fedsim reproduce` runs the entries of `compare:` and tests the claims.
     """
 
     title: Text
-    """One line."""
+    """A one-line title."""
     source: Source
-    """Paper, and code where it was read."""
+    """The paper, and its code if that was consulted."""
     ours: tuple[Text, ...] = ()
-    """What differs from the paper, or was not read and is our choice."""
+    """The differences from the paper, and the choices made where the paper's setting is unknown."""
     files: str | None = None
-    """Which files to bring, and where to, where `fedsim data get` cannot fetch the data."""
+    """The data files that the user must provide, and where to put them, if `fedsim data get` cannot download them."""
     claims: Annotated[tuple[Claim, ...], MinLen(1)]
-    """What is checked."""
+    """The claims to test."""
     published: tuple[Published, ...] = ()
-    """Numbers of the paper that were read."""
+    """Results that the paper reports, shown next to the measured ones."""
     seeds: Annotated[int, Ge(1)] = 5
-    """How many seeds, from the scenario's own on."""
+    """The number of seeds, starting at the scenario's seed."""
     last: Annotated[int, Ge(1)] = 1
-    """Final values are means over so many last evaluations."""
+    """Final values are averaged over this many evaluations."""
     baseline: str | None = None
-    """The line that the tables compare with; default the first."""
+    """The entry that the tables compare the others with. The default is the first."""
     target: Goal | None = None
-    """What rounds_to_target counts to."""
+    """The target for rounds_to_target."""
     hours: Hours
-    """What it takes."""
+    """The expected running time."""
     quick: Annotated[Mapping[str, Any], MinLen(1)]
-    """The quick form: dotted keys and their values, laid over the file: {rounds: 100, card.seeds: 3}."""
+    """The overrides for `--quick`, by dotted key: {rounds: 100, card.seeds: 3}."""
 
     @property
     def metrics(self) -> tuple[str, ...]:
@@ -109,10 +109,10 @@ class Card:
         return tuple(dict.fromkeys(name for name in named if name != ROUNDS))
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for what does not fit together."""
+        """Yield (key, message) for a missing target and for unknown metrics."""
         for place, claim in enumerate(self.claims):
             if claim.metric == ROUNDS and self.target is None:
-                yield f"claims.{place}.metric", "needs card.target, the level whose rounds are counted"
+                yield f"claims.{place}.metric", "needs card.target, the value that the metric has to reach"
         for place, one in enumerate(self.published):
             if (why := unknown(one.metric)) is not None:
                 yield f"published.{place}.metric", why

@@ -1,4 +1,4 @@
-"""A claim of a paper in a form that can be checked: one metric, one variant against another or against a number."""
+"""A testable claim of a paper: one metric of one strategy, compared with another strategy or with a number."""
 
 from __future__ import annotations
 
@@ -11,71 +11,72 @@ from annotated_types import Gt, MinLen
 from fedsim.metrics.registry import unknown
 
 ROUNDS = "rounds_to_target"
-"""The measure that counts rounds until the card's target is reached."""
+"""The name of the measure that counts the rounds until the card's target is reached."""
 Side = Literal["above", "below", "within"]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Claim:
-    """One claim: `of` is `above`, `below` or `within` a margin of another line of the comparison, or of a number.
+    """A claim that the entry `of` is `above`, `below` or `within` a margin of another compared entry or of a number.
 
-    d is the difference to the other line within each seed (`times` scales the other line first), or to the number. The
-    claim is d > by (above), d < -by (below) or -by <= d <= by (within).
+    Let d be the difference, for each seed, to the other entry (scaled by `times`) or to the number. The claim is d > by
+    (above), d < -by (below) or -by <= d <= by (within).
     """
 
     says: Annotated[str, MinLen(1)]
     """The claim in words."""
     metric: Annotated[str, MinLen(1)] = "test_accuracy"
-    """A metric at the end (the mean of the last `card.last` evaluations; of variances and biases the mean over rounds),
-    or rounds_to_target, the rounds until `card.target`."""
+    """A metric, or rounds_to_target (the rounds needed to reach `card.target`). A metric is averaged over the last
+    `card.last` evaluations; variances and biases are averaged over all rounds.
+    """
     of: Annotated[str, MinLen(1)]
-    """The line of the comparison that it is about, by its label: fedvarp, fedstale:beta=0.2, a variant's name."""
+    """The label of the `compare:` entry that the claim is about: fedvarp, fedstale:beta=0.2, or a variant's name."""
     above: str | float | None = None
-    """The other line, or a number, that it is above."""
+    """The label of another entry, or a number, that `of` is claimed to exceed."""
     below: str | float | None = None
-    """The other line, or a number, that it is below."""
+    """The label of another entry, or a number, that `of` is claimed to be less than."""
     within: str | float | None = None
-    """The other line, or a number, from which it is at most `by` away."""
+    """The label of another entry, or a number, from which `of` is claimed to differ by at most `by`."""
     by: float = 0.0
-    """The margin, in the metric's unit; below 0 for "not worse by more than"."""
+    """The margin, in the metric's unit. A negative margin means "not worse by more than this"."""
     times: Annotated[float, Gt(0)] = 1.0
-    """The other line's value is multiplied by it: {of: a, below: b, times: 0.25} says a is below a quarter of b."""
+    """A factor for the other entry's value: {of: a, below: b, times: 0.25} claims that a is below a quarter of b."""
 
     @property
     def side(self) -> Side:
-        """Which of the three it is."""
+        """The kind of comparison: above, below or within."""
         return "above" if self.above is not None else "below" if self.below is not None else "within"
 
     @property
     def other(self) -> str | float:
-        """The other line, or the number."""
+        """The label or number that `of` is compared with."""
         found: str | float | None = getattr(self, self.side)
-        assert found is not None, "a claim that was validated has one"
+        assert found is not None, "a validated claim has exactly one side"
         return found
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a claim that says nothing."""
+        """Yield (key, message) for each way in which the claim is incomplete or cannot be tested."""
         given = [side for side in ("above", "below", "within") if getattr(self, side) is not None]
         if len(given) != 1:
             yield (
                 (given[1] if given else "of"),
-                "give one of above, below and within, a line or a number"
+                "give one of above, below and within, with a label or a number"
                 + (f"; got {' and '.join(given)}" if given else ""),
             )
             return
         if self.side == "within" and self.by <= 0:
-            yield "by", f"must be above 0: how far from {self.other} it may be; got {self.by:g}"
+            yield "by", f"must be above 0: it is the allowed distance from {self.other}; got {self.by:g}"
         if self.times != 1 and not isinstance(self.other, str):
-            yield "times", "multiplies another line; here the claim is against a number"
+            yield "times", "applies only to a comparison with another entry, not with a number"
         if self.of == self.other and self.times == 1:
             yield self.side, f"{self.of} is compared with itself"
         if self.metric == ROUNDS and not isinstance(self.other, str):
-            yield self.side, "rounds to the target are compared with those of another line; give its label"
+            yield self.side, "rounds to the target can only be compared with another entry; give its label"
         if self.metric != ROUNDS and (why := unknown(self.metric, ROUNDS)) is not None:
             yield "metric", why
 
     def __str__(self) -> str:
-        """Return the claim as what is checked.
+        """Return the claim as a short formula.
 
         >>> print(Claim(says="", metric="test_loss", of="a", below="b", times=0.5, by=0.1))
         test_loss of a below 0.5 x b by 0.1

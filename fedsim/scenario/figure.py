@@ -1,4 +1,4 @@
-"""The section `figure:` of a scenario, and what `fedsim figure` is asked for."""
+"""The `figure:` section of a scenario. The options of `fedsim figure` override it."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ WIDTHS: tuple[Width, ...] = get_args(Width)
 
 @dataclass(frozen=True, kw_only=True)
 class Figure:
-    """The figure that `compare` and `sweep` leave as figure.pdf, and `fedsim figure` draws: metrics over anything."""
+    """The plot that `fedsim figure` draws, and that `compare` and `sweep` write to figure.pdf."""
 
     x: str = ROUND
-    """What curves go over: round, or a metric such as virtual_s or bytes_up; bytes and seconds of rounds add up."""
+    """The x axis: round, or a metric such as virtual_s or bytes_up. Per-round bytes and seconds are accumulated."""
     y: Annotated[tuple[str, ...], MinLen(1)] | None = None
-    """Metrics, a panel each; the default is the first of test_accuracy, test_loss and the like that the runs have."""
+    """The metrics to plot, one panel each. The default is the runs' main test metric, such as test_accuracy."""
     panels: str | None = None
-    """A key of the scenario such as data.partition.alpha: a panel for each of its values."""
+    """A scenario key such as data.partition.alpha. The figure has one panel for each of its values."""
     width: Width | None = None
-    """Of a two-column paper; the default is a column for up to three panels."""
+    """The figure's width in a two-column paper. The default is `column` for up to three panels, else `text`."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for names that are no metrics."""
+        """Yield (key, message) for each unknown metric."""
         for key, names in (("x", () if self.x == ROUND else (self.x,)), ("y", self.y or ())):
             for name in names:
                 if (why := unknown(name)) is not None:

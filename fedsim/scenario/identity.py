@@ -30,23 +30,26 @@ NOT_HASHED = frozenset(
         *OF_A_STUDY,
     }
 )
-"""Sections that change no bit of a round. Of the engine, the number of nodes does; of the memory, `dtype` does, and
-`of` where the learning rate changes."""
+"""The sections that do not affect the result of a round. Two settings are added to the hash separately:
+`engine.nodes`, and `memory.of` if the learning rate changes.
+"""
 
 
 def read_inputs(scenario: Scenario, known: Sequence[Input] = ()) -> tuple[Input, ...]:
-    """Return every file that a scenario's runs read, with the hash of its content; see `config.inputs.content`.
+    """Return every input file of a scenario with the hash of its content; see `config.inputs.content`.
+
+    `known` are the inputs that a stored run recorded.
 
     Raises
     ------
-    ScenarioError : a file cannot be read, with the place of its key.
+    ScenarioError : a file cannot be read. The error gives the location of its key.
     """
     sections = {f.name: getattr(scenario, f.name) for f in fields(scenario) if f.name not in NOT_HASHED}
     try:
         found = tuple(content(file, known) for file in files_of(sections, scenario.folder))
     except ScenarioError as error:
         raise placed(scenario, error) from error
-    # of an app an earlier version knew fewer files; who reads a new one has changed, too
+    # Earlier releases recorded fewer files of a Flower app. Skip the others: using a new file changes a recorded one.
     noted = {(one.key, one.role) for one in known}
     return tuple(one for one in found if not noted or one.key != ("client", "app") or (one.key, one.role) in noted)
 
@@ -95,7 +98,7 @@ def _hashed_settings(scenario: Scenario, inputs: Sequence[Input] | None) -> dict
 
 
 def by_content(mapping: dict[str, Any], inputs: Sequence[Input]) -> None:
-    """Put the hashes of the files in the place of their paths."""
+    """Replace the input paths in `mapping` with the hashes of the files, in place."""
     for one in inputs:
         place, last = holder(mapping, one.key)
         if not one.role:
@@ -107,7 +110,7 @@ def by_content(mapping: dict[str, Any], inputs: Sequence[Input]) -> None:
 
 
 def holder(mapping: Mapping[str, Any], key: Sequence[str]) -> tuple[Any, Any]:
-    """Return the mapping or list in which the value of a key stands, and its name or number there.
+    """Return the mapping or list that contains the value at `key`, and the value's key or index in it.
 
     >>> holder({"a": [{"b": 1}]}, ("a", "0", "b")), holder({"a": [2, 3]}, ("a", "1"))
     (({'b': 1}, 'b'), ([2, 3], 1))

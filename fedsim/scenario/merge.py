@@ -1,4 +1,4 @@
-"""Laying one tree over another: a file over its base, `--set` and sweep values over both."""
+"""Merge scenario trees: a file overrides its base, and `--set` options and sweep values override both."""
 
 from __future__ import annotations
 
@@ -8,17 +8,20 @@ from typing import Any
 from fedsim.plugins.reference import Object
 from fedsim.scenario.check import Findings
 from fedsim.scenario.messages import show
-from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, exactly, opened, plain
+from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, exactly, opened, plain, respell_keys
 from fedsim.scenario.types import Shape, below, keys_of, shape
 
 
 def overlay(base: Node, over: Node, annotation: Any, report: Findings, path: tuple[str, ...] = ()) -> Node:
-    """Return `over` laid on `base`: mappings merge key by key, everything else replaces.
+    """Return `base` overridden by `over`. Mappings merge key by key, and other values are replaced.
 
-    A mapping that chooses another member of a tagged union (`kind: ray` over `kind: serial`) keeps the options that
-    mean the same for both (`nodes`) and drops the others, which belong to the old choice. A mapping laid on a list
-    changes single items when all of its keys are places in the list (`--set model.hidden.0=32`). A word alone is laid
-    on as the mapping that it stands for, and a Python object replaces.
+    Special cases:
+
+    - A mapping that selects another member of a tagged union (`kind: ray` over `kind: serial`) keeps only the options
+      that both members have with the same type, such as `nodes`.
+    - A mapping whose keys are all indices changes single items of a list (`--set model.hidden.0=32`).
+    - A bare name is merged as the mapping that it abbreviates.
+    - A Python object replaces the base.
     """
     if isinstance(base, Items) and isinstance(over, Keys) and over.entries and all(k.isdecimal() for k in over.entries):
         return _overlay_items(base, over, annotation, report, path)
@@ -28,13 +31,15 @@ def overlay(base: Node, over: Node, annotation: Any, report: Findings, path: tup
         over = opened(over, allowed)
     if not isinstance(base, Keys) or not isinstance(over, Keys):
         return over
+    base = respell_keys(base, allowed, report.folder)
+    # The tag that selects the config class can be in either mapping.
+    together = {key: plain(e.node) for key, e in {**base.entries, **over.entries}.items() if isinstance(e.node, Scalar)}
+    over = respell_keys(over, allowed, report.folder, together)
     merged = (
         _shared(base, over, annotation, report.folder)
         if _chooses_another(base, over, annotation)
         else dict(base.entries)
     )
-    # the tag that says what a key means may stand in either of them
-    together = {key: plain(e.node) for key, e in {**base.entries, **over.entries}.items() if isinstance(e.node, Scalar)}
     for name, entry in over.entries.items():
         if name in merged:
             inner = below(annotation, together, name, report.folder)
@@ -52,7 +57,7 @@ def _chooses_another(base: Keys, over: Keys, annotation: Any) -> bool:
 
 
 def _shared(base: Keys, over: Keys, annotation: Any, folder: str) -> dict[str, Entry]:
-    """Return the options of the old choice that the new one has too, with the same type."""
+    """Return the entries of `base` that the newly selected config class also has, with the same type."""
     allowed = shape(annotation)
     old, new = (
         allowed.choose({key: plain(e.node) for key, e in keys.entries.items() if key == allowed.key}, folder)
@@ -76,15 +81,13 @@ def _overlay_items(base: Items, over: Keys, annotation: Any, report: Findings, p
         if int(name) < len(items):
             items[int(name)] = overlay(items[int(name)], entry.node, inner, report, (*path, name))
         else:
-            numbers = f"its places are 0 to {len(items) - 1}" if items else "it is empty"
-            report.add(entry.key, (*path, name), f"the list has no place {name}; {numbers}")
+            numbers = f"its indices are 0 to {len(items) - 1}" if items else "it is empty"
+            report.add(entry.key, (*path, name), f"the list has no item {name}; {numbers}")
     return Items(tuple(items), base.place)
 
 
 def in_turn(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tuple[str, Node]]]:
-    """Yield values in parts that are laid over a tree one after the other, whatever their order: what stands below a
-    key that is given too comes after it.
-    """  # noqa: D205
+    """Yield overrides in groups to apply in order, so that `a.b` is applied after `a` whatever their given order."""
     given = {dotted for dotted, _ in values}
     depths = [sum(dotted.startswith(f"{above}.") for above in given) for dotted, _ in values]
     for depth in sorted({*depths}):
@@ -92,7 +95,7 @@ def in_turn(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tuple[str, 
 
 
 def last_said(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
-    """Return values by dotted keys without those that a later one says anew inside its own, or takes away."""
+    """Drop each override that a later override of a parent key sets again or sets to null."""
 
     def says(value: tuple[str, Node], dotted: str) -> bool:
         above, node = value
@@ -106,7 +109,7 @@ def last_said(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
 
 
 def choosing(dotted: str, node: Node, kind: Callable[[str], Any]) -> Iterator[str]:
-    """Yield the dotted keys at which a value says which of several kinds something is; `kind` gives a key's type."""
+    """Yield the dotted keys at which a value selects a member of a tagged union. `kind` returns a key's type."""
     annotation = kind(dotted)
     allowed = shape(annotation) if annotation is not None else Shape()
     whole = opened(node, allowed)
@@ -118,7 +121,7 @@ def choosing(dotted: str, node: Node, kind: Callable[[str], Any]) -> Iterator[st
 
 
 def cleared(node: Node, path: Sequence[str]) -> Node:
-    """Return a tree with null in the place of a value; one that has no such value as it is."""
+    """Return the tree with the value at `path` set to null. If there is no such value, the tree is unchanged."""
     if not path:
         return Scalar(None, node.place)
     name, *inside = path
@@ -132,12 +135,12 @@ def cleared(node: Node, path: Sequence[str]) -> Node:
 
 
 def spread(values: Sequence[tuple[str, Node]], report: Findings) -> Keys:
-    """Return the tree of dotted keys: a.b=1, a.c=2 -> {a: {b: 1, c: 2}}; of equal keys the last one counts."""
+    """Build a tree from dotted keys: a.b=1, a.c=2 -> {a: {b: 1, c: 2}}. For a repeated key, the last value wins."""
     root: dict[str, Any] = {}
     for dotted, node in values:
         names = names_of(dotted)
         if not all(name.strip() for name in names):
-            report.add(node.place, (), f"{show(dotted)} is no key; write it as strategy.beta")
+            report.add(node.place, (), f"{show(dotted)} is not a valid key; write it like strategy.beta")
             continue
         level = root
         for name in names[:-1]:
@@ -147,7 +150,7 @@ def spread(values: Sequence[tuple[str, Node]], report: Findings) -> Keys:
 
 
 def names_of(dotted: str) -> list[str]:
-    """Return the keys that lead to a value; those of a sweep are dotted themselves.
+    """Split a dotted key into a path. The keys under `sweep:` contain dots and are not split.
 
     >>> names_of("client.lr"), names_of("sweep.client.lr"), names_of("sweep.client.lr.0")
     (['client', 'lr'], ['sweep', 'client.lr'], ['sweep', 'client.lr', '0'])

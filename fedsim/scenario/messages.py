@@ -1,4 +1,4 @@
-"""Plain words for what was given, what is allowed and what was probably meant."""
+"""Format values and allowed types for error messages."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def show(value: Any) -> str:
 
 
 def printable(text: str) -> str:
-    r"""Return text that a terminal shows as it is: what a file brings cannot move the cursor or start a line.
+    r"""Escape control characters, so that text from a file cannot move the terminal's cursor or start a new line.
 
     >>> printable("a" + chr(27) + "[2J")
     'a\\x1b[2J'
@@ -50,7 +50,7 @@ def _listed(names: Iterable[Any]) -> str:
 
 
 def either(words: Sequence[str]) -> str:
-    """Join alternatives.
+    """Join alternatives with commas and "or".
 
     >>> either(["a", "b", "c"])
     'a, b or c'
@@ -69,7 +69,7 @@ _NAMES: dict[Any, str] = {
 
 
 def describe(annotation: Any, limits: str = "") -> str:
-    """Return what a type allows, in words.
+    """Describe the values that a type annotation allows.
 
     >>> describe(Annotated[int, at.Ge(1)] | Literal["auto"])
     "a whole number of at least 1 or 'auto'"
@@ -88,7 +88,7 @@ def describe(annotation: Any, limits: str = "") -> str:
     if origin in (tuple, list):
         return f"a list{limits} (each {describe(parts[0])})"
     if origin is Mapping:
-        return f"a mapping{limits} (to each key {describe(parts[1])})"
+        return f"a mapping{limits} (each value {describe(parts[1])})"
     return _NAMES.get(annotation, "a mapping") + ("" if annotation is NoneType else limits)
 
 

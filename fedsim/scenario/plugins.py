@@ -1,4 +1,4 @@
-"""What of a scenario is not ours: which references it holds, what of them has no source, which files are copied."""
+"""Find the plugins of a scenario, their source files, and the Python objects that have no source file."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from fedsim.scenario.scenario import Scenario
 from fedsim.system.memory_limit import allocation_failed, out_of_memory
 
 Objects = tuple[tuple[str, int, str], ...]
-"""Of objects without a source: where each stands, which it is, and what it holds."""
+"""For each object without a source file: its dotted key, its id, and a fingerprint of its contents."""
 
 _had: dict[str, Objects] = {}
-"""Those that the runs of this process had: only they are the same again, and as they were."""
+"""The objects that each run in this process used. A run can be reused only with the same, unchanged objects."""
 
 
 def foreign(scenario: Scenario) -> dict[str, Thing]:
-    """Return what the references of a scenario mean, by the dotted keys at which they stand."""
+    """Return the plugins of a scenario by dotted key."""
     return {key: config.thing for key, config in _within(scenario, ())}
 
 
 def classes(scenario: Scenario) -> list[type]:
-    """Return the config classes that the references of a scenario became, each once."""
+    """Return the distinct config classes of a scenario's plugins."""
     return list(dict.fromkeys(type(config) for _, config in _within(scenario, ())))
 
 
@@ -48,19 +48,19 @@ def _within(config: Any, key: tuple[str, ...]) -> Iterator[tuple[str, Foreign]]:
 
 
 def unhashed(scenario: Scenario) -> tuple[str, ...]:
-    """Return the keys at which objects stand that have no source: nobody knows whether they are the same again."""
+    """Return "key: name" for each object that the scenario hash cannot cover, because it has no source file."""
     return tuple(f"{key}: {thing.name}" for key, thing in foreign(scenario).items() if not thing.hashed)
 
 
 def objects(scenario: Scenario) -> list[tuple[str, Any]]:
-    """Return the objects that nobody can find by their texts, by the dotted keys at which they stand."""
+    """Return (dotted key, object) for each object that cannot be loaded again from its reference."""
     return [(key, thing.target) for key, thing in foreign(scenario).items() if thing.needed]
 
 
 def objects_of(scenario: Scenario) -> Objects:
-    """Return the objects that no hash of a scenario covers; sinks move no number."""
+    """Return the objects that affect the results but are not covered by the scenario hash. Sinks are excluded."""
     things = {key: thing for key, thing in foreign(scenario).items() if not thing.hashed}
-    # an id is its object's for good: the config class that the reader made of it holds it
+    # An id is never reused, because the plugin's config class keeps the object alive.
     held = {
         key: (id(one.target), inside_of(one.target)) for key, one in things.items() if key.split(".")[0] != "metrics"
     }
@@ -68,20 +68,20 @@ def objects_of(scenario: Scenario) -> Objects:
 
 
 def keep(run: str, scenario: Scenario) -> None:
-    """Note what a run that begins has."""
+    """Record the objects of a run that is starting, for `same_objects`."""
     _had[run] = objects_of(scenario)
 
 
 def same_objects(run: object, scenario: Scenario) -> bool:
-    """Return whether a run had the objects that a scenario has; of another process's runs nobody knows."""
+    """Return whether a run used the same objects as a scenario. For another process's run, they never are."""
     now = objects_of(scenario)
     return not now or (now == _had.get(str(run)) and all(inside for _, _, inside in now))
 
 
 def code(scenario: Scenario) -> dict[str, Path]:
-    """Return the Python files of a scenario's references by where their copies stand in the run's folder.
+    """Return the Python files of a scenario's plugins, keyed by the relative path of their copies in the run folder.
 
-    Files of one name from two folders stand apart, under the keys that name them.
+    If two different files have the same path, the second is placed in a subfolder named after its scenario key.
     """
     found: dict[str, Path] = {}
     for key, thing in foreign(scenario).items():
@@ -96,10 +96,10 @@ def code(scenario: Scenario) -> dict[str, Path]:
 
 
 def refuse_edited(scenario: Scenario) -> None:
-    """Raise ScenarioError where a file was edited after it was imported: the code in memory is not what it holds."""
+    """Raise ScenarioError if a plugin file was edited after import, so that the loaded code differs from the file."""
     read = "was edited since the scenario was read; read it again"
-    imported = "was edited since Python imported it; start Python again, or reload it and what imports it"
-    found: dict[str, None] = {}  # in order, each once
+    imported = "was edited since Python imported it; restart Python, or reload it and the modules that import it"
+    found: dict[str, None] = {}  # Used as an ordered set.
     for key, thing in foreign(scenario).items():
         found |= {f"{key}: {file}: {read}": None for file in (thing.home.others() if thing.home else ())}
         found |= {f"{key}: {file}: {imported}": None for file in thing.edited()}
@@ -108,7 +108,7 @@ def refuse_edited(scenario: Scenario) -> None:
 
 
 def told_of(strategy: object) -> str:
-    """Return the file and line of a rule that is not ours, for a message; nothing for others."""
+    """Return " after NAME (FILE:LINE)" for a plugin strategy, to append to a message. Return "" for a built-in one."""
     return f" after {strategy.thing.text} ({strategy.thing.place})" if isinstance(strategy, Foreign) else ""
 
 
@@ -122,6 +122,6 @@ def blamed(scenario: Scenario, error: Exception) -> Exception:
     if not things or not place:
         return error
     whose = (str(t.text) for t in things.values() if any(place.startswith(f"{file}:") for file in t.files.values()))
-    found = failed(next(whose, "foreign code"), error)
+    found = failed(next(whose, "user code"), error)
     found.__cause__ = error
     return found

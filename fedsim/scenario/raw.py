@@ -1,6 +1,6 @@
-"""A scenario as it was written: the file, laid over its base, with options and sweep values laid over both.
+"""Read a scenario's file, its base file and its overrides into one tree, without validating it.
 
-Nothing is validated here; what is wrong with the text, the base or an option is carried along.
+Problems with the YAML text, the base or an override are collected and reported later with the validation errors.
 """
 
 from __future__ import annotations
@@ -44,18 +44,18 @@ from fedsim.scenario.tree import (
 from fedsim.scenario.types import Shape, configs, keys_of, shape
 
 ANYWHERE = "<dict>"
-"""Stands for the file where a scenario is no file."""
+"""The file name shown in errors for a scenario that was given as a mapping."""
 
 PLAIN = frozenset({str, int, float, bool, type(None)})
-"""Types of what is the same in a file and in Python, whatever stands there."""
+"""The scalar types that need no conversion, whatever the key."""
 
 Overrides = Sequence[str | tuple[str, Any]]
-"""What is laid over a scenario: options `a.b=c` as text, or a dotted key with a value of Python's."""
+"""Overrides of scenario values: text such as `a.b=c`, or (dotted key, Python value) pairs."""
 
 
 @dataclass(frozen=True)
 class Raw:
-    """A tree that is not yet validated. `complete` False: a syntax error hides what may follow."""
+    """A scenario tree before validation. `complete` is False if keys may be missing after a syntax error."""
 
     file: str
     folder: str
@@ -65,12 +65,12 @@ class Raw:
 
 
 def problem_at(place: Place, key: str, message: str) -> Problem:
-    """Return a problem at a place."""
+    """Return a `Problem` with the file, line and column of `place`."""
     return Problem(place.file, place.line, place.column, key, message)
 
 
 def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> Raw:
-    """Read a file, its base and the options over both."""
+    """Read a file, merge it with its base, and apply the overrides."""
     file = os.fspath(path)
     folder = os.path.dirname(os.path.abspath(file))
     found = _read_file(file, "file")
@@ -79,7 +79,7 @@ def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> Raw:
 
 
 def read_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str | None) -> Raw:
-    """Read a plain mapping, its base and the options over both."""
+    """Read a mapping, merge it with its base, and apply the overrides."""
     report = Findings()
     found = document.Document(_node(mapping, (), report, Scenario), tuple(report.problems))
     raw = _rooted(found, ANYWHERE, os.path.abspath(folder if folder is not None else os.getcwd()))
@@ -87,13 +87,13 @@ def read_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str |
 
 
 def reread(origin: Origin, overrides: Overrides) -> Raw:
-    """Return what a scenario was read from, with options over it."""
+    """Return the tree that a scenario was read from, with the overrides applied."""
     return _with_overrides(Raw(origin.file, origin.folder, origin.tree), overrides)
 
 
 def _read_file(file: str, source: Source) -> document.Document:
     try:
-        with open(file, "rb") as stream:  # never more than it takes to see that it is too much
+        with open(file, "rb") as stream:  # Read one byte more than the limit, to detect a file that is too large.
             return document.read(stream.read(document.MAX_BYTES + 1), file, source)
     except (OSError, ValueError) as error:
         return document.Document(None, (Problem(file, 1, 1, "", _unreadable(file, error)),), complete=False)
@@ -129,7 +129,7 @@ def _rooted(found: document.Document, file: str, folder: str) -> Raw:
 
 
 def _with_base(raw: Raw) -> Raw:
-    """Lay the scenario over the base that `extends:` names."""
+    """Merge the scenario with the base file that `extends:` names."""
     if raw.tree is None or "extends" not in raw.tree.entries:
         return raw
     entry = raw.tree.entries["extends"]
@@ -167,11 +167,11 @@ def _with_base(raw: Raw) -> Raw:
 
 
 def _anchored(tree: Keys, folder: str) -> Keys:
-    """Return a base's tree with its relative input paths made absolute: they start at `folder`."""
+    """Return a base file's tree with its relative input paths resolved against `folder`."""
     tree = spelled_out(tree, Scenario, folder)
 
     def moved(node: Node, annotation: Any, below: Node | None = None, *, study: bool = False) -> Node:
-        """Anchor a value of some type, laid over the one `below`; of a study it may have keys of the scenario."""
+        """Resolve the paths in `node`, which overrides `below`. In a `study` section, keys can be scenario keys."""
         if isinstance(node, Keys):
             there = below.entries if isinstance(below, Keys) else {}
             together, entries = Keys({**there, **node.entries}, node.place), {}
@@ -186,7 +186,7 @@ def _anchored(tree: Keys, folder: str) -> Keys:
             return Keys(entries, node.place)
         if isinstance(node, Items):
             kinds = (inside(annotation, str(number)) for number in range(len(node.items)))
-            # where no list is expected stand the values of a sweep
+            # A list where the type allows none holds the values of a sweep.
             items = (
                 moved(item, annotation if kind is Any else kind, below, study=study)
                 for item, kind in zip(node.items, kinds, strict=True)
@@ -208,7 +208,7 @@ def _anchored(tree: Keys, folder: str) -> Keys:
 
 
 def starts_at(tree: Keys, folder: str) -> str:
-    """Return where the relative paths of a tree start: at its key `folder`, else where it was read."""
+    """Return the folder for a tree's relative paths: its `folder` key if given, else the folder of its file."""
     given = tree.entries.get("folder")
     value = plain(given.node) if given is not None else None
     return os.path.normpath(place_of(value, folder)) if isinstance(value, str) else folder
@@ -225,13 +225,13 @@ def _at(tree: Node, folder: str, dotted: str) -> Any:
 
 
 def _below(annotation: Any, node: Node, name: str, folder: str) -> Any:
-    """Return the type of the value under a key, None where there is none; one of an input, where any choice has it."""
+    """Return the type of the value under a key, or None if unknown. Among several types, prefer an input path."""
     found = _meant_below(annotation, node, name, folder) if isinstance(node, Keys) else []
     return next(filter(reads, found), found[0] if found else None)
 
 
 def _meant_below(annotation: Any, keys: Keys, name: str, folder: str) -> list[Any]:
-    """Return the type of the value under a key; where the config that is chosen has no such key, any choice's."""
+    """Return a key's type in the selected config class or, if that class lacks the key, in all other candidates."""
     if annotation is None:
         return []
     tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, Scalar)}
@@ -241,9 +241,9 @@ def _meant_below(annotation: Any, keys: Keys, name: str, folder: str) -> list[An
 
 
 def _with_overrides(raw: Raw, overrides: Overrides) -> Raw:
-    """Apply `--set a.b=c` options, whose values are read as YAML, and values as they are.
+    """Apply overrides. The value in a text override `a.b=c` is parsed as YAML; a Python value is used as given.
 
-    Problems name an option as it was given.
+    Errors name the override as the user wrote it.
     """
     values: list[tuple[str, Node]] = []
     problems = list(raw.problems)
@@ -269,7 +269,7 @@ def _with_overrides(raw: Raw, overrides: Overrides) -> Raw:
 
 
 def _kept_beside(raw: Raw, key: str, node: Node) -> Node:
-    """Return an object that comes in the place of a section, with what of the section goes on holding beside it."""
+    """Combine an object that replaces a section with the keys of that section that still apply to it."""
     known = keys_of(Scenario).get(key)
     allowed = shape(known.annotation) if known is not None else Shape()
     there = raw.tree.entries.get(key) if raw.tree is not None else None
@@ -283,14 +283,14 @@ def _kept_beside(raw: Raw, key: str, node: Node) -> Node:
 
 
 def _meant(raw: Raw, dotted: str) -> tuple[Any, Door | None]:
-    """Return the type of what stands at a dotted key, and the door where the key itself is the word of a choice."""
+    """Return the type at a dotted key, and the extension point if the key is the tag that selects a plugin."""
     tree, (above, _, last) = raw.tree or Keys({}, Place(raw.file)), dotted.rpartition(".")
     over = shape(_at(tree, raw.folder, above) if above else Scenario)
     return _at(tree, raw.folder, dotted), over.door if over.key == last else None
 
 
 def _option(option: str | tuple[str, Any]) -> str:
-    """Return an option as it was given, shortened, and without the password of a URL.
+    """Format an override for an error message: shortened, and without the credentials of a URL.
 
     >>> _option("metrics.store=postgresql://me:secret@host/runs"), _option(("seed", -1))
     ('metrics.store=postgresql://***@host/runs', 'seed=-1')
@@ -301,7 +301,7 @@ def _option(option: str | tuple[str, Any]) -> str:
 
 
 MAX_OPTION = 80
-"""Letters of an option that a message repeats."""
+"""The maximum number of characters of an override that a message repeats."""
 
 
 def _placed(node: Node, place: Place) -> Node:
@@ -313,9 +313,9 @@ def _placed(node: Node, place: Place) -> Node:
 
 
 def laid_over(raw: Raw, values: Sequence[tuple[str, Node]]) -> Raw:
-    """Return the tree with values laid over it, given by dotted keys.
+    """Return the tree with (dotted key, value) overrides applied.
 
-    One that says which of several kinds it is comes in the place of what was there; other mappings merge with it.
+    A mapping that includes its tag, such as `{kind: ray}`, replaces the old value. Other mappings merge with it.
     """
     if raw.tree is None:
         return raw
@@ -331,17 +331,17 @@ def laid_over(raw: Raw, values: Sequence[tuple[str, Node]]) -> Raw:
 
 
 def plain_text(text: str) -> Any:
-    """Return the value that a YAML text of ours holds."""
+    """Parse YAML text into plain values. Problems in the text are ignored."""
     root = document.read(text.encode(), "", "--set").root
     return None if root is None else plain(root)
 
 
 def as_plain(value: Any, key: str) -> Any:
-    """Return a Python value as the plain text, numbers, lists and mappings that a file would hold.
+    """Convert a Python value to the strings, numbers, lists and mappings that a file would contain.
 
     Raises
     ------
-    ScenarioError : for what a scenario cannot hold; `key` is where it was to stand.
+    ScenarioError : the value cannot be part of a scenario. The error names `key`.
     """
     report = Findings()
     node = _node(value, (key,), report)
@@ -353,7 +353,7 @@ def as_plain(value: Any, key: str) -> Any:
 def _node(
     value: Any, path: tuple[str, ...], report: Findings, annotation: Any = None, door: Door | None = None
 ) -> Node:
-    """Return the tree of a Python value; `annotation` is what stands here, `door` how foreign things may be a word."""
+    """Convert a Python value to a tree. `annotation` is the expected type; `door` decides which objects are plugins."""
     place = Place(ANYWHERE)
     if type(value) in PLAIN:
         return Scalar(value, place)

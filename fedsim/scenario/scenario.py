@@ -1,4 +1,4 @@
-"""The scenario itself: one frozen value that holds everything a run depends on."""
+"""`Scenario`: the immutable configuration of a run."""
 
 from __future__ import annotations
 
@@ -42,12 +42,15 @@ from fedsim.strategies.fedavg import FedAvg
 from fedsim.task import LearningTask
 
 OF_A_STUDY = frozenset({"compare", "sweep", "card", "figure"})
-"""Sections that speak of many runs, and are no part of one."""
+"""The sections that describe a study of many runs. A single run ignores them."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Variant:
-    """A line of `compare:` that is a whole scenario: its place in the list, its name, and the keys that it says."""
+    """An entry of `compare:` that changes keys of the scenario.
+
+    `position` is its index in the list, and `says` holds the dotted keys that it sets.
+    """
 
     position: int
     name: str
@@ -57,7 +60,7 @@ class Variant:
 
 @dataclass(frozen=True, kw_only=True)
 class Origin:
-    """What a scenario was read from, before defaults: the tree with places, for sweeps and `sources`."""
+    """The input that a scenario was read from, with source locations and without defaults."""
 
     file: str
     folder: str
@@ -68,83 +71,88 @@ class Origin:
 
 @dataclass(frozen=True, kw_only=True)
 class Scenario:
-    """One simulation: data, model, who participates when, strategy, and how it is run and recorded."""
+    """The configuration of one simulation: data, model, client participation, strategy, engine and outputs."""
 
     name: Annotated[str, MinLen(1), MaxLen(200)]
-    """Any text; folders use its slug."""
+    """The scenario's name. Folder names use a lowercase ASCII form of it."""
     seed: Annotated[int, Ge(0), Le(2**63 - 1)] = 0
-    """Every random draw of the run is a function of it."""
+    """The seed from which every random draw of the run is derived."""
     rounds: Annotated[int, Ge(1), Le(10**9)]
-    """Training rounds."""
+    """The number of training rounds."""
     data: Annotated[Any, OneOf("dataset", data.catalogue, foreign_data.DOOR)]
-    """The dataset, and how it is dealt to clients."""
+    """The dataset and its partition over the clients."""
     model: Annotated[Any, OneOf("name", models.catalogue, foreign_models.DOOR)]
-    """What is trained."""
+    """The model to train."""
     client: LocalWork = field(default_factory=LocalWork)
-    """What a client does in one round."""
+    """Local training: what each participating client does in a round."""
     participation: AnyParticipation = field(default_factory=Full)
-    """Who is there in which round."""
+    """Client availability and sampling: which clients participate in each round."""
     strategy: AnyStrategy = field(default_factory=FedAvg)
-    """How the server makes an update of what the clients send."""
+    """The aggregation strategy: how the server turns the clients' updates into a model update."""
     evaluate: Evaluate = field(default_factory=Evaluate)
-    """When the global model is evaluated."""
+    """When and on which data the global model is evaluated."""
     engine: Engine = field(default_factory=Auto)
-    """What the clients run on; it changes no bit, except by `nodes`."""
+    """Where the clients run. On CPUs, only `nodes` affects the results."""
     metrics: MetricsConfig = field(default_factory=MetricsConfig)
-    """Where what is measured goes."""
+    """Where metrics are written: the results database and experiment trackers."""
     checkpoint: Checkpoint | None = None
-    """When the run is saved; null means on an interrupt only."""
+    """When checkpoints are saved. With null, a checkpoint is saved only when the run is interrupted."""
     on_client_error: Literal["fail", "drop"] = "fail"
-    """A client that raises or returns nonsense stops the run, or is counted as crashed and left out."""
+    """What to do if a client raises an error or returns an invalid update: `fail` stops the run, and `drop` counts the
+    client as crashed and continues without it.
+    """
     on_divergence: Literal["stop", "continue"] = "stop"
-    """What happens when the global model is no longer finite."""
+    """Whether to stop or continue when the global model contains NaN or infinity."""
     stop: Stop | None = None
-    """Reasons to end before the last round."""
+    """Early stopping: conditions that end the run before its last round."""
     probe: Probe | None = None
-    """Measures bias and variance of the update."""
+    """Periodically estimate the bias and variance of the server's update."""
     devices: Devices | None = None
-    """How fast the clients' devices are, and what the server does about the slow ones."""
+    """The speed of the clients' devices, and how the server handles stragglers."""
     faults: Faults | None = None
-    """What goes wrong on purpose; give `on_client_error: drop` to go on without those struck."""
+    """Fault injection. Set `on_client_error: drop` to continue without the affected clients."""
     task: LearningTask | None = None
-    """What is learnt from the targets, and by what it is judged; the default follows the targets."""
+    """The loss function and the evaluation metrics. The default depends on the type of the targets."""
     uplink: AnyCodec | None = None
-    """How clients send their vectors; null: as they are."""
+    """Compression of the updates that clients send. With null, they are not compressed."""
     memory: MemoryOptions = field(default_factory=MemoryOptions)
-    """How hosts keep the clients' last deltas."""
+    """How each client's last update is stored, for strategies that use it."""
     validation: Annotated[float, Gt(0), Lt(1)] | None = None
-    """Share of each client's training examples that nobody trains on, drawn by key: they stand in the place of the test
-    set, so that options can be chosen without it; null: none."""
+    """The fraction of each client's training examples to hold out at random as a validation set. It replaces the test
+    set in evaluations, so that you can tune hyperparameters without the test set. With null, nothing is held out.
+    """
     compare: Annotated[tuple[AnyStrategy, ...], MinLen(1)] | None = None
-    """What `fedsim compare` runs on the same schedule: strategies, and variants, which have a name of their own and any
-    keys of the scenario: `{name: "all, x10", strategy: {name: fedavg}, client: {lr: 0.05}}`. A strategy may have them
-    beside its options: `{name: fedstale, beta: 0.3, client: {lr: 0.01}}`."""
+    """The strategies and variants that `fedsim compare` runs under the same client availability. A variant has its own
+    name and overrides any keys of the scenario: `{name: "all, x10", strategy: {name: fedavg}, client: {lr: 0.05}}`.
+    A strategy can override keys too, next to its options: `{name: fedstale, beta: 0.3, client: {lr: 0.01}}`.
+    """
     sweep: Annotated[Mapping[str, Annotated[tuple[Any, ...], MinLen(1)]], MinLen(1)] | None = None
-    """Dotted keys and the values each takes; the grid of all combinations is run by `fedsim sweep`. With `search: tpe`
-    or `search: random` beside them values are drawn, from ranges too: `client.lr: {low: 0.001, high: 1, log: true}`;
-    [how](how-to/compare-and-tune.md)."""
+    """A list of values for each dotted key; `fedsim sweep` runs all combinations. With `search: tpe` or
+    `search: random`, it runs a hyperparameter search instead, which also accepts ranges:
+    `client.lr: {low: 0.001, high: 1, log: true}`. See [the guide](how-to/compare-and-tune.md).
+    """
     card: Card | None = None
-    """What makes this the set-up of a paper, for `fedsim reproduce`: source, claims, a quick form."""
+    """The source, claims and quick form of a paper's experiment, for `fedsim reproduce`."""
     figure: Figure | None = None
-    """What `compare` and `sweep` draw beside their own pictures, into figure.pdf, and `fedsim figure` at any time."""
+    """The plot that `fedsim figure` draws, and that `compare` and `sweep` write to figure.pdf."""
     folder: str = "."
-    """Where relative input paths start; the default is the folder of the scenario file."""
+    """The folder that relative input paths are resolved against. The default is the folder of the scenario file."""
     origin: Origin | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
 
     @property
     def num_clients(self) -> int | None:
-        """N, or None when only the data file knows it."""
+        """The number of clients, or None if it is known only after loading the data."""
         count: int | None = self.data.num_clients
         return count
 
     def load_data(self) -> ClientData:
-        """Return the examples of the scenario's clients, and those that its model is judged on."""
+        """Load the clients' training data and the evaluation data, which is the validation set if there is one."""
         found: ClientData = self.data.load(self.seed, self.folder)
         return found if self.validation is None else validated(found, self.validation, self.seed)
 
     @property
     def rescales(self) -> bool:
-        """Whether clients' memories are used at another learning rate than they were made with."""
+        """Whether stored client updates are rescaled to the current learning rate before they are used."""
         return (self.memory.of or self.strategy.memory_of) == "gradient" and not self.client.constant_rate
 
     def nodes_for(self, num_clients: int) -> int:
@@ -157,7 +165,7 @@ class Scenario:
         return self.engine.nodes or min(DEFAULT_NODES, num_clients)
 
     def hosts_for(self, num_clients: int) -> int | Literal["auto"]:
-        """Return the number of hosts: as given, else min(2, nodes); 1 where there are no host processes."""
+        """Return the number of hosts: `engine.hosts` if given, else min(2, nodes). Other engines have one host."""
         if not isinstance(self.engine, Ray | Processes):
             return 1
         return self.engine.hosts or min(DEFAULT_HOSTS, self.nodes_for(num_clients))

@@ -1,4 +1,4 @@
-"""The JSON Schema of scenario files, for editors: completion, hover texts and early errors."""
+"""The JSON Schema of scenario files. Editors use it for completion, tooltips and error checking."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from fedsim.core.config.plain import plain_value
+from fedsim.core.config.spelling import ALIASES, field_name
 from fedsim.plugins.extension_point import Door, Foreign
 from fedsim.scenario.check import adapter
 from fedsim.scenario.checks.searches import Range, Search
@@ -21,22 +22,23 @@ from fedsim.scenario.types import Key, Shape, field_texts, first_line, keys_of, 
 Schema = dict[str, Any]
 Things = Sequence[type]
 REFERENCE = "reference"
-"""Title of what stands for any reference."""
+"""The title of the subschema that matches any plugin reference."""
 SHORT = "short"
-"""Title of what stands for a mapping that says which choice it is: the word alone, or options of the default."""
+"""The title of the subschemas for abbreviations: a bare name, or the default choice's options without its name."""
 
 
 def json_schema(things: Things = ()) -> Schema:
-    """Return the JSON Schema (draft 7, which editors know best) of a scenario file; `things` are foreign classes in it.
+    """Return the JSON Schema of a scenario file, including the options of the plugin config classes in `things`.
 
-    A file with `extends:` may leave out anything inside its sections, so that of these only the names are checked.
+    The schema uses draft 7, which editors support best. A file with `extends:` may omit any key inside its sections, so
+    only its section names are checked.
     """
     definitions: dict[str, Schema] = {}
     whole = _object(Scenario, definitions, None, things)
     lines = next(one for one in whole["properties"]["compare"]["anyOf"] if "items" in one)
     lines["items"] = {"anyOf": [lines["items"], _variant(whole["properties"])]}
     whole["properties"]["sweep"]["anyOf"].insert(1, _search())
-    text = "Another scenario file, over which this one is laid: what is not given here is taken from there."
+    text = "A base scenario file. Keys that this file does not set are taken from the base."
     part = {key: _laid_over(key, value) for key, value in whole["properties"].items()}
     return {
         "$schema": "http://json-schema.org/draft-07/schema#",
@@ -51,15 +53,15 @@ def json_schema(things: Things = ()) -> Schema:
 
 
 def _variant(sections: Mapping[str, Schema]) -> Schema:
-    """Return the schema of a variant under `compare:`; inside its sections only what is laid over others stands."""
+    """Return the schema of a variant under `compare:`. Its sections contain only the keys that it overrides."""
     own = {key: value for key, value in sections.items() if key not in (*NOT_HERE, "name")}
     shown = {key: _laid_over(key, value) for key, value in own.items()}
     strategies = (shape(keys_of(Scenario)["strategy"].annotation).members or {}).values()
-    options = sorted({name for cls in strategies for name in keys_of(cls)})
+    options = sorted({name for cls in strategies for name in (*keys_of(cls), *_aliases(cls))})
     dotted = rf"^({'|'.join(own)})\."
     return {
         "title": "variant",
-        "description": "The scenario with some keys changed, under a name of its own or that of a strategy.",
+        "description": "The scenario with some keys changed, under its own name or the name of a strategy.",
         "type": "object",
         "propertyNames": {"anyOf": [{"enum": ["name", *own, *options]}, {"pattern": dotted}]},
         "required": ["name"],
@@ -69,14 +71,14 @@ def _variant(sections: Mapping[str, Schema]) -> Schema:
 
 
 def _search() -> Schema:
-    """Return the schema of a search under `sweep:`: its own keys, and ranges and lists by dotted key."""
+    """Return the schema of a search under `sweep:`: the search options, plus a range or list per dotted key."""
     found = _object(Search, {}) | {"title": "search"}
     listed = {"type": "array", "minItems": 1}
     return found | {"additionalProperties": {"anyOf": [_object(Range, {}) | {"title": "range"}, listed]}}
 
 
 def _laid_over(key: str, whole: Schema) -> Schema:
-    """Return the schema of a section that is laid over another one, and may leave out anything."""
+    """Return the schema of a section that overrides another one and may therefore omit any key."""
     allowed = shape(keys_of(Scenario)[key].annotation)
     if not allowed.structured:
         return whole
@@ -100,17 +102,25 @@ def _object(cls: type, definitions: dict[str, Schema], tag: str | None = None, t
         found = {"const": key.default} if name == tag else _place(shape(key.annotation), definitions, things)
         properties[name] = _annotated(found, texts.get(name), key, required=key.required or name == tag)
     required = [name for name, key in keys_of(cls).items() if key.required or name == tag]
+    # As patterns, alternative spellings are accepted without being offered twice in completion.
+    aliases = {f"^{alias}$": properties[ALIASES[alias]] for alias in _aliases(cls)}
     return {
         "type": "object",
         "description": first_line(cls),
         "additionalProperties": False,
         "properties": properties,
+        **({"patternProperties": aliases} if aliases else {}),
         **({"required": required} if required else {}),
     }
 
 
+def _aliases(cls: type) -> list[str]:
+    """Return the alternative spellings that a config class accepts."""
+    return [alias for alias in ALIASES if field_name(alias, keys_of(cls)) != alias]
+
+
 def _annotated(found: Schema, text: str | None, key: Key, *, required: bool) -> Schema:
-    """Add description and default; beside a $ref nothing else is read, so that is wrapped."""
+    """Add the description and the default. Draft 7 ignores keys next to a $ref, so a $ref is wrapped in allOf."""
     extra: Schema = {"description": text} if text else {}
     if not required:
         default = plain_value(key.factory() if key.factory else key.default)
@@ -128,7 +138,7 @@ def _place(allowed: Shape, definitions: dict[str, Schema], things: Things = ()) 
         if allowed.door is not None and allowed.key is not None:
             members.append(_any_reference(allowed.key, allowed.door, [*allowed.members], things))
         choices.append(members[0] if len(members) == 1 else {"oneOf": members})
-        if allowed.spelled is not None:  # not these words alone: `top_5` is one too
+        if allowed.spelled is not None:  # Examples and not an enum, because names such as `top_5` are valid too.
             choices.append({"title": SHORT, "type": "string", "examples": list(allowed.members)})
         if allowed.otherwise is not None:
             choices.append(_of_default(allowed, definitions, things))
@@ -144,12 +154,12 @@ def _place(allowed: Shape, definitions: dict[str, Schema], things: Things = ()) 
 
 @lru_cache(maxsize=1024)
 def _leaf(validator: TypeAdapter[Any]) -> str:
-    """Return the schema of a leaf type, of which few stand in many places; as text, so that each gets its own."""
+    """Return the schema of a leaf type. It is cached as JSON text, so that each caller parses its own copy."""
     return json.dumps(validator.json_schema())
 
 
 def _of_default(allowed: Shape, definitions: dict[str, Schema], things: Things) -> Schema:
-    """Return the options of the default's kind, which may stand without its word."""
+    """Return the schema for the default choice's options, which may be given without its tag."""
     assert allowed.members is not None, "a default is one of several"
     found = _object(allowed.members[str(allowed.otherwise)], definitions, allowed.key, things) | {"title": SHORT}
     found["properties"].pop(allowed.key)
@@ -158,26 +168,27 @@ def _of_default(allowed: Shape, definitions: dict[str, Schema], things: Things) 
 
 
 def _foreign(allowed: Shape, things: Things) -> list[type]:
-    """Return the foreign classes that stand in some scenario at such a place."""
+    """Return the plugin config classes that belong to this key's extension point."""
     return [cls for cls in things if allowed.door is not None and vars(cls)["door"].group == allowed.door.group]
 
 
 def _any_reference(key: str, door: Door, words: list[str], things: Things) -> Schema:
-    """Return what of a reference is known without looking at it: its form, and nothing of its options."""
+    """Return the schema of an arbitrary plugin reference. It checks the form of the reference, not the options."""
     word: Schema = {"type": "string", "pattern": ":"}
     shown = [keys_of(cls)[key].default for cls in things if vars(cls)["door"].group == door.group]
     if shown:
         word["not"] = {"enum": shown}
-    text = f"Code of your own, {door.what}: ./file.py:Name or package.module:Name."
+    text = f"A plugin ({door.what}): ./file.py:Name or package.module:Name."
     return {"title": REFERENCE, "description": text, "type": "object", "required": [key], "properties": {key: word}}
 
 
 def _reference(cls: type, definitions: dict[str, Schema], tag: str | None, things: Things = ()) -> Schema:
     name = f"{cls.__module__}.{cls.__qualname__}"
     if issubclass(cls, Foreign):
-        name = re.sub(r"[^\w.]", "_", f"{cls.door.group}.{cls.thing.text}")  # a slash would be a step in a pointer
+        # A slash would be a separator in a JSON pointer.
+        name = re.sub(r"[^\w.]", "_", f"{cls.door.group}.{cls.thing.text}")
     if name not in definitions:
-        definitions[name] = {}  # a group holds processes, which may be groups
+        definitions[name] = {}  # Ends the recursion: participation groups can contain groups.
         definitions[name] = {
             "title": keys_of(cls)[tag].default if tag else cls.__name__,
             **_object(cls, definitions, tag, things),

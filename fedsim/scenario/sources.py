@@ -1,4 +1,4 @@
-"""Where every value of a scenario comes from: its file, the base it extends, an option, or the default."""
+"""Find where each value of a scenario was set: in its file, in the base file, by an option, or by default."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from fedsim.scenario.tree import Place, exactly, nearest
 
 @dataclass(frozen=True)
 class Sourced:
-    """A value, what it comes from (file, base, --set, sweep, default), and the place when it is written down."""
+    """A value, its source (file, base, --set, sweep or default), and its location unless it is a default."""
 
     value: Any
     source: str
@@ -38,7 +38,7 @@ def sources(scenario: Scenario) -> dict[str, Sourced]:
 
 
 def _leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
-    """Yield what is not a mapping; a list counts as one value unless it holds mappings."""
+    """Yield (path, value) for each leaf. A list is one leaf unless it contains mappings."""
     if isinstance(value, Mapping) and (value or not path):
         for key, inner in value.items():
             yield from _leaves(inner, (*path, key))
@@ -50,7 +50,7 @@ def _leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str,
 
 
 def placed(scenario: Scenario, error: ScenarioError) -> ScenarioError:
-    """Return the error with FILE:LINE:COL before each of its lines that begins with a key of the scenario."""
+    """Return the error with FILE:LINE:COL added to each line, using the key that the line starts with."""
     if error.problems or scenario.origin is None:
         return error
     sections = {f.name for f in fields(Scenario)}

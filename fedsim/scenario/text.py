@@ -1,4 +1,4 @@
-"""A scenario as plain values and as YAML text, and a name as a folder's."""
+"""Convert a scenario to plain values or YAML text, and a scenario name to a folder name."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from fedsim.scenario.yaml_reader import resolve
 
 
 def to_mapping(scenario: Scenario) -> dict[str, Any]:
-    """Return the scenario as dicts, lists and scalars, defaults included; `from_dict` gives it back."""
+    """Return the scenario as dicts, lists and scalars, including defaults. This is the inverse of `from_dict`."""
     mapping = plain_value(scenario)
     assert isinstance(mapping, dict)
     return mapping
 
 
-# libyaml writes the same text several times as fast; a PyYAML that was built without it has no such class
+# libyaml writes the same text several times faster, but PyYAML can be built without it.
 class _Dumper(getattr(yaml, "CSafeDumper", yaml.SafeDumper)):  # type: ignore[misc]  # a base found at run time
-    """Writes what YAML 1.2 and 1.1 readers understand alike."""
+    """A dumper whose output means the same in YAML 1.1 and YAML 1.2."""
 
     def ignore_aliases(self, data: Any) -> bool:
         return True
@@ -30,18 +30,18 @@ class _Dumper(getattr(yaml, "CSafeDumper", yaml.SafeDumper)):  # type: ignore[mi
 
 def _float(dumper: yaml.SafeDumper, value: float) -> yaml.ScalarNode:
     text = repr(value).replace("inf", ".inf").replace("nan", ".nan")
-    # 1e-05 is text in YAML 1.1
+    # YAML 1.1 reads 1e-05 as a string, so write 1.0e-05.
     return dumper.represent_scalar(
         "tag:yaml.org,2002:float", text.replace("e", ".0e") if re.match(r"-?\d+e", text) else text
     )
 
 
 def _str(dumper: yaml.SafeDumper, value: str) -> yaml.ScalarNode:
-    # PyYAML quotes what YAML 1.1 would not take for text, but 1e-3 and 0o17 are numbers in 1.2 only
+    # PyYAML quotes strings by the rules of YAML 1.1, but 1e-3 and 0o17 are numbers in YAML 1.2.
     style = None if isinstance(resolve(value), str) else "'"
-    if not value.isprintable():  # only double quotes keep line breaks of all kinds
+    if not value.isprintable():  # Only double quotes preserve all kinds of line breaks.
         style = '"'
-    # libyaml takes no subclass of str, and what such a class says for people may be another text
+    # libyaml rejects subclasses of str, and a subclass's own __str__ can return different text.
     return dumper.represent_scalar("tag:yaml.org,2002:str", str.__str__(value), style=style)
 
 
@@ -51,13 +51,13 @@ _Dumper.add_multi_representer(str, _str)
 
 
 def dump(scenario: Scenario) -> str:
-    """Return YAML text that loads back to an equal scenario, from any folder; a preset stands for what it says."""
+    """Return YAML text that loads to an equal scenario from any folder. Values implied by a preset are omitted."""
     mapping = {key: value for key, value in plain_value(scenario, preset=False).items() if value is not None}
     return yaml.dump(mapping, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=110)
 
 
 def slug(name: str) -> str:
-    """Return a name as a folder can be called.
+    """Return a lowercase ASCII form of a name that is safe as a folder name.
 
     >>> slug("FedStale, β = 0.5 / digits!")
     'fedstale-0.5-digits'

@@ -1,4 +1,4 @@
-"""A scenario as a tree in which every value remembers where it was written."""
+"""A scenario as a tree in which every value has its source location."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any, Literal
 import numpy as np
 
 from fedsim.core.config.plain import options
+from fedsim.core.config.spelling import ALIASES, field_name
 from fedsim.plugins.extension_point import Foreign, is_plain
 from fedsim.plugins.reference import Object
 from fedsim.scenario.types import Shape, keys_of, shape
@@ -20,7 +21,7 @@ Source = Literal["file", "base", "--set", "sweep", "default"]
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where a value stands: file, line and column from 1, and which of the inputs that is."""
+    """A source location: the file, the line and column (counted from 1), and the kind of input."""
 
     file: str
     line: int = 1
@@ -29,14 +30,14 @@ class Place:
 
 
 class Broken(str):
-    """Stands for a value whose text is wrong and was reported already: it is not judged again."""
+    """A placeholder for an unreadable value. It was already reported, so validation skips it."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Scalar:
-    """Text, a number, true, false or null; from Python also an object."""
+    """A string, number, boolean or null, or an object that was passed from Python."""
 
     value: str | int | float | bool | Object | None
     place: Place
@@ -52,7 +53,7 @@ class Items:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A value in a mapping and the place of its key."""
+    """A value in a mapping, with the location of its key."""
 
     key: Place
     node: Node
@@ -60,7 +61,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """A mapping; its keys are text."""
+    """A mapping with string keys."""
 
     entries: Mapping[str, Entry]
     place: Place
@@ -70,7 +71,7 @@ Node = Scalar | Items | Keys
 
 
 def plain(node: Node) -> Any:
-    """Return the value without places: dicts, lists and scalars."""
+    """Return the value as dicts, lists and scalars, without locations."""
     if isinstance(node, Scalar):
         return node.value
     if isinstance(node, Items):
@@ -79,7 +80,7 @@ def plain(node: Node) -> Any:
 
 
 def nearest(node: Node, path: Sequence[str]) -> Node:
-    """Return the value at `path`, or the nearest thing above it that is written down.
+    """Return the node at `path`, or its closest ancestor that exists.
 
     >>> tree = Keys({"a": Entry(Place("f", 1, 1), Scalar(3, Place("f", 1, 4)))}, Place("f"))
     >>> [nearest(tree, path).place.column for path in (["a"], ["a", "b"], ["c"])]
@@ -101,13 +102,13 @@ def is_broken(node: Node) -> bool:
 
 
 def exactly(node: Node, path: Sequence[str]) -> Node | None:
-    """Return the value at `path`, or None when it is not written down."""
+    """Return the node at `path`, or None if it does not exist."""
     found = nearest(node, path)
     return found if not path or found is not nearest(node, path[:-1]) else None
 
 
 def opened(node: Node, allowed: Shape) -> Node:
-    """Return the mapping that a word or a Python object alone stands for at a place; everything else as it is."""
+    """Expand a bare name or a Python object into the mapping that it abbreviates. Other nodes are unchanged."""
     if not isinstance(node, Scalar) or is_broken(node):
         return node
     if isinstance(node.value, Object):
@@ -117,15 +118,56 @@ def opened(node: Node, allowed: Shape) -> Node:
         if type(target) not in (allowed.members or {}).values():
             return node
         held = {name: _as_written(value) for name, value in options(target).items()}
-        return as_node(held, node.place)  # options of foreign code may be dataclasses of its own
+        return as_node(held, node.place)  # A plugin's options can be dataclasses that the plugin defines.
     meant = allowed.meant(node.value) if isinstance(node.value, str) else None
     return node if meant is None else as_node(meant, node.place)
 
 
+def respell_keys(node: Keys, allowed: Shape, folder: str, tags: Mapping[str, Any] | None = None) -> Keys:
+    """Replace the alternative spellings among a mapping's own keys with the field names of its config class.
+
+    `tags` are the values that select the class, by default those in the mapping. A key that is given in both spellings
+    is left unchanged, so that validation reports it.
+    """
+    if not ALIASES.keys() & node.entries.keys():
+        return node
+    cls = allowed.choose(_scalars(node) if tags is None else tags, folder)
+    known = keys_of(cls) if cls is not None else {}
+    names = {key: field_name(key, known) for key in node.entries}
+    return Keys({key if names[key] in node.entries else names[key]: e for key, e in node.entries.items()}, node.place)
+
+
+def respell_tree(node: Node, annotation: Any, folder: str) -> Node:
+    """Apply `respell_keys` to every config in a tree."""
+    if not _has_alias(node):
+        return node
+    allowed = shape(annotation)
+    if isinstance(node, Items) and allowed.item is not None:
+        return Items(tuple(respell_tree(item, allowed.item, folder) for item in node.items), node.place)
+    if not isinstance(node, Keys) or (cls := allowed.choose(_scalars(node), folder)) is None:
+        return node
+    known = keys_of(cls)
+    entries = {
+        name: Entry(entry.key, respell_tree(entry.node, known[name].annotation, folder)) if name in known else entry
+        for name, entry in respell_keys(node, allowed, folder).entries.items()
+    }
+    return Keys(entries, node.place)
+
+
+def _has_alias(node: Node) -> bool:
+    if isinstance(node, Keys):
+        return any(name in ALIASES or _has_alias(entry.node) for name, entry in node.entries.items())
+    return isinstance(node, Items) and any(map(_has_alias, node.items))
+
+
+def _scalars(node: Keys) -> dict[str, Any]:
+    return {key: getattr(entry.node, "value", None) for key, entry in node.entries.items()}
+
+
 def spelled_out(tree: Keys, annotation: Any, folder: str) -> Keys:
-    """Return a tree in which no word alone stands for a mapping, so that every option in it has a place."""
+    """Return the tree with every bare name expanded into its mapping, so that every option has a location."""
     found = _spelled(tree, annotation, folder)
-    assert isinstance(found, Keys), "it was one"
+    assert isinstance(found, Keys), "a mapping stays a mapping"
     return found
 
 
@@ -137,18 +179,19 @@ def _spelled(node: Node, annotation: Any, folder: str) -> Node:
         node = opened(node, allowed)
     if not isinstance(node, Keys) or allowed.members is None:
         return node
-    cls = allowed.choose({key: getattr(entry.node, "value", None) for key, entry in node.entries.items()}, folder)
+    cls = allowed.choose(_scalars(node), folder)
     known = keys_of(cls) if cls is not None else {}
     inside = dict(node.entries)
     for name, entry in node.entries.items():
         below = shape(known[name].annotation) if name in known else None
-        if below is not None and (below.members is not None or below.item is not None):  # else it is a value
+        # Other keys hold leaves, which need no expansion.
+        if below is not None and (below.members is not None or below.item is not None):
             inside[name] = Entry(entry.key, _spelled(entry.node, known[name].annotation, folder))
     return Keys(inside, node.place)
 
 
 def unfolded(given: Object, place: Place, key: str) -> Keys:
-    """Return the mapping that stands for a Python object: what it is, and its fields where it is a dataclass."""
+    """Return the mapping for a Python object: the object under `key`, plus its fields if it is a dataclass."""
     target = given.target
     entries = {}
     if is_dataclass(target) and not isinstance(target, type):
@@ -161,10 +204,10 @@ def unfolded(given: Object, place: Place, key: str) -> Keys:
 
 
 def _foreign(cls: type, held: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the fields of a user's class that hold something foreign themselves: it unfolds at its own place."""
+    """Yield the fields of a user's class that hold plugins themselves. Those are expanded separately."""
     try:
         places = {name: shape(key.annotation) for name, key in keys_of(cls).items()}
-    except (NameError, TypeError):  # hints that nobody can read are told where the class is
+    except (NameError, TypeError):  # Invalid type hints are reported when the class is loaded.
         return
     for name, value in held.items():
         allowed = places[name]
@@ -175,7 +218,7 @@ def _foreign(cls: type, held: Mapping[str, Any]) -> Iterator[str]:
 
 
 def as_node(value: Any, place: Place) -> Node:
-    """Return the tree of a plain value all of which stands at one place."""
+    """Convert a plain value to a tree in which all nodes have the same location."""
     if is_dataclass(value) and not isinstance(value, type):
         value = options(value)
     if isinstance(value, Mapping):
@@ -186,7 +229,7 @@ def as_node(value: Any, place: Place) -> Node:
 
 
 def _as_written(value: Any) -> Any:
-    """Return a value as a file would hold it, also what is inside of lists and mappings."""
+    """Apply `plain_python` recursively to a value, including its lists and mappings."""
     value = plain_python(value)
     if isinstance(value, Mapping):
         return {name: _as_written(inner) for name, inner in value.items()}
@@ -194,14 +237,14 @@ def _as_written(value: Any) -> Any:
 
 
 def plain_python(value: Any) -> Any:
-    """Return numbers, arrays, paths and texts of any kind as Python's own; everything else as it is."""
+    """Convert NumPy values, paths, enums and subclasses of scalars to built-in types. Other values are unchanged."""
     if isinstance(value, np.ndarray | np.generic):
         value = value.tolist()
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
     if isinstance(value, Enum):
         value = value.value
-    for kind in (bool, int, float, str):  # bool first, as it is an int, too
+    for kind in (bool, int, float, str):  # bool comes first, because it is a subclass of int.
         if isinstance(value, kind):
             return kind(value)
     return value

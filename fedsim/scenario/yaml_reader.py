@@ -1,7 +1,7 @@
-"""YAML text -> a tree with places, and everything that is wrong with the text itself.
+"""Parse YAML text into a tree with source locations, and collect all errors in the text.
 
-The tree is composed from libyaml's events and not by PyYAML's `compose()`: that one returns nothing for a file with a
-syntax error, lets duplicate keys pass, and recurses in C, so that a few thousand brackets end the process.
+The tree is built from libyaml's events. PyYAML's `compose()` is not suitable: it returns nothing after a syntax error,
+accepts duplicate keys, and recurses in C, so that a few thousand nested brackets crash the process.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ MAX_DEPTH = 100
 MAX_PROBLEMS = 200
 MAX_VALUES = 2_000_000
 MAX_REPEATED = 1_000_000
-"""How many values aliases may repeat: a few lines of aliases of aliases would otherwise stand for billions."""
+"""The maximum number of values that aliases may repeat. A few lines of nested aliases can expand to billions."""
 
 _FORBIDDEN = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 _PLAIN_TAGS = {"tag:yaml.org,2002:" + kind for kind in ("str", "int", "float", "bool", "null", "map", "seq")}
@@ -31,7 +31,7 @@ _PLAIN_TAGS = {"tag:yaml.org,2002:" + kind for kind in ("str", "int", "float", "
 
 @dataclass(frozen=True)
 class Document:
-    """What a text holds. `complete` is False when a syntax error cut it short: later keys may be missing."""
+    """A parsed YAML document. `complete` is False if a syntax error ended it early; keys may then be missing."""
 
     root: Node | None
     problems: tuple[Problem, ...] = ()
@@ -39,7 +39,7 @@ class Document:
 
 
 def read(data: bytes, file: str, source: Source = "file") -> Document:
-    """Read one YAML document from bytes; never raises for what the bytes hold."""
+    """Parse one YAML document. Invalid input is reported in `Document.problems` and never raises an exception."""
 
     def refuse(message: str, line: int = 1, column: int = 1) -> Document:
         return Document(None, (Problem(file, line, column, "", message),), complete=False)
@@ -57,7 +57,7 @@ def read(data: bytes, file: str, source: Source = "file") -> Document:
         place = _place_of(data, error.start)
         return refuse(f"this is not UTF-8 text (byte 0x{data[error.start]:02x}); save the file as UTF-8", *place)
     problems = [_forbidden_character(text, found, file) for found in list(_FORBIDDEN.finditer(text))[:20]]
-    # without these characters the parser goes on, and finds what else is wrong
+    # Remove the forbidden characters, so that the parser can continue and find further errors.
     return _Composer(file, source, problems).compose(_FORBIDDEN.sub("", text) if problems else text)
 
 
@@ -74,13 +74,13 @@ def _forbidden_character(text: str, found: re.Match[str], file: str) -> Problem:
     )
 
 
-class _Stop(Exception):  # noqa: N818  (not an error of the caller: the rest of the text is given up)
-    """The rest of the text is not read."""
+class _Stop(Exception):  # noqa: N818  (used for control flow, not as an error)
+    """Raised to skip the rest of the text."""
 
 
 @dataclass
 class _Open:
-    """A list or mapping that is being read. A mapping collects keys and values in turn."""
+    """A list or mapping that is still being read. For a mapping, `nodes` alternates keys and values."""
 
     mapping: bool
     place: Place
@@ -110,7 +110,7 @@ class _Composer:
         except _Stop:
             complete = False
         if not complete and self.open:
-            self.root = self._close(self.open[0])  # what came before the error is checked all the same
+            self.root = self._close(self.open[0])  # The part before the error is still validated.
         return Document(self.root, tuple(self.problems), complete)
 
     def _follow(self, events: Iterable[Any]) -> None:
@@ -177,7 +177,8 @@ class _Composer:
         if len(self.open) >= MAX_DEPTH:
             self._stop(place, f"values are nested more than {MAX_DEPTH} deep")
         if event.anchor:
-            self.anchors[event.anchor] = None  # not whole yet: an alias to it from inside would have no end
+            # Marks it as unfinished: an alias to it from inside would recurse forever.
+            self.anchors[event.anchor] = None
         mapping = isinstance(event, yaml.MappingStartEvent)
         self.open.append(_Open(mapping, place, event.anchor, broken=not self._is_plain(event)))
 
@@ -206,7 +207,8 @@ class _Composer:
         level = self.open[-1]
         level.nodes.append(node)
         level.size += size
-        if level.size > self.count + MAX_REPEATED:  # what is written counts in both: the rest is repeated
+        # Written values count on both sides, so the difference is the repeated values.
+        if level.size > self.count + MAX_REPEATED:
             self._stop(level.place, f"aliases repeat more than {MAX_REPEATED:,} values here")
 
     def _close(self, done: _Open) -> Node:
@@ -216,7 +218,7 @@ class _Composer:
             return Items(tuple(done.nodes), done.place)
         entries: dict[str, Entry] = {}
         merged: list[Node] = []
-        # an odd number of nodes is a key whose value never came
+        # After a syntax error, the last key can lack a value.
         for key, value in zip(done.nodes[::2], done.nodes[1::2], strict=False):
             name = self._name(key)
             if name is None:
@@ -231,7 +233,7 @@ class _Composer:
                 entries[name] = Entry(key.place, value)
         for source in merged:
             if isinstance(source, Keys):
-                entries = {**source.entries, **entries}  # what is written here counts more than what is merged
+                entries = {**source.entries, **entries}  # Explicit keys override merged keys.
             else:
                 self._report(source.place, "`<<` takes a mapping, or a list of mappings", self._path())
         return Keys(entries, done.place)
@@ -246,11 +248,11 @@ class _Composer:
     def _syntax(self, error: yaml.MarkedYAMLError) -> None:
         problem = str(error.problem or error)
         mark, start = error.problem_mark, error.context_mark
-        # the mark is at the end of the file; where the quote begins says more
+        # For these errors, the start of the key or quote is more useful than the place where the parser gave up.
         if problem in ("could not find expected ':'", "found unexpected end of stream") and start:
             mark, start = start, None
         place = Place(self.file, mark.line + 1, mark.column + 1) if mark else Place(self.file)
-        if "nesting" in problem:  # newer versions of the parser have a limit of their own, read ahead of our count
+        if "nesting" in problem:  # Newer parsers have their own depth limit, which they can reach before ours.
             self._report(place, f"values are nested more than {MAX_DEPTH} deep")
             return
         opened = f"; it starts in line {start.line + 1}" if start and mark and start.line != mark.line else ""
@@ -286,17 +288,17 @@ _CONSTANTS: dict[str, bool | float | None] = {
     **dict.fromkeys((".nan", ".NaN", ".NAN"), float("nan")),
 }
 _BARE = {word: float(word) for word in ("inf", "-inf", "nan")}
-"""What earlier versions wrote as `!!float inf`."""
+"""The spellings that earlier releases wrote, as in `!!float inf`."""
 _STARTS = frozenset("+-.0123456789~nNtTfF")
-"""What a word that is not text starts with."""
+"""The characters that a number, boolean or null can start with."""
 _BASED = re.compile(r"0o[0-7]+\Z|0x[0-9a-fA-F]+\Z")
 _NUMBER = re.compile(r"[-+]?(?:(?P<whole>[0-9]+)|(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?)\Z")
 _MAX_DIGITS = 400
-"""Longer integers stay text: nothing here counts that far, and Python refuses to read them beyond 4,300 digits."""
+"""Longer integers stay strings. No key needs them, and Python cannot parse integers with over 4,300 digits."""
 
 
 def resolve(text: str) -> str | int | float | bool | None:
-    """Return the value of an unquoted word.
+    """Return the value of an unquoted scalar, by the rules of YAML 1.2.
 
     >>> [resolve(word) for word in ("1e-3", "no", "012", "1:30", "0o17", "-.inf", "~", "True", "1_000")]
     [0.001, 'no', 12, '1:30', 15, -inf, None, True, '1_000']

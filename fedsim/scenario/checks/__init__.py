@@ -1,1 +1,1 @@
-"""What sections of a scenario must agree on."""
+"""Validation across sections: each check rejects a combination of settings that cannot work."""

@@ -1,4 +1,4 @@
-"""Where `evaluate.clients` and `validation` have a meaning."""
+"""Check that per-client evaluation (`evaluate.clients`) and `validation` are possible in a scenario."""
 
 from __future__ import annotations
 
@@ -12,56 +12,56 @@ KEY = ("evaluate", "clients")
 
 
 @about("evaluate.personal_epochs")
-def it_is_said_who_is_judged(evaluate: Any) -> Found:
-    """Training on after the last round is for those who are judged."""
+def check_personal_epochs(evaluate: Any) -> Found:
+    """Require `evaluate.clients` for personalized evaluation."""
     if evaluate.clients is None:
-        yield KEY, "say who is judged after personal_epochs: all, or how many clients"
+        yield KEY, "is required with personal_epochs; give `all` or a number of clients"
 
 
 @about("evaluate.clients")
-def clients_have_examples(evaluate: Any, data: Any) -> Found:
-    """Clients are judged on examples, and there are as many clients as are wanted."""
+def check_evaluated_clients(evaluate: Any, data: Any) -> Found:
+    """Require a dataset with examples, and at least as many clients as are to be evaluated."""
     if data.dataset == "quadratic":
-        yield KEY, "quadratic has no examples on which clients could be judged; test_loss is the objective itself"
+        yield KEY, "quadratic has no examples to evaluate clients on; test_loss is the objective itself"
     elif isinstance(evaluate.clients, int) and data.num_clients is not None and evaluate.clients > data.num_clients:
-        yield KEY, f"there are {data.num_clients} clients, got {evaluate.clients}; `all` takes all of them"
+        yield KEY, f"there are {data.num_clients} clients, got {evaluate.clients}; use `all` to evaluate every client"
 
 
 @about("evaluate.clients")
-def there_is_a_global_model(evaluate: Any, strategy: Any) -> Found:
-    """In gossip nodes have models of their own."""
+def check_global_model_exists(evaluate: Any, strategy: Any) -> Found:
+    """Reject per-client evaluation in gossip, where each node has its own model."""
     if strategy.name == "gossip":
-        yield KEY, "gossip has no global model; its nodes' own models are judged as node_accuracy_mean and so on"
+        yield KEY, "gossip has no global model; the nodes' models are reported as node_accuracy_mean and similar"
 
 
 @about("evaluate.clients")
-def there_is_a_metric(evaluate: Any, task: Any) -> Found:
-    """Clients are judged by the task's first metric."""
+def check_metric_exists(evaluate: Any, task: Any) -> Found:
+    """Require a task metric, because clients are evaluated with the first one."""
     if task is not None and task.metrics == ():
-        yield KEY, "judges by the first of task.metrics, which is empty"
+        yield KEY, "uses the first of task.metrics, which is empty; add a metric"
 
 
 @about("evaluate.clients")
-def models_are_whole(evaluate: Any, model: Any) -> Found:
-    """The driver has the model that a client would use."""
+def check_evaluation_buffers(evaluate: Any, model: Any) -> Found:
+    """Reject local buffers, because the driver then lacks the complete model of each client."""
     if getattr(model, "buffers", None) == "local":
-        text = "with model.buffers: local each client's buffers stay where it trains, so that no model of its is whole"
+        text = "is not available with model.buffers: local, because the buffers stay on the hosts"
         yield KEY, text
 
 
 @about("evaluate.clients")
-def local_work_is_ours(evaluate: Any, client: Any) -> Found:
-    """An app reads its own examples; foreign work counts no epochs of ours."""
+def check_evaluation_custom_training(evaluate: Any, client: Any) -> Found:
+    """Reject a Flower app, which loads its own data, and `personal_epochs` with custom training."""
     if client.app is not None:
-        yield KEY, "a Flower app reads its own training examples, so that those of `data` are not its clients'"
+        yield KEY, "is not available with a Flower app, whose clients load their own examples instead of `data`"
     elif evaluate.personal_epochs is not None and not isinstance(client.work, OwnWork):
-        text = "client.work trains by code of your own, which counts its epochs itself"
+        text = "is not available with a custom client.work, which sets its own number of epochs"
         yield ("evaluate", "personal_epochs"), text
 
 
 @about("stop.metric")
-def what_ends_a_run_is_judged(evaluate: Any, stop: Any) -> Found:
-    """A metric over clients is one that is asked for."""
+def check_stop_client_metric(evaluate: Any, stop: Any) -> Found:
+    """Reject a per-client stopping metric unless the evaluation that produces it is enabled."""
     metric = metric_of(stop.metric)
     for fact, key in (("own", "clients"), ("deciles", "clients"), ("personal", "personal_epochs")):
         if metric is not None and metric.when == (fact,) and getattr(evaluate, key) is None:
@@ -69,8 +69,8 @@ def what_ends_a_run_is_judged(evaluate: Any, stop: Any) -> Found:
 
 
 @about("validation")
-def examples_can_be_held_out(validation: Any, data: Any, client: Any) -> Found:
-    """A part of the training examples is held out where there are any, and they are ours to give."""
+def check_validation_split(validation: Any, data: Any, client: Any) -> Found:
+    """Require training examples that fedsim loads, so that it can hold some out."""
     if data.dataset == "quadratic":
         yield ("validation",), "quadratic has no examples to hold out; test_loss is the objective itself"
     elif client.app is not None:

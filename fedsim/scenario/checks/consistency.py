@@ -1,4 +1,4 @@
-"""What sections of a scenario must agree on: asks every check that the scenario brings up. Here are those for all."""
+"""Run the cross-section checks that apply to a scenario. This module also holds the general checks."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from fedsim.scenario.checks.triggers import Found, about, checks, defaults
 from fedsim.scenario.messages import did_you_mean
 
 MAX_CLIENTS = 100_000_000
-"""A schedule row of one bit a client is 12 MB here; beyond it nothing would be checked in reasonable time."""
+"""The maximum number of clients. One round of a schedule, at one bit per client, then takes 12 MB."""
 LARGEST = 3.4028234663852886e38
 SMALLEST = 2.0**-149
-"""The smallest number above zero in float32; half of it, and what is below, becomes zero."""
-_NOT_USED_SO = frozenset({"probabilities", "timeout_s"})
-"""Numbers that stay float64."""
+"""The smallest positive float32. Values up to half of it round to zero."""
+_FLOAT64_KEYS = frozenset({"probabilities", "timeout_s"})
+"""Keys whose values are never converted to float32."""
 
 
 def cross_problems(sections: Mapping[str, Any]) -> Found:
-    """Yield (keys, message) of every check that is brought up, and whose sections are all valid."""
+    """Yield (key path, message) from each check that applies. `sections` holds only the valid sections."""
     data = sections.get("data")
     if data is not None and (data.num_clients or 0) > MAX_CLIENTS:
         yield ("data", "clients"), f"must be at most {MAX_CLIENTS:,}, got {data.num_clients:,}"
@@ -42,7 +42,7 @@ def cross_problems(sections: Mapping[str, Any]) -> Found:
 
 
 def _found(sections: Mapping[str, Any], *, each: bool) -> Found:
-    """Yield what all checks say, or those for `each` strategy."""
+    """Run the checks that apply. With `each`, run only those that also cover the strategies under `compare:`."""
     for check in checks():
         if (each and not check.each) or any(name not in sections for name in check.needs):
             continue
@@ -50,7 +50,7 @@ def _found(sections: Mapping[str, Any], *, each: bool) -> Found:
             config: Any = sections.get(topic.section)
             value = getattr(config, topic.key, None) if topic.key else config
             if topic.told and value is not None:
-                # by themselves the contracts say nothing; asking only who has something to say is quicker
+                # Call the method only on a concrete strategy. Skipping the base classes is faster.
                 value = None if value.__module__ == Strategy.__module__ else value()
             if topic.word:
                 there = value == topic.word
@@ -65,12 +65,12 @@ def _found(sections: Mapping[str, Any], *, each: bool) -> Found:
 
 
 def _keys(section: str, key: str) -> tuple[str, ...]:
-    """Return the keys down to a dotted key of a section."""
+    """Return the key path of a dotted key within a section."""
     return (section, *(part for part in key.split(".") if part))
 
 
 def asked(section: str, config: Any, surroundings: Any, ask: Callable[[Any], Any] | None = None) -> Found:
-    """Ask a config what does not fit its surroundings; it may look at files."""
+    """Yield the problems that `config.problems_in` (or `ask`) finds in its surroundings. It may read files."""
     try:
         found = list((ask or config.problems_in)(surroundings))
     except (OSError, ValueError, ScenarioError) as error:
@@ -79,24 +79,24 @@ def asked(section: str, config: Any, surroundings: Any, ask: Callable[[Any], Any
 
 
 @about("participation")
-def participation_fits_population(data: Any, participation: Any, folder: str) -> Found:
-    """Cohort ids, list lengths and sizes fit the number of clients."""
+def check_participation_fits_population(data: Any, participation: Any, folder: str) -> Found:
+    """Check client ids, list lengths and cohort sizes against the number of clients."""
     if data.num_clients is not None:
         world = World(0, data.num_clients, folder=folder)
         yield from asked("participation", participation, world, participation.misfits)
 
 
 @about("strategy.needs_probabilities()", each=True)
-def known_probabilities_are_known(data: Any, participation: Any, devices: Any, strategy: Any, folder: str) -> Found:
-    """A rule that divides by the process's own p_i needs a process that knows them."""
+def check_probabilities_are_known(data: Any, participation: Any, devices: Any, strategy: Any, folder: str) -> Found:
+    """Reject a rule that needs the true participation probabilities p_i if they are unknown."""
     if devices is not None and (devices.deadline_s is not None or devices.invite > 1):
-        whose = "who replies in time also depends on the devices"
+        whose = "the probability of replying in time also depends on the devices"
     elif _cannot_tell(data, participation, folder):
-        whose = f"participation of kind {participation.kind} does not know it here"
+        whose = f"participation of kind {participation.kind} does not provide it here"
     else:
         return
     advice = "give a list with one probability per client, or `probabilities: estimated`"
-    text = f"{strategy.name} divides by each client's probability, and {whose}; {advice}"
+    text = f"{strategy.name} divides by each client's probability, but {whose}; {advice}"
     yield ("strategy", "probabilities"), text
 
 
@@ -104,7 +104,8 @@ def _cannot_tell(data: Any, participation: Any, folder: str) -> bool:
     count = data.num_clients
     if count is None or participation.kind in ("schedule", "trace"):
         return participation.kind in ("schedule", "trace")
-    # whether p_i is known depends neither on labels, which are not there yet, nor on N, unless something lists clients
+    # Use placeholder labels and a small population: neither decides whether p_i is known. Fall back to the true
+    # size if the config lists individual clients.
     for size in (min(count, 1000), count):
         world = World(0, size, partial(_any_labels, size), folder)
         if not any(True for _ in asked("participation", participation, world, participation.misfits)):
@@ -119,13 +120,13 @@ def _any_labels(num_clients: int) -> npt.NDArray[np.int64]:
 def _process(participation: Any, world: World) -> Any:
     try:
         return participation.process(world).probabilities
-    except ScenarioError:  # a problem of its own, told when the run is put together
+    except ScenarioError:  # This separate error is reported when the run is assembled.
         return ()
 
 
 @about("client")
-def optimizer_is_known_and_takes_its_options(client: Any) -> Found:
-    """The optimiser is one there is, and what is given beside it is its own."""
+def check_client_optimizer(client: Any) -> Found:
+    """Check that the client optimizer exists and that no option of another optimizer is set."""
     yield from ((("client", key), message) for key, message in _optimizer(client))
 
 
@@ -133,8 +134,8 @@ def optimizer_is_known_and_takes_its_options(client: Any) -> Found:
 def _optimizer(client: LocalWork) -> tuple[tuple[str, str], ...]:
     known, usual = optimizers.catalogue(), defaults(LocalWork)
     if client.optimizer not in known:
-        hint = did_you_mean(client.optimizer, known) or f"; there are {', '.join(known)}"
-        return (("optimizer", f"no optimiser is called {client.optimizer!r}{hint}"),)
+        hint = did_you_mean(client.optimizer, known) or f"; choose from {', '.join(known)}"
+        return (("optimizer", f"unknown optimizer {client.optimizer!r}{hint}"),)
     own, found = optimizers.options(known[client.optimizer]), []
     for key in dict.fromkeys(name for cls in known.values() for name in optimizers.options(cls)):
         if key not in own and getattr(client, key) != usual[key]:
@@ -145,19 +146,19 @@ def _optimizer(client: LocalWork) -> tuple[tuple[str, str], ...]:
 
 
 @about("client")
-def rates_of_clients_fit_float32(client: Any) -> Found:
-    """Training computes in float32: a rate that it cannot hold would be zero, or infinite, in every client."""
+def check_client_fits_float32(client: Any) -> Found:
+    """Reject client settings that would become zero or infinite in float32, the precision of training."""
     yield from unfit(client, ("client",))
 
 
 @about("strategy", each=True)
-def rates_of_the_server_fit_float32(strategy: Any) -> Found:
-    """So does the server."""
+def check_strategy_fits_float32(strategy: Any) -> Found:
+    """Reject strategy settings that would become zero or infinite in float32."""
     yield from unfit(strategy, ("strategy",))
 
 
 def unfit(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield (keys, message) for every number inside a config that float32 cannot hold.
+    """Yield (key path, message) for every number in a config that is outside the range of float32.
 
     >>> list(unfit(LocalWork(lr=1e39)))
     [(('lr',), 'float32 holds numbers from 1.4e-45 to 3.4e+38, got 1e+39')]
@@ -167,7 +168,7 @@ def unfit(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, 
     elif is_dataclass(config):
         for field in fields(config):
             value = getattr(config, field.name)
-            if field.name not in _NOT_USED_SO and not isinstance(value, int | str | None):
+            if field.name not in _FLOAT64_KEYS and not isinstance(value, int | str | None):
                 yield from unfit(value, (*path, field.name))
     elif isinstance(config, tuple | list):
         for place, value in enumerate(config):

@@ -1,4 +1,4 @@
-"""What is allowed and hardly meant, and so told: worlds in which nobody ever takes part, and options without effect."""
+"""Warnings about valid but probably unintended settings: runs without participants, and options without effect."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from fedsim.scenario.tree import nearest
 
 
 def why_nobody(scenario: Scenario, num_clients: int | None = None) -> tuple[str, str] | None:
-    """Return (section, reason) when it is certain that nobody takes part in any round, None when somebody may.
+    """Return (section, reason) if it is certain that no client participates in any round, else None.
 
-    `num_clients` is what the data said, where the scenario does not.
+    `num_clients` is the number of clients in the loaded data. It is used if the scenario does not give the number.
     """
     count = num_clients if scenario.num_clients is None else scenario.num_clients
     if count is None:
@@ -27,13 +27,13 @@ def why_nobody(scenario: Scenario, num_clients: int | None = None) -> tuple[str,
         if why is not None:
             return "participation", why
         return _nobody_in_time(scenario, world)
-    except ScenarioError:  # a problem of its own, told when the run is put together
+    except ScenarioError:  # This separate error is reported when the run is assembled.
         return None
 
 
 def _nobody_in_time(scenario: Scenario, world: World) -> tuple[str, str] | None:
     devices, steps = scenario.devices, scenario.client.local_steps
-    # with jitter, somebody may be quick enough by chance
+    # With jitter, a client can meet the deadline by chance.
     if devices is None or devices.deadline_s is None or devices.jitter or steps is None:
         return None
     fastest = steps / float(devices.clock(world).steps_per_s.max())
@@ -44,37 +44,40 @@ def _nobody_in_time(scenario: Scenario, world: World) -> tuple[str, str] | None:
 
 
 def _idle(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield options that change nothing beside the others, with the reason."""
+    """Yield (key path, reason) for each option that has no effect in this scenario."""
     probe, uplink, rule, stop = scenario.probe, scenario.uplink, scenario.strategy, scenario.stop
     if probe is not None and probe.every > scenario.rounds:
         yield ("probe", "every"), f"nothing is probed: there are {scenario.rounds} rounds"
     if isinstance(uplink, Nothing) and uplink.feedback != "none":
-        yield ("uplink", "feedback"), "has nothing to make up for: codec is none"
-    inner = rule.rule  # of clusters, that of each
+        yield ("uplink", "feedback"), "has no effect, because codec is none"
+    inner = rule.rule  # For a clustered strategy, this is the rule of each cluster.
     half = inner is not None and (inner.memories or inner.corrected_by() is not None)
     if not (rule.remembers or half or uplink or probe or scenario.compare):
         for key, usual in defaults(MemoryOptions).items():
             if getattr(scenario.memory, key) != usual:
-                yield ("memory", key), f"{rule.name} remembers nothing of its clients"
+                yield ("memory", key), f"has no effect, because {rule.name} stores no client updates"
     if stop is not None and stop.worse_than and min(stop.worse_than)[0] > scenario.rounds:
-        yield ("stop", "worse_than"), f"none of its rounds comes: there are {scenario.rounds}"
+        yield ("stop", "worse_than"), f"has no effect, because the run ends after {scenario.rounds} rounds"
     if stop is not None and stop.patience is not None:
         every = scenario.evaluate.every if str(stop.metric).startswith("test_") else 1
         between = (scenario.rounds - 1) // every + len(stop.worse_than or ())
         if stop.patience > between:
-            yield ("stop", "patience"), f"never runs out: {between} evaluations come between the first and the last"
+            yield (
+                ("stop", "patience"),
+                f"has no effect, because there are only {between} evaluations between the first and the last",
+            )
     yield from ((("strategy", key), text) for key, text in _idle_in(rule))
 
 
 def _idle_in(rule: Strategy) -> Iterator[tuple[str, str]]:
-    """Yield the options of a strategy that change nothing beside its others."""
+    """Yield (key, reason) for each option of a strategy that has no effect with its other options."""
     divides_by = getattr(rule, "normalise", "inverse_probability")
     if divides_by != "inverse_probability" and getattr(rule, "probabilities", "known") != "known":
-        yield "probabilities", f"is for `normalise: inverse_probability`; normalise is {divides_by}"
+        yield "probabilities", f"is for `normalise: inverse_probability` and has no effect with {divides_by}"
 
 
 def _idle_lines(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield what lines of a comparison say in vain."""
+    """Yield (key path, reason) for each option without effect in the entries of `compare:`."""
     variants = scenario.origin.variants if scenario.origin is not None else ()
     for one in variants:
         for path, text in _idle(one.scenario):
@@ -87,16 +90,16 @@ def _idle_lines(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
 
 
 def _left_out(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield the runs that one run is none of."""
+    """Yield a warning if the scenario has a sweep, which a single run ignores."""
     search = scenario.origin.search if scenario.origin is not None else None
     if scenario.sweep or search is not None:
         count = prod(map(len, (scenario.sweep or {}).values())) if search is None else search.how.trials
         what = "runs" if search is None else "trials"
-        yield ("sweep",), f"is left out, and one run made without it; `fedsim sweep` makes these {count:,} {what}"
+        yield ("sweep",), f"is ignored in a single run; `fedsim sweep` executes these {count:,} {what}"
 
 
 def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
-    """Yield what is allowed in a scenario and hardly meant, each with its place; `alone` where it makes one run."""
+    """Yield a warning, with its location, for each probably unintended setting. Set `alone` for a single run."""
     if scenario.origin is None:
         return
     found, told = why_nobody(scenario), [*_idle(scenario), *(_left_out if alone else _idle_lines)(scenario)]

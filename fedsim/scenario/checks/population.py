@@ -1,4 +1,4 @@
-"""Whether options that speak of clients fit the clients that there are."""
+"""Check the options that depend on the number of clients or on how they participate."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from fedsim.scenario.checks.triggers import Found, about
 
 
 @about("strategy.probabilities", each=True)
-def listed_probabilities_fit(data: Any, strategy: Any) -> Found:
-    """`strategy.probabilities` as a list has one entry per client."""
+def check_listed_probabilities_fit(data: Any, strategy: Any) -> Found:
+    """Check that a list in `strategy.probabilities` has one entry per client."""
     listed = strategy.probabilities
     if isinstance(listed, tuple) and data.num_clients not in (None, len(listed)):
         yield ("strategy", "probabilities"), f"has {len(listed)} entries for {data.num_clients} clients"
 
 
 @about("strategy.problems_in", each=True)
-def strategy_fits_population(data: Any, strategy: Any, folder: str) -> Found:
-    """A graph has as many places as there are clients."""
+def check_strategy_fits_population(data: Any, strategy: Any, folder: str) -> Found:
+    """Run a strategy's own checks against the number of clients, such as the size of a gossip graph."""
     if data.num_clients is not None:
         yield from asked("strategy", strategy, World(0, data.num_clients, folder=folder))
 
 
 @about("devices")
-def devices_fit_population(data: Any, participation: Any, devices: Any, folder: str) -> Found:
-    """Speeds are there for every client, and there are enough clients to invite."""
+def check_devices_fit_population(data: Any, participation: Any, devices: Any, folder: str) -> Found:
+    """Check that every client has a device speed and that there are enough clients to invite."""
     if data.num_clients is None:
         return
     yield from asked("devices", devices, World(0, data.num_clients, folder=folder))
@@ -41,15 +41,15 @@ def devices_fit_population(data: Any, participation: Any, devices: Any, folder: 
 
 
 @about("strategy.needs_coins()", each=True)
-def coins_are_independent(participation: Any, devices: Any, strategy: Any) -> Found:
-    """An option whose formula is that of independent clients has independent clients."""
+def check_participation_is_independent(participation: Any, devices: Any, strategy: Any) -> Found:
+    """Reject an option whose formula assumes independent participation if clients are not independent."""
     option = strategy.needs_coins()
     if devices is not None and (devices.deadline_s is not None or devices.invite > 1):
-        whose = "who replies in time depends on the devices"
+        whose = "here the participants also depend on the devices"
     elif not coins(participation):
-        whose = f"with participation of kind {participation.kind} they do not"
+        whose = f"participation of kind {participation.kind} is not independent here"
     else:
         return
     advice = "give `probabilities` as a list with one per client to use it as a heuristic"
-    text = f"{getattr(strategy, option)} is for clients that come independently of each other, and {whose}; {advice}"
+    text = f"{getattr(strategy, option)} assumes that clients participate independently, but {whose}; {advice}"
     yield ("strategy", option), text

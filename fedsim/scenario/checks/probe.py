@@ -1,4 +1,4 @@
-"""What a probe can show beside the scenario's own strategy."""
+"""Check that the probe can analyze the scenario's strategy and the strategies in `probe.family`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fedsim.scenario.checks.triggers import Found, about, crowd
 
 
 def ungathered(rule: Any, population: Population) -> str | None:
-    """Return why an update cannot be formed from deltas and memories alone, which is what a probe gathers."""
+    """Return why a rule cannot be probed, or None. The probe collects only the clients' current and stored updates."""
     correction, nobody = rule.corrected_by(), Cohort(1, np.zeros(0, np.int64))
     empty = np.zeros(0, np.float32)
     asked = [*rule.ask(rule.start(empty, population), nobody).values()]
@@ -20,34 +20,34 @@ def ungathered(rule: Any, population: Population) -> str | None:
         asked += correction.ask(correction.start(empty, population), nobody).values()
     if all(one.of == DELTA or one.of.startswith(LOST) for one in asked):
         return None
-    text = f"{rule.name} makes its update of other vectors than what clients send and sent last"
-    return f"{text}, and a probe gathers no others"
+    text = f"{rule.name} uses vectors other than the clients' current and stored updates"
+    return f"{text}, which the probe does not collect"
 
 
 @about("probe", each=True)
-def probed_strategy_is_made_of_deltas(probe: Any, strategy: Any) -> Found:
-    """What a probe shows first is the scenario's own strategy."""
+def check_probed_strategy(probe: Any, strategy: Any) -> Found:
+    """Check that the probe can analyze the scenario's own strategy."""
     if not isinstance(strategy, Rule):
         return
     ones = np.ones(crowd(strategy))
     try:
         text = ungathered(strategy, Population(ones.astype(np.int64), ones / len(ones), ones))
-    except FedsimError:  # an option that does not fit its clients, told when the run is put together
+    except FedsimError:  # This separate error is reported when the run is assembled.
         return
     if text is not None:
         yield ("probe",), text
 
 
 @about("probe.family")
-def probed_family_has_coefficients(probe: Any) -> Found:
-    """What is shown beside the scenario's own strategy is judged at its models, from what its clients send."""
+def check_probed_family(probe: Any) -> Found:
+    """Require linear rules without corrections, because the probe reuses the client updates of the actual run."""
     for number, rule in enumerate(probe.family):
         why = ""
         if not isinstance(rule, Rule):
-            why = "has no server that makes an update"
+            why = "has no server update to probe"
         elif not rule.linear:
-            why = "is not linear in what clients send, so that its update has no coefficients"
+            why = "is not linear in the clients' updates, so its update has no coefficients"
         elif rule.corrected_by() is not None:
-            why = "has a correction, with which clients send something else"
+            why = "has a correction, which would change the clients' updates"
         if why:
             yield ("probe", "family", str(number), "name"), f"{rule.name} {why}"

@@ -1,4 +1,4 @@
-"""Whether rates that change stay within what float32 holds."""
+"""Check that learning rate schedules stay within the range of float32."""
 
 from __future__ import annotations
 
@@ -9,21 +9,23 @@ from fedsim.scenario.checks.triggers import Found, about
 
 
 @about("client.lr_decay", "client.schedule")
-def rates_do_not_grow_beyond_float32(client: Any, rounds: Any) -> Found:
-    """A rate that grows from round to round, or from step to step, still fits in the last one."""
+def check_client_schedule(client: Any, rounds: Any) -> Found:
+    """Reject a growing client learning rate that overflows float32 by the last step."""
     try:
         last = client.rate(rounds, client.local_steps or 1)
     except OverflowError:
         last = float("inf")
     if client.lr <= LARGEST < last:
         key = "lr_decay" if client.schedule is None else "schedule"
-        text = f"from {client.lr:g} the rate grows beyond {LARGEST:.2g}, what float32 holds, in {rounds:,} rounds"
+        text = (
+            f"the rate grows beyond {LARGEST:.2g}, the float32 limit, in {rounds:,} rounds, starting from {client.lr:g}"
+        )
         yield ("client", key), text
 
 
 @about("strategy.server_schedule", each=True)
-def server_rate_is_of_rounds(strategy: Any, rounds: Any) -> Found:
-    """The server takes one step a round, and its rate stays within what float32 holds."""
+def check_server_schedule(strategy: Any, rounds: Any) -> Found:
+    """Reject a server schedule that counts local steps or overflows float32."""
     if strategy.server_schedule.by == "step":
         text = "counts local steps, and the server takes one step a round; use round"
         yield ("strategy", "server_schedule", "by"), text
@@ -33,5 +35,5 @@ def server_rate_is_of_rounds(strategy: Any, rounds: Any) -> Found:
     except OverflowError:
         largest = float("inf")
     if largest > LARGEST:
-        text = f"the rate grows beyond {LARGEST:.2g}, what float32 holds, in {rounds:,} rounds"
+        text = f"the rate grows beyond {LARGEST:.2g}, the float32 limit, in {rounds:,} rounds"
         yield ("strategy", "server_schedule"), text

@@ -1,6 +1,6 @@
-"""`sweep: {search: tpe, ...}`: instead of a grid, trials whose values are drawn from ranges and lists.
+"""Read a hyperparameter search, `sweep: {search: tpe, ...}`, whose trials sample values from ranges and lists.
 
-What says how to search, and the ranges, stand in the same mapping as the axes of a grid; they are taken out of it here.
+The search options and the ranges share the `sweep:` mapping with the lists of a grid. This module separates them.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ Count = Annotated[int, Ge(1)]
 
 @dataclass(frozen=True, kw_only=True)
 class Range:
-    """Numbers from `low` to `high`, both of them included; whole ones where the key takes no others."""
+    """The numbers from `low` to `high`, inclusive. Only integers are sampled if the key requires them."""
 
     low: float
-    """The least."""
+    """The lower bound."""
     high: float
-    """The greatest."""
+    """The upper bound."""
     log: bool = False
-    """Drawn evenly by their logarithms, as suits learning rates."""
+    """Whether to sample on a logarithmic scale, as is usual for learning rates."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for ends that make no range."""
+        """Yield (key, message) for invalid bounds."""
         if not self.low < self.high:
             yield "high", f"must be greater than low, {self.low:g}; got {self.high:g}"
         if self.log and self.low <= 0:
@@ -39,38 +39,44 @@ class Range:
 
 @dataclass(frozen=True, kw_only=True)
 class Search:
-    """How values are searched for; the other keys are dotted keys of the scenario with a range or a list."""
+    """The options of a hyperparameter search. All other keys are dotted scenario keys with a range or a list."""
 
     search: Literal["tpe", "random"]
-    """Optuna's tree-structured Parzen estimators (Bergstra et al. 2011), which learn from earlier trials, or chance."""
+    """`tpe` is Optuna's tree-structured Parzen estimator (Bergstra et al. 2011), which learns from earlier trials.
+    `random` samples independently.
+    """
     trials: Count = 50
-    """How many."""
+    """The number of trials."""
     metric: Annotated[str, MinLen(1)] | None = None
-    """What trials are judged by, in its own direction, at their end; null: accuracy, else loss."""
+    """The metric whose final value is optimized, in its natural direction. The default is accuracy, or else the loss.
+    """
     batch: Count = 10
-    """Trials that are drawn at once and train together; what later ones learn from, and so part of what is found."""
+    """The number of trials that are sampled and trained together. Only later batches learn from them, so this number
+    affects the result.
+    """
     prune: bool = True
-    """End a trial that is worse than the median of the finished ones at the same round; none with several seeds."""
+    """Stop a trial that is worse than the median of the finished trials at the same round. Ignored with several seeds.
+    """
 
 
 @dataclass(frozen=True)
 class Searched:
-    """A search as it was written: how, the ranges and lists by dotted key, and the seeds that each trial has."""
+    """A parsed search: its options, the ranges and lists by dotted key, and the seeds of each trial."""
 
     how: Search
     axes: Mapping[str, Range | tuple[Any, ...]]
     seeds: tuple[int, ...] | None
     ends: tuple[tuple[str, Node], ...]
-    """The ends of each range and every value of a list, in their places: all of them must fit the scenario."""
+    """The bounds of each range and all values of each list, with their locations. Each must give a valid scenario."""
 
     @property
     def ranges(self) -> dict[str, tuple[Any, ...]]:
-        """The ranges by dotted key, without any value."""
+        """The keys that have a range, each mapped to an empty tuple."""
         return {key: () for key, axis in self.axes.items() if isinstance(axis, Range)}
 
 
 def taken_out(tree: Keys, report: Findings) -> tuple[Keys, Searched | None]:
-    """Return the tree with nothing but lists under `sweep:`, and the search that stood there."""
+    """Return the tree with only the lists left under `sweep:`, and the search (None if absent or invalid)."""
     swept = tree.entries.get("sweep")
     if swept is None or not isinstance(swept.node, Keys):
         return tree, None
@@ -94,7 +100,9 @@ def taken_out(tree: Keys, report: Findings) -> tuple[Keys, Searched | None]:
                 axes[key] = tuple(plain(item) for item in entry.node.items)
                 ends += [(key, item) for item in entry.node.items]
     if not axes and not lists:
-        report.add(swept.key, ("sweep",), "give what to search: client.lr: {low: 0.001, high: 1, log: true}")
+        report.add(
+            swept.key, ("sweep",), "give a key to search, for example client.lr: {low: 0.001, high: 1, log: true}"
+        )
     kept = {key: entry for key, entry in tree.entries.items() if key != "sweep"}
     if lists:
         kept["sweep"] = Entry(swept.key, Keys(lists, swept.node.place))
@@ -111,8 +119,8 @@ def taken_out(tree: Keys, report: Findings) -> tuple[Keys, Searched | None]:
 
 
 def _without_search(tree: Keys, swept: Entry, report: Findings) -> Keys:
-    """Return the tree of a grid; what has a meaning in a search alone is reported, and taken out."""
-    assert isinstance(swept.node, Keys), "a mapping, as was seen"
+    """Report and remove the search options and ranges in a `sweep:` that has no `search` key."""
+    assert isinstance(swept.node, Keys), "checked by the caller"
     known = {*keys_of(Search)}
     astray = {
         key: entry
@@ -120,7 +128,7 @@ def _without_search(tree: Keys, swept: Entry, report: Findings) -> Keys:
         if key in known or (isinstance(entry.node, Keys) and {"low", "high"} & {*entry.node.entries})
     }
     for key, entry in astray.items():
-        report.add(entry.key, ("sweep", key), "belongs to a search; write `search: tpe` or `search: random` beside it")
+        report.add(entry.key, ("sweep", key), "belongs to a search; add `search: tpe` or `search: random`")
     if not astray:
         return tree
     kept = {key: entry for key, entry in swept.node.entries.items() if key not in astray}

@@ -1,12 +1,12 @@
-"""What a check is about, said above it: it runs where a scenario says something there, and nowhere else.
+"""The `about` decorator, which registers a check and names the settings that trigger it.
 
     @about("client.clip_update")
-    def updates_that_are_clipped_are_sent_to_a_server(strategy, client):
+    def check_clipping_has_server(strategy, client):
         if strategy.name == "gossip":
-            yield ("client", "clip_update"), "clips what a client sends to a server, and in gossip clients send models"
+            yield ("client", "clip_update"), "clips updates sent to a server, but gossip has no server"
 
-A check names the sections that it looks at as its parameters (`folder` too), and runs when all of them are valid. Any
-file of this room may hold checks; no list is to be edited.
+A check's parameters name the sections that it needs (or `folder`). It runs only if all of them are valid. Checks are
+discovered in every module of this package, so there is no list to edit.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ F = TypeVar("F", bound=Callable[..., Found])
 
 @dataclass(frozen=True)
 class Topic:
-    """A section that is given, or a key in it that holds something, other than its default or just that word."""
+    """A trigger: a section that is present, a key with a non-empty, non-default value, or a key that equals `word`."""
 
     section: str
     key: str = ""
     word: str = ""
     told: bool = False
-    """Whether the key is a method that tells."""
+    """Whether the key is a method, whose return value is tested."""
 
 
 @dataclass(frozen=True)
 class Check:
-    """A check, and when it runs: where one of its topics comes up, and all sections that it `needs` are valid.
+    """A check, which runs if one of its `topics` matches and all sections that it `needs` are valid.
 
-    `each` says that strategies under `compare:` are asked as the one under `strategy:` is.
+    If `each` is True, the check also runs for each strategy under `compare:`.
     """
 
     asks: Callable[..., Found]
@@ -50,9 +50,10 @@ class Check:
 
 
 def about(*topics: str, each: bool = False) -> Callable[[F], F]:
-    """Say what a check is about: `section`, `section.key`, `section.key=word` or `section.method()`, any of them.
+    """Register a check that runs if any of the topics matches.
 
-    A method counts where a class has one of its own, not where it is the contract's.
+    A topic has the form `section`, `section.key`, `section.key=value` or `section.method()`.
+    A method is called only on concrete classes, not on the base classes in `fedsim.core.contracts`.
     """
 
     def noted(check: F) -> F:
@@ -69,16 +70,16 @@ def _topic(text: str) -> Topic:
 
 
 def crowd(rule: Any) -> int:
-    """Return how many clients a rule can be tried on: as many as it lists probabilities for, else two."""
+    """Return the number of clients for a trial run of a rule: the length of its list of probabilities, or two."""
     listed = getattr(rule, "probabilities", None)
     return len(listed) if isinstance(listed, tuple) else 2
 
 
 @cache
 def checks() -> tuple[Check, ...]:
-    """Return every check in the files of this room, file by file."""
-    room = __name__.rpartition(".")[0]
-    modules = [import_module(found.name) for found in walk_packages(import_module(room).__path__, f"{room}.")]
+    """Return all checks in this package, ordered by module."""
+    package = __name__.rpartition(".")[0]
+    modules = [import_module(found.name) for found in walk_packages(import_module(package).__path__, f"{package}.")]
     members = (member for module in modules for member in vars(module).values() if callable(member))
     return tuple(dict.fromkeys(member.check for member in members if isinstance(getattr(member, "check", None), Check)))
 

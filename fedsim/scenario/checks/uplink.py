@@ -1,4 +1,4 @@
-"""What the section `uplink:` asks of the others."""
+"""Check that update compression (`uplink:`) fits the rest of a scenario."""
 
 from __future__ import annotations
 
@@ -8,38 +8,38 @@ from fedsim.scenario.checks.triggers import Found, about
 
 LINEAR = ("linear", "linear-regression")
 MANY = 1 << 40
-"""More entries than a model has: a codec that passes them all passes every vector."""
+"""More entries than any model has. A codec that keeps this many keeps every vector complete."""
 
 
 @about("uplink", each=True)
-def uplink_has_a_server(uplink: Any, strategy: Any) -> Found:
-    """What is coded goes from clients to a server, through nodes that keep what feedback needs."""
+def check_uplink_has_a_server(uplink: Any, strategy: Any) -> Found:
+    """Reject compression in gossip and with stock Flower strategies, where clients send models instead of updates."""
     if strategy.name == "gossip":
-        yield ("uplink",), "codes what clients send to a server, and under gossip there is none; leave it out"
+        yield ("uplink",), "compresses updates sent to a server, but gossip has no server; remove this section"
     if strategy.name == "stock":
-        text = "a stock Flower strategy takes models from its clients, and no coded updates; leave it out"
+        text = "a stock Flower strategy needs whole models, not compressed updates; remove this section"
         yield ("uplink",), text
 
 
 @about("uplink", each=True)
-def sums_that_are_divided_arrive_whole(uplink: Any, strategy: Any) -> Found:
-    """Vectors are coded apart, and a sum of some entries must not be divided by a sum of others."""
+def check_uplink_divided_sums(uplink: Any, strategy: Any) -> Found:
+    """Reject sparsification if the rule divides one sum by another, because the two would keep different entries."""
     if getattr(strategy, "informed", False) and not uplink.whole(MANY):
-        text = f"{strategy.name} divides one sum by another, entry by entry, and {uplink.codec} codes them apart"
-        yield ("uplink", "codec"), f"{text}; leave the section out"
+        text = f"{strategy.name} divides two sums entry by entry, but {uplink.codec} compresses them separately"
+        yield ("uplink", "codec"), f"{text}; remove the uplink section"
 
 
 @about("uplink")
-def uplink_has_no_probe(uplink: Any, probe: Any) -> Found:
-    """The probe forms updates from projections of deltas, and a codec is not linear in them."""
+def check_uplink_probe(uplink: Any, probe: Any) -> Found:
+    """Reject the probe with compression: the probe works on projections of updates, and codecs are not linear."""
     if probe is not None:
-        text = "forms updates from projections of what clients computed, and no codec is linear in that; leave one out"
+        text = "cannot be combined with uplink, because codecs are not linear in the updates; remove one of them"
         yield ("probe",), text
 
 
 @about("uplink.weights")
-def weights_are_known(uplink: Any, data: Any, model: Any) -> Found:
-    """EF21-W's weights are there for every client, or can be computed."""
+def check_uplink_weights(uplink: Any, data: Any, model: Any) -> Found:
+    """Check that the EF21-W weights are given for every client or can be computed."""
     weights = uplink.weights
     if isinstance(weights, tuple) and data.num_clients not in (None, len(weights)):
         yield ("uplink", "weights"), f"has {len(weights)} entries for {data.num_clients} clients"

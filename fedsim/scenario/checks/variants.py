@@ -1,8 +1,8 @@
-"""Variants under `compare:`: a name and any keys of the scenario, dotted ones too, laid over the scenario itself.
+"""Read the variants under `compare:`. A variant has a name and overrides keys of the scenario, possibly dotted.
 
-An entry of the list that has a key of the scenario beside its name is a variant, every other one a strategy. A variant
-that has the name of a strategy, and no `strategy:`, is that strategy with the options that stand there:
-`{name: fedstale, beta: 0.3, client: {lr: 0.01}}`; a key that both have is the strategy's.
+An entry with a scenario key next to its name is a variant; any other entry is a strategy. A variant that is named after
+a strategy and has no `strategy:` key uses that strategy, with the options given in the entry: `{name: fedstale, beta:
+0.3, client: {lr: 0.01}}`. A key that is both an option and a scenario key counts as an option.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, exactl
 from fedsim.scenario.types import Key, Shape, keys_of, shape
 
 NOT_HERE = {
-    "seed": "the seeds of a comparison are the same for all of its lines; say --seeds",
-    "compare": "a variant is one line of a comparison",
-    "sweep": "a variant is one line of a comparison",
+    "seed": "all entries of a comparison use the same seeds; use --seeds",
+    "compare": "a variant is a single entry of a comparison",
+    "sweep": "a variant is a single entry of a comparison",
     "card": "a card is about the whole comparison",
     "figure": "a figure shows the whole comparison",
-    "folder": "relative paths start where those of the scenario do",
+    "folder": "relative paths are resolved against the scenario's folder",
 }
 NAMES_ONE = frozenset({"strategy", "strategy.name"})
-"""Keys that say which strategy a variant has, whatever it is called."""
+"""The keys that select a variant's strategy explicitly, regardless of the variant's name."""
 MAX_NAME = 200
 
 
 @dataclass(frozen=True)
 class Written:
-    """A variant as it was written: its place in the list, its name, and what it lays over the scenario.
+    """A variant before validation: its index in the list, its name, and its overrides.
 
-    `method` says that it is called by its strategy, whose options stand beside the name.
+    `method` is True if the variant is named after its strategy and gives that strategy's options next to the name.
     """
 
     position: int
@@ -46,12 +46,12 @@ class Written:
 
     @property
     def says(self) -> tuple[str, ...]:
-        """The dotted keys that it says itself, but for the name of its strategy."""
+        """The dotted keys that the variant sets, except the name of its strategy."""
         said = (key for key, _ in _leaves(self.values))
         return tuple(key for key in said if key not in NAMES_ONE)
 
     def told(self, key: str) -> str:
-        """Return a key of the variant's own scenario as it stands in the list."""
+        """Convert a key of the variant's scenario to the corresponding key under `compare:`, for error messages."""
         own = key.removeprefix("strategy").removeprefix(".") if self.method else key
         return f"compare.{self.position}{'.' if own else ''}{own}"
 
@@ -59,9 +59,10 @@ class Written:
 def taken_out(
     tree: Keys, sections: Mapping[str, Key], report: Findings
 ) -> tuple[Keys, tuple[Written, ...], tuple[int, ...]]:
-    """Return the tree with strategies only under `compare:`, the variants that stood among them, and their places.
+    """Separate the variants from the strategies under `compare:`.
 
-    `sections` are the keys of a scenario; the places are those that the strategies had in the list.
+    Return the tree without the variants, the variants, and the original indices of the remaining strategies. `sections`
+    are the keys of a scenario.
     """
     listed = tree.entries.get("compare")
     if listed is None or not isinstance(listed.node, Items):
@@ -91,13 +92,14 @@ def taken_out(
 
 
 def _options(node: Node, strategies: Shape, folder: str) -> Mapping[str, Key] | None:
-    """Return the options of the strategy that an entry has the name of, None for another name."""
+    """Return the options of the strategy that an entry is named after, or None if the name is not a strategy."""
     named = node.entries.get("name") if isinstance(node, Keys) else None
     word = named.node.value if named is not None and isinstance(named.node, Scalar) else None
     chosen = strategies.choose({"name": word}, folder) if word is not None else None
     if chosen is not None:
         return keys_of(chosen)
-    # a reference that leads nowhere is told as such; "K: 5" and "lr:high" are names
+    # Treat text that looks like a plugin reference as one, so that its error is reported. "K: 5" and "lr:high" are
+    # names.
     module, _, thing = str(word).partition(":")
     spelt = all(part.isidentifier() for part in (*module.split("."), *thing.split(".")))
     meant = isinstance(word, Object) or ".py" in module or (spelt and ("." in module or thing[:1].isupper()))
@@ -118,7 +120,7 @@ def _section(key: str) -> str:
 def _read(
     position: int, node: Keys, options: Mapping[str, Key] | None, sections: Mapping[str, Key], report: Findings
 ) -> Written | None:
-    """Return a variant, None when its name or its keys are wrong."""
+    """Return a variant, or report its problems and return None if its name or keys are invalid."""
     path, sound = ("compare", str(position)), True
     method = options is not None and not NAMES_ONE & {*node.entries}
     own = options if options is not None and method else {}
@@ -128,21 +130,19 @@ def _read(
             report.add(entry.key, (*path, key), f"cannot be changed by a variant: {NOT_HERE[_section(key)]}")
             sound = False
         elif _section(key) not in sections:
-            whose = f", and no option of {plain(node)['name']}" if method else ""
-            report.add(
-                entry.key, (*path, key), f"is no key of a scenario{whose}{did_you_mean(key, {**sections, **own})}"
-            )
+            whose = f", and not an option of {plain(node)['name']}" if method else ""
+            report.add(entry.key, (*path, key), f"is not a scenario key{whose}{did_you_mean(key, {**sections, **own})}")
             sound = False
     named = node.entries.get("name")
     if named is None:
-        report.add(node.place, (*path, "name"), "is missing; a variant is called by its name")
+        report.add(node.place, (*path, "name"), "is missing; every variant needs a name")
         return None
     name = plain(named.node)
-    if method:  # a Python object is called by its text
+    if method:  # A Python object is labeled with its reference.
         said = {key: entry.node for key, entry in node.entries.items() if key != "name"}
         name = _with(str(own["name"].default if "name" in own else name), said)
     if not isinstance(name, str) or not name.strip() or len(name) > MAX_NAME:
-        report.add(named.node.place, (*path, "name"), f"must be a text of 1 to {MAX_NAME} letters, got {show(name)}")
+        report.add(named.node.place, (*path, "name"), f"must be text of 1 to {MAX_NAME} characters, got {show(name)}")
         return None
     nodes = {key: entry.node for key, entry in values.items()}
     if method:
@@ -152,22 +152,22 @@ def _read(
 
 
 def _refuse_other_spelling(one: Written, own: str, strategies: Shape, report: Findings) -> None:
-    """Report a name that reads like another strategy than the one which the variant would have."""
+    """Reject a name that resembles a strategy other than the one that the variant would run."""
     words = {word.replace("_", ""): word for word in strategies.members or {}}
     close = get_close_matches(one.name.lower().replace("-", "").replace("_", ""), words, n=1, cutoff=0.85)
     meant = words[close[0]] if close else own
     if meant != own:
-        text = f"reads like {meant}, and the line would have {own}; write {meant}, or `strategy:` beside it"
+        text = f"looks like {meant}, but this variant would run {own}; write {meant}, or add `strategy:`"
         report.add(one.place, ("compare", str(one.position), "name"), text)
 
 
 def _with(name: str, options: Mapping[str, Node]) -> str:
-    """Return a name with options behind it, as the command line writes them."""
+    """Return a label of the form `name:key=value:...`, as on the command line."""
     return ":".join([name, *(f"{key}={value}" for key, value in _leaves(options))])[:MAX_NAME]
 
 
 def _leaves(values: Mapping[str, Node], above: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield what is no mapping, by its dotted key, in words."""
+    """Yield (dotted key, value as text) for each leaf."""
     for key, node in values.items():
         if isinstance(node, Keys) and node.entries:
             yield from _leaves({name: entry.node for name, entry in node.entries.items()}, f"{above}{key}.")

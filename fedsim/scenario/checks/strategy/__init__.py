@@ -1,1 +1,1 @@
-"""What a strategy, and what stands inside it, asks of the other sections."""
+"""Checks for the features of a strategy: clusters, drift corrections and differential privacy."""

@@ -1,4 +1,4 @@
-"""What a strategy with several server models, and the rule inside it, ask of the other sections."""
+"""Check clustered strategies, which have several server models, and their inner rules."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from fedsim.scenario.checks.triggers import Found, about
 
 
 def rules_inside(sections: Mapping[str, Any], check: Callable[[Mapping[str, Any]], Found]) -> Found:
-    """Yield what is wrong with the rules inside, as if each were the strategy; keys are those where it stands.
+    """Check the inner rule of each clustered strategy as if it were the strategy, and yield problems under `inner`.
 
-    What concerns models and probes is asked of the strategies around them.
+    Checks that need the model or the probe are skipped, because they apply to the outer strategy.
     """
     others = {name: one for name, one in sections.items() if name not in ("model", "probe", "compare")}
     places = [("strategy",), *(("compare", str(number)) for number, _ in enumerate(sections.get("compare") or ()))]
@@ -27,23 +27,26 @@ def _several(strategy: Any) -> bool:
 
 
 @about("engine.kind=flower")
-def nodes_can_be_asked(engine: Any, strategy: Any) -> Found:
-    """Clients are asked what they know before a round."""
+def check_clusters_engine(engine: Any, strategy: Any) -> Found:
+    """Reject a clustered strategy on Flower's engine, which cannot query the clients before a round."""
     if _several(strategy):
-        text = f"{strategy.name} asks nodes for what Flower's engine does not carry"
-        yield ("engine", "kind"), f"{text}; use serial, processes or ray, the bits are the same"
+        text = f"{strategy.name} sends nodes requests that Flower's engine does not support"
+        yield ("engine", "kind"), f"{text}; use serial, processes or ray, which give the same results"
 
 
 @about("client.app")
-def examples_are_at_hand(client: Any, strategy: Any) -> Found:
-    """Losses are those of the examples that clients train on."""
+def check_clusters_app(client: Any, strategy: Any) -> Found:
+    """Reject a Flower app if cluster assignment needs the losses on each client's training data."""
     if _several(strategy) and strategy.starts > 1:
-        yield ("client", "app"), f"an app reads its own examples, and {strategy.name} looks at those of each client"
+        yield (
+            ("client", "app"),
+            f"an app reads its own examples, but {strategy.name} needs access to each client's data",
+        )
 
 
 @about("model.per_node")
-def starts_are_one_for_each_model(data: Any, model: Any, strategy: Any) -> Found:
-    """One start for each model is for gossip, one for each client, and for several server models."""
+def check_starting_points(data: Any, model: Any, strategy: Any) -> Found:
+    """Check a list of starting points: gossip needs one per client, and a clustered strategy one per model."""
     if strategy.name != "gossip" and not _several(strategy):
         yield ("model", "init"), f"one start per node is for gossip; {strategy.name} takes one list of numbers"
     elif _several(strategy) and len(model.starts) != strategy.starts:

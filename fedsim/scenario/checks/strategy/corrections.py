@@ -1,4 +1,4 @@
-"""What a correction of clients' drift asks of the other sections."""
+"""Check that a client drift correction, or Fisher weighting, fits the rest of a scenario."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from fedsim.strategies.fedavg import FedAvg
 
 
 @about("strategy.correction", "strategy.corrected_by()", each=True)
-def correction_fits(strategy: Any, client: Any, participation: Any, memory: Any) -> Found:
-    """A correction has a meaning beside the rule, the local work and the participation."""
+def check_correction_fits(strategy: Any, client: Any, participation: Any, memory: Any) -> Found:
+    """Check a correction against the rule, the local training and the participation."""
     correction = strategy.corrected_by() if isinstance(strategy, Rule) else None
-    if correction is None:  # peers call something else so
+    if correction is None:  # Peer strategies have an unrelated option with the same name.
         return
     if client.app is not None or client.work.name != "sgd":
-        text = "the method goes into every gradient, and foreign work takes its own steps; leave it out"
+        text = "modifies every gradient, but custom training takes its own steps; remove one of them"
         yield ("strategy", "correction"), text
     for key, message in correction.problems_in(Setting(strategy, client, participation, memory)):
         yield tuple(key.split(".")), message
 
 
 @about("strategy.correction", "strategy.corrected_by()", each=True)
-def everybody_is_there(strategy: Any, participation: Any, devices: Any, on_client_error: Any) -> Found:
-    """Nobody is missing where a correction needs everybody."""
+def check_full_participation(strategy: Any, participation: Any, devices: Any, on_client_error: Any) -> Found:
+    """Require full participation for a correction that needs every client in every round."""
     correction = _whole(strategy)
     if correction is None:
         return
@@ -38,56 +38,60 @@ def everybody_is_there(strategy: Any, participation: Any, devices: Any, on_clien
         yield ("participation", "kind"), f"{text}, got {participation.kind}"
     for key in ("modulate", "select"):
         if getattr(participation, key) is not None:
-            yield ("participation", key), f"{text}; leave it out"
+            yield ("participation", key), f"{text}; remove this key"
     if devices is not None and devices.deadline_s is not None:
-        yield ("devices", "deadline_s"), f"{text}, also the slow ones; leave it out"
+        yield ("devices", "deadline_s"), f"{text}, including stragglers; remove this key"
     if devices is not None and devices.invite > 1:
-        yield ("devices", "invite"), f"{text}, also the slow ones; leave it out"
+        yield ("devices", "invite"), f"{text}, including stragglers; remove this key"
     if on_client_error == "drop":
-        yield ("on_client_error",), f"{text}, and drop goes on without some; write fail"
+        yield ("on_client_error",), f"{text}, but drop continues without failed clients; use fail"
 
 
 @about("strategy.correction", "strategy.corrected_by()", each=True)
-def the_model_is_the_mean_of_everybody(strategy: Any) -> Found:
-    """Nothing is made of the mean where a correction needs it as it is."""
+def check_plain_average(strategy: Any) -> Found:
+    """Reject server options that change the plain average, if the correction depends on that average."""
     correction = _whole(strategy)
     if correction is None:
         return
-    text = f"has no meaning under {correction.name}: {correction.everybody}; leave it out"
+    text = f"cannot be used with {correction.name}: {correction.everybody}; remove this key"
     for key in ("server_lr", "server_schedule", "server_optimizer", "server_weight_decay"):
         if getattr(strategy, key) != getattr(Rule, key):
             yield ("strategy", key), text
     if not _averages(strategy, correction):
-        text = f"has no meaning where {strategy.name} makes something else of them: {correction.everybody}"
-        yield ("strategy", "correction"), f"{text}; write it under fedavg"
+        text = f"cannot be used with {strategy.name}, which does not take a plain average: {correction.everybody}"
+        yield ("strategy", "correction"), f"{text}; use fedavg"
 
 
 def _whole(strategy: Any) -> Any:
-    """Return the correction under a rule where it needs everybody, else None."""
+    """Return the strategy's correction if it needs full participation, else None."""
     correction = strategy.corrected_by() if isinstance(strategy, Rule) else None
     return None if correction is None or correction.everybody is None else correction
 
 
 def _averages(rule: Rule, correction: Correction) -> bool:
-    """Return whether a rule moves a model as FedAvg does where all come, with the correction under both."""
+    """Return whether the rule equals FedAvg under full participation, when both use the correction."""
     count = crowd(rule)
-    centers = 1e6 * np.arange(count, dtype=np.float64)[:, None]  # far apart, where a small number added is nothing
+    # The centers are far apart, so that a rule's small epsilon terms are negligible.
+    centers = 1e6 * np.arange(count, dtype=np.float64)[:, None]
     ones = np.ones(count)
     problem = Problem(centers, ones + np.arange(count) % 2, steps=1, probabilities=ones)
     bare = replace(rule, server_lr=1.0, server_schedule=None)
     try:
         ends = [[*play(one, problem, [range(count)] * 3)][-1] for one in (bare, FedAvg(correction=correction))]
-    except FedsimError:  # an option that does not fit its clients, told when the run is put together
+    except FedsimError:  # This separate error is reported when the run is assembled.
         return True
     return bool(np.allclose(ends[0].params, ends[1].params, rtol=1e-9))
 
 
 @about("strategy.informed", each=True)
-def information_is_known(strategy: Any, task: Any, client: Any) -> Found:
-    """Fisher information is that of what a model says of its targets, by a loss that is a likelihood."""
+def check_fisher_information(strategy: Any, task: Any, client: Any) -> Found:
+    """Require what Fisher information needs: a loss that is a likelihood, and access to the clients' data."""
     loss = None if task is None else task.loss
     if loss is not None and not loss.informs:
-        text = f"{strategy.name} weighs by how sure a model is of its answers, which {loss.kind} does not say"
-        yield ("task", "loss"), f"{text}; cross_entropy, mse and bce do"
+        text = f"{strategy.name} needs Fisher information, which the loss {loss.kind} does not define"
+        yield ("task", "loss"), f"{text}; use cross_entropy, mse or bce"
     if client.app is not None:
-        yield ("client", "app"), f"an app reads its own examples, and {strategy.name} looks at those of each client"
+        yield (
+            ("client", "app"),
+            f"an app reads its own examples, but {strategy.name} needs access to each client's data",
+        )

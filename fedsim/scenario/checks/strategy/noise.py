@@ -16,14 +16,14 @@ NOISE, DELTA = ("strategy", "server_noise"), ("strategy", "dp_delta")
 
 
 @about("client.clip_update")
-def clipping_has_a_server(client: Any, strategy: Any) -> Found:
+def check_clipping_has_server(client: Any, strategy: Any) -> Found:
     """Reject update clipping in gossip, where clients exchange models."""
     if strategy.name == "gossip":
         yield ("client", "clip_update"), "clips updates sent to a server, but gossip clients send models; remove it"
 
 
 @about("strategy.server_noise", each=True)
-def sensitivity_is_known(strategy: Any) -> Found:
+def check_sensitivity_is_known(strategy: Any) -> Found:
     """Reject strategies for which one client's influence on the sum is not known before the run."""
     if type(strategy) is not FedAvg:
         yield NOISE, "is calibrated to the sum of the built-in fedavg and is not available in a subclass"
@@ -35,14 +35,14 @@ def sensitivity_is_known(strategy: Any) -> Found:
 
 
 @about("strategy.server_noise", each=True)
-def noise_has_a_scale(strategy: Any, client: Any) -> Found:
+def check_noise_has_a_scale(strategy: Any, client: Any) -> Found:
     """Require the clipping norm, which sets the scale of the noise."""
     if client.clip_update is None:
         yield NOISE, "is a multiple of client.clip_update, the clipping norm; set client.clip_update too"
 
 
 @about("strategy.server_noise", each=True)
-def updates_are_not_compressed(strategy: Any, uplink: Any) -> Found:
+def check_updates_are_not_compressed(strategy: Any, uplink: Any) -> Found:
     """Reject compression, because a decoded update can be longer than the clipping norm."""
     if uplink is not None:
         text = "cannot be combined with uplink, because a decoded update can be longer than client.clip_update"
@@ -50,21 +50,21 @@ def updates_are_not_compressed(strategy: Any, uplink: Any) -> Found:
 
 
 @about("strategy.dp_delta", each=True)
-def noise_can_be_accounted(strategy: Any) -> Found:
+def check_noise_can_be_accounted(strategy: Any) -> Found:
     """Require a noise multiplier in the range that the accountant supports."""
     if not 0.1 <= strategy.server_noise <= 1e6:
         yield DELTA, f"needs server_noise between 0.1 and 1e6, got {strategy.server_noise:g}"
 
 
 @about("strategy.dp_delta", each=True)
-def every_sampled_client_replies(strategy: Any, devices: Any, faults: Any, on_client_error: Any) -> Found:
+def check_every_sampled_client_replies(strategy: Any, devices: Any, faults: Any, on_client_error: Any) -> Found:
     """Reject settings in which the participants differ from the sampled clients."""
     if devices is not None or faults is not None or on_client_error == "drop":
         yield DELTA, "assumes that every sampled client replies; remove devices, faults and on_client_error: drop"
 
 
 @about("strategy.dp_delta", each=True)
-def accounting_applies(strategy: Any, participation: Any, client: Any, model: Any) -> Found:
+def check_accounting_applies(strategy: Any, participation: Any, client: Any, model: Any) -> Found:
     """Reject settings for which the reported epsilon would not be a valid bound."""
     yield from ((DELTA, text) for text in unmet_assumptions(strategy, participation, client, model))
 

@@ -1,0 +1,41 @@
+"""Alternative spellings of config keys.
+
+A config has one field name for each option. Only that name is stored and hashed, so both spellings give the same run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+from functools import wraps
+from typing import Any, TypeVar
+
+ALIASES = {"normalize": "normalise"}
+"""The field name for each alternative spelling."""
+
+T = TypeVar("T", bound=type)
+
+
+def field_name(key: str, fields: Container[str]) -> str:
+    """Return the field that a key refers to. A plugin's own field takes precedence over an alias.
+
+    >>> field_name("normalize", ["normalise"]), field_name("normalize", ["normalise", "normalize"])
+    ('normalise', 'normalize')
+    """
+    return ALIASES[key] if key in ALIASES and key not in fields and ALIASES[key] in fields else key
+
+
+def accept_aliases(cls: T) -> T:
+    """Let the constructor of a dataclass accept the alternative spellings as keywords."""
+    original, fields = vars(cls)["__init__"], vars(cls)["__dataclass_fields__"]
+
+    @wraps(original)
+    def init(self: Any, **given: Any) -> None:
+        for alias in ALIASES.keys() & given.keys():
+            name = field_name(alias, fields)
+            if name != alias and name in given:
+                raise TypeError(f"{cls.__name__}() got both {alias} and {name}, which are the same option")
+            given[name] = given.pop(alias)
+        original(self, **given)
+
+    type.__setattr__(cls, "__init__", init)
+    return cls
