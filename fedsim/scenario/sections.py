@@ -1,4 +1,4 @@
-"""The sections of a scenario that belong to no other room. One frozen dataclass each; the docstrings are the manual."""
+"""The scenario sections that no other package defines. Their docstrings become the configuration reference."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fedsim.core.contracts import MemoryOf
 from fedsim.strategies import plugin as foreign_strategies
 
 AnyStrategy = Annotated[Any, OneOf("name", strategies.catalogue, foreign_strategies.DOOR)]
-"""A `fedsim.core.Rule` with the field `name`, which the abstract rule has not."""
+"""The type of a strategy config. Concrete strategies have a `name` field, which the abstract `Rule` lacks."""
 
 DEFAULT_NODES = 4
 DEFAULT_HOSTS = 2
@@ -25,27 +25,29 @@ Device = Literal["cpu", "cuda", "auto"]
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluate:
-    """When the global model is evaluated on the held-out split, and whether on each client's own examples too."""
+    """When the global model is evaluated on the test set, and whether it is also evaluated per client."""
 
     every: Count = 10
-    """Evaluate after every so many rounds; round 0 and the last round are evaluated always."""
+    """The number of rounds between evaluations. Round 0 and the last round are always evaluated."""
     clients: Count | Literal["all"] | None = field(default=None, metadata=LATER)
-    """Judge the global model on each client's own examples, of `all` clients or of so many, drawn once by key: on its
-    own test part (`data.test_per_client`) where the data have one, else on its training examples. The task's first
-    metric is told as client_<metric>_mean, _sd, _q10, _q50, _q90 and _worst_decile, and by tenths of p_i as _p1 (those
-    who are there least) to _p10."""
+    """Evaluate the global model per client, on `all` clients or on a fixed random sample of this size. Each client uses
+    its own test split (`data.test_per_client`) if there is one, or else its training data. The task's first metric is
+    reported as client_<metric>_mean, _sd, _q10, _q50, _q90 and _worst_decile. It is also reported by decile of the
+    participation probability, from _p1 (least available) to _p10.
+    """
     personal_epochs: Count | None = field(default=None, metadata=LATER)
-    """Judge each client also after so many epochs of its own local training from the global model, told as
-    personal_<metric>_mean and so on; such training stays where it is and moves no bit of the run."""
+    """Also evaluate each client after fine-tuning the global model on its data for this many epochs, reported as
+    personal_<metric>_mean and so on. The fine-tuned models are discarded and do not affect the run.
+    """
 
 
 @dataclass(frozen=True, kw_only=True)
 class Serial:
-    """One process, one client group after the other: the specification that every other engine equals bit for bit."""
+    """Run all nodes one after another in one process. Every other engine gives bitwise identical results."""
 
     kind: Literal["serial"] = "serial"
     nodes: Count | None = None
-    """Client groups, part of what decides the bits; the default is min(4, clients)."""
+    """The number of nodes (groups of clients), which affects rounding. The default is min(4, clients)."""
     device: Device | None = field(default=None, metadata=LATER)
     """Where clients train: `cpu`, `cuda`, or `auto` (a GPU if there is one). The default is the CPU."""
     deterministic: bool = field(default=True, metadata=LATER)
@@ -54,23 +56,23 @@ class Serial:
 
 @dataclass(frozen=True, kw_only=True)
 class HostClass:
-    """Hosts on one kind of machine, and the nodes, that is the clients, that belong there."""
+    """Hosts on one type of cluster machine, and the nodes (groups of clients) that must run there."""
 
     nodes: Annotated[tuple[Annotated[int, Ge(0)], ...], MinLen(1)]
-    """Node numbers from 0; client c is on node c modulo the number of nodes."""
+    """The node indices, starting at 0. Client c belongs to node c modulo the number of nodes."""
     resources: Annotated[Mapping[str, Annotated[float, Gt(0)]], MinLen(1)]
-    """What each of these hosts takes of what its machines were started with, e.g. {phones: 1}."""
+    """The custom Ray resources that each of these hosts requires, e.g. {phones: 1}."""
     hosts: Count = 1
-    """How many hosts share the work of these nodes."""
+    """The number of hosts that share these nodes."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Processes:
-    """Long-lived host processes on this machine, without Ray: there within a second or two, and lighter."""
+    """Run the nodes in worker processes on this machine. This starts faster and uses less memory than Ray."""
 
     kind: Literal["processes"] = "processes"
     nodes: Count | None = None
-    """Client groups, part of what decides the bits; the default is min(4, clients)."""
+    """The number of nodes (groups of clients), which affects rounding. The default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
     """The number of worker processes, from 1 to `nodes`; `auto` is one per core. The default is min(2, nodes). On GPUs,
     the default and `auto` are one per GPU."""
@@ -85,16 +87,16 @@ class Processes:
             yield "hosts", f"a host runs at least one node: at most nodes ({self.nodes}), got {self.hosts}"
 
 
-OWN_NAMES = "are names of your own; a host takes one CPU, and GPUs by gpus_per_host"
+RESERVED_RESOURCES = "is for custom resources only; each host takes one CPU, and gpus_per_host sets its GPUs"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Ray:
-    """Long-lived host processes on this machine or on a Ray cluster."""
+    """Run the nodes in Ray workers, on this machine or on a Ray cluster."""
 
     kind: Literal["ray"] = "ray"
     nodes: Count | None = None
-    """Client groups, part of what decides the bits; the default is min(4, clients)."""
+    """The number of nodes (groups of clients), which affects rounding. The default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
     """The number of worker processes, from 1 to `nodes`; `auto` is one per core. The default is min(2, nodes). On GPUs,
     the default and `auto` are as many as fit."""
@@ -107,17 +109,17 @@ class Ray:
     """The GPUs that each host reserves; a fraction lets hosts share a GPU. With 0, the hosts of a GPU run divide the
     GPUs among themselves."""
     resources: Mapping[str, Annotated[float, Gt(0)]] = field(default_factory=dict)
-    """What else each host takes of the resources that a cluster's machines were started with, e.g. {big: 1}."""
+    """The custom Ray resources that each host requires, e.g. {big: 1}."""
     classes: tuple[HostClass, ...] = ()
-    """Nodes that belong on machines of some kind, each kind with hosts of its own; `hosts` are for all other nodes."""
+    """Place some nodes on particular types of machines, each with its own hosts. `hosts` covers all other nodes."""
     capacity_timeout_s: Annotated[float, Gt(0)] = 300.0
-    """How long a host may wait for a free place on the cluster before the run gives up."""
+    """The number of seconds that a host may wait for free cluster resources before the run fails."""
     address: str = "local"
-    """Where Ray is: local (started for this run), auto (the cluster this machine belongs to), or host:port."""
+    """`local` starts Ray for this run, `auto` joins this machine's cluster, and host:port joins another cluster."""
 
     @property
     def placed(self) -> bool:
-        """Whether a run needs a given number of hosts, GPUs or other resources, and not just any core."""
+        """Whether the run needs a specific number of hosts, GPUs or custom resources, rather than any free core."""
         return isinstance(self.hosts, int) or requested_device(self) != "cpu" or bool(self.resources or self.classes)
 
     def problems(self) -> Iterator[tuple[str, str]]:
@@ -125,9 +127,9 @@ class Ray:
         if isinstance(self.hosts, int) and self.nodes is not None and self.hosts > self.nodes:
             yield "hosts", f"a host runs at least one node: at most nodes ({self.nodes}), got {self.hosts}"
         if self.gpus_per_host > 1 and self.gpus_per_host != int(self.gpus_per_host):
-            yield "gpus_per_host", f"above 1 it must be whole, got {self.gpus_per_host}"
+            yield "gpus_per_host", f"must be a whole number if it is above 1, got {self.gpus_per_host}"
         if {"CPU", "GPU", "memory"} & set(self.resources):
-            yield "resources", OWN_NAMES
+            yield "resources", RESERVED_RESOURCES
         yield from self._class_problems()
         if self.address.startswith("ray://"):
             yield (
@@ -140,11 +142,11 @@ class Ray:
 
     def _class_problems(self) -> Iterator[tuple[str, str]]:
         if self.classes and self.address == "local":
-            yield "classes", "are kinds of machines of a cluster: give its address"
+            yield "classes", "needs a Ray cluster; set engine.address"
         taken: dict[int, int] = {}
         for k, kind in enumerate(self.classes):
             if {"CPU", "GPU", "memory"} & set(kind.resources):
-                yield f"classes.{k}.resources", OWN_NAMES
+                yield f"classes.{k}.resources", RESERVED_RESOURCES
             if kind.hosts > len(kind.nodes):
                 text = f"a host runs at least one node: at most {len(kind.nodes)}, got {kind.hosts}"
                 yield f"classes.{k}.hosts", text
@@ -163,7 +165,7 @@ def _is_host_and_port(text: str) -> bool:
 
 @dataclass(frozen=True, kw_only=True)
 class Auto:
-    """Whatever is quickest: one process where little is to be done, else processes on this machine's cores.
+    """Choose the faster engine: one process for a small run, or else worker processes on this machine.
 
     fedsim chooses when the run starts, from the cores, the GPUs and the predicted work, and reports its choice. With an
     `address` or `gpus_per_host` it chooses Ray. A GPU rounds differently, so it is only used when `device` asks for it.
@@ -171,7 +173,7 @@ class Auto:
 
     kind: Literal["auto"] = "auto"
     nodes: Count | None = None
-    """Client groups, part of what decides the bits; the default is min(4, clients)."""
+    """The number of nodes (groups of clients), which affects rounding. The default is min(4, clients)."""
     hosts: Count | Literal["auto"] | None = None
     """The number of worker processes, if several are used: 1 to `nodes`. The default is one per core or GPU."""
     device: Device | None = field(default=None, metadata=LATER)
@@ -180,7 +182,7 @@ class Auto:
     deterministic: bool = field(default=True, metadata=LATER)
     """`false` allows nondeterministic GPU kernels, TF32 and cuDNN's autotuner; results then differ between runs."""
     address: str | None = None
-    """A Ray cluster to run on: auto (that of this machine), or host:port; null: this machine, without Ray."""
+    """The Ray cluster to run on: `auto` (this machine's cluster) or host:port. With null, fedsim runs locally."""
     gpus_per_host: Annotated[float, Ge(0)] = field(default=0.0, metadata=LATER)
     """The GPUs that each host reserves on Ray; a fraction lets hosts share a GPU."""
 
@@ -205,7 +207,7 @@ class Auto:
 
 @dataclass(frozen=True, kw_only=True)
 class Flower:
-    """Flower's own simulation engine, for comparison; slower, the same rules."""
+    """Run on Flower's own simulation engine. It is slower and is meant for comparison with Flower."""
 
     kind: Literal["flower"] = "flower"
     nodes: Count | None = None
@@ -238,79 +240,81 @@ def as_serial(engine: Auto | Processes | Ray) -> Serial:
 
 @dataclass(frozen=True, kw_only=True)
 class Checkpoint:
-    """Saving a run so that it can be resumed with the same bits."""
+    """Save checkpoints, from which `fedsim resume` continues with bitwise identical results."""
 
     every: Count
-    """Save after every so many rounds."""
+    """The number of rounds between checkpoints."""
     keep: Count = 2
-    """How many of the last checkpoints stay."""
+    """The number of most recent checkpoints to keep."""
     path: Annotated[str, MinLen(1)] | None = None
-    """Where to: a folder that every host can reach, or an fsspec URL (s3://...); the default is in the run's folder."""
+    """A folder that every host can reach, or an fsspec URL (s3://...). The default is inside the run's folder."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a URL of a kind that nobody knows."""
+        """Yield (key, message) if fsspec does not know the URL's protocol."""
         if self.path is not None and "://" in self.path:
             from fsspec import available_protocols
 
             kind = self.path.partition("://")[0]
             if kind not in available_protocols():
-                yield "path", f"{kind}:// is no kind of place that fsspec knows"
+                yield "path", f"{kind}:// is not a protocol that fsspec supports"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Stop:
-    """Reasons to end a run before its last round; any one of them is enough."""
+    """Early stopping. The run ends as soon as any of these conditions is met."""
 
     metric: Annotated[str, MinLen(1)] | None = None
-    """A recorded metric that `target` or `patience` looks at, e.g. test_accuracy."""
+    """The metric that `target`, `patience` and `worse_than` monitor, e.g. test_accuracy."""
     target: float | None = None
-    """Stop when the metric has reached this."""
+    """Stop when the metric reaches this value."""
     patience: Count | None = None
-    """Stop when the metric has not improved in so many evaluations."""
+    """Stop when the metric has not improved for this many evaluations."""
     worse_than: Annotated[tuple[tuple[Count, float], ...], MinLen(1)] | None = None
-    """Stop when at one of these rounds the metric is worse than its value here: [[20, 0.5], [40, 0.7]]."""
+    """[round, value] pairs. Stop if the metric is worse than the value at that round: [[20, 0.5], [40, 0.7]]."""
     max_virtual_s: Annotated[float, Gt(0)] | None = None
-    """Stop when the virtual clock has passed this."""
+    """Stop when the simulated time exceeds this many seconds."""
     max_bytes: Count | None = None
-    """Stop when so many bytes have been sent, up and down together."""
+    """Stop when the total number of bytes sent, uplink plus downlink, reaches this value."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for conditions that are not complete."""
+        """Yield (key, message) for incomplete conditions."""
         watched = any(reason is not None for reason in (self.target, self.patience, self.worse_than))
         if watched and self.metric is None:
             who = "target and patience need" if self.worse_than is None else "worse_than needs"
-            yield "metric", f"is missing; {who} to know which metric to look at"
+            yield "metric", f"is missing; {who} a metric to monitor"
         if self.metric is not None and not watched:
-            yield "metric", f"also give target or patience: when should {self.metric} stop the run?"
+            yield "metric", f"also give target or patience, to define when {self.metric} stops the run"
         if self == Stop():
-            yield "", "gives no reason to stop: metric with target or patience, max_virtual_s, or max_bytes"
+            yield "", "has no condition; give metric with target or patience, max_virtual_s, or max_bytes"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Probe:
-    """Measuring bias and variance of the update by re-drawing the cohort of a round many times."""
+    """Estimate the bias and variance of the server's update by resampling a round's cohort many times."""
 
     every: Count
-    """Probe after every so many rounds."""
+    """The number of rounds between probes."""
     draws: Annotated[int, Ge(2)] = 200
-    """How many cohorts are drawn at a probe."""
+    """The number of cohorts to sample in each probe."""
     betas: Annotated[tuple[Annotated[float, Ge(0)], ...], MinLen(1)] = (0.5,)
-    """The betas at which FedStale is shown beside the scenario's own strategy."""
+    """The values of beta for which FedStale is reported next to the scenario's strategy."""
     family: Annotated[tuple[AnyStrategy, ...], MinLen(1)] | None = field(default=None, metadata=LATER)
-    """The strategies to show beside the scenario's own, as under `compare:`; null: every linear one there is. Of those
-    given here no cohorts are drawn where a closed form tells bias and variance."""
+    """The strategies to report next to the scenario's strategy, written as under `compare:`. The default is all linear
+    strategies. For strategies listed here, a closed form replaces sampling where one exists.
+    """
 
 
 @dataclass(frozen=True, kw_only=True)
 class MemoryOptions:
-    """How hosts keep what each client sent last, and what that stands for when the learning rate changes."""
+    """How each client's last update (its memory) is stored, and how it is rescaled when the learning rate changes."""
 
     of: MemoryOf | None = None
-    """`update`: what was sent counts as it is. `gradient`: it counts lr_t/lr_i times, lr_i being the rate it was made
-    with, lr_t the round's. The default is the strategy's own: update for fedstale, gradient for the others."""
+    """`update` uses a stored update unchanged. `gradient` multiplies it by lr_t / lr_i, where lr_t is the current
+    learning rate and lr_i is the rate that produced it. The default is `update` for fedstale, else `gradient`.
+    """
     dtype: Literal["float32", "bfloat16", "int8"] = "float32"
-    """Number format of the memories; bfloat16 halves them and rounds, int8 quarters them and rounds by keyed chance."""
+    """The storage format. bfloat16 halves the size; int8 quarters it and uses seeded stochastic rounding."""
     tier: Literal["ram", "disk"] = "ram"
-    """Where they are: in memory or in memory-mapped files. It changes no bit."""
+    """Keep stored updates in RAM or in memory-mapped files. This does not affect the results."""
     audit: Count | None = None
-    """Sum all memories anew after every so many rounds and report how far their running mean has drifted."""
+    """Every this many rounds, sum all stored updates again and report the drift of their running mean."""

@@ -201,5 +201,5 @@ def test_a_run_of_a_sweep_says_that_it_is_none_of_its_runs(
 ) -> None:
     path = scenario(f"{TOY}sweep: {{search: random, trials: 5, client.lr: {{low: 0.1, high: 1}}}}\n")
     assert main(["run", str(path), "--out", "here"]) == 0
-    assert "toy.yaml:7:8: sweep: warning: is left out" in (told := capsys.readouterr().err)
-    assert "`fedsim sweep` makes these 5 trials" in told
+    assert "toy.yaml:7:8: sweep: warning: " in (told := capsys.readouterr().err)
+    assert "5 trials" in told

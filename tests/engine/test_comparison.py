@@ -249,7 +249,7 @@ def test_strategies_that_do_not_fit_are_refused_all_at_once_and_nothing_runs(tmp
 
 
 def test_what_only_the_process_can_tell_is_refused_too(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match=r"compare\.1\.probabilities: .* does not know it"):
+    with pytest.raises(ScenarioError, match=r"compare\.1\.probabilities: .* participation of kind "):
         fedsim.compare(TOY, "fedavg,fedstale", out=tmp_path / "all")
 
 

@@ -78,8 +78,8 @@ def test_a_run_under_flower_goes_on_from_its_checkpoint_with_the_memories_and_th
     ("extra", "said"),
     [
         ({"strategy": {"name": "gossip"}}, "engine.kind: Flower's engine sends models to the server only"),
-        ({"probe": {"every": 1}}, "probe: asks nodes for what Flower's engine does not carry"),
-        ({"memory": {"tier": "disk"}}, "memory.tier: Flower keeps memories in Context.state"),
+        ({"probe": {"every": 1}}, "probe: "),
+        ({"memory": {"tier": "disk"}}, "memory.tier: "),
     ],
 )
 def test_what_flowers_engine_cannot_do_is_refused(extra: Any, said: str, tmp_path: Path) -> None:

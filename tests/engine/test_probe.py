@@ -106,7 +106,7 @@ def test_a_single_history_cannot_be_probed(participation: Any, tmp_path: Path) -
 
 @pytest.mark.parametrize("strategy", [{"name": "fisher"}, {"name": "fedavg", "correction": {"name": "fedadmm"}}])
 def test_what_is_made_of_other_vectors_is_refused_with_the_scenario(strategy: dict[str, Any]) -> None:
-    with pytest.raises(ScenarioError, match=r"probe: .* a probe gathers no others"):
+    with pytest.raises(ScenarioError, match=r"probe: .* vectors "):
         from_dict({**SCENARIO, "strategy": strategy})
 
 

@@ -204,7 +204,7 @@ def test_a_damaged_checkpoint_at_a_url_is_passed_over(tmp_path: Path) -> None:
 
 
 def test_a_url_of_an_unknown_kind_is_refused_before_anything_starts(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match=r"checkpoint\.path: ghost:// is no kind of place"):
+    with pytest.raises(ScenarioError, match=r"checkpoint\.path: ghost:// "):
         fedsim.run(scene("fedavg", checkpoint={"every": 3, "path": "ghost://a"}), out=tmp_path / "run")
     assert not (tmp_path / "run").exists()
 

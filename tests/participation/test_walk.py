@@ -186,7 +186,7 @@ def test_what_cannot_be_walked_is_refused(changes: dict[str, Any], text: str) ->
 
 
 def test_a_rule_that_needs_probabilities_is_refused() -> None:
-    with pytest.raises(ScenarioError, match="participation of kind walk does not know it"):
+    with pytest.raises(ScenarioError, match=r"strategy\.probabilities: .* kind walk"):
         from_dict(
             WORLD | {"strategy": {"name": "fedavg", "normalise": "inverse_probability", "probabilities": "known"}}
         )

@@ -74,9 +74,7 @@ def test_a_file_that_was_edited_after_its_import_is_refused_until_it_is_imported
     path = Path(file).absolute()
     path.write_text(path.read_text().replace(before, after))
     for _ in range(2):
-        with pytest.raises(
-            ScenarioError, match=f"model.name: {path}: was edited since Python imported it; start Python again"
-        ):
+        with pytest.raises(ScenarioError, match=f"model.name: {path}: was edited since Python imported it"):
             built(notebook)
     for name in ("edited_wide", "edited_net"):
         importlib.reload(sys.modules[name])

@@ -51,7 +51,7 @@ MISTAKES = {
         "import torch\n",
         "import torch\nimport fedsim\n\nfedsim.run('s.yaml')\n",
         2,
-        r"/net.py:6: ScenarioError: a file that other processes import calls fedsim at its top; put that under if",
+        r"/net.py:6: ScenarioError: .* under if __name__",
     ),
     "syntax": ("rule.py", "(Rule):", "(Rule)", 2, r"strategy.name: .*/rule.py:11: SyntaxError: expected ':'"),
     "not a strategy": ("rule.py", "(Rule):", ":", 2, r"must be a strategy: .*/rule.py:10: the class Fading is not"),

@@ -41,7 +41,7 @@ def test_rates_of_strategies_are_looked_at_wherever_they_stand() -> None:
 
 def test_a_rate_that_grows_beyond_float32_is_refused_with_its_decay() -> None:
     (line,) = refused(client={"lr": 0.1, "lr_decay": 10.0}, rounds=1000)
-    assert line.startswith("client.lr_decay: from 0.1 the rate grows beyond 3.4e+38")
+    assert line.startswith("client.lr_decay: the rate grows beyond 3.4e+38")
     from_dict(BASE | {"client": {"lr": 0.1, "lr_decay": 10.0}})
 
 
@@ -67,7 +67,7 @@ def test_as_many_may_be_invited_as_there_are() -> None:
         ({"metric": "distance", "target": 1}, "stop.metric: distance is never measured in this run"),
         ({"metric": "params_norm", "target": 1}, "stop.metric: of params_norm neither more nor less is better"),
         ({"metric": "node_loss_mean", "patience": 1}, "stop.metric: node_loss_mean is never measured in this run"),
-        ({"max_virtual_s": 10}, "stop.max_virtual_s: without `devices:` the virtual clock stands still"),
+        ({"max_virtual_s": 10}, "stop.max_virtual_s: needs `devices:`"),
     ],
 )
 def test_goals_that_cannot_be_reached_are_refused(stop: dict[str, Any], message: str) -> None:

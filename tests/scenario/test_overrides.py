@@ -102,10 +102,10 @@ def test_problems_name_the_option_as_it_was_given() -> None:
     ]
     assert refused(["seed"]) == ["--set seed: write it as key=value, for instance seed=2; got 'seed'"]
     assert refused(["model.hidden.5=3"]) == [
-        "--set model.hidden.5=3: model.hidden.5: the list has no place 5; its places are 0 to 1"
+        "--set model.hidden.5=3: model.hidden.5: the list has no item 5; its indices are 0 to 1"
     ]
     assert refused(["seed=[1"])[0].startswith("--set seed=[1: seed: not valid YAML")
-    assert refused(["a..b=1"]) == ["--set a..b=1: 'a..b' is no key; write it as strategy.beta"]
+    assert refused(["a..b=1"]) == ["--set a..b=1: 'a..b' is not a valid key; write it like strategy.beta"]
 
 
 def test_every_wrong_option_has_a_line_in_the_order_in_which_they_were_given() -> None:

@@ -13,7 +13,7 @@ from fedsim.scenario.checks.triggers import checks
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 SHIPPED = sorted(SCENARIOS.rglob("*.yaml"))
-CHECKS_WITHOUT_FILES = tuple(check for check in checks() if check.asks.__name__ != "data_files")
+CHECKS_WITHOUT_FILES = tuple(check for check in checks() if check.asks.__name__ != "check_data_files")
 CORPUS = Path(__file__).parent / "corpus"
 
 

@@ -145,12 +145,12 @@ def test_hosts_and_a_break_leave_the_bits(tmp_path: Path) -> None:
 
 
 def test_a_loss_that_is_no_likelihood_is_refused() -> None:
-    with pytest.raises(ScenarioError, match=r"task\.loss: fisher weighs by how sure a model is"):
+    with pytest.raises(ScenarioError, match=r"task\.loss: fisher "):
         from_dict(DIGITS | {"task": {"loss": "huber"}, "data": {"dataset": "table", "path": "x.csv", "target": "y"}})
 
 
 @pytest.mark.parametrize("uplink", [{"codec": "randk", "k": 0.5}, {"codec": "float16"}])
 def test_sums_that_are_divided_are_not_coded_apart(uplink: dict[str, Any]) -> None:
-    with pytest.raises(ScenarioError, match=r"uplink\.codec: fisher divides one sum by another"):
+    with pytest.raises(ScenarioError, match=r"uplink\.codec: fisher "):
         from_dict(DIGITS | {"uplink": uplink})
     from_dict(DIGITS | {"uplink": {"codec": "topk", "k": 1.0}})

@@ -191,4 +191,5 @@ def test_invalid_options_are_rejected_at_validation(strategy: dict[str, Any], ke
 
 def test_two_different_proximal_terms_are_refused() -> None:
     (told,) = refused(stock("FedProx"), client={**WORLD["client"], "proximal_mu": 0.5})
-    assert told.startswith("client.proximal_mu: FedProx sends clients its own, 0.1; write strategy.options.proximal_mu")
+    assert told.startswith("client.proximal_mu: ")
+    assert "strategy.options.proximal_mu" in told

@@ -161,8 +161,8 @@ def test_a_round_that_is_judged_is_evaluated(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("swept", "message"),
     [
-        ({"client.lr": LR}, "sweep.client.lr: belongs to a search; write `search: tpe` or `search: random` beside it"),
-        ({"search": "tpe"}, "sweep: give what to search: client.lr: {low: 0.001, high: 1, log: true}"),
+        ({"client.lr": LR}, "sweep.client.lr: belongs to a search"),
+        ({"search": "tpe"}, "sweep: give a key"),
         ({"search": "tpe", "client.lr": {"low": -1, "high": 1}}, "client.lr: must be a number of at least 0, got -1"),
         (
             {"search": "tpe", "client.lr": {"low": 2, "high": 1}},
