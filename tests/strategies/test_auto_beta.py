@@ -144,7 +144,7 @@ CHAIN = {"kind": "markov", "probabilities": 0.5, "activation": 0.2}
 def test_dependent_clients_are_refused_unless_their_chances_are_listed(tmp_path: Path) -> None:
     for more in ({}, {"probabilities": "estimated"}):
         for where in ({"strategy": WORLD["strategy"] | more}, {"compare": [WORLD["strategy"] | more]}):
-            with pytest.raises(ScenarioError, match="beta: auto .* independent"):
+            with pytest.raises(ScenarioError, match=r"beta: auto .* independent"):
                 from_dict({**WORLD, "participation": CHAIN, **where})
     strategy = WORLD["strategy"] | {"probabilities": [0.5, 0.5, 0.5]}
     run = fedsim.run({**WORLD, "participation": CHAIN, "strategy": strategy}, out=tmp_path / "run")
