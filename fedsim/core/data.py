@@ -1,4 +1,4 @@
-"""What a dataset offers to clients: rows of examples, gathered by (client, position)."""
+"""The interface between datasets and clients: examples are addressed by (client, position)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Answers = npt.NDArray[np.int64] | npt.NDArray[np.float32]
 
 @dataclass(frozen=True)
 class Examples:
-    """Examples held in memory: features x (n, *shape) float32 or int64, targets y (n, *target_shape) int64 or float32.
+    """Features x (n, *shape) in float32 or int64, and targets y (n, *target_shape) in int64 or float32.
 
     Labels are targets of shape () in int64.
     """
@@ -31,11 +31,11 @@ class Examples:
 
 @dataclass(frozen=True)
 class Targets:
-    """What the targets of a dataset are.
+    """The shape and kind of a dataset's targets.
 
     Attributes
     ----------
-    shape : of one example's target; () for a label or a number.
+    shape : the shape of one example's target; () for a label or a number.
     classes : C, when targets are classes or tokens 0..C-1 (int64); 0 when they are numbers (float32).
     integers : whether features are integers (tokens).
     """
@@ -46,64 +46,81 @@ class Targets:
 
     @property
     def numbers(self) -> bool:
-        """Whether targets are numbers, not classes."""
+        """Whether the task is regression."""
         return self.classes == 0
 
     @property
     def size(self) -> int:
-        """How many numbers, classes or tokens a target has."""
+        """The number of elements in one target."""
         return prod(self.shape)
 
     @classmethod
     def of(cls, data: ClientData) -> Targets:
-        """Return what a dataset's targets are; one that says nothing of their shape has labels."""
+        """Describe the targets of a dataset. Without `target_shape`, each target is a single value."""
         features: Any = getattr(data, "input_dtype", np.float32)
         return cls(getattr(data, "target_shape", ()), data.num_classes, np.dtype(features).kind == "i")
 
 
 class ClientData(Protocol):
-    """The training data of all clients, and the held-out test split.
+    """The training data of all clients, and the global test set.
 
-    Implementations are plain dataclasses of arrays, so that Ray can share them between hosts without a copy. The
-    arrays may be read-only.
+    Implement this interface to generate or load examples on demand. The object is pickled and sent to the hosts, which
+    may share its arrays as read-only memory.
+
+    Two attributes are optional: `target_shape`, the shape of one target (default `()`), and `input_dtype`, which is
+    `np.int64` for token IDs (default `np.float32`).
+
+    Examples
+    --------
+    >>> class Parity:
+    ...     num_clients, num_classes, input_shape, nbytes = 3, 2, (1,), 0
+    ...     num_examples = np.array([4, 4, 4])
+    ...     test = np.array([[0.0], [1.0]]), np.array([0, 1])
+    ...
+    ...     def rows(self, clients, positions):
+    ...         y = (clients[:, None] + positions) % 2
+    ...         return y[:, :, None].astype(np.float32), y
+    ...
+    ...     def label_counts(self, clients=None):
+    ...         return np.full((3 if clients is None else len(clients), 2), 2)
+    >>> x, y = Parity().rows(np.array([1]), np.array([[0, 1, 2]]))
+    >>> x.shape, y.tolist()
+    ((1, 3, 1), [[1, 0, 1]])
     """
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients, N."""
 
     @property
     def num_examples(self) -> npt.NDArray[np.int64]:
-        """Examples of each client, shape (N,)."""
+        """The number of training examples of each client, shape (N,)."""
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """Shape of one example's features, channels first for images."""
+        """The shape of one example's features, with channels first for images."""
 
     @property
     def num_classes(self) -> int:
-        """Number of labels, or of tokens, C; 0 where targets are numbers.
-
-        Data whose targets are no labels also has `target_shape`, the shape of one example's target, and data whose
-        features are tokens `input_dtype`; who has neither has labels () and features in float32.
-        """
+        """The number of classes or tokens, C. It is 0 for regression."""
 
     @property
     def test(self) -> Examples | None:
-        """The held-out split for global evaluation; None when the objective itself is evaluated (quadratic)."""
+        """The global test set, as `Examples` or a tuple (x, y). Only a quadratic problem has none."""
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all arrays held."""
+        """The total size of the arrays held in memory."""
 
     def rows(self, clients: npt.NDArray[np.int64], positions: npt.NDArray[np.int64]) -> Examples:
-        """Gather examples, fresh: clients (C,), positions (C, B) inside each -> x (C, B, *shape), y (C, B, *target).
+        """Return the examples at `positions` (C, B) of some `clients` (C,), as `Examples` or a tuple (x, y).
 
-        A position beyond a client's count is allowed and yields some valid row: the caller masks it.
+        x has the shape (C, B, *input_shape) and y has (C, B, *target_shape). Both must be new arrays. A position past
+        the end of a client's examples is padding: return any valid example for it.
         """
 
     def label_counts(self, clients: npt.NDArray[np.int64] | None = None) -> npt.NDArray[np.int64]:
-        """Return how many examples of each label each client holds, shape (N, C); of some `clients` only, if given.
+        """Return the number of examples per label for all clients (N, C), or only for `clients`.
 
-        Shape (N, 0) where targets are no labels.
+        The shape is (N, 0) if the targets are not labels.
         """

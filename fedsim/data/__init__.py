@@ -1,4 +1,4 @@
-"""Datasets, and how their examples are dealt to clients. One file per dataset, named by its word in a scenario."""
+"""Datasets and their partitions. Each dataset is one file, named after its value of `data.dataset`."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ __all__ = ["Partitioned", "QuadraticData", "SyntheticData", "catalogue"]
 
 @cache
 def catalogue() -> dict[str, type[Any]]:
-    """Return the config class of each dataset by its word in `data: {dataset: ...}`."""
+    """Return the config class of each dataset by its name in `data: {dataset: ...}`."""
     found = discover(__name__, __path__, "dataset")
-    for room in (fetched, images):
-        found |= discover(room.__name__, room.__path__, "dataset")
+    for package in (fetched, images):
+        found |= discover(package.__name__, package.__path__, "dataset")
     return dict(sorted(found.items()))

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -14,54 +15,61 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import Reads, place_of
 from fedsim.core.config.plain import LATER
+from fedsim.data.lazy import with_reader
+from fedsim.data.lazy_datasets import numbered
 from fedsim.data.partitioned import Partitioned, apart
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import Array, deal
+from fedsim.data.reading.conversion import announce_rows
+from fedsim.data.reading.frames import Columns
 from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.plugins.dataset_cache import counted_together
+from fedsim.plugins.errors import RefusedError
 
 
 @dataclass(frozen=True, kw_only=True)
 class Hub:
-    """Any dataset of the Hugging Face hub, or a local folder of one, read by the package flwr-datasets.
+    """A dataset from the Hugging Face Hub, or a local copy of one, loaded with the package flwr-datasets.
 
-    Images become channels first, in [0, 1]; other features stay as they are. The partitions are fedsim's own.
+    Images are converted to channels first and scaled to [0, 1]. fedsim partitions the examples itself.
     """
 
     dataset: Literal["hub"] = "hub"
     path: Annotated[str, Reads(or_name=True)]
-    """The dataset's name on the hub, e.g. ylecun/mnist, or a folder relative to the scenario file."""
+    """The dataset's name on the Hub, such as ylecun/mnist, or a folder relative to the scenario file."""
     subset: str | None = None
-    """The configuration to load, where the dataset has several."""
+    """The configuration to load, if the dataset has several."""
     features: str = "image"
-    """The column of features."""
+    """The feature column."""
     labels: str = "label"
-    """The column of labels, integers."""
+    """The column of integer labels."""
     train: str = "train"
-    """The split that the clients share."""
+    """The split that is divided among the clients."""
     test: str | None = "test"
-    """The split for the global evaluation; null holds out `test_fraction` of the other."""
+    """The split for global evaluation. If null, `test_fraction` of the training split is held out."""
     clients: Annotated[int, Ge(1)] | None = None
-    """How many clients share the examples; the natural partition counts them itself."""
+    """The number of clients. It is optional with the natural partition."""
     partition: AnyPartition = IID
-    """How the examples are dealt to them."""
+    """How the examples are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """Held out when `test` is null: stratified by label, or by client for the natural partition."""
+    """The share held out if `test` is null: stratified by label, or by client for the natural partition."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]}, one number a channel, or `channel` for those of the training examples; null: as is."""
+    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """Share of its examples that each client holds out for itself, by key, on which `evaluate.clients` judges; null:
-    none."""
+    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    lazy: bool = field(default=False, metadata=LATER)
+    """Read the features batch by batch, instead of loading them into memory."""
 
     @property
     def num_clients(self) -> int | None:
-        """N, or None when only the data knows it (natural partition)."""
+        """N, or None if the natural partition determines it."""
         return self.clients
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that do not fit together."""
         if self.clients is None and not isinstance(self.partition, Natural):
-            yield "clients", f"is needed by the {self.partition.kind} partition; only natural counts the clients itself"
+            yield "clients", f"is required by the {self.partition.kind} partition"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) when the extra is not installed."""
@@ -69,59 +77,72 @@ class Hub:
             yield "dataset", "hub needs the package flwr-datasets: pip install flwr-datasets"
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return every file in a local folder, by its name there, which says what it is; none for a name on the hub."""
+        """Return the files of a local folder by their relative paths. A dataset on the Hub has none."""
         local = place_of(self.path, folder)
         found = sorted(file for file in local.rglob("*") if file.is_file()) if local.is_dir() else []
         names = {file.relative_to(local).as_posix(): file for file in found}
-        # hidden files are no data
+        # Hidden files are not part of the data.
         return {"path": {name: file for name, file in names.items() if not f"/{name}".count("/.")}}
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read (the first time: download) the splits and deal the examples."""
+        """Load the splits, downloading them the first time, and partition the examples."""
         for key, message in self.problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
         from flwr_datasets import FederatedDataset
 
         local = place_of(self.path, folder)
         name = str(local) if local.is_dir() else self.path
-        # shuffled it would be by that package's own seed, and who owns what would hang on it
+        # Shuffling would make the partition depend on a seed of flwr-datasets.
         source = FederatedDataset(dataset=name, subset=self.subset, partitioners={}, shuffle=False)
-        columns = {"x": self.features, "y": self.labels}
-        if isinstance(self.partition, Natural):
-            columns[self.partition.column] = self.partition.column
-        arrays, divisor = _columns(source, name, self.train, columns)
+        owner = self.partition.column if isinstance(self.partition, Natural) else None
+        columns = {"x": self.features, "y": self.labels} | ({} if owner is None else {owner: owner})
+        splits = {"train": _split(source, name, self.train, columns.values())}
         if self.test is not None:
-            test, _ = _columns(source, name, self.test, {"x_test": self.features, "y_test": self.labels})
-            arrays |= test
-        dealt = deal(
-            arrays,
-            name,
-            clients=self.clients,
-            partition=self.partition,
-            test_fraction=self.test_fraction,
-            divisor=divisor,
-            seed=seed,
-            tokens=self.normalise is None,
+            splits["test"] = _split(source, name, self.test, (self.features, self.labels))
+        divisor = 255.0 if _is_image(splits["train"], self.features) else 1.0
+        partitioned = partial(
+            deal, clients=self.clients, partition=self.partition, test_fraction=self.test_fraction, seed=seed
         )
-        return normalised(apart(dealt, self.test_per_client, seed), self.normalise)
+        if self.lazy:
+            named = Columns(label=self.labels, features=(self.features,))
+            try:
+                rows, reader = numbered(splits, named, owner, f"data.path: {name}")
+            except RefusedError as error:
+                raise ScenarioError(f"data.path: {name}: {error}") from error
+            data = apart(partitioned(rows.arrays, name, divisor=1.0, texts=rows.texts), self.test_per_client, seed)
+            return with_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
+        with counted_together():
+            arrays = _arrays(splits["train"], columns)
+            if "test" in splits:
+                arrays |= _arrays(splits["test"], {"x_test": self.features, "y_test": self.labels})
+        data = partitioned(arrays, name, divisor=divisor, tokens=self.normalise is None)
+        return normalised(apart(data, self.test_per_client, seed), self.normalise)
 
 
-def _columns(source: Any, name: str, split: str, columns: dict[str, str]) -> tuple[dict[str, Array], float]:
-    """Return the columns of a split as arrays, and what its features are to be divided by (images: 255)."""
+def _split(source: Any, name: str, split: str, columns: Iterable[str]) -> Any:
+    """Return a split of the dataset `name`, after checking that it has the columns."""
     try:
         table = source.load_split(split)
     except (OSError, ValueError) as error:
         raise ScenarioError(f"data.path: {name} cannot be loaded: {error}") from error
-    absent = [column for column in columns.values() if column not in table.column_names]
+    absent = [column for column in columns if column not in table.column_names]
     if absent:
         raise ScenarioError(
             f"data.path: split {split} of {name} lacks {' and '.join(absent)}; it holds {', '.join(table.column_names)}"
         )
-    arrays, divisor, table = {}, 1.0, table.with_format("numpy")
+    return table
+
+
+def _arrays(table: Any, columns: dict[str, str]) -> dict[str, Array]:
+    """Load some columns of a split. `columns` maps the name of each array to its column."""
+    arrays, table = {}, table.with_format("numpy")
+    announce_rows(table.select_columns(list(dict.fromkeys(columns.values()))))
     for key, column in columns.items():
         arrays[key] = np.asarray(table[column][:])
-        if type(table.features[column]).__name__ == "Image":
-            divisor = 255.0
-            if arrays[key].ndim == 4:
-                arrays[key] = np.ascontiguousarray(np.moveaxis(arrays[key], -1, 1))
-    return arrays, divisor
+        if _is_image(table, column) and arrays[key].ndim == 4:
+            arrays[key] = np.ascontiguousarray(np.moveaxis(arrays[key], -1, 1))
+    return arrays
+
+
+def _is_image(table: Any, column: str) -> bool:
+    return type(table.features[column]).__name__ == "Image"

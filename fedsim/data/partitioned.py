@@ -85,8 +85,15 @@ class Partitioned:
 
         A position beyond a client's count yields that client's last example.
         """
+        return self.take(self.index_of(clients, positions))
+
+    def index_of(self, clients: Ints, positions: Ints) -> Ints:
+        """Return the rows of the pool (C, B) that hold the `positions` (C, B) of some clients (C,)."""
         starts, ends = self.offsets[clients], self.offsets[clients + 1]
-        index = self.order[np.minimum(positions + starts[:, None], ends[:, None] - 1)]
+        return self.order[np.minimum(positions + starts[:, None], ends[:, None] - 1)]
+
+    def take(self, index: Ints) -> Examples:
+        """Return some rows of the pool in new arrays, scaled and normalized."""
         x = _cast(self.x[index], self.divisor)
         return Examples(standardised(x, self.mean, self.std), self.y[index])
 

@@ -1,6 +1,6 @@
-"""Datasets that are not ours: a callable or a dataclass that gives examples, in any form that `reading.given` knows.
+"""Custom datasets: a function, class or object that provides examples in a form that `reading.conversion` accepts.
 
-It gets `seed` and `folder`, and any of the keys below, where its signature names them, and its own options by name.
+The user's code receives its own options by name, and those of `GIVEN` that its signature names.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Annotated, Any
 
 import numpy as np
@@ -18,6 +18,8 @@ from annotated_types import Ge, Gt, Lt, MinLen
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.accepted import is_accepted
 from fedsim.core.config.plain import LATER
+from fedsim.data.lazy import Reader, with_reader
+from fedsim.data.lazy_datasets import numbered
 from fedsim.data.partitioned import Partitioned, apart, held_apart
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
@@ -34,54 +36,57 @@ from fedsim.plugins.extension_point import Door, Foreign, made, options_of, refu
 from fedsim.plugins.reference import Thing
 
 GIVEN = ("seed", "folder", "clients", "test_fraction")
-"""What the run itself gives to a dataset."""
+"""The arguments that fedsim can pass to a custom dataset."""
 OWN = ("num_examples", "input_shape", "num_classes", "test", "rows", "label_counts")
-"""What client data of a user's own must have."""
-COLUMNS = ("label", "features", "client", "layout")
-"""Keys that make way for an option of the user's own."""
+"""The attributes that custom `ClientData` must have."""
+COLUMNS = ("label", "features", "client")
+"""The keys that name columns of a table."""
+OVERRIDABLE = (*COLUMNS, "layout", "lazy")
+"""If the user's code has a parameter of one of these names, it receives the key and fedsim ignores it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ForeignData(ABC):
-    """Examples of the user's own, dealt to clients like those of a file."""
+    """A custom dataset. Its examples are partitioned among the clients like those of a file."""
 
     dataset: str
-    """The reference."""
+    """The plugin reference, such as `./data.py:load`."""
     clients: Annotated[int, Ge(1)] | None = None
-    """How many clients share the examples; the natural partition counts them itself, client data have their own."""
+    """The number of clients. It is optional if the data have client IDs or are `ClientData`."""
     partition: AnyPartition = IID
-    """How the examples are dealt to them."""
+    """How the examples are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """Held out where there is no x_test: stratified by label, or by client for the natural partition."""
+    """The share held out if there is no test set: stratified by label, or by client for the natural partition."""
     divide_by: Annotated[float, Gt(0)] | None = None
-    """Features are divided by this, e.g. 255 for images."""
+    """Features are divided by this number, such as 255 for images."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]}, one number a channel, or `channel` for those of the training examples; null: as is."""
+    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """Share of its examples that each client holds out for itself, by key, on which `evaluate.clients` judges; null:
-    none."""
+    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
     layout: Layout | None = field(default=None, metadata=LATER)
-    """Where the channels of images are; channels_last moves them to the front; null: as they are."""
+    """The position of the channel axis in images. With channels_last, fedsim moves it to the front."""
     label: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
-    """Of a frame or a Hugging Face dataset: the column to learn; for the latter label, labels or y when left out."""
+    """The target column of a DataFrame or Hugging Face dataset. The default is `label`, `labels` or `y`."""
     features: Annotated[tuple[str, ...], MinLen(1)] | None = field(default=None, metadata=LATER)
-    """Of the same: the columns to learn from; the default is every other column of numbers that has a name."""
+    """The feature columns of a DataFrame or Hugging Face dataset. The default is all other numeric columns."""
     client: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
-    """Of the same: the column that says whose each row is, one client for each distinct value, the smallest first."""
+    """The column of client IDs. Each distinct value is one client, in sorted order."""
+    lazy: bool = field(default=False, metadata=LATER)
+    """Read a map-style Dataset or a Hugging Face dataset batch by batch, instead of loading it into memory."""
 
     @property
     def num_clients(self) -> int | None:
-        """N, or None when only the data know it."""
+        """N, or None if the data determine it."""
         return self.clients
 
     @abstractmethod
     def found(self, seed: int, folder: str) -> Any:
-        """Return what the foreign code gives."""
+        """Call the user's code and return its result."""
 
     def load(self, seed: int, folder: str = ".") -> ClientData:
-        """Have the foreign code give its examples, and deal them."""
-        assert isinstance(self, Foreign), "made by the door"
-        with blamed(str(self.thing.text), seed):  # around both: a Dataset draws while its items are read
+        """Get the examples from the user's code and partition them."""
+        assert isinstance(self, Foreign), "the extension point creates all subclasses"
+        with blamed(str(self.thing.text), seed):  # A Dataset also runs user code while its items are read.
             data = dealt(self, self.thing, self.found(seed, folder), seed)
             idle = np.flatnonzero(np.asarray(data.num_examples) == 0)
         if len(idle) and not is_accepted():
@@ -91,26 +96,43 @@ class ForeignData(ABC):
 
 
 def dealt(config: ForeignData, thing: Thing, found: Any, seed: int) -> ClientData:
-    """Return what foreign code gave as client data.
+    """Convert the result of the user's code to client data.
 
     Raises
     ------
-    ScenarioError : it gave something else, its arrays do not fit together, or the keys beside it do not fit them.
+    ScenarioError : the result holds no examples, its arrays are inconsistent, or the section's keys do not fit it.
     """
+    source = _source(thing)
     if hasattr(found, "rows") and hasattr(found, "num_clients"):
         lacking = [name for name in OWN if not hasattr(found, name)]
         if lacking:
-            text = f"is client data without {' and '.join(lacking)}; fedsim.core.ClientData says what they are"
-            raise ScenarioError(f"data.dataset: {_source(thing)}: {text}")
+            text = f"is client data without {' and '.join(lacking)}; see fedsim.core.ClientData"
+            raise ScenarioError(f"data.dataset: {source}: {text}")
         return _seeded(_own_clients(config, thing, found), thing, seed)
-    one = _given(config, thing, found)
+    columns = Columns(**{name: _setting(config, name) for name in COLUMNS})
+    owner = config.partition.column if isinstance(config.partition, Natural) else None
     try:
-        pooled = _dealt(config, _source(thing), one, seed)
+        if _setting(config, "lazy"):
+            return _lazy(config, source, *numbered(found, columns, owner, f"data.dataset: {source}"), seed)
+        examples = given(found, columns, owner or CLIENT)
+        examples = replace(examples, arrays=channels_first(examples.arrays, _setting(config, "layout")))
+        return normalised(_partitioned(config, source, examples, seed), config.normalise)
+    except RefusedError as error:
+        place = "" if thing.place == str(thing.text) else f"{thing.place}: "
+        raise ScenarioError(f"data.dataset: {thing.text}: {place}{error}") from error
     except ScenarioError as error:
-        if str(error).startswith("data.path: "):  # `deal` speaks of files, and here is none
+        if str(error).startswith("data.path: "):  # `deal` assumes that the arrays come from a file.
             raise ScenarioError(f"data.dataset: {str(error).removeprefix('data.path: ')}") from error
         raise
-    return normalised(pooled, config.normalise)
+
+
+def _lazy(config: ForeignData, source: str, rows: GivenArrays, reader: Reader, seed: int) -> ClientData:
+    """Partition row numbers, which must not be scaled, and attach the reader of the features."""
+    partitioned = _partitioned(replace(config, divide_by=None, normalise=None), source, rows, seed)
+    last = _setting(config, "layout") == "channels_last"
+    return with_reader(
+        partitioned, reader, seed, divisor=config.divide_by, normalise=config.normalise, channels_last=last
+    )
 
 
 def _seeded(data: ClientData, thing: Thing, seed: int) -> ClientData:
@@ -123,8 +145,11 @@ def _seeded(data: ClientData, thing: Thing, seed: int) -> ClientData:
     return seeded
 
 
-def _marks(config: ForeignData, source: str, arrays: dict[str, Any]) -> Any | None:
-    """Take out which rows are their client's own test part, None without; all of them are the test set if none is."""
+def _own_test_mask(config: ForeignData, source: str, arrays: dict[str, Any]) -> Any | None:
+    """Remove and return the mask `test` of the clients' own test rows, or None if there is none.
+
+    If `arrays` has no global test set, the marked rows are added as that set.
+    """
     marks = arrays.pop("test", None)
     if marks is None:
         return None
@@ -136,7 +161,7 @@ def _marks(config: ForeignData, source: str, arrays: dict[str, Any]) -> Any | No
     if marks.all() or not marks.any():
         raise ScenarioError(f"data.dataset: {source}: test marks {'all' if marks.any() else 'none'} of the rows")
     if config.test_per_client is not None:
-        raise ScenarioError(f"data.test_per_client: {source} says itself which rows clients hold out; leave it out")
+        raise ScenarioError(f"data.test_per_client: {source} already marks the clients' test rows; leave it out")
     if x is not None and len(x) == len(marks) and "x_test" not in arrays and "y_test" not in arrays:
         arrays |= {"x_test": x[marks], "y_test": arrays["y"][marks]}
     return marks
@@ -147,62 +172,56 @@ def _own_clients(config: ForeignData, thing: Thing, found: ClientData) -> Client
         text = f"gives data of {found.num_clients} clients, and `clients` is {config.clients}; leave it out"
         raise ScenarioError(f"data.clients: {thing.text}: {thing.place}: {text}")
     for one in fields(ForeignData):
-        heeded = one.name in ("dataset", "normalise", *GIVEN, *_options(config))  # by us, or by the user's code
-        if not heeded and not is_accepted() and getattr(config, one.name) != one.default:
-            text = f"is for examples that fedsim deals, and {thing.text} gives client data of its own; leave it out"
+        used = one.name in ("dataset", "normalise", *GIVEN, *_options(config))
+        if not used and not is_accepted() and getattr(config, one.name) != one.default:
+            text = f"applies only if fedsim partitions the examples, but {thing.text} returns ClientData; leave it out"
             raise ScenarioError(f"data.{one.name}: {text}")
     if config.normalise is None:
         return found
     if not isinstance(found, Partitioned):
-        text = f"is for arrays, and {thing.text} gives client data of its own; leave it out"
+        text = f"applies only to arrays, but {thing.text} returns ClientData; leave it out"
         raise ScenarioError(f"data.normalise: {text}")
     return normalised(found, config.normalise)
 
 
 def _options(config: ForeignData) -> set[str]:
-    """Return the keys that are options of the user's own."""
+    """Return the keys that are passed to the user's code."""
     return {option.name for option in getattr(config, "passed", ())}
 
 
 def _source(thing: Thing) -> str:
-    """Return what messages call the examples: the reference, and the line of the user's file."""
+    """Return the name of the dataset in messages: its reference and the line that defines it."""
     text = str(thing.text)
     return text if thing.place == text else f"{text} ({thing.place})"
 
 
-def _given(config: ForeignData, thing: Thing, found: Any) -> GivenArrays:
-    named: dict[str, Any] = {name: getattr(config, name) for name in COLUMNS[:3] if name not in _options(config)}
-    owner = config.partition.column if isinstance(config.partition, Natural) else CLIENT
-    try:
-        return given(found, Columns(**named), owner)
-    except RefusedError as error:
-        place = "" if thing.place == str(thing.text) else f"{thing.place}: "
-        raise ScenarioError(f"data.dataset: {thing.text}: {place}{error}") from error
+def _setting(config: ForeignData, key: str) -> Any:
+    """Return the value of one of the `OVERRIDABLE` keys, or None if it belongs to the user's code."""
+    return None if key in _options(config) else getattr(config, key)
 
 
-def _dealt(config: ForeignData, source: str, one: GivenArrays, seed: int) -> Partitioned:
-    """Return examples as client data."""
-    layout: Layout | None = None if "layout" in _options(config) else config.layout
-    arrays, partition = channels_first(one.arrays, layout), config.partition
+def _partitioned(config: ForeignData, source: str, one: GivenArrays, seed: int) -> Partitioned:
+    """Hold out the test set and divide the other examples among the clients."""
+    arrays, partition = dict(one.arrays), config.partition
     if one.natural or (CLIENT in arrays and isinstance(partition, Iid)):
         if not isinstance(partition, Iid | Natural):
-            text = "leave it out, or give the examples without their clients"
-            raise ScenarioError(f"data.partition: {source} says whose each example is; {text}")
+            text = "remove this key, or return the examples without client IDs"
+            raise ScenarioError(f"data.partition: {source} has client IDs; {text}")
         partition = partition if isinstance(partition, Natural) else Natural(column=CLIENT)
     if config.clients is None and not isinstance(partition, Natural):
-        text = "is needed beside `dataset`, as the examples do not say whose they are; in Python"
+        text = "is required, because the examples have no client IDs; in Python, write"
         raise ScenarioError(f"data.clients: {text} data={{'dataset': ..., 'clients': 20}}")
     if "test" in arrays and not isinstance(partition, Natural) and not is_accepted():
-        text = "test marks what clients hold out for themselves, and no `client` says whose each row is"
-        raise ScenarioError(f"data.dataset: {source}: {text}; a test set of all is x_test and y_test")
-    marks = _marks(config, source, arrays)
+        text = "`test` marks the clients' own test rows, but there is no `client` array with client IDs"
+        raise ScenarioError(f"data.dataset: {source}: {text}; a global test set is x_test and y_test")
+    marks = _own_test_mask(config, source, arrays)
     pooled = deal(
         arrays,
         source,
         clients=config.clients,
         partition=partition,
         test_fraction=config.test_fraction,
-        # the statistics of the examples themselves make the same of bytes, whatever these are divided by
+        # Measured statistics give the same result for any divisor, so bytes need none.
         divisor=1.0 if config.divide_by is None and config.normalise == "channel" else config.divide_by,
         seed=seed,
         numbers=one.numbers,
@@ -210,17 +229,19 @@ def _dealt(config: ForeignData, source: str, one: GivenArrays, seed: int) -> Par
         texts=one.texts,
     )
     if marks is not None:
-        return held_apart(pooled, ~marks[pooled.order])  # marks are by row, clients' examples by place in `order`
+        return held_apart(pooled, ~marks[pooled.order])  # The mask is indexed by row of the pool.
     return apart(pooled, config.test_per_client, seed)
 
 
 def config(door: Door, thing: Thing) -> type:
-    """Return a user's callable, dataclass or examples as the config class `data: {dataset: ...}`."""
+    """Build the config class of `data: {dataset: ...}` for a user's function, class or examples."""
     target = thing.target
     whole = is_dataset(target) or isinstance(target, Mapping | list | tuple) or not callable(target)
     if not whole:
         options, named = options_of(door, thing, without=GIVEN)
-        # a Dataset is read item by item, and what it calls `load` is its own affair
+        # `**kwargs` receives `lazy` too, as it did before the section had this key.
+        options = tuple(replace(one, loose=False) if one.name == "lazy" else one for one in options)
+        # A Dataset is read item by item, so fedsim does not call its `load` method.
         loads = isinstance(target, type) and not (hasattr(target, "__getitem__") and hasattr(target, "__len__"))
         method = inspect.getattr_static(target, "load", None) if loads else None
         if inspect.isfunction(method) and _arguments(method, dict.fromkeys(GIVEN), None) is None:
@@ -249,13 +270,13 @@ def config(door: Door, thing: Thing) -> type:
             return {k: v for k, v in given.items() if v is not None and (k != "test" or np.ndim(v))}
         return made_of
 
-    return made(door, thing, "dataset", ForeignData, options=options, methods={"found": found}, yields=COLUMNS)
+    return made(door, thing, "dataset", ForeignData, options=options, methods={"found": found}, yields=OVERRIDABLE)
 
 
 def _arguments(load: Any, given: Mapping[str, Any], *own: None) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
-    """Return what a method `load` is called with, by position and by name: whatever it names of what the run gives.
+    """Return the positional and keyword arguments for a `load` method, or None if its signature does not fit.
 
-    One that has other names for them gets seed and folder. None when it asks for something else.
+    The method gets the values that it names. If its parameters have other names, it gets the seed and the folder.
     """
     signature = inspect.signature(load)
     by_name = {name: value for name, value in given.items() if name in signature.parameters}
@@ -267,7 +288,7 @@ def _arguments(load: Any, given: Mapping[str, Any], *own: None) -> tuple[tuple[A
 
 
 def takes(value: Any) -> bool:
-    """Return whether a Python value is meant as examples: arrays, tables or datasets, alone or for each client."""
+    """Return whether a Python value holds examples: arrays, tables or datasets, pooled or per client."""
     if isinstance(value, list):
         return (
             bool(value)
@@ -284,15 +305,17 @@ def takes(value: Any) -> bool:
 
 
 def beside(value: Any) -> tuple[str, ...]:
-    """Return the keys that say how examples are dealt, for a value that does not say whose each of them is."""
-    return () if _owned(value) or not takes(value) else ("clients", "partition", "test_fraction", "test_per_client")
+    """Return the partitioning keys that stay in effect when examples without client IDs replace the section."""
+    return (
+        () if _has_clients(value) or not takes(value) else ("clients", "partition", "test_fraction", "test_per_client")
+    )
 
 
-def _owned(value: Any) -> bool:
-    """Return whether examples come with the clients that own them; of (train, test) the first does."""
+def _has_clients(value: Any) -> bool:
+    """Return whether examples come with client IDs. In (train, test), only the training set counts."""
     if isinstance(value, Mapping):
-        return CLIENT in value or _owned(value.get("train"))
-    return isinstance(value, list) or (isinstance(value, tuple) and any(map(_owned, value[:1])))
+        return CLIENT in value or _has_clients(value.get("train"))
+    return isinstance(value, list) or (isinstance(value, tuple) and any(map(_has_clients, value[:1])))
 
 
 DOOR = Door(
@@ -302,4 +325,4 @@ DOOR = Door(
     takes,
     beside,
 )
-"""How a reference stands under `data: {dataset: ...}`."""
+"""The extension point of `data: {dataset: ...}`."""

@@ -9,16 +9,15 @@ generators of Python, NumPy or PyTorch, fedsim calls it again in fixed units and
 
 from __future__ import annotations
 
-import random
-import sys
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ClientData, Examples, ScenarioError, rng
+from fedsim.plugins.content_hash import as_array
 from fedsim.plugins.errors import told
-from fedsim.plugins.randomness import UnseededError, keyed, no_unseeded
+from fedsim.plugins.randomness import UnseededError, generator_states, keyed, no_unseeded
 from fedsim.plugins.reference import carried
 
 Integers = npt.NDArray[np.int64]
@@ -32,7 +31,8 @@ class SeededRows:
     def __init__(self, data: ClientData, seed: int, part: str = "train") -> None:
         self._data, self._key = data, rng.digest(seed, f"rows.{part}")
         # These may be properties that draw random numbers, so they are read once, while the data are loaded.
-        self.test = getattr(data, "test", None)
+        test = getattr(data, "test", None)
+        self.test = None if test is None else _as_examples(test, "test")
         own = getattr(data, "own_test", None) if part == "train" else None
         self.own_test = None if own is None else SeededRows(own, seed, "test")
 
@@ -53,7 +53,7 @@ class SeededRows:
         x, y = np.array(examples.x), np.array(examples.y)
         for (row, column), position in np.ndenumerate(positions):
             with keyed(self._key, 1, int(clients[row]), int(position)):
-                one = self._data.rows(clients[row : row + 1], np.array([[position]]))
+                one = self._rows(clients[row : row + 1], np.array([[position]]))
             x[row, column], y[row, column] = one.x[0, 0], one.y[0, 0]
         return Examples(x, y)
 
@@ -69,17 +69,20 @@ class SeededRows:
         for row, step in np.argwhere(sizes).tolist():
             size = sizes[row, step]
             with keyed(self._key, 2, round, int(clients[row]), first + step):
-                batch = self._data.rows(clients[row : row + 1], positions[row, step, :size][None])
+                batch = self._rows(clients[row : row + 1], positions[row, step, :size][None])
             padded, columns = np.minimum(np.arange(width), size - 1), slice(step * width, (step + 1) * width)
             x[row, columns], y[row, columns] = batch.x[0, padded], batch.y[0, padded]
         return Examples(x, y)
 
+    def _rows(self, clients: Integers, positions: Integers) -> Examples:
+        return _as_examples(self._data.rows(clients, positions), "rows()")
+
     def _gather(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
         """Call `rows()` once, and return the examples and whether it used a global generator."""
         with keyed(self._key, 0):
-            before = _generator_states()
-            examples = self._data.rows(clients, positions)
-            return examples, _generator_states() != before
+            before = generator_states()
+            examples = self._rows(clients, positions)
+            return examples, generator_states() != before
 
     def check_repeatable(self, source: str) -> None:
         """Reject data whose `rows()` uses randomness that fedsim cannot seed. `source` names the data in the error.
@@ -99,6 +102,8 @@ class SeededRows:
                 _, one, other = (_content(self._gather(clients, positions)[0]) for _ in range(3))
         except UnseededError as error:
             raise ScenarioError(f"data.dataset: {source}: {told(error)}; in rows(), {remedy}") from error
+        except _NoExamplesError as error:
+            raise ScenarioError(f"data.dataset: {source}: {error}") from error
         except Exception:  # Training reports this error for the client that causes it.
             return
         if one != other:
@@ -108,12 +113,20 @@ class SeededRows:
             )
 
 
+class _NoExamplesError(TypeError):
+    """Custom client data returned something other than examples."""
+
+
+def _as_examples(value: Any, name: str) -> Examples:
+    """Convert a tuple (x, y) of arrays or tensors to `Examples`. `name` says where the value came from."""
+    if hasattr(value, "x") and hasattr(value, "y"):
+        return cast("Examples", value)
+    if not isinstance(value, tuple | list) or len(value) != 2:
+        raise _NoExamplesError(f"{name} must give a tuple (x, y) or fedsim.core.Examples, got {type(value).__name__}")
+    x, y = map(as_array, value)
+    x = x if x.dtype == np.int64 else x.astype(np.float32, copy=False)
+    return Examples(x, y.astype(np.float32 if y.dtype.kind == "f" else np.int64, copy=False))
+
+
 def _content(examples: Examples) -> tuple[bytes, bytes]:
     return np.asarray(examples.x).tobytes(), np.asarray(examples.y).tobytes()
-
-
-def _generator_states() -> tuple[Any, ...]:
-    legacy: Any = np.random.get_state()  # noqa: NPY002
-    generator = getattr(sys.modules.get("torch"), "default_generator", None)
-    torch_state = None if generator is None else generator.get_state().numpy().tobytes()
-    return random.getstate(), legacy[1].tobytes(), legacy[2:], torch_state

@@ -10,8 +10,12 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.plugins.object_hash import inside_of
-from fedsim.plugins.randomness import keyed
+from fedsim.plugins.dataset_cache import Pairs, counted_together, recall, remember
+from fedsim.plugins.object_hash import holds_generator, inside_of
+from fedsim.plugins.randomness import generator_states, keyed
+
+SAMPLED_ITEMS = 16
+"""How many items of a lazy dataset are hashed."""
 
 
 def is_frame(value: Any) -> bool:
@@ -62,11 +66,34 @@ def digest_of(target: Any) -> str:
         if inside and inside == inside_of(target):
             return digest
     found = sha256()
-    with keyed(0):  # items may use random transforms
+    with keyed(0), counted_together():  # items may use random transforms
         digest = found.hexdigest()[:16] if _add(found, target) else ""
     if known:
         _known[target] = inside_of(target), digest  # last, because the dataset may have cached items meanwhile
     return digest
+
+
+def sampled_digest_of(target: Any) -> str:
+    """Return a hash of lazy datasets: their lengths, their `targets` and a few evenly spaced items.
+
+    The hash is empty if the value holds no examples or they cannot be hashed.
+    """
+    found = sha256()
+    with keyed(0):
+        sample = _sample(target)
+        return found.hexdigest()[:16] if sample is not target and _add(found, sample) else ""
+
+
+def _sample(value: Any) -> Any:
+    """Return a value in which each map-style dataset is replaced by a summary."""
+    if isinstance(value, Mapping):
+        return {name: _sample(part) for name, part in value.items()}
+    if isinstance(value, list | tuple):
+        return [_sample(part) for part in value]
+    if not is_items(value):
+        return value
+    places = np.linspace(0, len(value) - 1, min(len(value), SAMPLED_ITEMS)).astype(np.int64).tolist()
+    return {"length": len(value), "targets": getattr(value, "targets", ()), "items": [value[k] for k in places]}
 
 
 _known: WeakKeyDictionary[Any, tuple[str, str]] = WeakKeyDictionary()
@@ -82,7 +109,7 @@ def _add(found: Any, value: Any) -> bool:
     if is_frame(value):
         return all(_named(found, str(name), value[name]) for name in value.columns)
     if is_items(value):
-        return all(_add(found, value[place]) for place in range(len(value)))
+        return _add_items(found, value)
     if isinstance(value, list | tuple) and any(not isinstance(part, bool | int | float | str) for part in value):
         found.update(f"({len(value)})".encode())
         return all(_add(found, part) for part in value)
@@ -93,6 +120,43 @@ def _add(found: Any, value: Any) -> bool:
         return False
     found.update(f"{array.dtype.str} {array.shape} ".encode())  # different arrays can have the same bytes
     found.update(np.ascontiguousarray(array).tobytes())
+    return True
+
+
+def _add_items(found: Any, dataset: Any) -> bool:
+    """Add all items of a dataset to a hash, and remember them if reading them again would give the same items."""
+    if (known := recall(dataset)) is not None:
+        return all(_add(found, (np.asarray(x), y)) for x, y in zip(known.x, known.y, strict=True))
+    # The tensors of a TensorDataset are used directly, so a copy would be wasted.
+    pairs = None if hasattr(dataset, "tensors") or holds_generator(dataset) else Pairs(len(dataset))
+    states = generator_states()
+    for place in range(len(dataset)):
+        item = dataset[place]
+        if not _add(found, item):
+            return False
+        if pairs is not None and ((place == 0 and generator_states() != states) or not _collected(pairs, item)):
+            pairs = None
+    # Random transforms must be drawn again under the run's seed, which is not known yet.
+    if pairs is not None and pairs.y and generator_states() == states:
+        remember(dataset, pairs)
+    return True
+
+
+def _collected(pairs: Pairs, item: Any) -> bool:
+    """Append an item to `pairs` if it is a pair of an array like the earlier ones and a target."""
+    if not isinstance(item, tuple | list) or len(item) != 2:
+        return False
+    features, target = item
+    if not (is_array(features) or hasattr(features, "__array_interface__")):  # the latter is a PIL image
+        return False
+    if not (is_array(target) or np.isscalar(target)):
+        return False
+    x, y = as_array(features), as_array(target)
+    if pairs.y and (x.shape, x.dtype, y.shape) != (pairs.x.shape[1:], pairs.x.dtype, pairs.y[0].shape):
+        return False
+    if isinstance(features, np.ma.MaskedArray) or isinstance(target, np.ma.MaskedArray) or x.dtype.kind not in "fiub":
+        return False
+    pairs.append(x, y)
     return True
 
 

@@ -28,7 +28,7 @@ from fedsim.core.config.class_cache import forget
 from fedsim.core.config.inputs import InputPath, Reads, placed
 from fedsim.plugins.entry_points import entry_points
 from fedsim.plugins.errors import RefusedError, guarded, told
-from fedsim.plugins.reference import Object, Thing, find, is_reference, of_object
+from fedsim.plugins.reference import Hashing, Object, Thing, find, is_reference, of_object
 
 T = TypeVar("T")
 UNREADABLE = (NameError, AttributeError, SyntaxError)
@@ -114,14 +114,16 @@ class Door:
         """Return whether a name that is not a built-in refers to a plugin."""
         return isinstance(word, Object) or (isinstance(word, str) and (is_reference(word) or word in self.words()))
 
-    def choose(self, word: Any, folder: str, keys: Sequence[str] = ()) -> type:
+    def choose(self, word: Any, folder: str, keys: Sequence[str] = (), hashing: Hashing = "all") -> type:
         """Return the config class for a reference or an object; `keys` are the other keys of its section.
+
+        `hashing` says how many examples are read to identify an object that is a dataset.
 
         Raises
         ------
         RefusedError : the plugin does not exist, cannot be imported, or is of the wrong kind.
         """
-        thing = of_object(word.target) if isinstance(word, Object) else find(word, folder, self.group)
+        thing = of_object(word.target, None, hashing) if isinstance(word, Object) else find(word, folder, self.group)
         return self.config_of(thing.beside(tuple(keys), folder))
 
     def config_of(self, thing: Thing) -> type:

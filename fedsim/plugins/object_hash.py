@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import marshal
 import pickle
+import random
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -27,6 +28,16 @@ def inside_of(target: Any) -> str:
     except Exception:  # a user's object can raise anything
         return ""
     return found.sum.hexdigest()
+
+
+def holds_generator(target: Any) -> bool:
+    """Return whether an object holds a random generator of Python, NumPy or PyTorch, or cannot be inspected."""
+    finder = _GeneratorFinder(_Hash(), protocol=PROTOCOL)
+    try:
+        finder.dump(target)
+    except Exception:  # a user's object can raise anything
+        return True
+    return finder.found
 
 
 class _Hash:
@@ -56,6 +67,17 @@ class _Teller(pickle.Pickler):
             return value.__reduce_ex__(PROTOCOL)
         except Exception:  # a lock, a generator, an open file
             return str, (f"{type(value).__qualname__} {id(value)}",)
+
+
+class _GeneratorFinder(_Teller):
+    """Notes whether a pickled object holds a random generator."""
+
+    found = False
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, random.Random) or type(value).__name__ in ("Generator", "RandomState"):
+            self.found = True
+        return super().reducer_override(value)
 
 
 def _importable(value: Any) -> bool:

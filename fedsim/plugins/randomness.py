@@ -78,11 +78,29 @@ def keyed(*key: int) -> Iterator[None]:
     """Seed the global generators from a key for the duration of a block."""
     number = int(np.random.SeedSequence(key).generate_state(1)[0])
     with lent():
-        random.seed(number)
-        np.random.seed(number)  # noqa: NPY002 - user code draws from the global generator
-        if (generator := getattr(sys.modules.get("torch"), "default_generator", None)) is not None:
-            generator.manual_seed(number)
+        seed_generators(number)
         yield
+
+
+def seed_generators(number: int) -> None:
+    """Seed the global generators with a number below 2**63. Call this only inside `lent`."""
+    random.seed(number)
+    np.random.seed(number % 2**32)  # noqa: NPY002 - user code draws from the global generator
+    if (generator := getattr(sys.modules.get("torch"), "default_generator", None)) is not None:
+        generator.manual_seed(number)
+
+
+def generator_states() -> tuple[Any, ...]:
+    """Return the states of the global generators. Comparing two results shows whether code drew random numbers."""
+    legacy: Any = np.random.get_state()  # noqa: NPY002
+    generator = getattr(sys.modules.get("torch"), "default_generator", None)
+    torch_state = None if generator is None else generator.get_state().numpy().tobytes()
+    return random.getstate(), legacy[1].tobytes(), legacy[2:], torch_state
+
+
+def generators_in_use() -> bool:
+    """Return whether this thread is inside `lent`, so that another thread would wait for the global generators."""
+    return bool(_one_at_a_time._is_owned())  # type: ignore[attr-defined]
 
 
 def _install() -> None:

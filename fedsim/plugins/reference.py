@@ -16,11 +16,11 @@ from functools import lru_cache, partial
 from importlib import metadata
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, Literal
 
 from fedsim.compat import find_module
 from fedsim.core.config.inputs import place_of
-from fedsim.plugins.content_hash import digest_of
+from fedsim.plugins.content_hash import digest_of, sampled_digest_of
 from fedsim.plugins.entry_points import entry_points
 from fedsim.plugins.errors import ForeignError, RefusedError, told
 from fedsim.plugins.loader import Folder, Source, folder_of, imported, opened, opened_for, received, whereabouts
@@ -30,6 +30,10 @@ from fedsim.plugins.suggestions import did_you_mean
 
 OBJECT = "object"
 """The prefix of the reference to an object that has no source file, as in `object:Net`."""
+HASHED, SAMPLED = f"{OBJECT}:arrays-", f"{OBJECT}:lazy-"
+"""The prefixes of references to examples, followed by a hash of all of them or of a sample."""
+Hashing = Literal["all", "sample", "none"]
+"""How many of the examples in an object are read to identify it."""
 
 
 class Object:
@@ -346,15 +350,17 @@ def _distributions(_: tuple[str, ...]) -> Mapping[str, list[str]]:
     return metadata.packages_distributions()
 
 
-def of_object(target: Any, text: str | None = None) -> Thing:
-    """Resolve a Python object: by its source file if it has one, otherwise as the object itself."""
+def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") -> Thing:
+    """Resolve a Python object: by its source file if it has one, otherwise as the object itself.
+
+    `text` is the object's reference if that is known already. Otherwise `hashing` says how examples are identified.
+    """
     name = getattr(target, "__qualname__", type(target).__qualname__)
     module = sys.modules.get(getattr(target, "__module__", None) or "")
     direct = inspect.isclass(target) or inspect.isfunction(target)
     if not direct or module is None or "<" in name or not _is_there(module, name, target):
-        digest = digest_of(target)
-        said = text or f"{OBJECT}:{f'arrays-{digest}' if digest else name}"
-        return Thing(ObjectText.of(said, target), target, name=name, content=bool(digest))
+        said = text or _by_content(target, hashing) or f"{OBJECT}:{name}"
+        return Thing(ObjectText.of(said, target), target, name=name, content=said.startswith((HASHED, SAMPLED)))
     known = whereabouts(module.__name__)
     if known is not None:
         folder, dotted = known
@@ -372,6 +378,14 @@ def of_object(target: Any, text: str | None = None) -> Thing:
     said = f"{os.path.abspath(str(module.__file__))}:{name}" if home is not None else f"{dotted}:{name}"
     files = _files(home, dotted, name) if home is not None else _installed(dotted, name)
     return Thing(ObjectText.of(text or said, target), target, files, dotted, name, home=home)
+
+
+def _by_content(target: Any, hashing: Hashing) -> str:
+    """Return the reference of examples, which contains their hash, or an empty string for any other object."""
+    if hashing == "none":
+        return ""
+    prefix, digest = (SAMPLED, sampled_digest_of(target)) if hashing == "sample" else (HASHED, digest_of(target))
+    return digest and prefix + digest
 
 
 def _is_there(module: ModuleType, name: str, target: Any) -> bool:

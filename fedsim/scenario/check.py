@@ -189,7 +189,7 @@ def _choose(node: Keys, allowed: Shape, path: Path, key: Place, report: Findings
         return None
     given = tag.value if isinstance(tag, Scalar) else None
     if allowed.door is not None and given not in allowed.members and allowed.door.opens(given):
-        keys = [name for name in node.entries if name != allowed.key]
+        keys = {name: entry.node for name, entry in node.entries.items() if name != allowed.key}
         return _foreign(given, allowed.door, keys, tag.place, (*path, allowed.key), report)
     if not isinstance(given, str) or given not in allowed.members:
         words = [*allowed.members, *(allowed.door.words() if allowed.door is not None else ())]
@@ -218,10 +218,13 @@ def _with_meant(node: Keys, allowed: Shape) -> Keys | None:
     return Keys({**node.entries, str(allowed.key): Entry(tag.key, Scalar(meant, tag.node.place))}, node.place)
 
 
-def _foreign(given: Any, door: Door, keys: Sequence[str], place: Place, path: Path, report: Findings) -> type | None:
-    """Return the config class of foreign code, or report why it cannot stand here."""
+def _foreign(
+    given: Any, door: Door, keys: Mapping[str, Node], place: Place, path: Path, report: Findings
+) -> type | None:
+    """Return the config class of a plugin, or report why it does not fit. `keys` are the rest of its section."""
+    lazy = getattr(keys.get("lazy"), "value", None) is True
     try:
-        return door.choose(given, report.folder, keys)
+        return door.choose(given, report.folder, list(keys), "sample" if lazy else "all")
     except RefusedError as error:
         report.add(place, path, str(error))
         return None

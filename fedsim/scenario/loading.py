@@ -14,7 +14,7 @@ from typing import Any
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.accepted import is_accepted
 from fedsim.metrics.registry import no_goal
-from fedsim.plugins.reference import OBJECT, Object, ObjectText, of_object
+from fedsim.plugins.reference import OBJECT, SAMPLED, Hashing, Object, ObjectText, of_object
 from fedsim.scenario.check import INVALID, Findings, read_keys
 from fedsim.scenario.checks import searches, variants
 from fedsim.scenario.checks.consistency import cross_problems
@@ -278,7 +278,8 @@ def _placed(node: Node, path: tuple[str, ...]) -> Node:
         above = () if isinstance(option, str) else tuple(option[0].split("."))
         if above and path[: len(above)] == above:
             found = _below(option[1], path[len(above) :], node.place)
-            if found is not None and str(of_object(found).text) == node.value:  # else it is another one
+            hashing: Hashing = "sample" if node.value.startswith(SAMPLED) else "all"
+            if found is not None and str(of_object(found, None, hashing).text) == node.value:  # else it is another one
                 return Scalar(ObjectText.of(node.value, found), node.place)
     return node
 

@@ -68,7 +68,8 @@ class Shape:
         if self.door is None or not self.door.opens(tag):
             return None
         try:
-            return self.door.choose(tag, folder, [key for key in mapping if key != self.key])
+            # Callers only look at the class's keys, so a dataset need not be read for its hash.
+            return self.door.choose(tag, folder, [key for key in mapping if key != self.key], "none")
         except RefusedError:  # told where the mapping is read
             return None
 

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import lru_cache
-from hashlib import file_digest
+from hashlib import file_digest, sha256
 from pathlib import Path
 from stat import S_ISREG
 from types import UnionType
@@ -30,6 +30,8 @@ Signature = tuple[int, int, int, int]
 SETTLED_NS = 2_000_000_000
 """A file younger than this may change again without a new time: file systems count in steps of up to two seconds."""
 ATTEMPTS = 3
+TREE = "/"
+"""A role that ends in this character stands for a folder with all files below it, however many they are."""
 
 
 @dataclass(frozen=True)
@@ -64,6 +66,11 @@ class Input:
 
     def __str__(self) -> str:
         return f"{'.'.join(self.key)}: {self.path}"
+
+    @property
+    def is_tree(self) -> bool:
+        """Whether it is a whole folder. Such an input is hashed, but never copied to other machines or to buckets."""
+        return self.role.endswith(TREE)
 
 
 _sent: ContextVar[tuple[str, str] | None] = ContextVar("sent", default=None)
@@ -185,13 +192,13 @@ def content(file: InputFile, known: Sequence[Input] = ()) -> Input:
     path, sent = os.path.abspath(file.path), _sent.get()
     if sent is not None:  # it is called what it is called where it comes from
         path = path.removeprefix(sent[0])
-    place = here(path)
+    place, signed = here(path), _tree_signature if file.role.endswith(TREE) else signature
     try:
         for _ in range(ATTEMPTS):
-            now = signature(place)
+            now = signed(place)
             before = (one.sha256 for one in known if one.path == path and one.signature == now)
             digest = next(before, None) or (_kept_sha256 if _settled(now) else _sha256)(place, now)
-            if signature(place) == now:  # else it was written to while it was read
+            if signed(place) == now:  # else it was written to while it was read
                 return Input(file.key, file.role, path, digest, now if _settled(now) else None)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
@@ -207,11 +214,43 @@ def signature(path: str) -> Signature:
     return found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino
 
 
+def files_below(folder: str, prefix: str = "") -> Iterator[str]:
+    """Yield the relative paths of all files below a folder, sorted by name. Hidden files and folders are skipped."""
+    with os.scandir(folder) as entries:
+        found = sorted(
+            (entry.name, entry.is_dir()) for entry in entries if not entry.name.startswith((".", "__MACOSX"))
+        )
+    for name, is_folder in found:
+        if is_folder:
+            yield from files_below(os.path.join(folder, name), f"{prefix}{name}/")
+        else:
+            yield prefix + name
+
+
+def _tree_signature(folder: str) -> Signature:
+    """Return the total size and the latest times of the files below a folder, and a hash of their signatures."""
+    size = changed = touched = 0
+    found = sha256()
+    for name in files_below(folder):
+        try:
+            one = signature(os.path.join(folder, name))
+        except OSError as error:
+            raise OSError(f"{name}: {error.strerror or error}") from error
+        size, changed, touched = size + one[0], max(changed, one[1]), max(touched, one[2])
+        found.update(os.fsencode(f"{name}\0{one}"))
+    return size, changed, touched, int.from_bytes(found.digest()[:6])
+
+
 def _settled(found: Signature) -> bool:
     return time.time_ns() - max(found[1], found[2]) > SETTLED_NS
 
 
-def _sha256(path: str, _: Signature) -> str:
+def _sha256(path: str, state: Signature) -> str:
+    if os.path.isdir(path):
+        found = sha256()
+        for name in files_below(path):
+            found.update(os.fsencode(f"{name}\0{_sha256(os.path.join(path, name), state)}"))
+        return found.hexdigest()
     with open(path, "rb") as stream:
         return file_digest(stream, "sha256").hexdigest()
 

@@ -1,4 +1,4 @@
-"""What foreign code gives as examples: arrays, tables and datasets of other libraries, all turned to arrays by name."""
+"""Convert what a custom dataset returns (arrays, tables, or datasets of other libraries) to named arrays."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import numpy.typing as npt
 from fedsim.core.config.accepted import is_accepted
 from fedsim.data.reading.frames import CLIENT, Columns, arrays_of
 from fedsim.plugins.content_hash import as_array, is_array, is_dataset, is_frame, is_hub, is_items
+from fedsim.plugins.dataset_cache import Pairs, announce, counted_together, forget, recall
 from fedsim.plugins.errors import RefusedError
 from fedsim.plugins.suggestions import did_you_mean
 
@@ -22,15 +23,14 @@ ALLOWED = (
     "arrays by name or in a tuple (x, y, optional x_test, y_test, client), a pandas frame, a torch or Hugging Face "
     "Dataset, {train: ..., test: ...} of these, a list of them with one for each client, or client data"
 )
-"""What foreign code may give."""
+"""What a custom dataset may return."""
 NAMES = ("x", "y", "x_test", "y_test")
 ARRAYS = (*NAMES, "client", "test")
-"""What may be given by name; `test` (n,) marks the rows that their client holds out for itself, as yes or no, or is a
-list with one (x, y) for each client."""
+"""The names of arrays. `test` is a boolean mask (n,) of the clients' own test rows, or one (x, y) per client."""
 TARGETS = "the targets"
-"""The column of targets that are given beside a frame."""
+"""The column name for targets that come separately from their frame."""
 LABELS = ("label", "labels", "y")
-"""Columns of a Hugging Face dataset that are learnt where nobody names one."""
+"""The default names of the label column, in order of preference."""
 
 
 @dataclass(frozen=True)
@@ -39,11 +39,11 @@ class GivenArrays:
 
     Attributes
     ----------
-    arrays : x, y, and where they are known x_test, y_test, client, and test (n,): which rows clients hold out.
-    numbers : whether y are numbers also where all are whole.
-    natural : whether the examples come with the clients that own them.
-    names : of the features, where they are columns of a table.
-    texts : (C,) what y and y_test stand for, where that is text.
+    arrays : x and y, and optionally x_test, y_test, client, and test (n,), the mask of the clients' own test rows.
+    numbers : whether y holds regression targets, even if they are all integers.
+    natural : whether the examples come with client IDs.
+    names : the names of the features, if they are columns of a table.
+    texts : (C,) the class names, if the labels were text.
     """
 
     arrays: Mapping[str, Array]
@@ -54,20 +54,21 @@ class GivenArrays:
 
 
 def given(found: Any, columns: Columns, owner: str = "client") -> GivenArrays:
-    """Return what foreign code gave as arrays; columns are those of a table, `owner` is the natural partition's.
+    """Convert the result of a custom dataset to arrays. `owner` is the column of the natural partition.
 
     Raises
     ------
-    RefusedError : it is nothing that holds examples; the text says what is, and what would be allowed.
+    RefusedError : `found` holds no usable examples. The message lists the accepted forms.
     """
     if columns != Columns() and not _is_tabular(found):
         name = next(key for key in ("label", "features", "client") if getattr(columns, key) is not None)
         raise RefusedError(
             f"`{name}` names columns of a frame or Hugging Face dataset, and this gives none; leave it out"
         )
-    one = _given(found, columns)
-    _must_mean(one.arrays, owner)
-    return _coded(one)
+    with counted_together():
+        one = _given(found, columns)
+    _reject_unknown_names(one.arrays, owner)
+    return _number_labels(one)
 
 
 def _is_tabular(found: Any) -> bool:
@@ -83,7 +84,7 @@ def _given(found: Any, columns: Columns) -> GivenArrays:
         return _of_clients(found, columns)
     if isinstance(found, tuple):
         if len(found) == 2 and all(map(_holds_examples, found)):
-            return _both(*found, columns)
+            return _with_test_set(*found, columns)
         if len(found) in (2, 4) and columns.label is None and all(map(is_frame, found[::2])):
             tables = [_with_targets(x, y) for x, y in zip(found[::2], found[1::2], strict=True)]
             return _given(tables[0] if len(found) == 2 else tuple(tables), replace(columns, label=TARGETS))
@@ -94,11 +95,13 @@ def _given(found: Any, columns: Columns) -> GivenArrays:
     if isinstance(found, Mapping):
         if "train" in found and "x" not in found:
             train, test = found["train"], found.get("test")
-            return _given(train, columns) if test is None else _both(train, test, columns)
+            return _given(train, columns) if test is None else _with_test_set(train, test, columns)
         tests = found.get("test")
         marks = tests is None or is_array(tests) or (isinstance(tests, list) and set(map(type, tests)) <= {bool})
         arrays = {str(n): _array(str(n), v) for n, v in found.items() if (marks or n != "test") and v is not None}
-        return GivenArrays(arrays) if marks else _marked(GivenArrays(arrays, natural=True), _tests(tests, columns))
+        return (
+            GivenArrays(arrays) if marks else _with_own_tests(GivenArrays(arrays, natural=True), _tests(tests, columns))
+        )
     if is_frame(found):
         return _of_frame(found, columns)
     if is_hub(found):
@@ -109,7 +112,7 @@ def _given(found: Any, columns: Columns) -> GivenArrays:
 
 
 def _holds_examples(part: Any) -> bool:
-    """Whether a part of a tuple holds examples itself, as a list with one dataset for each client does."""
+    """Return whether an element of a tuple is a set of examples, as opposed to an array of features or targets."""
     if isinstance(part, list):
         return bool(part) and all(
             any(map(_is_arrays, one)) if isinstance(one, tuple) else _holds_examples(one) for one in part
@@ -127,19 +130,19 @@ def _array(name: str, value: Any) -> Array:
     try:
         return as_array(value)
     except (ValueError, TypeError) as error:
-        raise RefusedError(f"{name} is no array: {' '.join(str(error).split())}") from error
+        raise RefusedError(f"{name} is not an array: {' '.join(str(error).split())}") from error
 
 
-def _must_mean(names: Iterable[str], *more: str) -> None:
-    """Refuse arrays that would be passed over."""
+def _reject_unknown_names(names: Iterable[str], *more: str) -> None:
+    """Reject unknown array names, which would otherwise be ignored."""
     for name in names:
         if name not in (*ARRAYS, *more) and not is_accepted():
             hint = did_you_mean(name, ARRAYS) or f"; arrays are called {', '.join(ARRAYS)}"
-            raise RefusedError(f"{name} has no meaning{hint}")
+            raise RefusedError(f"{name} is not a known array{hint}")
 
 
-def _both(first: Any, second: Any, columns: Columns) -> GivenArrays:
-    """Return examples with others as their test part, which need not say whose they are."""
+def _with_test_set(first: Any, second: Any, columns: Columns) -> GivenArrays:
+    """Combine a training set and a test set. The test set needs no client IDs."""
     held = [str(name) for name in getattr(second, "columns", getattr(second, "column_names", ()))]
     train = _given(first, columns)
     test = _given(second, columns if columns.client in held else replace(columns, client=None))
@@ -149,7 +152,7 @@ def _both(first: Any, second: Any, columns: Columns) -> GivenArrays:
 
 
 def _in_order(name: str, part: GivenArrays, first: GivenArrays) -> GivenArrays:
-    """Return a part with its features in the order of the first one, which may be of another table."""
+    """Return `part` with its feature columns in the order of `first`."""
     if part.names == first.names or not part.names or not first.names:
         return part
     if set(part.names) != set(first.names):
@@ -166,7 +169,7 @@ def _tests(found: Any, columns: Columns) -> tuple[Part, ...]:
 
 
 def _part(name: str, part: GivenArrays) -> Part:
-    _must_mean(part.arrays)
+    _reject_unknown_names(part.arrays)
     lacking = [one for one in ("x", "y") if one not in part.arrays]
     if lacking:
         raise RefusedError(f"{name} lacks {' and '.join(lacking)}; it holds {', '.join(part.arrays) or 'nothing'}")
@@ -183,14 +186,14 @@ def _of_clients(found: Sequence[Any], columns: Columns) -> GivenArrays:
     for client, one in enumerate(found):
         if not (isinstance(one, tuple | Mapping) or is_dataset(one)):
             what = f"a list holds one dataset for each client, and that of client {client} is {type(one).__name__}"
-            raise RefusedError(f"{what}; arrays stand in a tuple (x, y) or by name")
+            raise RefusedError(f"{what}; put arrays in a tuple (x, y) or a dict")
     every = [_given(one, replace(columns, client=None)) for one in found]
     every = [_in_order(f"client {client}", one, every[0]) for client, one in enumerate(every)]
     parts = [_part(f"client {client}", one) for client, one in enumerate(every)]
     for client, (x, y) in enumerate(parts):
         if not len(x):
             raise RefusedError(f"client {client} has no examples; leave it out of the list")
-        _must_fit(f"client {client}", (x, y), parts[0])
+        _require_same_shapes(f"client {client}", (x, y), parts[0])
     nothing = parts[0][0][:0], parts[0][1][:0]  # no examples, of the right shape and type
     tests = None
     if any("x_test" in one.arrays for one in every):
@@ -202,23 +205,23 @@ def _of_clients(found: Sequence[Any], columns: Columns) -> GivenArrays:
         CLIENT: np.repeat(np.arange(len(parts)), [len(x) for x, _ in parts]),
     }
     whole = GivenArrays(arrays, any(one.numbers for one in every), natural=True)
-    return whole if tests is None else _marked(whole, tests)
+    return whole if tests is None else _with_own_tests(whole, tests)
 
 
-def _marked(one: GivenArrays, tests: Sequence[Part]) -> GivenArrays:
-    """Return the same with the clients' own test parts among the rows, marked by `test`."""
+def _with_own_tests(one: GivenArrays, tests: Sequence[Part]) -> GivenArrays:
+    """Append the clients' own test sets to the rows, and mark them in the array `test`."""
     arrays = one.arrays
     counts = [len(x) for x, _ in tests]
     if not {"x", "y"} <= {*arrays} or not sum(counts):
         return one
     if CLIENT not in arrays:
-        raise RefusedError("test is of clients, and no `client` says whose each example is")
+        raise RefusedError("`test` has one part per client, but there is no `client` array with client IDs")
     owners = np.unique(arrays[CLIENT])
     if len(owners) != len(tests):
         raise RefusedError(f"test holds {len(tests)} parts, and there are {len(owners)} clients")
     for place, part in enumerate(tests):
         if counts[place]:
-            _must_fit(f"test[{place}]", part, (arrays["x"], arrays["y"]), "the others")
+            _require_same_shapes(f"test[{place}]", part, (arrays["x"], arrays["y"]), "the others")
     held = [part for part, count in zip(tests, counts, strict=True) if count]
     longer = {
         "x": np.concatenate([arrays["x"], *(x for x, _ in held)]),
@@ -229,7 +232,7 @@ def _marked(one: GivenArrays, tests: Sequence[Part]) -> GivenArrays:
     return replace(one, arrays={**arrays, **longer})
 
 
-def _must_fit(name: str, part: Part, first: Part, others: str = "client 0") -> None:
+def _require_same_shapes(name: str, part: Part, first: Part, others: str = "client 0") -> None:
     for one, mine, wanted in zip("xy", part, first, strict=True):
         if mine.shape[1:] != wanted.shape[1:]:
             text = f"an example of its {one} is {mine.shape[1:]}, of {others} {wanted.shape[1:]}"
@@ -245,22 +248,27 @@ def _with_targets(x: Any, y: Any) -> Any:
 
 
 def _of_frame(found: Any, columns: Columns) -> GivenArrays:
-    found = found.rename(columns=str)  # a frame that was made of an array has numbers as names
-    columns = _labelled(columns, list(found.columns), "a frame")
-    _must_have(list(found.columns), columns)
+    found = found.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
+    columns = checked_columns(columns, list(found.columns), "a frame")
     arrays, numbers, names = arrays_of(found, columns, "the frame", lambda row: f"row {row}", "dataset")
     return GivenArrays(arrays, numbers, natural=columns.client is not None, names=names)
 
 
-def _labelled(columns: Columns, held: Sequence[Any], what: str) -> Columns:
-    """Return the columns with the one to learn: the one that is named, else one that is called as they often are."""
+def checked_columns(columns: Columns, held: Sequence[Any], what: str) -> Columns:
+    """Return `columns` with the default label filled in. `held` are the columns of the table, which `what` names.
+
+    Raises
+    ------
+    RefusedError : there is no label column, or a named column does not exist.
+    """
     label = columns.label or next((name for name in LABELS if name in held), None)
     if label is None:
         raise RefusedError(f"{what} needs `label`, the column to learn; it has {_listed(held)}")
+    _require_columns(held, replace(columns, label=label))
     return replace(columns, label=label)
 
 
-def _must_have(held: Sequence[Any], columns: Columns) -> None:
+def _require_columns(held: Sequence[Any], columns: Columns) -> None:
     for key, name in (
         ("label", columns.label),
         ("client", columns.client),
@@ -276,25 +284,45 @@ def _listed(names: Any) -> str:
     return ", ".join(listed[:12]) + (", ..." if len(listed) > 12 else "")
 
 
-def _of_hub(found: Any, columns: Columns) -> GivenArrays:
-    held = list(found.column_names)
-    columns = _labelled(columns, held, "a dataset")
-    label = columns.label
-    assert label is not None
-    _must_have(held, columns)
-    names = list(columns.features or (name for name in held if name not in (label, columns.client)))
-    wanted = [*names, label, *([columns.client] if columns.client else [])]
-    rows = found.select_columns(list(dict.fromkeys(wanted))).with_format("numpy")[:]
-    read = {name: np.asarray(rows[name]) for name in wanted}
+def feature_columns(read: Mapping[str, Array], columns: Columns) -> list[str]:
+    """Return the names of the feature columns of a Hugging Face dataset, given at least one row of each column.
+
+    Raises
+    ------
+    RefusedError : the columns are missing, do not hold numbers, or cannot be put side by side.
+    """
+    _require_columns(list(read), Columns(features=columns.features))
+    names = list(columns.features or (name for name in read if name not in (columns.label, columns.client)))
     if columns.features is None and len(names) > 1:
         names = [name for name in names if read[name].dtype.kind in "fiub"]
     if not names:
-        raise RefusedError(f"there is no column of numbers beside {label}; it has {_listed(held)}")
+        raise RefusedError(f"there is no column of numbers beside {columns.label}; it has {_listed(read)}")
     for name in names:
         if read[name].dtype.kind not in "fiub":
             raise RefusedError(f"the column {name!r} holds no numbers, or rows of different lengths; name `features`")
         if read[name].ndim > 1 and len(names) > 1:
-            raise RefusedError(f"the column {name!r} holds arrays, and stands beside others; name one as `features`")
+            text = "holds arrays, so it cannot be combined with other columns; name one as `features`"
+            raise RefusedError(f"the column {name!r} {text}")
+    return names
+
+
+def announce_rows(table: Any) -> None:
+    """Warn if decoding all rows of a Hugging Face dataset would take much memory."""
+    if len(table) > 1:
+        announce(len(table) * sum(np.asarray(values).nbytes for values in table[:1].values()))
+
+
+def _of_hub(found: Any, columns: Columns) -> GivenArrays:
+    held = list(found.column_names)
+    columns = checked_columns(columns, held, "a dataset")
+    label = columns.label
+    assert label is not None
+    wanted = list(dict.fromkeys([*(columns.features or held), label, *([columns.client] if columns.client else [])]))
+    table = found.select_columns(wanted).with_format("numpy")
+    announce_rows(table)
+    rows = table[:]
+    read = {name: np.asarray(rows[name]) for name in wanted}
+    names = feature_columns(read, columns)
     x = read[names[0]] if len(names) == 1 else np.stack([read[name] for name in names], axis=1).astype(np.float32)
     if type(found.features[names[0]]).__name__ == "Image" and x.ndim == 4:
         x = np.moveaxis(x, -1, 1)
@@ -302,36 +330,52 @@ def _of_hub(found: Any, columns: Columns) -> GivenArrays:
     return GivenArrays(arrays, natural=columns.client is not None, names=tuple(names) if len(names) > 1 else ())
 
 
+def split_item(item: Any, place: int) -> Part:
+    """Return the features and the target of a Dataset's item number `place` as arrays.
+
+    Raises
+    ------
+    RefusedError : the item is not a pair of arrays.
+    """
+    if not isinstance(item, tuple | list) or len(item) != 2:
+        count = f" of {len(item)}" if isinstance(item, tuple | list) else ""
+        raise RefusedError(f"item {place} of a Dataset must be a pair (x, y), got {type(item).__name__}{count}")
+    return _array(f"x of item {place}", item[0]), _array(f"y of item {place}", item[1])
+
+
 def _of_items(found: Any) -> GivenArrays:
-    """Return the examples of a torch Dataset, whose items are pairs (x, y)."""
-    # a TensorDataset need not be gone through item by item; one derived from it may have items of its own
+    """Return the examples of a map-style Dataset whose items are pairs (x, y)."""
+    # A subclass of TensorDataset may transform its items, so only the class itself takes this shortcut.
     tensors = getattr(found, "tensors", None) if type(found).__name__ == "TensorDataset" else None
     if isinstance(tensors, tuple) and len(tensors) == 2 and type(found).__module__.startswith("torch."):
         return GivenArrays({"x": as_array(tensors[0]), "y": as_array(tensors[1])})
     if not len(found):
         raise RefusedError(f"the Dataset {type(found).__name__} is empty")
-    pairs: list[Part] = []
-    for place in range(len(found)):
-        item = found[place]
-        if not isinstance(item, tuple | list) or len(item) != 2:
-            count = f" of {len(item)}" if isinstance(item, tuple | list) else ""
-            raise RefusedError(f"item {place} of a Dataset must be a pair (x, y), got {type(item).__name__}{count}")
-        pairs.append((_array(f"x of item {place}", item[0]), _array(f"y of item {place}", item[1])))
-        for name, mine, first in zip("xy", pairs[-1], pairs[0], strict=True):
-            if mine.shape != first.shape:
-                raise RefusedError(f"{name} of item {place} is of shape {mine.shape}, of item 0 {first.shape}")
-    return GivenArrays({"x": np.stack([x for x, _ in pairs]), "y": np.stack([y for _, y in pairs])})
+    pairs = recall(found) or _read_items(found)
+    forget(found)
+    return GivenArrays({"x": pairs.x, "y": np.stack(pairs.y)})
 
 
-def _coded(one: GivenArrays) -> GivenArrays:
-    """Return the same with text as targets numbered in its order, in all parts alike."""
+def _read_items(dataset: Any) -> Pairs:
+    pairs = Pairs(len(dataset))
+    for place in range(len(dataset)):
+        x, y = split_item(dataset[place], place)
+        for name, array, first in zip("xy", (x, y), (pairs.x[0], pairs.y[0]), strict=True) if place else ():
+            if array.shape != np.shape(first):
+                raise RefusedError(f"{name} of item {place} is of shape {array.shape}, of item 0 {np.shape(first)}")
+        pairs.append(x, y)
+    return pairs
+
+
+def _number_labels(one: GivenArrays) -> GivenArrays:
+    """Replace text labels by their numbers in sorted order, over the training and test sets together."""
     parts: dict[str, Array] = {name: one.arrays[name] for name in ("y", "y_test") if name in one.arrays}
     texts = [name for name, part in parts.items() if part.dtype.kind in "UT" or _is_text(part)]
     if not texts:
         return one
     if len(texts) < len(parts):
         raise RefusedError(f"{texts[0]} holds text, and {next(n for n in parts if n not in texts)} numbers")
-    values = np.unique(np.concatenate([part.astype(str) for part in parts.values()]))  # also what only the test has
+    values = np.unique(np.concatenate([part.astype(str) for part in parts.values()]))
     coded = {name: np.searchsorted(values, part.astype(str)) for name, part in parts.items()}
     return replace(one, arrays={**one.arrays, **coded}, texts=values)
 

@@ -22,6 +22,7 @@ from fedsim.core.config.accepted import is_accepted
 from fedsim.core.config.inputs import Input, hold
 from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned
+from fedsim.data.lazy import LazyData
 from fedsim.data.reading.arrays import channels_last
 from fedsim.data.reading.targets import as_numbers, must_be_chances
 from fedsim.engine.experiment import uplink
@@ -104,10 +105,11 @@ def _meant(scenario: Scenario, data: ClientData) -> ClientData:
 
 
 def _must_know(model: Model, data: Partitioned, loss: Loss | None) -> None:
-    """Refuse tokens that the model has no place for."""
+    """Reject tokens outside the model's vocabulary. Of lazy data, only the first examples are checked."""
     targets = Targets.of(data)
     known = getattr(model, "vocabulary", None) or (loss or usual_loss(targets)).outputs(targets)
     parts = [data.x] if data.test is None else [data.x, data.test.x]
+    parts = [x[:256] for x in parts] if isinstance(data, LazyData) else parts
     least, most = min(int(x.min(initial=0)) for x in parts), max(int(x.max(initial=0)) for x in parts)
     if least < 0:
         raise ScenarioError(f"model.name: {model.name} takes tokens from 0 on, and one is {least}")

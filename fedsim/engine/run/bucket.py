@@ -42,6 +42,7 @@ RUN_FILES = (SCENARIO, NOTE, ROUNDS, SCALARS)
 def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[Input]) -> None:
     """Add the files of the run folder to a checkpoint, and upload the input files that the bucket lacks."""
     shared = checkpoint.parent.parent / INPUTS
+    inputs = [one for one in inputs if not one.is_tree]
     stored = set(shared.names("file")) if inputs else set()
     for one in inputs:
         # A file that has changed since the run read it is not uploaded. The run reports the change at its end.

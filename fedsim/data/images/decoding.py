@@ -1,0 +1,124 @@
+"""Decode, resize, crop and flip image files with Pillow."""
+
+from __future__ import annotations
+
+import os
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from math import exp, log, sqrt
+from random import Random
+from typing import ClassVar, Literal
+
+import numpy as np
+import numpy.typing as npt
+from PIL import Image, ImageOps
+
+from fedsim.data.lazy import ExampleError
+
+Box = tuple[float, float, float, float]
+"""Left, top, right and bottom, in pixels."""
+
+MAX_PIXELS = 80_000_000
+"""The most pixels that an image file may have. It is checked before the file is decoded."""
+CENTER_SHARE = 224 / 256
+"""The share of the shorter side that a center crop keeps, as in the usual evaluation on ImageNet."""
+_AREAS, _ASPECTS, _ATTEMPTS = (0.08, 1.0), (3 / 4, 4 / 3), 10
+"""The parameters of the random crop, which are the defaults of torchvision's `RandomResizedCrop`."""
+
+
+@dataclass(frozen=True, eq=False)
+class ImageReader:
+    """A `Reader` of image files. It returns RGB bytes of shape (3, size, size).
+
+    Attributes
+    ----------
+    folder : an absolute path, which must be valid on every host.
+    names : (n,) the files' paths below the folder, as bytes in one array so that hosts can share it.
+    size, crop, flip : see `ImageFolder`.
+    """
+
+    folder: str
+    names: npt.NDArray[np.bytes_]
+    size: int
+    crop: Literal["random", "center", "none"]
+    flip: bool
+    uses_global_generators: ClassVar[bool] = False
+
+    def reading(self) -> AbstractContextManager[None]:
+        """Return an empty context, because each read has its own generator."""
+        return nullcontext()
+
+    def read(self, row: int, key: int, *, training: bool) -> npt.NDArray[np.uint8]:
+        """Return an image. It is cropped and flipped at random only in training."""
+        image, draws = self._decode(row), Random(key)
+        if self.crop == "random" and training:
+            image, box = image.crop(random_box(*image.size, draws)), None
+        else:
+            box = None if self.crop == "none" else center_box(*image.size)
+        pixels = np.asarray(image.resize((self.size, self.size), Image.Resampling.BILINEAR, box))
+        if training and self.flip and draws.random() < 0.5:
+            pixels = pixels[:, ::-1]
+        return pixels.transpose(2, 0, 1)
+
+    def describe(self, row: int) -> str:
+        """Return the start of an error message about an image."""
+        return f"data.path: {self._path(row)}"
+
+    def _path(self, row: int) -> str:
+        return os.path.join(self.folder, os.fsdecode(bytes(self.names[row])))
+
+    def _decode(self, row: int) -> Image.Image:
+        """Return an image in RGB, turned upright as its EXIF data say."""
+        limit = f"{self.describe(row)} has more than {MAX_PIXELS:,} pixels; scale it down or remove it"
+        try:
+            with open(self._path(row), "rb") as file:
+                image: Image.Image = Image.open(file)
+                if image.width * image.height > MAX_PIXELS:
+                    raise ExampleError(limit)
+                ImageOps.exif_transpose(image, in_place=True)
+                image.load()
+            return _in_rgb(image)
+        except (Image.DecompressionBombError, Image.DecompressionBombWarning) as error:
+            raise ExampleError(limit) from error
+        except (OSError, ValueError, SyntaxError, EOFError) as error:
+            unknown = isinstance(error, Image.UnidentifiedImageError)
+            reason = "its format is unknown" if unknown else getattr(error, "strerror", None) or error
+            text = f"cannot be read as an image: {reason}; replace or remove it"
+            raise ExampleError(f"{self.describe(row)} {text}") from error
+
+
+def _in_rgb(image: Image.Image) -> Image.Image:
+    if image.mode in ("I", "F"):
+        raise ValueError("32-bit pixels have no fixed range")
+    if image.mode.startswith("I;16"):  # Pillow would clip these values at 255.
+        image = Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
+    if image.mode == "P" and "transparency" in image.info:  # Pillow warns about the direct conversion.
+        image = image.convert("RGBA")
+    return image if image.mode == "RGB" else image.convert("RGB")
+
+
+def center_box(width: int, height: int) -> Box:
+    """Return the central square that covers 7/8 of the shorter side.
+
+    >>> center_box(512, 256)
+    (144.0, 16.0, 368.0, 240.0)
+    """
+    side = CENTER_SHARE * min(width, height)
+    return (width - side) / 2, (height - side) / 2, (width + side) / 2, (height + side) / 2
+
+
+def random_box(width: int, height: int, draws: Random) -> Box:
+    """Return a random box with 8% to 100% of the area and an aspect ratio between 3/4 and 4/3.
+
+    Szegedy et al., "Going deeper with convolutions", CVPR 2015. If no attempt fits, as in a very narrow image, the
+    result is the largest central box with an allowed aspect ratio.
+    """
+    for _ in range(_ATTEMPTS):
+        area, aspect = width * height * draws.uniform(*_AREAS), exp(draws.uniform(*map(log, _ASPECTS)))
+        wide, high = round(sqrt(area * aspect)), round(sqrt(area / aspect))
+        if 0 < wide <= width and 0 < high <= height:
+            left, top = int(draws.random() * (width - wide + 1)), int(draws.random() * (height - high + 1))
+            return left, top, left + wide, top + high
+    wide, high = min(width, round(height * _ASPECTS[1])), min(height, round(width / _ASPECTS[0]))
+    left, top = (width - wide) // 2, (height - high) // 2
+    return left, top, left + wide, top + high

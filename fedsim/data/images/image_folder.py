@@ -1,0 +1,179 @@
+"""The dataset `image_folder`: image files in one folder per class, read lazily."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, ClassVar, Literal
+
+import numpy as np
+from annotated_types import Ge, Gt, Le, Lt
+
+from fedsim.core import ScenarioError
+from fedsim.core.config.inputs import TREE, InputPath, files_below, place_of
+from fedsim.data.lazy import Array, LazyData, row_numbers, with_reader
+from fedsim.data.partitioned import apart
+from fedsim.data.partitions import IID, AnyPartition
+from fedsim.data.partitions.iid import Iid
+from fedsim.data.partitions.natural import Natural
+from fedsim.data.reading.arrays import deal
+from fedsim.data.reading.normalise import Normalise, Statistics
+
+log = logging.getLogger(__name__)
+
+IMAGENET = Statistics(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
+EXTENSIONS = (".bmp", ".gif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp")
+_LAYOUTS = {2: "class/file", 3: "client/class/file"}
+_SPLITS = frozenset({"test", "val", "valid", "validation"})
+
+
+@dataclass(frozen=True, kw_only=True)
+class ImageFolder:
+    """Image files laid out as `class/file` or `client/class/file`, read batch by batch as RGB.
+
+    Classes and clients are numbered in the order of their folder names. The defaults are the usual preprocessing of
+    ImageNet. Every host must be able to read the folder at the same path.
+    """
+
+    dataset: Literal["image_folder"] = "image_folder"
+    path: InputPath
+    """The folder with the training images, relative to the scenario file."""
+    size: Annotated[int, Ge(1), Le(1024)]
+    """The height and width, in pixels, to which images are resized."""
+    test_path: InputPath | None = None
+    """A folder with the test images, in either layout. If null, `test_fraction` of the images are held out."""
+    clients: Annotated[int, Ge(1)] | None = None
+    """The number of clients. It is required for `class/file`; `client/class/file` has one client per folder."""
+    partition: AnyPartition = IID
+    """How `class/file` images are divided among the clients."""
+    test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
+    """The share of each class (or of each client's folder) that is held out if there is no `test_path`."""
+    crop: Literal["random", "center", "none"] = "random"
+    """`center` keeps the central square with 7/8 of the shorter side. `random` takes a random resized crop in training
+    and the center crop in evaluation. `none` resizes the whole image."""
+    flip: bool = True
+    """Whether training images are flipped horizontally with probability 1/2."""
+    normalise: Normalise = IMAGENET
+    """{mean: [...], std: [...]} for red, green and blue; `channel` to measure them; null keeps pixels in [0, 1]."""
+    test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
+    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    channels: ClassVar[int] = 3
+
+    @property
+    def num_clients(self) -> int | None:
+        """N, or None if the folders determine it."""
+        return self.clients
+
+    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+        """Yield (key, message) for a missing folder, or for keys that do not fit its layout."""
+        for key, place in self._folders(folder).items():
+            try:
+                first = next(_images(key, place))
+            except ScenarioError as error:
+                yield key, str(error).removeprefix(f"data.{key}: ")
+            else:
+                yield from self._layout_problems(place, first) if key == "path" else ()
+
+    def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
+        """Return the folders, each of which is hashed as a whole."""
+        return {key: {f"images{TREE}": place} for key, place in self._folders(folder).items()}
+
+    def load(self, seed: int, folder: str = ".") -> LazyData:
+        """List the files and partition them. Only the first image is decoded."""
+        from fedsim.data.images.decoding import ImageReader  # Validating a scenario does not need Pillow.
+
+        for key, message in self.problems_in(folder):
+            raise ScenarioError(f"data.{key}: {message}")
+        folders = self._folders(folder)
+        root = os.path.commonpath(list(folders.values()))
+        names, labels, owners = _listing("path", folders["path"], root)
+        classes, y = np.unique(labels, return_inverse=True)
+        if len(classes) < 2:
+            raise ScenarioError(f"data.path: {folders['path']} has only the class {classes[0]}; two are needed")
+        arrays = {"x": row_numbers(0, len(y)), "y": y}
+        partition = self.partition
+        if owners is not None:
+            arrays["client"], partition = owners, Natural()
+        if "test_path" in folders:
+            test_names, test_labels, _ = _listing("test_path", folders["test_path"], root)
+            if len(unknown := np.setdiff1d(test_labels, classes)):
+                raise ScenarioError(f"data.test_path: the class {unknown[0]} has no training images in {self.path}")
+            names = np.concatenate([names, test_names])
+            arrays |= {"x_test": row_numbers(len(y), len(names)), "y_test": np.searchsorted(classes, test_labels)}
+        numbered = deal(
+            arrays,
+            str(folders["path"]),
+            clients=self.clients,
+            partition=partition,
+            test_fraction=self.test_fraction,
+            divisor=1.0,
+            seed=seed,
+            texts=classes,
+        )
+        reader = ImageReader(root, names, self.size, self.crop, self.flip)
+        held_out = apart(numbered, self.test_per_client, seed)
+        return with_reader(held_out, reader, seed, divisor=255.0, normalise=self.normalise)
+
+    def _folders(self, folder: str) -> dict[str, Path]:
+        paths = {"path": self.path, "test_path": self.test_path}
+        return {key: Path(os.path.abspath(place_of(path, folder))) for key, path in paths.items() if path is not None}
+
+    def _layout_problems(self, place: Path, first: list[str]) -> Iterator[tuple[str, str]]:
+        if len(first) == 2:
+            if isinstance(self.partition, Natural):
+                yield "partition", f"natural needs the layout client/class/file, but {place} has class/file"
+            elif self.clients is None:
+                yield "clients", f"is required, because {place} has no folder per client"
+            return
+        inside = {entry.name.lower(): entry.name for entry in place.iterdir() if entry.is_dir()}
+        if "train" in inside and (tests := sorted(_SPLITS & inside.keys())):
+            train, test = (f"{self.path}/{inside[name]}" for name in ("train", tests[0]))
+            yield "path", f"{place} holds splits, not clients; write `path: {train}` and `test_path: {test}`"
+        elif not isinstance(self.partition, Iid | Natural):
+            yield "partition", f"{place} has one folder per client, so it is already partitioned; remove this key"
+
+
+def _images(key: str, place: Path, skipped: list[str] | None = None) -> Iterator[list[str]]:
+    """Yield the path of each image below a folder as a list of names, and add other files to `skipped`.
+
+    Raises
+    ------
+    ScenarioError : the folder cannot be listed, holds no images, or does not have one of the two layouts.
+    """
+    first: list[str] = []
+    try:
+        for name in files_below(str(place)):
+            if not name.lower().endswith(EXTENSIONS):
+                if skipped is not None and "/" in name:
+                    skipped.append(name)
+                continue
+            parts = name.split("/")
+            first = first or parts
+            if len(first) not in _LAYOUTS or len(parts) != len(first):
+                layouts = " or ".join(_LAYOUTS.values())
+                wanted = layouts if parts is first else f"{_LAYOUTS[len(first)]} of {'/'.join(first)}"
+                raise ScenarioError(f"data.{key}: {place / name} does not fit the layout {wanted}; move or remove it")
+            yield parts
+    except OSError as error:
+        raise ScenarioError(f"data.{key}: {error.filename} cannot be listed: {error.strerror}") from error
+    if not first:
+        raise ScenarioError(f"data.{key}: {place} holds no images ({', '.join(EXTENSIONS)})")
+
+
+def _listing(key: str, place: Path, root: str) -> tuple[Array, Array, Array | None]:
+    """Return the path below `root`, the class and the client of each image. The clients are None for `class/file`."""
+    prefix = b"" if str(place) == root else os.fsencode(os.path.relpath(place, root) + "/")
+    skipped: list[str] = []
+    names, labels, owners = [], [], []
+    shared: dict[str, Any] = {}  # One string per folder name, because there may be millions of files.
+    for *folders, file in _images(key, place, skipped):
+        names.append(prefix + os.fsencode("/".join([*folders, file])))
+        labels.append(shared.setdefault(folders[-1], folders[-1]))
+        if len(folders) == 2:
+            owners.append(shared.setdefault(folders[0], folders[0]))
+    if skipped:
+        log.warning("data.%s: skipped %d files that are not images, such as %s", key, len(skipped), place / skipped[0])
+    return np.array(names), np.array(labels), np.array(owners) if owners else None

@@ -1,0 +1,236 @@
+"""Lazy client data: the targets and the partition are in memory, and features are read batch by batch.
+
+Partitions never look at features. So fedsim partitions row numbers in place of examples, with the same code as for
+arrays, and `with_reader` then attaches the object that reads a row.
+
+Each read has a key that seeds its random transforms:
+
+- in training, the key is derived from (seed, round, client, step, example);
+- anywhere else, such as in evaluation, it is derived from (seed, row), so the example is the same every time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, fields, replace
+from typing import Any, Protocol, cast
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.core import Examples, ScenarioError, rng
+from fedsim.data.partitioned import Partitioned
+from fedsim.data.partitions.assignment import Ints
+from fedsim.data.reading.normalise import Normalise, Statistics
+
+Array = npt.NDArray[Any]
+MEASURED_EXAMPLES = 1024
+"""`normalise: channel` measures lazy data on at most this many training examples."""
+
+
+class ExampleError(ScenarioError):
+    """An example cannot be read. This stops the run, because no client is at fault."""
+
+
+class Reader(Protocol):
+    """Reads the features of single examples. It is pickled and sent to the hosts."""
+
+    @property
+    def uses_global_generators(self) -> bool:
+        """Whether it runs user code that may draw from the global generators of Python, NumPy or PyTorch."""
+
+    def reading(self) -> AbstractContextManager[Any]:
+        """Return the context that surrounds the `read` calls of one batch."""
+
+    def read(self, row: int, key: int, *, training: bool) -> Array:
+        """Return the features of a row. Random draws depend only on `key`. Raises `ExampleError`."""
+
+    def describe(self, row: int) -> str:
+        """Return the scenario key and the name of a row, as the start of an error message."""
+
+
+@dataclass(frozen=True, eq=False)
+class LazyArray:
+    """Features (n, *shape) that are read when they are indexed along the first axis.
+
+    Attributes
+    ----------
+    rows : (n,) the reader's row for each example.
+    read_shape : the shape in which the reader returns an example.
+    example_shape : the shape of an example here, with at least one axis, and with channels first for images.
+    dtype : int64 for tokens, otherwise float32.
+    channels_last : whether the reader's last axis is moved to the front.
+    divisor, mean, std : the features are (x / divisor - mean) / std.
+    """
+
+    reader: Reader
+    rows: Ints
+    read_shape: tuple[int, ...]
+    example_shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+    seed: int
+    channels_last: bool = False
+    divisor: float = 1.0
+    mean: Array | None = None
+    std: Array | None = None
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __getitem__(self, index: Any) -> Array:
+        """Read examples without training transforms. An example that is requested several times is read once."""
+        rows = np.asarray(self.rows[index])
+        distinct, inverse = np.unique(rows, return_inverse=True)
+        repeats = len(distinct) < rows.size
+        wanted = distinct if repeats else rows.reshape(-1)
+        x = self.read(wanted, rng.bits(rng.digest(self.seed, "lazy.fixed"), wanted), training=False)
+        return (x[inverse.reshape(-1)] if repeats else x).reshape(*rows.shape, *self.example_shape)
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> Array:
+        return np.asarray(self[:], dtype)
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """(n, *example_shape)."""
+        return len(self), *self.example_shape
+
+    @property
+    def nbytes(self) -> int:
+        """The bytes held in memory: only the row numbers."""
+        return self.rows.nbytes
+
+    def astype(self, dtype: npt.DTypeLike) -> LazyArray:
+        """Return the same features in another type, without reading them."""
+        return replace(self, dtype=np.dtype(dtype))
+
+    def read(self, rows: Ints, keys: npt.NDArray[np.uint64], *, training: bool) -> Array:
+        """Read some of the reader's rows (B,), each with its key, and return scaled features (B, *example_shape)."""
+        x = np.empty((len(rows), *self.example_shape), self.dtype)
+        with self.reader.reading():
+            for place, (row, key) in enumerate(zip(rows.tolist(), (keys >> np.uint64(1)).tolist(), strict=True)):
+                one = self._checked(self.reader.read(row, key, training=training), row)
+                x[place] = np.moveaxis(one, -1, 0) if self.channels_last else one
+                if one.dtype.kind == "f" and not np.isfinite(x[place]).all():
+                    raise ExampleError(f"{self.reader.describe(row)} holds NaN or infinite numbers; fix or remove it")
+        # These float32 operations are those of `Partitioned`, so lazy and in-memory data are bitwise identical.
+        if self.divisor != 1.0:
+            x /= np.float32(self.divisor)
+        if self.mean is not None:
+            x -= self.mean
+            x /= self.std
+        return x
+
+    def _checked(self, one: Array, row: int) -> Array:
+        if one.shape != self.read_shape:
+            text = f"has shape {one.shape}, but the first example has {self.read_shape}; give all examples one size"
+            raise ExampleError(f"{self.reader.describe(row)} {text}")
+        if one.dtype.kind not in ("iub" if self.dtype == np.int64 else "fiub"):
+            raise ExampleError(f"{self.reader.describe(row)} has type {one.dtype}, but {self.dtype} is needed")
+        return one
+
+
+@dataclass(frozen=True)
+class LazyData(Partitioned):
+    """`Partitioned` data in which `x` and `test.x` are `LazyArray`s."""
+
+    @property
+    def features(self) -> LazyArray:
+        """`x` with its real type."""
+        return cast("LazyArray", self.x)
+
+    def rows(self, clients: Ints, positions: Ints) -> Examples:
+        """Read examples without training transforms; see `ClientData.rows`."""
+        index = self.index_of(clients, positions)
+        return Examples(self.features[index], self.y[index])
+
+    def take(self, index: Ints) -> Examples:
+        """Return some rows of the pool (n,) without reading their features."""
+        return Examples(cast("Any", replace(self.features, rows=self.features.rows[index])), self.y[index])
+
+    def batches(self, clients: Ints, positions: Ints, sizes: Ints, round: int, first: int) -> Examples:
+        """Read training batches with new random transforms, and return x (C, K * B, ...) and y.
+
+        `positions` (C, K, B) and `sizes` (C, K) describe the steps `first`, `first` + 1, ... of the clients (C,).
+        """
+        features, (count, steps, width) = self.features, positions.shape
+        index = self.index_of(clients, positions.reshape(count, -1))
+        step_numbers = np.arange(first, first + steps)[:, None]
+        keys = rng.bits(rng.digest(features.seed, "lazy.train", round), clients[:, None, None], step_numbers, positions)
+        used = (np.arange(width) < sizes[:, :, None]).reshape(-1)
+        x = features.read(features.rows[index.reshape(-1)[used]], keys.reshape(-1)[used], training=True)
+        if not used.all():  # Padding repeats the previous example instead of reading it again.
+            x = x[np.maximum(np.cumsum(used) - 1, 0)]
+        return Examples(x.reshape(count, steps * width, *features.example_shape), self.y[index])
+
+
+def row_numbers(start: int, stop: int) -> Ints:
+    """Return the column (n, 1) of row numbers that stands in for features while the examples are partitioned."""
+    return np.arange(start, stop, dtype=np.int64)[:, None]
+
+
+def with_reader(
+    numbered: Partitioned,
+    reader: Reader,
+    seed: int,
+    *,
+    divisor: float | None,
+    normalise: Normalise,
+    channels_last: bool = False,
+) -> LazyData:
+    """Turn partitioned `row_numbers` into lazy data. This reads one example to find the shape and the type.
+
+    Parameters
+    ----------
+    divisor, normalise : the values of `data.divide_by` and `data.normalise`.
+    channels_last : whether images have the shape (height, width, channels).
+
+    Raises
+    ------
+    ScenarioError : the first example cannot be read, or does not fit the other arguments.
+    """
+    assert numbered.test is not None
+    rows, test_rows = (cast("Ints", x[:, 0]) for x in (numbered.x, numbered.test.x))
+    with reader.reading():
+        first = reader.read(int(rows[0]), 0, training=False)
+    if first.dtype == np.uint8 and divisor is None and normalise != "channel":
+        raise ScenarioError(
+            "data.divide_by: the features are bytes (uint8); write `divide_by: 255` to train on numbers in [0, 1], "
+            "or `divide_by: 1` to train on 0 to 255"
+        )
+    divisor, moved = divisor or 1.0, channels_last and first.ndim == 3
+    dtype = np.dtype(np.int64 if first.dtype == np.int64 and divisor == 1.0 and normalise is None else np.float32)
+    shape = np.moveaxis(first, -1, 0).shape if moved else first.shape
+    shape = (1, *shape) if first.ndim in (0, 2) else shape  # A number is one feature, and a matrix is one channel.
+    x = LazyArray(reader, rows, first.shape, shape, dtype, seed, moved, divisor)
+    if normalise is not None:
+        x = _normalized(x, normalise, numbered.order)
+    values = {one.name: getattr(numbered, one.name) for one in fields(Partitioned)}
+    test = Examples(cast("Any", replace(x, rows=test_rows)), numbered.test.y)
+    return LazyData(**values | {"x": x, "test": test, "divisor": divisor, "mean": x.mean, "std": x.std})
+
+
+def _normalized(x: LazyArray, how: Normalise, training: Ints) -> LazyArray:
+    channels = x.example_shape[0]
+    if not isinstance(how, Statistics):
+        mean, std = _statistics(x, np.sort(training))
+    elif len(how.mean) == channels:
+        mean, std = np.array(how.mean), np.array(how.std)
+    else:
+        raise ScenarioError(f"data.normalise.mean: give one number per channel, {channels} in all; got {len(how.mean)}")
+    shape = (channels, *[1] * (len(x.example_shape) - 1))
+    return replace(x, mean=mean.astype(np.float32).reshape(shape), std=std.astype(np.float32).reshape(shape))
+
+
+def _statistics(x: LazyArray, training: Ints) -> tuple[Array, Array]:
+    """Return the mean and the standard deviation of each channel over a seeded sample of the training examples."""
+    sample = rng.stream(x.seed, "lazy.statistics").permutation(training)[:MEASURED_EXAMPLES]
+    means, variances = (np.array(column) for column in zip(*_moments(x, sample), strict=True))
+    mean, std = means.mean(axis=0), np.sqrt(variances.mean(axis=0) + means.var(axis=0))
+    return mean, np.where(std > np.finfo(np.float32).eps * np.abs(mean), std, 1.0)  # A constant channel is not scaled.
+
+
+def _moments(x: LazyArray, sample: Ints) -> Iterator[tuple[Array, Array]]:
+    for index in sample:
+        values = x[index].astype(np.float64).reshape(x.example_shape[0], -1)
+        yield values.mean(axis=1), values.var(axis=1)

@@ -1,0 +1,231 @@
+"""Read map-style PyTorch datasets and Hugging Face datasets lazily (`data.lazy: true`)."""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_right
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+
+from fedsim.core import FedsimError
+from fedsim.data.lazy import Array, ExampleError, row_numbers
+from fedsim.data.reading.conversion import GivenArrays, checked_columns, feature_columns, given, split_item
+from fedsim.data.reading.frames import CLIENT, Columns
+from fedsim.plugins.content_hash import as_array, is_hub, is_items
+from fedsim.plugins.errors import RefusedError, told
+from fedsim.plugins.randomness import lent, no_unseeded, seed_generators
+from fedsim.plugins.reference import carried
+
+log = logging.getLogger(__name__)
+
+_QUICK_SCAN = 1000
+"""A dataset of up to this many items is scanned for its targets without a warning."""
+
+
+class HubRows:
+    """The features of a Hugging Face dataset, by row. A transform set with `with_transform` is applied.
+
+    Attributes
+    ----------
+    names : the columns that make up the features.
+    image : whether the features are an `Image` column, which is returned with channels first.
+    """
+
+    def __init__(self, table: Any, columns: Columns) -> None:
+        self.transformed = table.format["type"] == "custom"
+        if not self.transformed:
+            table = table.select_columns(list(columns.features or table.column_names)).with_format("numpy")
+        first = {name: as_array(value)[None] for name, value in table[0].items()}
+        self.names = feature_columns(first, columns)
+        self.image = not self.transformed and type(table.features[self.names[0]]).__name__ == "Image"
+        self._table = table if self.transformed else table.select_columns(self.names)
+
+    def __getitem__(self, place: int) -> Array:
+        row = self._table[place]
+        if len(self.names) > 1:
+            return np.array([row[name] for name in self.names], np.float32)
+        x = as_array(row[self.names[0]])
+        return np.moveaxis(x, -1, 0) if self.image and x.ndim == 3 else x
+
+
+@dataclass
+class DatasetReader:
+    """A `Reader` of several datasets, whose items are numbered consecutively.
+
+    Attributes
+    ----------
+    source : how error messages begin: the scenario key and the user's reference.
+    starts : the number of the first row of each dataset, followed by the total.
+    targets : the targets of each dataset, which its items must agree with.
+    """
+
+    source: str
+    datasets: list[Any] = field(default_factory=list)
+    targets: list[Array] = field(default_factory=list)
+    starts: list[int] = field(default_factory=lambda: [0])
+    uses_global_generators: bool = False
+
+    def __getstate__(self) -> dict[str, Any]:
+        # A host needs the source files of the user's classes before it can unpickle the datasets.
+        by_class = {type(part): part for dataset in self.datasets for part in _parts(dataset)}
+        return {"_with_sources": [carried(part) for part in by_class.values()], **vars(self)}
+
+    def add(self, dataset: Any, targets: Array) -> dict[str, Array]:
+        """Add a dataset, and return its row numbers as `x` and its targets as `y`."""
+        self.datasets.append(dataset)
+        self.targets.append(targets)
+        self.starts.append(self.starts[-1] + len(targets))
+        self.uses_global_generators |= not isinstance(dataset, HubRows) or dataset.transformed
+        return {"x": row_numbers(*self.starts[-2:]), "y": targets}
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Reserve the global generators if user code runs, and restore them afterwards."""
+        if not self.uses_global_generators:
+            yield
+            return
+        with lent(), no_unseeded():
+            yield
+
+    def read(self, row: int, key: int, *, training: bool) -> Array:
+        """Return the features of a row; see `Reader.read`. The dataset's own transforms apply in any case."""
+        number, place = self._locate(row)
+        dataset = self.datasets[number]
+        if self.uses_global_generators:
+            seed_generators(key)
+        try:
+            if isinstance(dataset, HubRows):
+                return dataset[place]
+            x, y = split_item(dataset[place], place)
+        except (FedsimError, MemoryError):
+            raise
+        except RefusedError as error:
+            raise ExampleError(f"{self.source}: {error}") from error
+        except Exception as error:
+            raise ExampleError(f"{self.describe(row)} cannot be read: {told(error)}") from error
+        expected = self.targets[number][place]
+        if not _same_target(y, np.asarray(expected)):
+            raise ExampleError(
+                f"{self.describe(row)} has the target {y!s:.60}, but {expected!s:.60} was found for it before "
+                "training; `targets` must hold what the items return, and targets must not be random"
+            )
+        return x
+
+    def describe(self, row: int) -> str:
+        """Return the start of an error message about a row."""
+        number, place = self._locate(row)
+        which = f" of dataset {number + 1} of {len(self.datasets)}" if len(self.datasets) > 1 else ""
+        return f"{self.source}: item {place}{which}"
+
+    def _locate(self, row: int) -> tuple[int, int]:
+        number = bisect_right(self.starts, row) - 1
+        return number, row - self.starts[number]
+
+
+def numbered(found: Any, columns: Columns, owner: str | None, source: str) -> tuple[GivenArrays, DatasetReader]:
+    """Return the targets and row numbers of a user's datasets, and the reader of those rows.
+
+    Parameters
+    ----------
+    found : a dataset, (train, test), {train: ..., test: ...}, or a list of these with one entry per client.
+    owner : the column or attribute that holds the client IDs, if the partition is natural.
+    source : how error messages begin.
+
+    Raises
+    ------
+    RefusedError : `found` holds something else, or a dataset lacks the targets or columns.
+    """
+    reader = DatasetReader(source)
+
+    def replaced(value: Any) -> Any:
+        if isinstance(value, Mapping) and "train" in value:
+            return {name: replaced(value[name]) for name in ("train", "test") if value.get(name) is not None}
+        if isinstance(value, list | tuple):
+            parts = [replaced(part) for part in value]
+            return parts if isinstance(value, list) else tuple(parts)
+        if not is_items(value):
+            text = f"`lazy` needs a map-style Dataset or a Hugging Face dataset, got {type(value).__name__}"
+            raise RefusedError(f"{text}; remove `lazy`")
+        if not len(value):
+            raise RefusedError(f"the Dataset {type(value).__name__} is empty")
+        return _add_hub(reader, value, columns, owner) if is_hub(value) else _add_items(reader, value, columns, owner)
+
+    arrays = given(replaced(found), Columns(), owner or CLIENT)
+    return replace(arrays, natural=arrays.natural or columns.client is not None), reader
+
+
+def _add_hub(reader: DatasetReader, table: Any, columns: Columns, owner: str | None) -> dict[str, Array]:
+    client = columns.client or owner
+    if reader.datasets and client not in table.column_names:  # A test split needs no client IDs.
+        client = None
+    # A transform may create the feature columns, so they are looked up in a row.
+    columns = replace(
+        checked_columns(replace(columns, features=None, client=client), table.column_names, "a dataset"),
+        features=columns.features,
+    )
+    if table.format["type"] != "custom":
+        checked_columns(columns, table.column_names, "a dataset")
+    rows = HubRows(table, columns)
+    if reader.datasets and isinstance(first := reader.datasets[0], HubRows):
+        if set(rows.names) != set(first.names):
+            raise RefusedError(f"the parts have different columns, {first.names} and {rows.names}; name `features`")
+        rows.names = first.names
+    wanted = list(dict.fromkeys(name for name in (columns.label, client) if name is not None))
+    read = table.with_format("numpy").select_columns(wanted)[:]
+    arrays = reader.add(rows, np.asarray(read[columns.label]))
+    return arrays if client is None else arrays | {owner or CLIENT: np.asarray(read[client])}
+
+
+def _add_items(reader: DatasetReader, dataset: Any, columns: Columns, owner: str | None) -> dict[str, Array]:
+    if columns != Columns():
+        raise RefusedError("`label`, `features` and `client` name columns, and a Dataset has none; remove them")
+    targets = _attribute(dataset, "targets")
+    if targets is None:
+        if len(dataset) > _QUICK_SCAN:
+            text = "%s: %s has no attribute `targets`, so fedsim reads all %d items once to find them"
+            log.warning(text, reader.source, type(dataset).__name__, len(dataset))
+        targets = np.stack([split_item(dataset[place], place)[1].copy() for place in range(len(dataset))])
+    arrays = reader.add(dataset, targets)
+    if owner is not None and (clients := _attribute(dataset, owner)) is not None:
+        arrays[owner] = clients
+    return arrays
+
+
+def _attribute(dataset: Any, name: str) -> Array | None:
+    """Return an attribute with one value per item, also through `Subset` and `ConcatDataset`; None if there is none."""
+    if (values := getattr(dataset, name, None)) is not None:
+        array = as_array(values)
+        if array.shape[:1] != (len(dataset),):
+            raise RefusedError(f"`{name}` has shape {array.shape}, but the Dataset has {len(dataset)} items")
+        return array
+    kind = type(dataset).__name__ if type(dataset).__module__.startswith("torch.") else ""
+    if kind == "TensorDataset" and name == "targets" and len(dataset.tensors) == 2:
+        return as_array(dataset.tensors[1])
+    if kind == "Subset":
+        inner = _attribute(dataset.dataset, name)
+        return None if inner is None else inner[as_array(dataset.indices)]
+    if kind == "ConcatDataset":
+        known = [values for part in dataset.datasets if (values := _attribute(part, name)) is not None]
+        return np.concatenate(known) if len(known) == len(dataset.datasets) else None
+    return None
+
+
+def _parts(dataset: Any) -> Iterator[Any]:
+    """Yield a dataset and the datasets that it wraps."""
+    yield dataset
+    held = getattr(dataset, "__dict__", {})
+    for inner in (held.get("dataset"), *(many if isinstance(many := held.get("datasets"), list) else ())):
+        if is_items(inner):
+            yield from _parts(inner)
+
+
+def _same_target(found: Array, expected: Array) -> bool:
+    if found.size != expected.size:
+        return False
+    if "f" in (found.dtype.kind, expected.dtype.kind):  # Numbers are trained on as float32.
+        found, expected = found.astype(np.float32), expected.astype(np.float32)
+    return bool(found.ravel().tolist() == expected.ravel().tolist())

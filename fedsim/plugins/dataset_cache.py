@@ -1,0 +1,90 @@
+"""Load the items of a map-style dataset into memory once, and warn before that takes much memory.
+
+fedsim reads a `Dataset` object to hash it, and later needs the same items as arrays. The first pass keeps them here.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.plugins.object_hash import inside_of
+
+log = logging.getLogger(__name__)
+
+Array = npt.NDArray[Any]
+LARGE_BYTES = 10**9
+"""fedsim warns before it loads more than this from datasets that could be read lazily."""
+
+_planned: ContextVar[list[int] | None] = ContextVar("planned", default=None)
+_cache: WeakKeyDictionary[Any, tuple[str, Pairs]] = WeakKeyDictionary()
+"""The items of each dataset, with a hash of the dataset's state when they were read."""
+
+
+@dataclass
+class Pairs:
+    """The items (x, y) of a dataset of length `count`, with all features in one preallocated array."""
+
+    count: int
+    x: Array = field(default_factory=lambda: np.zeros(0))
+    y: list[Array] = field(default_factory=list)
+
+    def append(self, x: Array, y: Array) -> None:
+        """Add the next item. Its features must have the shape of the first item's."""
+        if not self.y:
+            announce(self.count * (x.nbytes + y.nbytes))
+            self.x = np.zeros((self.count, *x.shape), x.dtype)
+        elif x.dtype != self.x.dtype:
+            self.x = self.x.astype(np.result_type(self.x.dtype, x.dtype), copy=False)
+        self.x[len(self.y)] = x
+        self.y.append(y.copy())  # A view could keep the whole item alive.
+
+
+def remember(dataset: Any, pairs: Pairs) -> None:
+    """Keep the items of a dataset until `forget` is called or the dataset is deleted."""
+    with suppress(TypeError):  # The dataset cannot be a weak key.
+        _cache[dataset] = inside_of(dataset), pairs
+
+
+def recall(dataset: Any) -> Pairs | None:
+    """Return the remembered items of a dataset, or None if there are none or the dataset has changed since."""
+    with suppress(TypeError, KeyError):
+        state, pairs = _cache[dataset]
+        if state and state == inside_of(dataset):
+            return pairs
+    return None
+
+
+def forget(dataset: Any) -> None:
+    """Drop the remembered items of a dataset."""
+    with suppress(TypeError):
+        _cache.pop(dataset, None)
+
+
+@contextmanager
+def counted_together() -> Iterator[None]:
+    """Add up the sizes announced inside this block, such as those of one dataset per client."""
+    token = _planned.set([0])
+    try:
+        yield
+    finally:
+        _planned.reset(token)
+
+
+def announce(size: int) -> None:
+    """Note that `size` bytes are about to be loaded, and warn if the total passes `LARGE_BYTES`."""
+    total = _planned.get() or [0]
+    before, total[0] = total[0], total[0] + size
+    if before <= LARGE_BYTES < total[0]:
+        log.warning(
+            "data.dataset: loading at least %.1f GB into memory; set `data.lazy: true` to read it batch by batch",
+            total[0] / 1e9,
+        )
