@@ -24,6 +24,7 @@ from fedsim.clients.training import Trainer
 from fedsim.core import Failure
 from fedsim.core.client_hooks import Given
 from fedsim.core.contracts import Ids, Parameters, Vector
+from fedsim.data.lazy import ExampleError
 from fedsim.plugins.errors import ForeignError, place_of_error
 from fedsim.plugins.errors import told as one_line
 
@@ -229,7 +230,7 @@ class Delivery:
 
 def _raise_if_fatal(error: Exception) -> None:
     """Raise an error that is not the fault of a client, such as running out of GPU memory."""
-    if isinstance(error, gpu.FATAL):
+    if isinstance(error, (*gpu.FATAL, ExampleError)):
         raise error
     if clear := gpu.explain(error, "while training"):
         raise clear from error

@@ -29,8 +29,9 @@ from fedsim.core.client_work import SHARED, ClientWork, Work
 from fedsim.core.contracts import Parameters
 from fedsim.core.messages import LAST_OF_ONE
 from fedsim.data import QuadraticData
+from fedsim.data.lazy import ExampleError
 from fedsim.plugins.errors import ForeignError, ForeignNumbersError, failed, told
-from fedsim.plugins.randomness import no_unseeded
+from fedsim.plugins.randomness import lent, no_unseeded
 from fedsim.plugins.reference import defined
 
 PURPOSE = 3
@@ -169,12 +170,13 @@ class _Ready:
         try:
             with (
                 gpu.hidden_on_cpu(self._model.device),
+                lent(),  # A lazy Dataset must not use the generators in another thread meanwhile.
                 seeded(self._seed, PURPOSE, round, client),
                 no_unseeded(),
                 unchanged(self._made, self._where),
             ):
                 yield
-        except ForeignError:
+        except (ForeignError, ExampleError):
             raise
         except SystemExit as end:
             raise ForeignError(told(end)) from end

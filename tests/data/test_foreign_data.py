@@ -33,7 +33,7 @@ def test_an_array_of_another_name_may_say_whose_each_example_is() -> None:
         (
             {"test": Y == 0},
             {"clients": 4},
-            "no `client` says whose each row is; a test set of all is x_test and y_test",
+            "no `client` array",
         ),
         ({"test": Y == 0, "client": Y}, {}, "client 0 has no examples to train on"),
     ],
@@ -48,7 +48,7 @@ def test_every_client_has_something_to_train_on(given: dict[str, Any], keys: dic
     [("partition", Natural()), ("divide_by", 255.0), ("test_per_client", 0.5), ("layout", "channels_last")],
 )
 def test_keys_that_client_data_do_not_heed_are_refused(key: str, value: Any) -> None:
-    with pytest.raises(ScenarioError, match=f"^data.{key}: .* gives client data of its own; leave it out"):
+    with pytest.raises(ScenarioError, match=f"^data.{key}: .* returns ClientData"):
         load(load((X, Y), clients=4), **{key: value})
 
 

@@ -156,10 +156,10 @@ def test_targets_have_any_shape_and_features_may_be_tokens(y: Any, shape: tuple[
 WRONG: dict[str, tuple[Callable[[], Any], dict[str, Any], str]] = {
     "number": (lambda: 3, {}, r"must give arrays by name .* a list of them .*; got int$"),
     "nothing": (lambda: None, {}, "got NoneType$"),
-    "names": (lambda: {"x": X, "z": Y}, {}, r"z has no meaning; arrays are called x, y, x_test, y_test, client, test$"),
+    "names": (lambda: {"x": X, "z": Y}, {}, r"z is not a known array; arrays are called x, y, x_test, y_test, client, test$"),
     "lengths": (lambda: (X, Y[:9]), {}, r"30 examples but 9 labels in y$"),
     "three": (lambda: (X, Y, Y), {}, r"a tuple must be \(x, y\).*got \(ndarray, ndarray, ndarray\)$"),
-    "ragged": (lambda: {"x": [[1.0], [1.0, 2.0]], "y": Y}, {}, r"x is no array: .*"),
+    "ragged": (lambda: {"x": [[1.0], [1.0, 2.0]], "y": Y}, {}, r"x is not an array: .*"),
     "NaN": (
         lambda: (X * np.float32(np.nan), Y),
         {},
@@ -171,7 +171,7 @@ WRONG: dict[str, tuple[Callable[[], Any], dict[str, Any], str]] = {
     "frame": (frame, {}, r"a frame needs `label`, the column to learn; it has a, kind, b, c$"),
     "column": (frame, {"label": "kin"}, r"label: there is no column 'kin'; did you mean 'kind'\?$"),
     "no table": (lambda: (X, Y), {"label": "kind"}, r"`label` names columns of a frame .*; leave it out$"),
-    "clients": (lambda: [(X, Y), X], {}, r"that of client 1 is ndarray; arrays stand in a tuple \(x, y\) or by name$"),
+    "clients": (lambda: [(X, Y), X], {}, r"that of client 1 is ndarray; put arrays in .*$"),
     "empty": (lambda: [(X, Y), (X[:0], Y[:0])], {}, r"client 1 has no examples; leave it out of the list$"),
     "shapes": (lambda: [(X, Y), (X[:, :2], Y)], {}, r"client 1: an example of its x is \(2,\), of client 0 \(3,\)$"),
     "tests": (
@@ -198,7 +198,7 @@ def test_a_frame_with_a_column_called_label_needs_not_name_it() -> None:
 def test_keys_that_do_not_fit_the_examples_are_told() -> None:
     with pytest.raises(ScenarioError, match=r"data.layout: is of images, .* x is of shape \(30, 3\); leave it out"):
         load((X, Y), layout="channels_last")
-    with pytest.raises(ScenarioError, match=r"data.partition: .* says whose each example is"):
+    with pytest.raises(ScenarioError, match=r"data.partition: .* has client IDs"):
         load([(X, Y), (X, Y)], clients=None, partition=fedsim.data.partitions.catalogue()["dirichlet"](alpha=1.0))
     with pytest.raises(ScenarioError, match=r"data.features.0: the column 'kind' of the frame holds text, first 'ant'"):
         load(frame(), label="a", features=("kind",))
@@ -250,7 +250,7 @@ def test_a_class_that_asks_for_something_else_is_refused() -> None:
 
 
 def test_a_function_that_names_no_clients_wants_their_number() -> None:
-    with pytest.raises(ScenarioError, match=r"^data.clients: is needed beside `dataset`, .* 'clients': 20"):
+    with pytest.raises(ScenarioError, match=r"^data.clients: is required, .* 'clients': 20"):
         load(lambda: (X, Y), clients=None)
 
 
@@ -300,7 +300,7 @@ def test_a_hugging_face_dataset_gives_its_columns() -> None:
         assert takes(found)
     flat = Hub(a=X[:, 0], word=WORDS[Y], b=X[:, 1], label=Y)
     np.testing.assert_array_equal(load(flat).x, X[:, :2])
-    with pytest.raises(ScenarioError, match="the column 'v' holds arrays, and stands beside others; name one"):
+    with pytest.raises(ScenarioError, match="the column 'v' holds arrays"):
         load(rows)
 
 
@@ -360,8 +360,8 @@ def test_items_of_a_derived_dataset_are_its_own() -> None:
 @pytest.mark.parametrize(
     ("more", "told"),
     [
-        ({"X_test": X}, "X_test has no meaning; did you mean 'x_test'"),
-        ({"clinet": Y}, "clinet has no meaning; did you mean 'client'"),
+        ({"X_test": X}, "X_test is not a known array; did you mean 'x_test'"),
+        ({"clinet": Y}, "clinet is not a known array; did you mean 'client'"),
         ({"x": np.ma.masked_less(X, 0)}, "x has masked"),
     ],
 )

@@ -1,0 +1,47 @@
+"""Read the next batches of lazy data in a background thread while the current batch trains."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+
+from fedsim.clients.deadline import ClientTimeoutError
+from fedsim.core import Examples
+from fedsim.data.lazy import ExampleError, Reader
+from fedsim.plugins.randomness import generators_in_use
+
+AHEAD = 2
+"""How many steps are read in advance."""
+
+
+def prefetched(read: Callable[[int], Examples], count: int, reader: Reader) -> Iterator[Examples]:
+    """Yield `read(0)`, ..., `read(count - 1)`. The results do not depend on the thread that reads them.
+
+    A process has only one set of global random generators. If both the model and the dataset are user code, each may
+    draw from them, so they take turns in the calling thread.
+    """
+    pending: deque[Future[Examples]] = deque()
+    background = ThreadPoolExecutor(1, "fedsim-prefetch")  # The thread starts with the first task.
+    try:
+        for step in range(count):
+            if reader.uses_global_generators and generators_in_use():
+                pending.clear()
+                yield _read_here(read, step)
+                continue
+            # Nothing can overlap with the first step's read.
+            ready = pending.popleft().result() if pending else _read_here(read, step)
+            for later in range(step + 1 + len(pending), min(step + 1 + AHEAD, count)):
+                pending.append(background.submit(read, later))
+            yield ready
+    finally:
+        background.shutdown(wait=False, cancel_futures=True)
+
+
+def _read_here(read: Callable[[int], Examples], step: int) -> Examples:
+    try:
+        return read(step)
+    except ExampleError as error:
+        if isinstance(error.__cause__, ClientTimeoutError):  # The deadline interrupted user code; the data are fine.
+            raise error.__cause__ from None
+        raise
