@@ -1,0 +1,189 @@
+"""The dataset `image_folder`: layouts, preprocessing, errors, identity and engines."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import numpy as np
+import pytest
+import yaml
+from PIL import Image
+
+import fedsim
+from fedsim.cli import main
+from fedsim.core import ScenarioError
+from fedsim.data.images.decoding import random_box
+from fedsim.scenario import from_dict, scenario_hash
+
+COLORS = {"blue": (0, 0, 255), "green": (0, 255, 0), "red": (255, 0, 0)}
+PLAIN = {"crop": "none", "flip": False, "normalise": None}
+
+
+@pytest.fixture(autouse=True)
+def photos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Write photos/class/file with 10 noisy images per class, in several sizes and formats."""
+    monkeypatch.chdir(tmp_path)
+    for name, color in COLORS.items():
+        for k in range(10):
+            noise = np.random.default_rng(k).integers(0, 100, (12 + k, 20 - k, 3))
+            save(f"photos/{name}/{k}.{('png', 'JPG', 'bmp')[k % 3]}", np.uint8(np.array(color) * 0.6 + noise))
+
+
+def save(path: str, pixels: Any, **options: Any) -> None:
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Image.fromarray(pixels).save(path, **options)
+
+
+def scenario(**data: Any) -> dict[str, Any]:
+    return {
+        "name": "photos",
+        "rounds": 2,
+        "data": {"dataset": "image_folder", "path": "photos", "size": 8, "clients": 3, **data},
+        "model": {"name": "linear"},
+        "client": {"lr": 0.01, "local_steps": 3, "batch_size": 4},
+        "engine": {"kind": "serial", "nodes": 2},
+    }
+
+
+def loaded(**data: Any) -> Any:
+    return from_dict(scenario(**data), {}).load_data()
+
+
+def command(**data: Any) -> int:
+    Path("s.yaml").write_text(yaml.safe_dump(scenario(**data)))
+    return main(["run", "s.yaml", "--out", "run", "--quiet"])
+
+
+def test_class_folders_train() -> None:
+    data = loaded()
+    assert (data.input_shape, data.values.tolist(), len(data.test)) == ((3, 8, 8), list(COLORS), 6)
+    assert fedsim.run(scenario(), out="run").final["test_accuracy"] == 1.0
+
+
+def test_client_folders_and_a_test_folder() -> None:
+    shutil.copytree("photos", "sites/b")
+    shutil.copytree("photos/red", "sites/a/red")
+    shutil.copytree("photos/green", "held/green")
+    data = loaded(path="sites", clients=None, test_path="held", **PLAIN)
+    assert data.label_counts().tolist() == [[0, 0, 10], [10, 10, 10]]
+    assert (data.test.y.tolist(), data.test.x[:].mean(axis=(2, 3)).argmax(axis=1).tolist()) == ([1] * 10, [1] * 10)
+
+
+def test_evaluation_resizes_crops_the_center_and_normalizes() -> None:
+    pixels = np.random.default_rng(0).integers(0, 256, (32, 48, 3), np.uint8)
+    save("held/red/a.png", pixels)
+    resized = np.asarray(Image.fromarray(pixels).resize((24, 16), Image.Resampling.BILINEAR))
+    expected = (resized[1:15, 5:19] / 255 - [0.485, 0.456, 0.406]) / [0.229, 0.224, 0.225]
+    np.testing.assert_allclose(loaded(test_path="held", size=14).test.x[0], expected.transpose(2, 0, 1), atol=1e-5)
+
+
+def test_training_flips_and_crops_anew_at_each_step() -> None:
+    def steps(**keys: Any) -> Any:
+        data = loaded(**PLAIN | keys)
+        return data.batches(np.array([0]), np.zeros((1, 40, 1), int), np.ones((1, 40), int), 1, 0).x[0]
+
+    upright, flipped = steps(), steps(flip=True)
+    mirrored = (flipped == upright[..., ::-1]).all(axis=(1, 2, 3))
+    assert 10 < mirrored.sum() < 30
+    np.testing.assert_array_equal(flipped[~mirrored], upright[~mirrored])
+    assert (len(np.unique(upright, axis=0)), len(np.unique(steps(crop="center"), axis=0))) == (1, 1)
+    assert len(np.unique(steps(crop="random"), axis=0)) > 30
+
+
+@pytest.mark.parametrize(("width", "height"), [(500, 375), (1, 1), (3, 900), (900, 3)])
+def test_random_boxes_lie_inside_the_image(width: int, height: int) -> None:
+    for left, top, right, bottom in (random_box(width, height, Random(key)) for key in range(100)):
+        assert 0 <= left < right <= width
+        assert 0 <= top < bottom <= height
+
+
+def test_gray_deep_transparent_and_rotated_images() -> None:
+    ramp = np.uint8(np.arange(64).reshape(8, 8) * 4)
+    exif = Image.Exif()
+    exif[0x0112] = 3  # upside down
+    save("held/red/a.png", ramp)
+    save("held/red/b.png", ramp.astype(np.uint16) * 257)
+    save("held/red/c.png", np.stack([ramp] * 4, axis=-1))
+    save("held/red/d.png", ramp[::-1, ::-1], exif=exif)
+    save("held/red/e.gif", ramp, transparency=0)
+    x = loaded(test_path="held", **PLAIN).test.x[:]
+    np.testing.assert_array_equal(x, np.broadcast_to(ramp / np.float32(255), (5, 3, 8, 8)))
+
+
+@pytest.mark.parametrize("damage", ["text", "truncated", "empty", "huge"])
+def test_an_unreadable_image_is_named(damage: str, capsys: pytest.CaptureFixture[str]) -> None:
+    shutil.copytree("photos/green", "held/green")
+    file = Path("photos/red/3.png")
+    if damage == "huge":
+        Image.new("1", (9000, 9000)).save(file)
+    else:
+        file.write_bytes({"text": b"<html>", "truncated": file.read_bytes()[:200], "empty": b""}[damage])
+    assert command(test_path="held") == 2
+    assert f"data.path: {file.absolute()}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("keys", "key"),
+    [
+        ({"size": 1025}, "data.size"),
+        ({"path": "missing"}, "data.path"),
+        ({"path": "photos/red"}, "data.path"),
+        ({"path": "splits"}, "test_path: splits/val"),
+        ({"path": "mixed"}, "mixed/red/deeper/a.png"),
+        ({"path": "splits/val"}, "data.path"),
+        ({"clients": None}, "data.clients"),
+        ({"partition": {"kind": "natural"}}, "data.partition"),
+        ({"test_path": "splits/val"}, "data.test_path"),
+        ({"normalise": {"mean": [0.5], "std": [0.5]}}, "data.normalise"),
+    ],
+)
+def test_keys_that_do_not_fit_the_folder_are_rejected(keys: dict[str, Any], key: str) -> None:
+    for name in ("splits/train/cat", "splits/val/cat", "mixed/blue", "mixed/red/deeper"):
+        save(f"{name}/a.png", np.zeros((2, 2), np.uint8))
+    with pytest.raises(ScenarioError, match=key):
+        loaded(**keys)
+
+
+def test_other_files_are_skipped_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    for name in ("README.txt", "red/.DS_Store", "red/._0.png", "red/1.heic"):
+        Path("photos", name).write_text("?")
+    assert loaded().num_examples.sum() == 24
+    assert ["1.heic" in message for message in caplog.messages] == [True]
+
+
+def test_the_hash_covers_content_and_class_but_not_the_location(capsys: pytest.CaptureFixture[str]) -> None:
+    for name in ("copy", "relabeled"):
+        shutil.copytree("photos", name)
+    Path("relabeled/red/9.png").rename("relabeled/green/99.png")
+    first, copy, relabeled = (scenario_hash(from_dict(scenario(path=p), {})) for p in ("photos", "copy", "relabeled"))
+    assert first == copy != relabeled
+    assert command() == 0
+    changed = bytearray(Path("photos/red/2.bmp").read_bytes())
+    changed[100] ^= 1
+    Path("photos/red/2.bmp").write_bytes(changed)
+    assert main(["resume", "run", "--rounds", "3"]) == 2
+    assert "data.path" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "engine",
+    ["serial", pytest.param("processes", marks=pytest.mark.slow), pytest.param("ray", marks=pytest.mark.ray)],
+)
+def test_a_resumed_run_on_any_engine_equals_the_serial_one(engine: str, request: pytest.FixtureRequest) -> None:
+    whole = fedsim.run(scenario(), rounds=4, out="whole")
+    address = {"address": request.getfixturevalue("cluster")} if engine == "ray" else {}
+    hosts = {"kind": engine, "nodes": 2, **address} | ({} if engine == "serial" else {"hosts": 2})
+    fedsim.run(scenario() | {"engine": hosts}, out="parts")
+    parts = fedsim.resume("parts", rounds=4)
+    assert (parts.summary["params_sha256"], parts.final) == (whole.summary["params_sha256"], whole.final)
+
+
+@pytest.mark.slow
+def test_an_unreadable_image_on_a_host_is_named() -> None:
+    shutil.copytree("photos/green", "held/green")
+    Path("photos/red/3.png").write_bytes(b"")
+    with pytest.raises(ScenarioError, match=r"data\.path: .*red/3\.png"):
+        fedsim.run(scenario(test_path="held") | {"engine": {"kind": "processes", "hosts": 2, "nodes": 2}}, out="run")
