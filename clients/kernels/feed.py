@@ -8,8 +8,9 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from math import prod
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -20,9 +21,11 @@ from torch import Tensor
 from fedsim.clients.augment import Augment
 from fedsim.clients.batches import Batches
 from fedsim.clients.device import gpu_tensor, upload
+from fedsim.clients.kernels.prefetch import prefetched
 from fedsim.core import CapacityError, ClientData, Examples
 from fedsim.core.contracts import Ids
 from fedsim.data import Partitioned
+from fedsim.data.lazy import LazyData
 from fedsim.data.seeded_rows import SeededRows
 
 _DTYPES = {np.dtype(np.float32): torch.float32, np.dtype(np.int64): torch.int64, np.dtype(np.uint8): torch.uint8}
@@ -102,7 +105,7 @@ _POOLS: WeakValueDictionary[tuple[int, torch.device], Source] = WeakValueDiction
 
 def source(data: ClientData, device: torch.device) -> Source:
     """Return the source for a dataset. PyTorch gathers in-memory data on the device; other data use their `rows()`."""
-    if not isinstance(data, Partitioned):
+    if not isinstance(data, Partitioned) or isinstance(data, LazyData):
         return Gathered(data, device)
     try:
         return _POOLS.get((id(data), device)) or _POOLS.setdefault((id(data), device), Pooled(data, device))
@@ -115,9 +118,11 @@ class Gathered:
 
     def __init__(self, data: ClientData, device: torch.device) -> None:
         self._data, self._device = data, device
-        self.seeded = data if isinstance(data, SeededRows) else None
-        """The data, if they are user code that may draw random numbers."""
+        self.seeded = data if isinstance(data, SeededRows | LazyData) else None
+        """The data, if their training batches may use random numbers."""
         self.black: Tensor | None = None
+        if isinstance(data, LazyData) and data.mean is not None and data.std is not None:
+            self.black = -fresh(data.mean, device) / fresh(data.std, device)
         self.key = id(data)
         self.counts = data.num_examples
         self.example_bytes = 4 * prod(data.input_shape)
@@ -195,11 +200,11 @@ def steps(
     # If all clients have the same batch sizes, `cuts` has a single row.
     cuts, many = batches.cuts, len(clients) if batches.cuts.alike else 1
     broad = batches.positions.shape[2]
-    chunk = max(1, _GATHER_BYTES // max(1, len(clients) * broad * source.example_bytes))
-    for first in range(0, len(cuts.active), chunk):
-        active = cuts.active[first : first + chunk]
-        here, part = active[0] * many, slice(first, first + len(active))
-        x, y = _rows(source, clients[:here], batches, slice(0, here), part, augment)
+    parts = _parts(source, len(cuts.active), len(clients) * broad)
+    training = [slice(0, cuts.active[part.start] * many) for part in parts]
+    blocks = [_Block(clients[places], places, part) for places, part in zip(training, parts, strict=True)]
+    for part, (x, y) in zip(parts, _gather(source, blocks, batches, augment), strict=True):
+        first, active = part.start, cuts.active[part]
         scale = fresh(cuts.scale[: active[0], part], device)
         for k, count in enumerate(active):
             rows, width = count * many, cuts.widths[first + k]
@@ -216,11 +221,9 @@ def alone(
     """
     sizes = batches.cuts.of(place)
     broad = batches.positions.shape[2]
-    chunk = max(1, _GATHER_BYTES // max(1, broad * source.example_bytes))
-    for first in range(0, len(sizes), chunk):
-        here = sizes[first : first + chunk]
-        x, y = _rows(source, client, batches, slice(place, place + 1), slice(first, first + len(here)), augment)
-        for k, size in enumerate(here):
+    blocks = [_Block(client, slice(place, place + 1), part) for part in _parts(source, len(sizes), broad)]
+    for block, (x, y) in zip(blocks, _gather(source, blocks, batches, augment), strict=True):
+        for k, size in enumerate(sizes[block.steps]):
             rows = slice(k * broad, k * broad + size)
             yield x[0, rows].clone(), y[0, rows].clone()
 
@@ -230,17 +233,48 @@ def may_draw(source: Source) -> bool:
     return isinstance(source, Gathered) and source.seeded is not None
 
 
-def _rows(
-    source: Source, clients: Ids, batches: Batches, places: slice, part: slice, augment: Augment | None
-) -> tuple[Tensor, Tensor]:
-    """Return augmented x (A, K * B, ...) and y for the A clients at `places` in `batches`, and the K steps `part`."""
-    positions, first = batches.positions[places, part], part.start
+class _Block(NamedTuple):
+    """Batches that are gathered in one call: some `steps` of the `clients` (A,) at `places` in a `Batches`."""
+
+    clients: Ids
+    places: slice
+    steps: slice
+
+
+def _parts(source: Source, steps: int, examples: int) -> list[slice]:
+    """Divide steps of `examples` examples each into ranges that are gathered together. Lazy data go step by step."""
+    lazy = isinstance(source, Gathered) and isinstance(source.seeded, LazyData)
+    chunk = 1 if lazy else max(1, _GATHER_BYTES // max(1, examples * source.example_bytes))
+    return [slice(first, min(first + chunk, steps)) for first in range(0, steps, chunk)]
+
+
+def _gather(
+    source: Source, blocks: list[_Block], batches: Batches, augment: Augment | None
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield augmented x (A, K * B, ...) and y for each block of A clients and K steps."""
     if isinstance(source, Gathered) and source.seeded is not None:
-        sizes = batches.cuts.at(np.arange(places.start, places.stop))[:, part]
-        x, y = source.tensors(source.seeded.batches(clients, positions, sizes, batches.round, first))
+        found = map(source.tensors, _seeded_examples(source.seeded, blocks, batches))
     else:
-        x, y = source.rows(clients, positions.reshape(len(clients), -1))
-    if augment is None:
-        return x, y
-    images = x.view(*positions.shape, *x.shape[2:])
-    return augment.apply(images, clients, first, positions, source.black).view(x.shape), y
+        found = map(partial(_plain_rows, source, batches), blocks)
+    for (clients, places, part), (x, y) in zip(blocks, found, strict=True):
+        if augment is None:
+            yield x, y
+        else:
+            positions = batches.positions[places, part]
+            images = x.view(*positions.shape, *x.shape[2:])
+            yield augment.apply(images, clients, part.start, positions, source.black).view(x.shape), y
+
+
+def _plain_rows(source: Source, batches: Batches, block: _Block) -> tuple[Tensor, Tensor]:
+    return source.rows(block.clients, batches.positions[block.places, block.steps].reshape(len(block.clients), -1))
+
+
+def _seeded_examples(data: SeededRows | LazyData, blocks: list[_Block], batches: Batches) -> Iterator[Examples]:
+    def read(number: int) -> Examples:
+        clients, places, part = blocks[number]
+        sizes = batches.cuts.at(np.arange(places.start, places.stop))[:, part]
+        return data.batches(clients, batches.positions[places, part], sizes, batches.round, part.start)
+
+    if isinstance(data, LazyData):
+        return prefetched(read, len(blocks), data.features.reader)
+    return map(read, range(len(blocks)))

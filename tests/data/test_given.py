@@ -156,7 +156,11 @@ def test_targets_have_any_shape_and_features_may_be_tokens(y: Any, shape: tuple[
 WRONG: dict[str, tuple[Callable[[], Any], dict[str, Any], str]] = {
     "number": (lambda: 3, {}, r"must give arrays by name .* a list of them .*; got int$"),
     "nothing": (lambda: None, {}, "got NoneType$"),
-    "names": (lambda: {"x": X, "z": Y}, {}, r"z is not a known array; arrays are called x, y, x_test, y_test, client, test$"),
+    "names": (
+        lambda: {"x": X, "z": Y},
+        {},
+        r"z is not a known array; arrays are called x, y, x_test, y_test, client, test$",
+    ),
     "lengths": (lambda: (X, Y[:9]), {}, r"30 examples but 9 labels in y$"),
     "three": (lambda: (X, Y, Y), {}, r"a tuple must be \(x, y\).*got \(ndarray, ndarray, ndarray\)$"),
     "ragged": (lambda: {"x": [[1.0], [1.0, 2.0]], "y": Y}, {}, r"x is not an array: .*"),

@@ -93,7 +93,7 @@ def test_one_step_reads_few_items() -> None:
     [
         {},
         {"client": {"lr": 0.1, "local_steps": 3, "batch_size": 4, "lane": 1, "augment": ["crop", "flip"]}},
-        {"evaluate": {"clients": {"every": 1}}},
+        {"evaluate": {"clients": "all"}},
     ],
     ids=["lanes", "augmented", "per-client"],
 )
@@ -103,12 +103,17 @@ def test_lazy_training_is_bitwise_identical_to_training_in_memory(sections: dict
     assert trained(data, **sections) == trained({**data, "lazy": False}, **sections)
 
 
-PARTITIONS: dict[str, dict[str, Any]] = {"dirichlet": {"alpha": 1.0}}
+PARTITIONS: dict[str, dict[str, Any]] = {
+    **{kind: {"alpha": 1.0} for kind in ("dirichlet", "label-shares", "two-tier")},
+    **{kind: {"share": 0.5} for kind in ("fraction", "label-swap", "similarity")},
+}
 
 
 @pytest.mark.parametrize("kind", sorted(catalogue().keys() - {"natural"}))
 def test_every_partition_equals_that_of_data_in_memory(kind: str) -> None:
-    assert_same_examples(section(Pictures(240), clients=4, partition={"kind": kind, **PARTITIONS.get(kind, {})}))
+    assert_same_examples(
+        section(Pictures(240), clients=4, partition={"kind": kind, **PARTITIONS.get(kind.replace("_", "-"), {})})
+    )
 
 
 def test_the_natural_partition_uses_an_attribute() -> None:
@@ -294,31 +299,32 @@ class Net(torch.nn.Sequential):
         super().__init__(torch.nn.Dropout(0.2), torch.nn.Linear(5, 3))
 
 
-def work(module, batches):
-    optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
-    for x, y in batches:
-        optimizer.zero_grad()
-        torch.nn.functional.cross_entropy(module(x + torch.rand(5)), y).backward()
-        optimizer.step()
+class Work:
+    def train(self, module, batches):
+        optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
+        for x, y in batches:
+            optimizer.zero_grad()
+            torch.nn.functional.cross_entropy(module(x + torch.rand(5)), y).backward()
+            optimizer.step()
 """
-JITTERED = {"dataset": "./code.py:load", "clients": 4, "lazy": True}
+JITTERED = {"dataset": "./mine.py:load", "clients": 4, "lazy": True}
 
 
 @pytest.mark.parametrize(
     "engine",
     [pytest.param("processes", marks=pytest.mark.slow), pytest.param("ray", marks=pytest.mark.ray)],
 )
-@pytest.mark.parametrize("model", [{"name": "linear"}, {"name": "./code.py:Net"}], ids=["built-in", "dropout"])
+@pytest.mark.parametrize("model", [{"name": "linear"}, {"name": "./mine.py:Net"}], ids=["built-in", "dropout"])
 def test_other_engines_equal_the_serial_engine(engine: str, model: Any, request: pytest.FixtureRequest) -> None:
-    Path("code.py").write_text(CODE)
+    Path("mine.py").write_text(CODE)
     address = {"address": request.getfixturevalue("cluster")} if engine == "ray" else {}
     hosts = {"kind": engine, "hosts": 2, "nodes": 2, **address}
     assert trained(JITTERED, model=model, engine=hosts) == trained(JITTERED, model=model)
 
 
-@pytest.mark.parametrize("client", [BASE["client"], {"work": "./code.py:work", "local_epochs": 1, "batch_size": 4}])
+@pytest.mark.parametrize("client", [BASE["client"], {"work": "./mine.py:Work", "local_epochs": 1, "batch_size": 4}])
 def test_a_resumed_run_equals_an_uninterrupted_one(client: Any) -> None:
-    Path("code.py").write_text(CODE)
+    Path("mine.py").write_text(CODE)
     whole, _ = trained(JITTERED, rounds=4, client=client)
     trained(JITTERED, client=client)
     assert fedsim.resume("run", rounds=4).summary["params_sha256"] == whole

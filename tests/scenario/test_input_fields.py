@@ -155,6 +155,11 @@ def femnist(folder: Path, version: int) -> None:
     (folder / "in" / "all_data_0.json").write_text(json.dumps(content))
 
 
+def images(folder: Path, version: int) -> None:
+    (folder / "in" / "cat").mkdir(parents=True, exist_ok=True)
+    (folder / "in" / "cat" / "0.pgm").write_text(f"P2 1 1 255 {version}")
+
+
 def hub(folder: Path, version: int) -> None:
     (folder / "in").mkdir(exist_ok=True)
     (folder / "in" / "train.csv").write_text(f"a,label\n{version},0\n")
@@ -196,6 +201,8 @@ def flower_app(folder: Path, version: int) -> None:
     (folder / "in" / "one.py").write_text(f"app = {version}\n")
 
 
+IMAGES = {"dataset": "image_folder", "clients": 3, "size": 4}
+TRAINING_IMAGES = Path(__file__).parent / "images"
 Write = Callable[[Path, int], None]
 Example = tuple[str, str, Write, str, str, dict[str, Any]]
 EXAMPLES: list[Example] = [
@@ -221,6 +228,8 @@ EXAMPLES: list[Example] = [
     ("Cifar10", "path", cifar, "in", "data.path", {"data": {"dataset": "cifar10", "clients": 3}}),
     ("Emnist", "path", emnist, "in", "data.path", {"data": {"dataset": "emnist", "split": "letters", "clients": 3}}),
     ("LocalWork", "app", flower_app, "in", "client.app", {"client": {}}),
+    ("ImageFolder", "path", images, "in", "data.path", {"data": IMAGES}),
+    ("ImageFolder", "test_path", images, "in", "data.test_path", {"data": {**IMAGES, "path": str(TRAINING_IMAGES)}}),
     ("Femnist", "path", femnist, "in", "data.path", {"data": {"dataset": "femnist"}}),
 ]
 NAMED = {example[0]: example for example in EXAMPLES}
