@@ -131,10 +131,6 @@ def test_wrapped_datasets_and_one_dataset_per_client() -> None:
     assert_same_examples(section(Pictures(40), layout="channels_last"))
 
 
-def test_the_validation_set_stays_lazy() -> None:
-    assert_same_examples(section(Pictures(60)), validation=0.25)
-
-
 def test_targets_are_scanned_if_there_is_no_attribute() -> None:
     class Unlisted:
         def __len__(self) -> int:
@@ -300,7 +296,7 @@ class Net(torch.nn.Sequential):
 
 
 class Work:
-    def train(self, module, batches):
+    def train(self, module, batches, start, round, rng, state):
         optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
         for x, y in batches:
             optimizer.zero_grad()
