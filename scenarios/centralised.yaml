@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=schema.json
-# The ceiling of quickstart.yaml: the same model, trained by one client that holds all the data.
+# The centralized baseline for quickstart.yaml: the same model, trained by one client that holds all the data.
 
 extends: quickstart.yaml
 name: centralised

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=schema.json
-# One hundred clients hold a few labels each, and come when they can: a lucky class's clients often, others rarely.
-# FedStale corrects each fresh update by half of what the same client sent the last time.
+# 100 clients with non-IID data (a few labels each). Their labels determine how often they are available.
+# FedStale corrects each new update with half of the same client's previous update.
 
 name: quickstart
 seed: 1
@@ -23,4 +23,4 @@ strategy: {name: fedstale, beta: 0.5}
 
 evaluate: {every: 20}
 
-engine: {kind: auto, nodes: 4}               # or serial, processes, ray: the same bits, in one process or in many
+engine: {kind: auto, nodes: 4}               # serial, processes and ray give bitwise identical results

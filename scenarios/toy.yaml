@@ -1,13 +1,13 @@
 # yaml-language-server: $schema=schema.json
-# Three clients pull one number towards 0, 2 and 6, from 4, and not all are there. Small enough for paper and pencil:
+# One parameter, starting at 4, and three intermittent clients with optima 0, 2 and 6. You can check it by hand:
 #
 #   round      1      2      3      4       5
 #   clients    0 1    0 2    none   0 1     2
 #   point      8/3    77/18  25/6   115/36  100/27
 #
-# A delta is half the way from the point to the client's center. FedStale moves the point by
-#   sum over those present of (1/3) / p_i * (delta_i - 0.5 * memory_i), plus 0.5 * mean of all memories,
-# and also when nobody comes: in round 3 the memories alone move it.
+# A client's update delta_i is half of the distance from the point to its center. FedStale moves the point by
+#   the sum over participants of (1/3) / p_i * (delta_i - 0.5 * memory_i), plus 0.5 * the mean of all memories,
+# where memory_i is the client's previous update. In the empty round 3, the memories alone move the point.
 
 name: toy
 rounds: 5

@@ -1,10 +1,10 @@
 # yaml-language-server: $schema=schema.json
-# Which beta FedStale wants depends on the world: on how rare clients are, and on how much of a delta is chance.
+# FedStale's best beta depends on how rarely clients participate and on how noisy their updates are.
 #
 #   fedsim phase scenarios/worlds.yaml --x participation.probabilities=0.05..0.8 --y client.batch_size=1..64 \
 #     --grid 5x4 --family fedstale:beta=0,0.5,1 --seeds 8
 #
-# maps it in four minutes on two cores.
+# This command maps the best beta in four minutes on two cores.
 
 name: digits
 seed: 1

@@ -21,7 +21,7 @@ from torch.nn.functional import normalize
 
 
 def chosen(query: Tensor, keys: Tensor, count: int) -> tuple[Tensor, Tensor]:
-    """Return which keys (P, d) are nearest to each query (B, d), (B, count), and the weights of all of them (B, P)."""
+    """For queries (B, d) and keys (P, d), return the nearest keys' indices (B, count) and all weights (B, P)."""
     cosines = normalize(query, dim=-1) @ normalize(keys, dim=-1).T
     places = cosines.topk(count, dim=-1).indices
     picked = (places.unsqueeze(-1) == torch.arange(len(keys), device=keys.device)).any(dim=-2)
@@ -29,7 +29,7 @@ def chosen(query: Tensor, keys: Tensor, count: int) -> tuple[Tensor, Tensor]:
 
 
 class Block(nn.Module):
-    """Attention and two layers, each behind a norm and around a shortcut."""
+    """A pre-norm transformer block: attention and a two-layer MLP, each with a residual connection."""
 
     def __init__(self, width: int, heads: int):
         super().__init__()
@@ -48,7 +48,7 @@ class Block(nn.Module):
 
 
 class Backbone(nn.Module):
-    """A vision transformer without a head: patches, places, blocks."""
+    """A vision transformer without a head: patch embedding, position embedding and blocks."""
 
     def __init__(self, input_shape: tuple[int, ...], width: int, depth: int, heads: int, patch: int):
         super().__init__()
@@ -60,7 +60,7 @@ class Backbone(nn.Module):
         self.blocks = nn.ModuleList(Block(width, heads) for _ in range(depth))
 
     def forward(self, x: Tensor, scale: Tensor | None = None, shift: Tensor | None = None) -> Tensor:
-        """Return all tokens (B, tokens x width); scale and shift, (B, depth + 1, width), are for all tokens alike."""
+        """Return all tokens (B, tokens x width). `scale` and `shift` (B, depth + 1, width) apply to every token."""
         x = x.reshape(-1, *self.shape)
         size = self.patch
         rows = x.unflatten(-1, (-1, size)).unflatten(-3, (-1, size))  # (B, C, rows, size, columns, size)
@@ -96,7 +96,7 @@ class FedIns(nn.Module):
         self.chosen = chosen
 
     def features(self, x: Tensor) -> Tensor:
-        """Return what the head sees of each image, (B, tokens x width)."""
+        """Return the input of the head for each image, (B, tokens x width)."""
         _, weights = chosen(self.backbone(x), self.keys, self.chosen)
         scale, shift = (torch.einsum("bp,pld->bld", weights, pool) for pool in (self.scales, self.shifts))
         return self.backbone(x, scale, shift)

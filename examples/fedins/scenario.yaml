@@ -1,4 +1,4 @@
-# Pools, keys and the head train and travel; the backbone stands still.
+# Only the pools, keys and head are trained and sent to the server. The backbone is frozen.
 name: fedins
 seed: 1
 rounds: 30

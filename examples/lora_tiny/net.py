@@ -1,4 +1,4 @@
-"""A base that stands still and an adapter of low rank that trains (LoRA: Hu et al. 2022)."""
+"""A frozen base model with a trainable low-rank adapter (LoRA: Hu et al. 2022)."""
 
 import math
 
@@ -7,7 +7,7 @@ from torch import nn
 
 
 class Adapted(nn.Module):
-    """base(x) + up(down(x)); `up` starts at zero, so that training starts at the base."""
+    """The frozen model's output plus up(down(h)). `up` starts at zero, so training starts from the frozen model."""
 
     def __init__(self, input_shape, num_classes, width: int = 64, rank: int = 4):
         super().__init__()

@@ -1,4 +1,4 @@
-# Only the adapter trains and travels: 4 (64 + 10) numbers of 5,106.
+# Only the adapter is trained and sent to the server: 4 x (64 + 10) of the 5,106 parameters.
 name: lora-tiny
 seed: 1
 rounds: 30

@@ -1,4 +1,4 @@
-"""Three ways to give the same examples; `scenario.yaml` names the first."""
+"""The same dataset in three forms. `scenario.yaml` uses the first."""
 
 import numpy as np
 import torch
@@ -8,7 +8,7 @@ CLASSES = 3
 
 
 def blobs(noise: float):
-    """Three clouds of points in the plane."""
+    """Return three Gaussian clusters of 2D points, with their labels."""
     draw = np.random.default_rng(7)
     y = draw.integers(0, CLASSES, 900)
     angle = 2 * np.pi * y / CLASSES
@@ -17,7 +17,7 @@ def blobs(noise: float):
 
 
 def load(noise: float = 0.4):
-    """Arrays: dealt to clients by `partition`, a part held out for the test."""
+    """Return arrays (x, y). fedsim holds out a test set and partitions the rest over the clients."""
     return blobs(noise)
 
 
@@ -35,7 +35,7 @@ class Points(Dataset):
 
 
 def by_client(noise: float = 0.4, width: int = 45):
-    """A list: one dataset for each client, each with a test part of its own."""
+    """Return one dataset per client, each with its own test set."""
     x, y = blobs(noise)
     parts = [slice(first, first + width) for first in range(0, len(y), width)]
     return [{"x": x[p][9:], "y": y[p][9:], "x_test": x[p][:9], "y_test": y[p][:9]} for p in parts]

@@ -1,4 +1,4 @@
-# Examples of one's own, from one function: 20 clients with unlike shares of three classes come and go.
+# A custom dataset from one function: three classes, split non-IID over 20 intermittently available clients.
 name: my-data
 seed: 1
 rounds: 20

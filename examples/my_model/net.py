@@ -1,4 +1,4 @@
-"""A net with batch normalisation and dropout."""
+"""A network with batch normalization and dropout."""
 
 import math
 
@@ -7,7 +7,7 @@ from torch import nn
 
 
 class Net(nn.Module):
-    """Whatever PyTorch can train; `input_shape` and `num_classes` come from the data, the rest from the scenario."""
+    """An ordinary module. fedsim passes `input_shape` and `num_classes`; the scenario sets the other arguments."""
 
     def __init__(self, input_shape, num_classes, hidden: int = 32, dropout: float = 0.2):
         super().__init__()

@@ -1,4 +1,4 @@
-# A module of one's own, with running statistics and dropout, under FedStale and clients that come and go.
+# A custom model with batch normalization and dropout, trained with FedStale and intermittently available clients.
 name: my-model
 seed: 1
 rounds: 20
@@ -6,7 +6,7 @@ data: {dataset: digits, clients: 20, partition: {kind: dirichlet, alpha: 0.3}}
 model:
   name: ./net.py:Net
   hidden: 32
-  buffers: average # of running statistics: average | local | frozen
+  buffers: average # how the running statistics are handled: average, local or frozen
 client: {local_epochs: 1, batch_size: 16, lr: 0.1}
 participation: {kind: markov, probabilities: 0.5, activation: 0.2}
 strategy: {name: fedstale}

@@ -1,4 +1,4 @@
-"""A strategy of one's own: three pure functions of a state."""
+"""A custom strategy, defined by three pure functions of its state."""
 
 from dataclasses import dataclass
 
@@ -9,18 +9,18 @@ from fedsim.core import LinearSum, Rule
 
 @dataclass(frozen=True, kw_only=True)
 class Fading(Rule):
-    """Average whoever came, and step less and less."""
+    """Average the participants' updates, with a decaying server step."""
 
     fade: float = 0.05
 
     def start(self, params, population):
-        """Return how many rounds there have been."""
+        """Return the initial state: the number of completed rounds."""
         return 0
 
     def ask(self, state, cohort):
-        """Ask for the sum of what the clients send: who will reply, nobody knows yet."""
+        """Request the sum of the updates. It is not yet known which clients will reply."""
         return {"sum": LinearSum(np.ones(len(cohort)))}
 
     def step(self, state, cohort, sums):
-        """Step by the mean over those who replied, less and less."""
+        """Return the next state and the model update: the mean over the clients that replied, scaled down."""
         return state + 1, sums["sum"] / max(1, len(cohort)) / (1 + self.fade * state)

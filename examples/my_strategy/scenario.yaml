@@ -1,4 +1,4 @@
-# A strategy of one's own: it averages whoever came, and steps less and less.
+# A custom strategy: average the participants' updates, with a decaying server step.
 name: my-strategy
 seed: 1
 rounds: 20

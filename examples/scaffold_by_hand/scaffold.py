@@ -1,4 +1,4 @@
-"""SCAFFOLD (Karimireddy et al. 2020, option II) written by hand: what a client does, and what the server does."""
+"""SCAFFOLD (Karimireddy et al. 2020, option II) as two plugins: the client's training and the server's rule."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Client:
         (weight,) = module.parameters()
         server = torch.from_numpy(shared["c"]).to(weight.device)
         own = torch.zeros_like(server) if state is None else state
-        for center, curvature in batches:  # of `dataset: quadratic`: f_i(w) = curvature / 2 |w - center|^2
+        for center, curvature in batches:  # With `dataset: quadratic`, f_i(w) = curvature / 2 |w - center|^2.
             loss = 0.5 * (curvature * module(center)).sum()
             (gradient,) = torch.autograd.grad(loss, [weight])
             with torch.no_grad():
@@ -55,7 +55,7 @@ class Server(Rule):
         return State(np.zeros(len(params)), population)
 
     def order(self, state: State, cohort: Cohort) -> Order:
-        """Send c to everybody."""
+        """Send c to all participants."""
         return Order(shared={"c": state.control})
 
     def ask(self, state: State, cohort: Cohort) -> Mapping[str, LinearSum]:
@@ -63,7 +63,7 @@ class Server(Rule):
         return {"total": LinearSum(np.ones(len(cohort)))}
 
     def step(self, state: State, cohort: Cohort, sums: Mapping[str, Any]) -> tuple[State, np.ndarray | None]:
-        """Move x by the mean, and c by what the clients' own variates moved."""
+        """Move x by the mean update, and c by the change in the clients' control variates."""
         if not len(cohort):
             return state, None
         count = state.population.num_clients

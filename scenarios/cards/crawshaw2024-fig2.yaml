@@ -1,10 +1,10 @@
 # yaml-language-server: $schema=../schema.json
-# Amplified SCAFFOLD's set-up (Crawshaw & Liu, NeurIPS 2024): Fashion-MNIST, clients that come in five groups by turns.
+# The Amplified SCAFFOLD experiment (Crawshaw & Liu, NeurIPS 2024): Fashion-MNIST, with five client groups that take turns.
 #
 #   fedsim data get fashion-mnist
 #   fedsim reproduce crawshaw2024-fig2
 #
-# Steps of each method are the authors' (run_scripts/fashion_logreg.py of their code). Groups hold different labels.
+# The step sizes are the authors' (run_scripts/fashion_logreg.py in their code). The groups hold different labels.
 
 name: crawshaw2024-fig2
 seed: 1

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# fedau-digits with long absences: the same probabilities, but clients stay and stay away.
+# fedau-digits with Markov availability: the same probabilities, but long periods of presence and absence.
 #
 #   fedsim reproduce fedau-digits-markov
 

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# FedAU's claims on synthetic(1, 1) data and in minutes: clients come when their labels are lucky.
+# FedAU's claims on synthetic(1, 1) data, in minutes. A client's participation probability depends on its labels.
 #
 #   fedsim reproduce fedau-synthetic
 

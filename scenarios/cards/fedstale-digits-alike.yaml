@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# fedstale-digits with the seldom half in one round of five, and data dealt at random.
+# fedstale-digits with IID data. The less available half of the clients participates in one round out of five.
 #
 #   fedsim reproduce fedstale-digits-alike
 

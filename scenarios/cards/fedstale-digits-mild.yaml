@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# fedstale-digits with the seldom half in one round of five.
+# fedstale-digits with milder absences. The less available half of the clients participates in one round out of five.
 #
 #   fedsim reproduce fedstale-digits-mild
 

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# FedStale's claim on real digits and in minutes: half of the clients are always there, half in one round of fifty.
+# FedStale's claim on real digits, in minutes. Half of the clients always participate, the rest in 2% of the rounds.
 #
 #   fedsim reproduce fedstale-digits
 

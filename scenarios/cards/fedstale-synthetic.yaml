@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# FedStale's claim on synthetic(1, 1) data and in minutes: half of the clients are always there, half in one round of fifty.
+# FedStale's claim on synthetic(1, 1) data, in minutes. Half of the clients always participate, the rest in 2% of rounds.
 #
 #   fedsim reproduce fedstale-synthetic
 

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# FedVARP's images (Jhunjhunwala et al., UAI 2022): CIFAR-10, 250 clients, 5 of them in a round.
+# FedVARP's image experiment (Jhunjhunwala et al., UAI 2022): CIFAR-10, with 5 of 250 clients per round.
 #
 #   fedsim reproduce jhunjhunwala2022-cifar10
 #

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# FedVARP's text (Jhunjhunwala et al., UAI 2022): the next character of Shakespeare's roles, 5 of them in a round.
+# FedVARP's text experiment (Jhunjhunwala et al., UAI 2022): Shakespeare next-character prediction, 5 roles per round.
 #
 #   fedsim data get shakespeare
 #   fedsim reproduce jhunjhunwala2022-shakespeare

@@ -1,15 +1,15 @@
 # yaml-language-server: $schema=../schema.json
-# FedStale's set-up (Rodio & Neglia, ECAI 2024): a fifth of MNIST, half of 24 clients always there, half in every second
-# round, two labels exchanged at a share h of the clients.
+# The FedStale experiment (Rodio & Neglia, ECAI 2024) on a fifth of MNIST. Half of the 24 clients always participate, the
+# rest in half of the rounds. A fraction h of the clients has two labels swapped.
 #
 #   fedsim data get mnist
 #   fedsim reproduce rodio2024-mnist
 #
-# Here h = 0.5. The authors' script goes over h = 0, 0.2, ..., 1, and lasts 4,000 rounds; with h = 0.2:
+# Here h = 0.5. The authors' script covers h = 0, 0.2, ..., 1 and runs 4,000 rounds. For h = 0.2:
 #
 #   fedsim reproduce rodio2024-mnist --set data.partition.of.share=0.2 --set rounds=4000
 #
-# Their code's default for the seldom half is 0.1: --set participation.groups.1.process.probabilities=0.1
+# In their code, the less available half has probability 0.1 by default: --set participation.groups.1.process.probabilities=0.1
 
 name: rodio2024-mnist
 seed: 1

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# The plateau of gossip from independent starts (Tian et al. 2024): MNIST, fifty nodes on a random 8-regular graph.
+# The training plateau of gossip with independent initialization (Tian et al. 2024): MNIST, 50 nodes, 8-regular graph.
 #
 #   fedsim data get mnist
 #   fedsim reproduce tian2024-mnist
@@ -51,7 +51,7 @@ card:
     rounds: 60
     evaluate.every: 10
     card.target.value: 0.5
-    # to judge all fifty nodes takes four times as long as to train them
+    # Evaluating all 50 nodes takes four times as long as training them.
     compare.0.strategy.evaluate_nodes: 5
     compare.1.strategy.evaluate_nodes: 5
     compare.2.strategy.evaluate_nodes: 5

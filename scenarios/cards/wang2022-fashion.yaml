@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Amplified FedAvg's set-up (Wang & Ji, NeurIPS 2022): Fashion-MNIST, clients that come in five groups by turns, with a
+# The Amplified FedAvg experiment (Wang & Ji, NeurIPS 2022): Fashion-MNIST, with five client groups that take turns with a
 # period of 500 rounds.
 #
 #   fedsim data get fashion-mnist

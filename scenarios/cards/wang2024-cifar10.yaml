@@ -1,10 +1,10 @@
 # yaml-language-server: $schema=../schema.json
-# FedAU's set-up (Wang & Ji, ICLR 2024): CIFAR-10, 250 clients that come when their labels are lucky.
+# The FedAU experiment (Wang & Ji, ICLR 2024): CIFAR-10, 250 clients whose participation depends on their labels.
 #
 #   fedsim reproduce wang2024-cifar10
 #
-# Steps of each method are the authors' (README.md of their code), and at the edge of what is stable: with
-# `init: kaiming` and black borders they diverge at once. The paper's other processes, with the same probabilities:
+# The step sizes are the authors' (README.md in their code) and barely stable: with `init: kaiming` and black padding,
+# training diverges at once. For the paper's other participation processes, with the same probabilities:
 #
 #   --set "participation={kind: markov, probabilities: {law: label_dirichlet, alpha: 0.1, mean: 0.1, min: 0.02}}"
 #   --set "participation={kind: cyclic, phase: inactive,

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema.json
-# No rounds: each client trains every one to three ticks, pushes its model to its neighbours, and merges when two models
-# wait. Messages take up to three ticks and one in ten is lost; clients come and go. A scale-free graph.
+# Asynchronous gossip on a scale-free graph, with intermittent clients. Each client trains every 1 to 3 ticks, sends its
+# model to its neighbors, and merges once two models have arrived. Messages take up to 3 ticks, and 10% are lost.
 
 name: gossip-asynchronous
 seed: 1

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schema.json
-# Fifty clients gossip on a random 8-regular graph, each from a start of its own. Plain averaging takes the variance
-# out of the weights and training sits on a plateau; the correction gives it back and does as well as a common start.
-# `fedsim compare` runs all four on the same data and clients. FedAvg's server is the reference.
+# Gossip among 50 independently initialized clients on a random 8-regular graph. Plain averaging shrinks the variance of
+# the weights, and training stalls. The variance correction restores it and does as well as a common initialization.
+# `fedsim compare` runs these three and the FedAvg reference on the same data and clients.
 
 name: gossip-digits-3-layers
 seed: 1

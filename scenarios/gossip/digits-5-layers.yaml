@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema.json
-# As digits-3-layers, with five layers and unequal clients: deeper networks lose more. Plain averaging from independent
-# starts stays at chance.
+# Like digits-3-layers, but with five layers and heterogeneous clients. Deeper networks suffer more: plain averaging of
+# independently initialized models stays at chance level.
 
 name: gossip-digits-5-layers
 seed: 1

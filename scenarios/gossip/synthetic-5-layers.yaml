@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema.json
-# Plain against corrected gossip against a common start against FedAvg on the synthetic dataset, five layers, on a
-# small world.
+# Compares plain gossip, corrected gossip, a common initialization and FedAvg on the synthetic dataset, with five layers
+# and a small-world graph.
 
 name: gossip-synthetic-5-layers
 seed: 1

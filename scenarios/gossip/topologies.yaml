@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Gossip on graphs that mix fast and slowly: look at spectral_gap and consensus_distance.
+# Gossip on graphs that mix quickly or slowly. Compare the metrics spectral_gap and consensus_distance.
 # `fedsim sweep` runs every graph with plain averages and with the variance correction.
 
 name: gossip-topologies

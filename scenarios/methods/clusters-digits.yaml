@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema.json
-# Two kinds of clients who disagree: half of them see every digit under the name of its neighbour. One model for all,
-# against clusters found after 10 rounds (Yeganeh et al., 2022) and against IFCA (Ghosh et al., NeurIPS 2020).
+# Clustered training: half of the clients have their labels swapped in pairs. Compares one global model, clustering
+# after 10 rounds (Yeganeh et al., 2022) and IFCA (Ghosh et al., NeurIPS 2020).
 #
 #   fedsim compare scenarios/methods/clusters-digits.yaml --seeds 5
 
@@ -12,7 +12,7 @@ data:
   dataset: digits
   clients: 20
   test_per_client: 0.2
-  partition:  # a swap of swaps: 0 and 1, 2 and 3, ..., for the same last half of the clients
+  partition:  # nested swaps exchange 0 and 1, 2 and 3, ..., all for the last half of the clients
     kind: label_swap
     share: 0.5
     who: last

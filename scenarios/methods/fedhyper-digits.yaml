@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema.json
-# FedHyper (Wang et al., ICLR 2024): rates that follow whether updates agree, from a rate that is far too small. On the
-# server (G), at the clients' start (SL), and both. `fedsim compare scenarios/methods/fedhyper-digits.yaml --seeds 5`
+# FedHyper (Wang et al., ICLR 2024) adapts a learning rate that starts far too small: the server's (G), the clients'
+# initial rate (SL), or both. `fedsim compare scenarios/methods/fedhyper-digits.yaml --seeds 5`
 
 name: fedhyper on digits
 

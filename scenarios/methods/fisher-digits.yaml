@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema.json
-# Fisher-weighted averaging (Matena and Raffel, NeurIPS 2022): rounds of it, with uneven labels. One merge of long
-# training, as in the paper: --set rounds=1 --set evaluate.every=1 --set client.local_epochs=50
+# Fisher-weighted averaging (Matena and Raffel, NeurIPS 2022) in every round, on non-IID data. For a single merge after
+# long training, as in the paper: --set rounds=1 --set evaluate.every=1 --set client.local_epochs=50
 #
 #   fedsim compare scenarios/methods/fisher-digits.yaml --seeds 5
 

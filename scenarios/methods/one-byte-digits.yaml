@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema.json
-# Just One Byte (Zelikman et al., 2023): clients send how the loss changes along 8 random directions, one byte for each,
-# and no vector. What that costs in rounds, and what it saves in bytes, beside plain gradients.
+# Just One Byte (Zelikman et al., 2023): instead of an update, each client sends the change in its loss along 8 random
+# directions, one byte per direction. Compares the rounds and bytes needed with those of ordinary SGD.
 #
 #   fedsim compare scenarios/methods/one-byte-digits.yaml --seeds 3
 

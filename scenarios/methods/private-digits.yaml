@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Clipped deltas and Gaussian noise on their sum (McMahan et al., ICLR 2018): what the noise costs, and the epsilon it buys.
+# Differential privacy with clipped updates and Gaussian noise (McMahan et al., ICLR 2018): accuracy against epsilon.
 #
 #   fedsim compare scenarios/methods/private-digits.yaml --seeds 5
 

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema.json
-# SA-SRRW (Hu, Doshi and Eun, ICLR 2024): the model is carried by a token from client to client over a sparse graph, a
-# step at each. The plain walk (alpha 0) comes back too often to where it has just been; one that repels itself visits
+# SA-SRRW (Hu, Doshi and Eun, ICLR 2024): a random walk carries the model over a sparse graph, and each visited client
+# takes one step. A plain walk (alpha 0) often returns to recent clients, while a self-repellent walk visits clients
 # more evenly. `fedsim compare scenarios/methods/walk-digits.yaml --seeds 5`
 
 name: walk on digits

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schema.json
-# Accuracy against what clients send: whole deltas, Top-k with and without feedback, and quantised ones.
+# Accuracy against uplink bytes: uncompressed updates, top-k with and without error feedback, and quantization.
 # fedsim compare scenarios/uplink/accuracy-against-bytes.yaml --seeds 3
 name: accuracy against bytes
 rounds: 60
