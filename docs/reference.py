@@ -45,6 +45,7 @@ A scenario is one YAML file. fedsim validates it before training and reports all
 - `--set strategy.beta=0.3` overrides one key. A mapping that names a choice, such as `--set "strategy={name: mifa}"`,
   replaces the whole section. The same rule holds in sweeps, in variants and in Python.
 - `extends: base.yaml` inherits from another scenario, one level deep.
+- The key `normalise` can also be written `normalize`. Both give the same run and the same hash.
 - Clients are numbered from 0 and rounds from 1.
 
 A key without a default is required. Follow a key's link to see the keys of its section.

@@ -22,10 +22,12 @@ from typing import Annotated, ClassVar, Literal
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core.config.plain import LATER
+from fedsim.core.config.spelling import accept_aliases
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.inverse import Inverse, Probabilities, begin
 
 
+@accept_aliases
 @dataclass(frozen=True, kw_only=True)
 class FedAvg(Rule):
     """FedAvg: average the participants' updates, with a choice of three normalizations (McMahan et al. 2017).

@@ -29,11 +29,13 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
+from fedsim.core.config.spelling import accept_aliases
 from fedsim.core.contracts import Asked, Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.fedstale import FedStale, StaleState
 from fedsim.strategies.inverse import Inverse, Probabilities, uniform_only
 
 
+@accept_aliases
 @dataclass(frozen=True, kw_only=True)
 class FedVARP(Rule):
     """FedVARP: use stored updates in place of absent clients to reduce variance (Jhunjhunwala et al. 2022).

@@ -39,6 +39,7 @@ from fedsim.scenario.tree import (
     is_broken,
     plain,
     plain_python,
+    respell_tree,
     spelled_out,
 )
 from fedsim.scenario.types import Shape, configs, keys_of, shape
@@ -265,7 +266,16 @@ def _with_overrides(raw: Raw, overrides: Overrides) -> Raw:
             continue
         values.append((dotted.strip(), _placed(found.root or Scalar(None, place), place)))
     raw = replace(raw, problems=tuple(problems))
-    return laid_over(raw, last_said(values)) if values else raw
+    return laid_over(raw, last_said(values)) if values else _respelled(raw)
+
+
+def _respelled(raw: Raw) -> Raw:
+    """Replace alternative spellings of keys. This comes after merging, when every section's config class is known."""
+    if raw.tree is None:
+        return raw
+    tree = respell_tree(raw.tree, Scenario, starts_at(raw.tree, raw.folder))
+    assert isinstance(tree, Keys)
+    return replace(raw, tree=tree)
 
 
 def _kept_beside(raw: Raw, key: str, node: Node) -> Node:
@@ -327,7 +337,7 @@ def laid_over(raw: Raw, values: Sequence[tuple[str, Node]]) -> Raw:
                 merged = cleared(merged, place.split("."))
         merged = overlay(merged, spread(part, report), Scenario, report)
     assert isinstance(merged, Keys)
-    return replace(raw, tree=merged, problems=tuple(report.problems))
+    return _respelled(replace(raw, tree=merged, problems=tuple(report.problems)))
 
 
 def plain_text(text: str) -> Any:

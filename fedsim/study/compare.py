@@ -15,6 +15,7 @@ from fedsim.analysis.curves.plot import leave
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import Input
+from fedsim.core.config.spelling import respell
 from fedsim.metrics.registry import no_goal, out_of_reach
 from fedsim.scenario import Scenario, Variant, read_inputs, slug, to_mapping
 from fedsim.scenario.messages import did_you_mean
@@ -71,7 +72,8 @@ def compare(
     ScenarioError : strategies that do not fit, all of them at once, before anything runs.
     Stopped : after a signal; what was finished is recognised the next time.
     """
-    lines = lineup(scenario, [key.removeprefix("strategy.") for key in tune.axes] if tune is not None else ())
+    tuned_keys = [] if tune is None else [*tune.axes, *map(respell, tune.axes)]
+    lines = lineup(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
     ready = _checked(scenario, lines)
     rules = {label: one.strategy for label, one in ready.items()}
     chosen = _baseline(baseline, rules)
@@ -173,6 +175,8 @@ def _baseline(asked: str | None, rules: Mapping[str, Any]) -> str:
     """Return the label of the baseline: by its label, or by a name that only one of the strategies has."""
     if asked is None or asked in rules:
         return asked or next(iter(rules))
+    if respell(asked) in rules:
+        return respell(asked)
     named = [label for label, rule in rules.items() if rule.name == asked]
     if len(named) != 1:
         known = ", ".join(rules)

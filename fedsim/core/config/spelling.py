@@ -5,6 +5,7 @@ A config has one field name for each option. Only that name is stored and hashed
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container
 from functools import wraps
 from typing import Any, TypeVar
@@ -22,6 +23,15 @@ def field_name(key: str, fields: Container[str]) -> str:
     ('normalise', 'normalize')
     """
     return ALIASES[key] if key in ALIASES and key not in fields and ALIASES[key] in fields else key
+
+
+def respell(text: str) -> str:
+    """Replace the alternative spellings among the keys in a dotted key or a strategy label.
+
+    >>> respell("data.normalize.mean"), respell("fedavg:normalize=population")
+    ('data.normalise.mean', 'fedavg:normalise=population')
+    """
+    return re.sub(r"(?<=[.:])\w+", lambda word: ALIASES.get(word[0], word[0]), text)
 
 
 def accept_aliases(cls: T) -> T:

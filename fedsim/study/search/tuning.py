@@ -21,6 +21,7 @@ from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.tuned import Tried, Tuning
 from fedsim.core import FedsimError, Problem, ScenarioError
+from fedsim.core.config.spelling import field_name, respell
 from fedsim.metrics.registry import HEADLINES, no_goal
 from fedsim.scenario import Scenario, as_plain, override, plain_text
 from fedsim.scenario.loading import MAX_RUNS
@@ -155,7 +156,7 @@ def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequenc
         for key in asked.axes:
             if _lacks(one, key):
                 kept[label, key] = "it has no such option"
-            elif any(key == own or key.startswith(f"{own}.") or own.startswith(f"{key}.") for own in said[label]):
+            elif any(_overlap(key, own) for own in said[label]):
                 kept[label, key] = "the line itself says what it is"
     _refuse_unknown(asked.axes, ready, kept)
     tuned = {label: [key for key in asked.axes if (label, key) not in kept] for label in ready}
@@ -193,14 +194,21 @@ def _cell(label: str, whole: Scenario, values: Mapping[str, Any], share: float |
     return Cell(label, values, replace(tried, name=name, stop=beyond_target(tried.stop)), chosen)
 
 
+def _overlap(first: str, second: str) -> bool:
+    """Return whether two dotted keys are equal or one contains the other, in any spelling."""
+    first, second = f"{respell(first)}.", f"{respell(second)}."
+    return first.startswith(second) or second.startswith(first)
+
+
 def _lacks(config: Any, key: str) -> bool:
     """Return whether a config has no such key; below what is no config anything may be."""
     for part in key.split("."):
         if not is_dataclass(config) or isinstance(config, type):
             return False
-        if part not in _keys(config):
+        name = field_name(part, _keys(config))
+        if name not in _keys(config):
             return True
-        config = getattr(config, part)
+        config = getattr(config, name)
     return False
 
 
