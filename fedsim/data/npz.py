@@ -36,36 +36,35 @@ from fedsim.data.reading.targets import no_target
 
 @dataclass(frozen=True, kw_only=True)
 class Npz:
-    """Your own arrays in one .npz file: x, y, optional x_test and y_test, optional client for the natural partition.
+    """Your own arrays in one .npz file: x and y, optionally x_test and y_test, and client for the natural partition.
 
-    x is (n, ...): vectors, or images with channels first, or as `layout` says; (n, height, width) becomes
-    (n, 1, height, width). y are whole numbers, any values: sorted and renumbered from 0. Nothing in the file is
-    unpickled.
+    x has the shape (n, ...) and holds vectors or images. Images have their channels first, unless `layout` says
+    otherwise; (n, height, width) becomes (n, 1, height, width). Whole numbers in y are classes, and are renumbered from
+    0 in sorted order. Nothing in the file is unpickled.
     """
 
     dataset: Literal["npz"] = "npz"
     path: InputPath
     """The file, relative to the scenario file."""
     clients: Annotated[int, Ge(1)] | None = None
-    """How many clients share the examples; the natural partition counts them itself."""
+    """The number of clients. The natural partition does not need it."""
     partition: AnyPartition = IID
-    """How the examples are dealt to them."""
+    """How the examples are partitioned among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """Held out when the file has no x_test: stratified by label, or by client for the natural partition."""
+    """The share held out if the file has no x_test; stratified by label, or by client for the natural partition."""
     divide_by: Annotated[float, Gt(0)] | None = None
-    """Features are divided by this, e.g. 255 for images; bytes need it (1 leaves them as they are)."""
+    """Divide the features by this number, e.g. 255 for images. uint8 features need it; 1 leaves them unchanged."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]}, one number a channel, or `channel` for those of the training examples; null: as is."""
+    """Standardize each channel: `channel` uses the training examples' statistics; or give {mean: [...], std: [...]}."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """Share of its examples that each client holds out for itself, by key, on which `evaluate.clients` judges; null:
-    none."""
+    """The share of each client's examples that it holds out for `evaluate.clients`."""
 
     layout: Layout | None = field(default=None, metadata=LATER)
-    """Where the channels of images are in the file; channels_last moves them to the front; null: as they are."""
+    """The axis order of the images in the file. With channels_last, the channels are moved to the front."""
 
     @property
     def num_clients(self) -> int | None:
-        """N, or None when only the file knows it (natural partition)."""
+        """The number of clients, or None if the file determines it."""
         return self.clients
 
     def problems(self) -> Iterator[tuple[str, str]]:
@@ -74,18 +73,18 @@ class Npz:
             yield "clients", f"is needed by the {self.partition.kind} partition; only natural counts the clients itself"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when the file is not there or no .npz file, and for each array that cannot be meant."""
-        wrong = list(self._wrong(folder))
+        """Yield (key, message) if the file is missing or damaged, and for each invalid array."""
+        wrong = list(self._header_problems(folder))
         yield from wrong or _broken(place_of(self.path, folder))
 
-    def _wrong(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield what headers tell."""
+    def _header_problems(self, folder: str) -> Iterator[tuple[str, str]]:
+        """Yield the problems that the headers of the arrays show."""
         path = place_of(self.path, folder)
         if not path.is_file():
             kind = "is a folder" if path.is_dir() else "is not there"
             yield "path", f"{path} {kind}; expected a .npz file with the arrays x and y"
         elif not is_zipfile(path):
-            yield "path", f"{path} is no .npz file (numpy.savez writes one), or it is truncated"
+            yield "path", f"{path} is not an .npz file (numpy.savez writes one), or it is truncated"
         else:
             yield from self._array_problems(path)
 
@@ -103,24 +102,24 @@ class Npz:
         yield from scale_problems(found, str(path)) if self.divide_by is None else ()
 
     def image_problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for arrays whose examples look unlike images with channels first."""
+        """Yield (key, message) for arrays that look like images with channels last."""
         path = place_of(self.path, folder)
         if not path.is_file() or not is_zipfile(path) or self.layout is not None:
             return
         try:
             found = headers(path)
-        except UNREADABLE:  # told by problems_in
+        except UNREADABLE:  # `problems_in` reports it.
             return
         for name in ("x", "x_test"):
             wanted = channels_last(found[name].shape[1:]) if name in found else None
             if wanted is not None:
                 shape = f"(n, {', '.join(map(str, wanted))})"
-                cure = f"give {shape}, as `layout: channels_last` makes of it"
-                yield "path", f"{path}: {name} of shape {found[name].shape} looks like channels last; {cure}"
+                advice = f"give {shape}, as `layout: channels_last` makes of it"
+                yield "path", f"{path}: {name} of shape {found[name].shape} looks like channels last; {advice}"
 
     def scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for features that are bytes in a wider type; `tokens`: int64 may be something else."""
-        if self.divide_by is not None or self.normalise is not None or any(self._wrong(folder)):
+        """Yield (key, message) for unscaled pixels in a type other than uint8. With `tokens`, int64 is not checked."""
+        if self.divide_by is not None or self.normalise is not None or any(self._header_problems(folder)):
             return
         path = place_of(self.path, folder)
         for name, held in headers(path).items():
@@ -134,8 +133,8 @@ class Npz:
         return self.partition.column if isinstance(self.partition, Natural) else None
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the file and deal its examples."""
-        for key, message in self._wrong(folder):
+        """Read the file and partition its examples."""
+        for key, message in self._header_problems(folder):
             raise ScenarioError(f"data.{key}: {message}")
         path = place_of(self.path, folder)
         column = [] if self._column is None else [self._column]
@@ -155,16 +154,16 @@ class Npz:
 
 
 def _broken(path: Path) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for each array with a number that cannot be trained on."""
+    """Yield (key, message) for each array with a value that is not a finite float32."""
     for name in headers(path):
         found = first_broken(path, name) if name in ("x", "y", "x_test", "y_test") else None
         if found is not None:
-            told = no_target(name, *found) if name.startswith("y") else not_finite(name, found[0])
-            yield "path", f"{path}: {told}"
+            text = no_target(name, *found) if name.startswith("y") else not_finite(name, found[0])
+            yield "path", f"{path}: {text}"
 
 
 def _read(path: Path, wanted: list[str]) -> tuple[dict[str, Array], list[str]]:
-    """Return the arrays of a file that are wanted and there, and the names of all it holds."""
+    """Return the `wanted` arrays that the file has, and the names of all its arrays."""
     try:
         with np.load(path, allow_pickle=False) as file:
             return {name: file[name] for name in wanted if name in file.files}, list(file.files)

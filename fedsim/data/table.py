@@ -1,255 +1,294 @@
-"""The dataset `table`: a CSV or Parquet file with a column to learn."""
+"""The dataset `table`: a CSV, Excel, JSON Lines or Parquet file with one example per row."""
 
 from __future__ import annotations
 
-import csv
-import gzip
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
-from annotated_types import Ge, Gt, Lt, MinLen
+from annotated_types import Ge, Gt, Len, Lt, MinLen
 
-from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import InputPath, place_of
+from fedsim.core import Examples, ScenarioError
+from fedsim.core.config.accepted import began_in_old_release, is_accepted
+from fedsim.core.config.inputs import InputFile, InputPath, content, place_of
 from fedsim.core.config.plain import LATER
 from fedsim.data.partitioned import Partitioned, apart
 from fedsim.data.partitions import IID, AnyDealing
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import deal
-from fedsim.data.reading.frames import CLIENT, Columns, arrays_of, left_out, twice
+from fedsim.data.reading.frames import CLIENT, Columns
 from fedsim.data.reading.normalise import Normalise, normalised
-from fedsim.plugins.suggestions import did_you_mean
+from fedsim.data.reading.table_0_2 import read_as_release_0_2
+from fedsim.data.reading.table_columns import (
+    ColumnError,
+    Label,
+    LabelValue,
+    Missing,
+    ParsedTable,
+    TableParser,
+    has_few_values,
+    is_nearly_unique,
+)
+from fedsim.data.reading.table_columns import listed as listed
+from fedsim.data.reading.table_encoding import EncodedTable, encode
+from fedsim.data.reading.table_file import open_table
+from fedsim.data.reading.targets import target_warnings
+from fedsim.tabular.cells import Dialect
+from fedsim.tabular.decoding import is_text_encoding
+from fedsim.tabular.errors import ReadError
+from fedsim.tabular.numbers import DecimalMark
 
-if TYPE_CHECKING:
-    import pandas as pd
+MIN_PIXELS = 49
+"""This many columns of whole numbers from 0 to 255 are taken for an image. The smallest common images have 7 x 7."""
+MAX_CACHED_CELLS = 1 << 24
+"""A larger parsed table is released once it has been loaded."""
 
-LISTED = 12
-"""Columns that a message lists."""
-READ = 16_000_000
-"""Bytes of a file that is read whole to see whether it can be learnt from."""
-PIXELS = 49
-"""So many columns of whole numbers from 0 to 255 are taken for an image: the smallest that are in use have 7 x 7."""
-LOOKED_AT = 1_000
-"""Rows of a CSV file that show whether its columns are pixels."""
-PACKED = (".bz2", ".zip", ".xz", ".zst", ".tar")
-"""Files whose lines nobody sees."""
+_last_parsed: dict[str, ParsedTable] = {}
+"""The last table, by its options and content. Validation, the warnings and the run all need it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Table:
-    """A CSV file with a header, or a Parquet file (.parquet, .pq): a row is an example, its numbers the features.
+    """A table with one example per row: CSV or other delimited text, Excel (.xlsx), JSON Lines or Parquet.
 
-    What is learnt follows the label column: text, whole numbers and yes or no (bool) are classes; numbers with a
-    decimal point are learnt as numbers, by squared error. `task: {loss: mse}` learns whole numbers as numbers too.
+    The encoding, delimiter, decimal mark, header row and compression are detected. By default, the features are the
+    columns of numbers. Text, booleans and whole numbers in the label column are classes, and other numbers are
+    regression targets. `task: {loss: mse}` makes whole numbers regression targets too.
     """
 
     dataset: Literal["table"] = "table"
     path: InputPath
     """The file, relative to the scenario file."""
     label: Annotated[str, MinLen(1)]
-    """The column to learn."""
-    features: Annotated[tuple[str, ...], MinLen(1)] | None = None
-    """The columns to learn from, numbers; the default is every other column of numbers that has a name."""
+    """The column to predict."""
+    features: Annotated[tuple[str, ...], MinLen(1)] | Literal["all"] | None = None
+    """The input columns, or `all`. Text columns are one-hot encoded. The default is every named column of numbers."""
     client: Annotated[str, MinLen(1)] | None = None
-    """The column that says whose each row is: one client for each distinct value, the smallest first."""
+    """The column of client ids. Each distinct value is one client; clients are numbered in sorted order."""
     clients: Annotated[int, Ge(1)] | None = None
-    """How many clients share the rows; with `client` they are counted."""
+    """The number of clients. It is not needed with `client`."""
     partition: AnyDealing = IID
-    """How the rows are dealt to them, where no column says whose they are."""
+    """How the rows are partitioned among the clients, if there is no `client` column."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """Held out for the global evaluation: at random, of each class its share; with `client`, of each client."""
+    """The share of rows held out as the test set, stratified by class, or by client if there is a `client` column."""
 
     divide_by: Annotated[float, Gt(0)] | None = field(default=None, metadata=LATER)
-    """Features are divided by this, e.g. 255 for pixels; null: as they are."""
+    """Divide the features by this number, e.g. 255 for pixels."""
     normalise: Normalise = None
-    """{mean: [...], std: [...]}, one number a feature, or `channel` for those of the training rows; null: as is."""
+    """Standardize the features: `channel` uses the training rows' statistics; or give {mean: [...], std: [...]}."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """Share of its examples that each client holds out for itself, by key, on which `evaluate.clients` judges; null:
-    none."""
+    """The share of each client's examples that it holds out for `evaluate.clients`."""
+
+    test_path: InputPath | None = field(default=None, metadata=LATER)
+    """A file with the test set. It replaces `test_fraction`."""
+    missing: Missing = field(default="error", metadata=LATER)
+    """What to do with empty cells and `?`: stop, drop the row, or impute the median or the most frequent category."""
+    rename_labels: Mapping[str, LabelValue] | None = field(default=None, metadata=LATER)
+    """Replacements for label values, e.g. {">50K.": ">50K"}. Values with the same replacement become one class."""
+    columns: tuple[str, ...] = field(default=(), metadata=LATER)
+    """The names of all columns of a file without a header."""
+    decimal: DecimalMark | None = field(default=None, metadata=LATER)
+    """The decimal mark of the file. It is needed only if numbers such as 1,234 leave it open."""
+    delimiter: Annotated[str, Len(1, 1)] | None = field(default=None, metadata=LATER)
+    """The character between cells, if it is not a comma, semicolon, tab or `|`. A space means any number of spaces."""
+    encoding: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    """The text encoding, e.g. cp1251 or shift_jis, if it is not UTF-8, UTF-16 or cp1252."""
+    sheet: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    """The sheet of a workbook. The default is the one that has the label column."""
+
+    def __post_init__(self) -> None:
+        names = _ColumnNames(self.columns or ())
+        names.table = self
+        object.__setattr__(self, "columns", names)
 
     @property
     def num_clients(self) -> int | None:
-        """N, or None when only the file knows it."""
+        """The number of clients, or None if the file determines it."""
         return self.clients
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that do not fit together."""
         if self.clients is None and self.client is None:
-            yield "clients", "say how many clients share the rows, or which column says whose each row is (`client`)"
+            yield "clients", "set the number of clients, or name the column of client ids in `client`"
         if self.client is not None and not isinstance(self.partition, Iid):
-            yield "partition", f"the column {self.client} says whose each row is; leave one of the two out"
-        for place, name in enumerate(self.features or ()):
-            if name in (self.features or ())[:place]:
-                yield f"features.{place}", f"{name} is there twice"
+            yield "partition", f"the column {self.client} already assigns the rows; remove `partition` or `client`"
+        for place, name in enumerate(self._named_features):
+            if name in self._named_features[:place]:
+                yield f"features.{place}", f"{name} is listed twice"
             elif name in (self.label, self.client):
                 yield f"features.{place}", f"{name} is {'the label' if name == self.label else 'the client'}"
         if self.client == self.label:
             yield "client", f"{self.client} is the label"
+        if self.encoding is not None and not is_text_encoding(self.encoding):
+            yield "encoding", f"{self.encoding!r} is not a text encoding; examples are utf-8, cp1251 and shift_jis"
+        if self.delimiter in ('"', "\n", "\r"):
+            yield "delimiter", "cannot be a quote or a line break"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when the file is not there or cannot be read, and for columns that it has not.
-
-        Gaps and text among numbers are told of files up to `READ` bytes; of larger ones when the run reads them.
-        """
-        wrong = list(self._wrong(folder))
-        yield from wrong or self._unfit(place_of(self.path, folder))
+        """Read the files, and yield (key, message) if they cannot be used."""
+        try:
+            if not is_accepted():
+                self._parsed(folder)
+        except ColumnError as error:
+            yield error.key, error.message
 
     def scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for columns that look like pixels of images."""
-        if self.divide_by is not None or self.normalise is not None or any(self._wrong(folder)):
-            return
-        path = place_of(self.path, folder)
-        if _is_parquet(path) and path.stat().st_size > READ:
+        """Yield (key, message) if the features look like unscaled pixels."""
+        if self.divide_by is not None or self.normalise is not None or is_accepted():
             return
         try:
-            rows = self._read(path, LOOKED_AT)
-            x = arrays_of(rows, Columns(self.label, self.features, self.client), str(path), partial(_line, path))[0][
-                "x"
-            ]
-        except ScenarioError:  # told by problems_in, or by the run
+            columns = [one.values[:1000] for one in self._parsed(folder).features if one.categories is None]
+        except ColumnError:  # `problems_in` reports it.
             return
-        if x.shape[1] >= PIXELS and 127 < x.max() <= 255 and x.min() >= 0 and np.array_equal(x, np.floor(x)):
-            text = f"{path}: {x.shape[1]} columns hold whole numbers from 0 to 255, as images do: write"
-            yield "divide_by", f"{text} `divide_by: 255` to train on [0, 1], or `divide_by: 1` to leave them so"
+        x = np.array(columns)
+        if len(x) >= MIN_PIXELS and 127 < x.max() <= 255 and x.min() >= 0 and np.array_equal(x, np.floor(x)):
+            text = f"{place_of(self.path, folder)}: {len(x)} columns hold whole numbers from 0 to 255, as images do"
+            yield "divide_by", f"{text}: write `divide_by: 255` to train on [0, 1], or `divide_by: 1` to leave them so"
 
-    def _read(self, path: Path, rows: int | None = None) -> pd.DataFrame:
-        """Return the first rows (None: all); columns that are asked for may be the index of a Parquet file."""
-        frame = _read(path, rows)
-        asked = (self.label, self.client, *(self.features or ()))
-        inside = [name for name in frame.index.names if name is not None and name in asked]
-        return frame.reset_index(inside) if inside else frame
+    def warnings_in(self, folder: str, seed: int, answers: str | None = None) -> Iterator[tuple[str, str]]:
+        """Yield (key, message) for dropped columns and rows, and for likely mistakes. See `load` for the parameters."""
+        with suppress(ScenarioError):  # Validation or the run reports it.
+            table = self._parsed(folder)
+            yield from table.warnings
+            label = table.label
+            if label.texts is None and answers is None and not _is_regression(label, answers):
+                count = len(np.unique(label.values))
+                if label.has_decimals or is_nearly_unique(count, len(label.values)):
+                    text = f"the {count:,} whole numbers in the column {label.name!r} are classes"
+                    yield "label", f"{text}; for regression, set `task: {{loss: mse}}`"
+            yield from (("label", text) for text in target_warnings(self._split(table, seed, folder, answers)))
 
-    def _unfit(self, path: Path) -> Iterator[tuple[str, str]]:
-        if path.stat().st_size > READ:
-            return
-        try:
-            arrays_of(
-                self._read(path), Columns(self.label, self.features, self.client), str(path), partial(_line, path)
-            )
-        except ScenarioError as error:
-            key, _, text = str(error).removeprefix("data.").partition(": ")
-            yield key, text
+    def used_columns(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
+        """Return the names of the feature columns, and the reason for each column that is not used."""
+        table = self._parsed(folder)
+        return tuple(one.name for one in table.features), dict(table.dropped)
 
-    def _wrong(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield what the file's columns tell."""
-        path = place_of(self.path, folder)
-        if not path.is_file():
-            kind = "is a folder" if path.is_dir() else "is not there"
-            yield "path", f"{path} {kind}; expected a CSV or Parquet file"
-            return
-        try:
-            columns = _columns(path, Columns(self.label, self.features, self.client))
-        except ScenarioError as error:
-            yield "path", str(error).removeprefix("data.path: ")
-            return
-        named = [("label", self.label), *([("client", self.client)] if self.client else [])]
-        for key, name in (*named, *((f"features.{k}", name) for k, name in enumerate(self.features or ()))):
-            if name not in columns:
-                hint = did_you_mean(name, columns)
-                yield key, f"{path} has no column {name!r}{hint or f'; it has {listed(columns)}'}"
+    def load(self, seed: int, folder: str = ".", answers: str | None = None) -> Partitioned:
+        """Read the table, split it, and encode its features.
 
-    def columns(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
-        """Return the features, and why each other column is left out, of a file that `load` has read."""
-        path = place_of(self.path, folder)
-        frame, columns = self._read(path), Columns(self.label, self.features, self.client)
-        names = arrays_of(frame, columns, str(path), partial(_line, path))[2]
-        return names, left_out(frame, columns, names)
+        Parameters
+        ----------
+        seed : determines the test split and the partition.
+        folder : where relative paths start.
+        answers : the targets that the scenario's loss expects (`Loss.answers`), if it names a loss. This decides
+            whether labels such as 1.0 are classes.
 
-    def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the file and deal its rows."""
-        for key, message in self._wrong(folder):
-            raise ScenarioError(f"data.{key}: {message}")
-        path = place_of(self.path, folder)
-        columns = Columns(self.label, self.features, self.client)
-        arrays, numbers, _ = arrays_of(self._read(path), columns, str(path), partial(_line, path))
-        texts = None
-        if arrays["y"].dtype.kind == "U":
-            texts, arrays["y"] = np.unique(arrays["y"], return_inverse=True)
+        Raises
+        ------
+        ScenarioError : a file cannot be read, or its columns cannot be used.
+        """
+        if began_in_old_release():
+            return self._load_as_release_0_2(seed, folder)
+        table = self._parsed(folder)
+        if len(table.features) * table.num_main_rows > MAX_CACHED_CELLS:
+            _last_parsed.clear()
+        split = self._split(table, seed, folder, answers)
+        x, encodings = encode(table.features, split.order, impute=self.missing == "impute")
+        assert split.test is not None, "`deal` always holds out a test set"
+        divisor = self.divide_by or 1.0
+        test = Examples(x[split.test.x[:, 0]] / np.float32(divisor), split.test.y)
+        for array in (x, test.x):
+            array.setflags(write=False)
+        ids = None
+        if table.client is not None and table.client.texts is not None:
+            ids = tuple(table.client.texts[int(index)] for index in np.unique(table.client.values))
+        data = replace(split, x=x[: table.num_main_rows], test=test, divisor=divisor)
+        encoded = EncodedTable(**vars(data), label=table.label.name, encodings=encodings, client_ids=ids)
+        return normalised(encoded, self.normalise)
+
+    @property
+    def _named_features(self) -> tuple[str, ...]:
+        return () if self.features is None or self.features == "all" else tuple(self.features)
+
+    def _parsed(self, folder: str) -> ParsedTable:
+        """Return the parsed table. Raise ColumnError for any problem."""
+        given = {"path": self.path, "test_path": self.test_path}
+        paths = {key: place_of(path, folder) for key, path in given.items() if path is not None}
+        for key, path in paths.items():
+            if not path.is_file():
+                kind = "is a folder" if path.is_dir() else "is not there"
+                raise ColumnError(key, f"{path} {kind}; expected a CSV, Excel, JSON Lines or Parquet file")
+        dialect = Dialect(self.encoding, self.delimiter, self.sheet, tuple(self.columns) or None)
+        features = self._named_features or self.features
+        options = (self.label, self.client, features, self.missing, self.rename_labels or {})
+        hashes = [content(InputFile(("data", key), "", path)).sha256 for key, path in paths.items()]
+        identity = repr((paths, hashes, dialect, self.decimal, options, is_accepted()))
+        table = _last_parsed.get(identity)
+        if table is None:
+            _last_parsed.clear()
+            names = (self.label, self.client, self._named_features)
+            try:
+                files = [open_table(path, *names, dialect, self.decimal) for path in paths.values()]
+                table = _last_parsed[identity] = TableParser(files, *options).parse()
+            except ReadError as error:
+                raise _column_error(error, paths["path"]) from None
+        return table
+
+    def _split(self, table: ParsedTable, seed: int, folder: str, answers: str | None) -> Partitioned:
+        """Split and partition the rows. Each example's only feature is its row index, because encoding comes later."""
+        label, main = table.label, table.num_main_rows
+        rows, y, texts = np.arange(len(label.values))[:, None], label.values, None
+        if label.texts is not None:
+            texts = np.array(label.texts)[np.unique(y).astype(np.int64)]
+        arrays: dict[str, Any] = {"x": rows[:main], "y": y[:main]}
+        if self.test_path is not None:
+            arrays |= {"x_test": rows[main:], "y_test": y[main:]}
+        if table.client is not None:
+            arrays[CLIENT] = table.client.values
+        return self._deal(arrays, seed, folder, numbers=_is_regression(label, answers), texts=texts, divisor=1.0)
+
+    def _deal(self, arrays: dict[str, Any], seed: int, folder: str, **options: Any) -> Partitioned:
         pooled = deal(
             arrays,
-            str(path),
+            str(place_of(self.path, folder)),
             clients=self.clients,
             partition=self.partition if self.client is None else Natural(column=CLIENT),
             test_fraction=self.test_fraction,
-            divisor=self.divide_by or 1.0,
             seed=seed,
-            numbers=numbers,
-            texts=texts,
+            **options,
         )
-        return normalised(apart(pooled, self.test_per_client, seed), self.normalise)
+        return apart(pooled, self.test_per_client, seed)
+
+    def _load_as_release_0_2(self, seed: int, folder: str) -> Partitioned:
+        columns = Columns(self.label, self._named_features or None, self.client)
+        arrays, numbers = read_as_release_0_2(place_of(self.path, folder), columns)
+        texts = None
+        if arrays["y"].dtype.kind == "U":
+            texts, arrays["y"] = np.unique(arrays["y"], return_inverse=True)
+        data = self._deal(arrays, seed, folder, numbers=numbers, texts=texts, divisor=self.divide_by or 1.0)
+        return normalised(data, self.normalise)
 
 
-def listed(names: Sequence[str]) -> str:
-    """Return the first names, apart by commas."""
-    return ", ".join(names[:LISTED]) + (", ..." if len(names) > LISTED else "")
+class _ColumnNames(tuple[str, ...]):
+    """The value of `Table.columns`. In release 0.2, `columns(folder)` was a method, so the value can be called."""
+
+    table: Table
+
+    def __call__(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
+        return self.table.used_columns(folder)
 
 
-def _line(path: Path, row: int) -> str:
-    """Return where a row of a file stands: in a CSV file its line as an editor counts, blank ones too."""
-    if _is_parquet(path) or path.suffix.lower() in PACKED:
-        return f"row {row}"
-    before, begins = -2, 1
-    opened = gzip.open if path.suffix == ".gz" else open
-    # only as far as the row: the file may be larger than the memory
-    with opened(path, "rt", encoding="utf-8", errors="replace", newline="") as file, suppress(csv.Error):
-        records = csv.reader(file, delimiter=_separator(path), skipinitialspace=True)
-        for record in records:  # an error: a field that is too long for this reader
-            before += len(record) > 1 or bool("".join(record).strip())
-            if before == row:
-                return f"line {begins}"
-            begins = records.line_num + 1
-    return f"row {row}"
+def _is_regression(label: Label, answers: str | None) -> bool:
+    """Return whether the label column holds regression targets."""
+    if label.texts is not None:
+        return False
+    if not np.array_equal(label.values, np.floor(label.values)):
+        return True
+    if not label.has_decimals:
+        return False
+    # Whole numbers that are written as 1.0 may be classes that were saved as floats, or a rounded measurement.
+    if answers is not None:
+        return answers != "classes"
+    return not has_few_values(len(np.unique(label.values)), len(label.values))
 
 
-def _separator(path: Path) -> str:
-    return "\t" if ".tsv" in path.suffixes else ","
-
-
-def _is_parquet(path: Path) -> bool:
-    return path.suffix.lower() in (".parquet", ".pq")
-
-
-def _columns(path: Path, asked: Columns) -> list[str]:
-    if _is_parquet(path):
-        import pyarrow as arrow
-        from pyarrow.parquet import read_schema
-
-        try:
-            return [str(name) for name in read_schema(path).names]
-        except (OSError, arrow.ArrowException) as error:
-            raise ScenarioError(f"{path} cannot be read as Parquet: {_first_line(error)}") from error
-    # pandas would call the second `a` a.1
-    names = _csv(path, nrows=1, header=None, dtype=str, keep_default_na=False).iloc[0].tolist()
-    for name in twice(names, asked):
-        raise ScenarioError(f"{path} has two columns called {name!r}; rename one")
-    return [str(name) for name in _csv(path, nrows=0).columns]
-
-
-def _read(path: Path, rows: int | None = None) -> pd.DataFrame:
-    """Return the first rows of a CSV file (None: all), or a whole Parquet file."""
-    if not _is_parquet(path):
-        return _csv(path, rows)
-    from pandas import read_parquet
-
-    frame: pd.DataFrame = read_parquet(path).rename(columns=str)  # which may be numbers
-    return frame
-
-
-def _csv(path: Path, nrows: int | None = None, **more: Any) -> pd.DataFrame:
-    import pandas as pd
-
-    try:
-        frame: pd.DataFrame = pd.read_csv(path, sep=_separator(path), nrows=nrows, skipinitialspace=True, **more)
-    except (OSError, ValueError, EOFError, pd.errors.ParserError) as error:
-        raise ScenarioError(f"data.path: {path} cannot be read as CSV: {_first_line(error)}") from error
-    return frame
-
-
-def _first_line(error: Exception) -> str:
-    return (str(error).strip() or type(error).__name__).splitlines()[0]
+def _column_error(error: ReadError, main: Path) -> ColumnError:
+    """Return an error of the reader under the key that resolves it."""
+    key = error.option or ("path" if error.path == main else "test_path")
+    place = f"line {error.line} of {error.path}:" if error.line else str(error.path)
+    advice = f"; or set `data.{key}`" if key == "encoding" else ""
+    return ColumnError(key, f"{place} {error.message}{advice}")

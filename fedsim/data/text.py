@@ -1,4 +1,4 @@
-"""The dataset `text`: the next character, or token, of a text."""
+"""The dataset `text`: next-character or next-token prediction."""
 
 from __future__ import annotations
 
@@ -12,52 +12,54 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import is_accepted
+from fedsim.core.config.accepted import began_in_old_release, is_accepted
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.windows import Ints, Windows, numbered
+from fedsim.tabular.decoding import decode, read_bytes
+from fedsim.tabular.errors import ReadError
 
 
 @dataclass(frozen=True, kw_only=True)
 class Text:
-    """A text, whose next character is to be learnt; or token ids of your own, in a .npy file.
+    """Next-character prediction on a text file, or next-token prediction on your own token ids in a .npy file.
 
-    An example is a window of tokens (T,), its target the same window one token later. Every distinct character is a
-    token, numbered in their order. Clients hold parts of the text that follow each other.
+    An example is a window of T tokens, and its target is the same window shifted by one token. In a text, each distinct
+    character is a token; tokens are numbered in sorted order. Each client holds one contiguous part.
     """
 
     dataset: Literal["text"] = "text"
     path: InputPath
-    """A text in UTF-8, or a .npy file with token ids, whole numbers of shape (n,); relative to the scenario file."""
+    """A text file (UTF-8, UTF-16 or cp1252), or a .npy file of token ids (n,); relative to the scenario file."""
     window: Annotated[int, Ge(1)] = 32
-    """T, the tokens of an example."""
+    """T, the number of tokens in an example."""
     stride: Annotated[int, Ge(1)] | None = None
-    """Tokens from the start of one window to that of the next; the default is `window`: they do not overlap."""
+    """The distance between the starts of two windows. The default is `window`, so that they do not overlap."""
     clients: Annotated[int, Ge(1)] | None = None
-    """How many clients share the text, in parts of the same length; with `client` they are counted."""
+    """The number of clients, which get parts of equal length. It is not needed with `client`."""
     client: Annotated[str, MinLen(1)] | None = None
-    """What stands between the parts of two clients, e.g. a line of dashes; it is no part of the text."""
+    """The separator between the parts of two clients, e.g. a line of dashes. It is removed from the text."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """The end of each client's part, held out for the global evaluation; no window reaches over the cut."""
+    """The share at the end of each client's part that is held out as the test set. No window crosses the cut."""
 
     @property
     def num_clients(self) -> int | None:
-        """N, or None when only the file knows it."""
+        """The number of clients, or None if the file determines it."""
         return self.clients
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that do not fit together."""
         if self.clients is None and self.client is None:
-            yield "clients", "say how many clients share the text, or what stands between their parts (`client`)"
+            yield "clients", "set the number of clients, or give the separator between their parts in `client`"
         if self.client is not None and self._holds_ids:
             yield "client", "is for texts; token ids are shared in parts of the same length, by `clients`"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when the file is not there."""
+        """Yield (key, message) if the file is missing."""
         path = place_of(self.path, folder)
         if not path.is_file():
             kind = "is a folder" if path.is_dir() else "is not there"
-            yield "path", f"{path} {kind}; expected a text in UTF-8, or token ids in a .npy file"
+            yield "path", f"{path} {kind}; expected a text file, or token ids in a .npy file"
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the file and cut it into windows."""
@@ -77,14 +79,11 @@ class Text:
         return self.path.lower().endswith(".npy")
 
     def _characters(self, path: Path) -> tuple[list[Ints], int]:
-        """Return the tokens of each client, and how many different ones there are."""
-        try:
-            text = path.read_bytes().decode("utf-8").replace("\r\n", "\n")
-        except (OSError, UnicodeDecodeError) as error:
-            raise ScenarioError(f"data.path: {path} cannot be read as UTF-8: {error}") from error
+        """Return the tokens of each client, and the vocabulary size."""
+        text = _read_text(path)
         if self.client is not None and self.client not in text and not is_accepted():
             raise ScenarioError(f"data.client: {self.client!r} is nowhere in {path}, whose line ends are read as '\\n'")
-        # the line ends beside a separator are no text
+        # The line breaks around a separator are not part of the text.
         texts = [part.strip("\n") for part in text.split(self.client)] if self.client else [text]
         texts = [part for part in texts if part]
         if not texts:
@@ -106,6 +105,17 @@ class Text:
 
     def _shared(self, tokens: Ints) -> list[Ints]:
         """Return parts of the same length, to within one token."""
-        assert self.clients is not None, "told by problems"
+        assert self.clients is not None, "`problems` requires it"
         ends = np.arange(1, self.clients) * len(tokens) // self.clients
         return np.split(tokens, ends)
+
+
+def _read_text(path: Path) -> str:
+    """Return the text of a file, with Unix line breaks."""
+    try:
+        if began_in_old_release():  # Release 0.2 kept a byte order mark as a token.
+            return path.read_bytes().decode("utf-8").replace("\r\n", "\n")
+        text = decode(read_bytes(path), path)
+    except (ReadError, OSError, UnicodeDecodeError) as error:
+        raise ScenarioError(f"data.path: {error}") from error
+    return text.replace("\r\n", "\n") if "\n" in text else text.replace("\r", "\n")

@@ -16,7 +16,7 @@ from fedsim.tabular.records import ANY_DELIMITER, Record, is_blank
 
 HEADERS = (("source", "target"), ("from", "to"), ("src", "dst"), ("u", "v"))
 """The column names by which the two ends of an edge are found among other columns."""
-_ID = re.compile(r"([0-9]{1,18})(?:\.0+)?")
+_ID = re.compile(r"([0-9]{1,18})(?:[.,]00?)?")
 _WEIGHT = re.compile(r"[-+]?\.?[0-9]|\{")
 
 

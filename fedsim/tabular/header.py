@@ -54,12 +54,12 @@ def clean(text: str) -> str:
 
 
 def name_key(name: str) -> str:
-    """Return a column name without case, spaces, hyphens and underscores.
+    """Return a column name without case, spaces, hyphens and underscores, and without the `# ` that NumPy writes.
 
     >>> name_key(" Start S"), name_key("start_s")
     ('starts', 'starts')
     """
-    return re.sub(r"[\s_-]+", "", unicodedata.normalize("NFKC", name).casefold())
+    return re.sub(r"^# |[\s_-]+", "", unicodedata.normalize("NFKC", name).casefold())
 
 
 def trimmed(cells: list[str]) -> list[str]:
@@ -90,12 +90,10 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> Header | N
         return None
     wanted = {name_key(name) for name in expected}
     for place, cells in rows:
-        # NumPy writes the header as a comment.
-        for names in (cells, [cells[0].lstrip("# "), *cells[1:]]):
-            if wanted <= set(map(name_key, names)) and _is_preamble(sample[:place], cells):
-                found = _header(sample, place, names, is_match=True)
-                if _filled(cells) > 1 and (found.regularity or not cells[0].startswith("#")):
-                    return found
+        if wanted <= set(map(name_key, cells)) and _filled(cells) > 1 and _is_preamble(sample[:place], cells):
+            found = _header(sample, place, cells, is_match=True)
+            if found.regularity or not cells[0].startswith("#"):
+                return found
     width = Counter(len(cells) for _, cells in rows).most_common(1)[0][0]
     full = (row for row in rows if len(row[1]) == width and _filled(row[1]) > 1 and not is_comment(row[1], width))
     return _header(sample, *next(full, rows[0]), is_match=False)

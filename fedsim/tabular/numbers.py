@@ -27,7 +27,8 @@ _MARKS: dict[DecimalMark, tuple[str, str]] = {"point": (".", ","), "comma": (","
 """The decimal mark and the thousands separator."""
 _PATTERNS = {
     name: re.compile(
-        rf"[-+]?(?:(?:(?:[0-9]+|[1-9][0-9]{{0,2}}(?:[{group} '’][0-9]{{3}})+)(?:[{mark}][0-9]*)?|[{mark}][0-9]+)"
+        rf"[-+]?(?:(?:(?:[0-9]+|[1-9][0-9]{{0,2}}([{group} '’])[0-9]{{3}}(?:\1[0-9]{{3}})*)"
+        rf"(?:[{mark}][0-9]*)?|[{mark}][0-9]+)"
         r"(?:e[-+]?[0-9]+)?|inf|infinity)"
     )
     for name, (mark, group) in _MARKS.items()

@@ -17,10 +17,10 @@ Record = tuple[int, list[str]]
 """The line on which a row starts, as an editor counts lines, and the row's cells."""
 
 ANY_DELIMITER = "any"
-"""The delimiter of edge lists: spaces, a tab, a comma or a semicolon. A `#` starts a comment anywhere in a line."""
+"""The delimiter of edge lists: spaces, a tab, a comma, a semicolon or `|`. A `#` starts a comment anywhere."""
 
 _LINE = re.compile(r"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
-_ANY = re.compile(r"\s*[,;]\s*|\s+")
+_ANY = re.compile(r"\s*[,;|]\s*|\s+")
 _MAX_CELL = 1 << 30
 
 

@@ -149,7 +149,7 @@ def test_a_missing_file_says_what_is_expected(tmp_path: Path) -> None:
 @pytest.mark.parametrize("content", [b"", b"text", b"\x93NUMPY\x01\x00"], ids=["empty", "text", "npy"])
 def test_what_is_no_npz_file_is_refused(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "own.npz").write_bytes(content)
-    with pytest.raises(ScenarioError, match=r"is no \.npz file"):
+    with pytest.raises(ScenarioError, match=r"is not an \.npz file"):
         Npz(path="own.npz", clients=2).load(seed=1, folder=str(tmp_path))
 
 

@@ -96,7 +96,7 @@ def test_an_index_that_was_written_is_not_learnt_from(tmp_path: Path) -> None:
     ROWS.to_csv(tmp_path / "t.csv")
     table = Table(path="t.csv", label="price", clients=4)
     assert table.load(1, str(tmp_path)).x.shape == (20, 4)
-    assert table.columns(str(tmp_path))[1]["Unnamed: 0"] == "without a name, as an index is written"
+    assert table.columns(str(tmp_path))[1]["Unnamed: 0"] == "unnamed, like a saved index"
     assert replace(table, features=("Unnamed: 0",)).load(1, str(tmp_path)).x[:3].ravel().tolist() == [0, 1, 2]
 
 
@@ -114,8 +114,7 @@ def test_the_test_part_is_drawn_by_the_seed(folder: str) -> None:
         ({"label": "zzz"}, "it has age, height, town, smokes, kind, price, stars"),
         ({"features": ("age", "agee")}, "features.1: {path} has no column 'agee'; did you mean 'age'?"),
         ({"client": "citizen"}, "client: {path} has no column 'citizen'"),
-        ({"path": "no.csv"}, "path: {folder}/no.csv is not there; expected a CSV or Parquet file"),
-        ({"features": ("age", "town")}, "features.1: the column 'town' of {path} holds text, first 'Graz' in line 2"),
+        ({"path": "no.csv"}, "path: {folder}/no.csv is not there"),
     ],
 )
 def test_what_is_not_there_is_told(folder: str, options: dict[str, Any], told: str) -> None:
@@ -127,8 +126,8 @@ def test_what_is_not_there_is_told(folder: str, options: dict[str, Any], told: s
 
 def test_missing_values_are_told_by_column_and_line(tmp_path: Path) -> None:
     (tmp_path / "m.csv").write_text("a,b,y\n1,2,0.5\n3,,1.5\n5,6,\n")
-    for label, told in (("y", "data.label: the column 'y'"), ("a", "data.path: the column 'b'")):
-        with pytest.raises(ScenarioError, match=f"{told} of .* has 1 missing values, the first in line"):
+    for label, told in (("y", "data.label: the column 'y'"), ("a", "data.missing: the column 'b'")):
+        with pytest.raises(ScenarioError, match=f"{told} has 1 missing values, the first in line"):
             Table(path="m.csv", label=label, clients=1).load(1, str(tmp_path))
         ((key, message),) = Table(path="m.csv", label=label, clients=1).problems_in(str(tmp_path))
         assert f"data.{key}: {message}".startswith(told)
@@ -143,12 +142,12 @@ def test_options_that_exclude_each_other_are_told() -> None:
 
 
 def test_a_text_among_numbers_is_told_and_not_left_out(tmp_path: Path) -> None:
-    rows = "\n".join(f"{k},{'?' if k == 7 else 2 * k},red,{k % 2}" for k in range(20))
+    rows = "\n".join(f"{k},{'oops' if k == 7 else 2 * k},red,{k % 2}" for k in range(20))
     (tmp_path / "t.csv").write_text(f"a,b,colour,y\n{rows}\n")
     (problem,) = Table(path="t.csv", label="y", clients=2).problems_in(str(tmp_path))
     assert problem[0] == "path"
     assert "the column 'b'" in problem[1]
-    assert "holds numbers, and text first in line 9: '?'; mend it, or list `features` without it" in problem[1]
+    assert "'oops' in line 9" in problem[1]
     assert not [*Table(path="t.csv", label="y", clients=2, features=("a",)).problems_in(str(tmp_path))]
     (tmp_path / "t.csv").write_text("a,b,y\n" + "\n".join(f"{k},{'' if k == 7 else k > 3},{k % 2}" for k in range(20)))
     (problem,) = Table(path="t.csv", label="y", clients=2).problems_in(str(tmp_path))
@@ -176,16 +175,15 @@ def test_a_column_may_be_the_index_of_a_parquet_file(tmp_path: Path) -> None:
     [
         (
             'a,b,y\n1,"1,501",0\n2,"2,502",1\n',
-            "path: the column 'b' .* written as text, first '1,501' in line 2; write",
+            "decimal: line 2 .* '1,501' in the column 'b'",
         ),
-        ("a,b,y\n1,12%,0\n2,5 %,1\n", "path: the column 'b' .* written as text, first '12%' in line 2; write"),
-        ('a,y\n1,"1.501,5"\n2,"0,5"\n', "label: the column 'y' .* first '1.501,5' in line 2; write them plainly"),
+        ("a,b,y\n1,12%,0\n2,5 %,1\n", "path: the column 'b' .* written as text, first '12%' in line 2"),
         ("a,a,y\n1,2,0\n3,4,1\n", "path: .* has two columns called 'a'; rename one"),
-        ("a,b,y\n1,2,0\n\n \n3,,1\n", "path: the column 'b' .* has 1 missing values, the first in line 5"),
-        ('a,t,y\n1,"two\nlines",0\n,b,1\n', "path: the column 'a' .* has 1 missing values, the first in line 4"),
-        ("", "path: .* cannot be read as CSV: No columns to parse"),
+        ("a,b,y\n1,2,0\n\n \n3,,1\n", "missing: the column 'b' has 1 missing values, the first in line 5"),
+        ('a,t,y\n1,"two\nlines",0\n,b,1\n', "missing: the column 'a' has 1 missing values, the first in line 4"),
+        ("", "path: .* is empty"),
     ],
-    ids=["thousands", "percent", "label", "two of a name", "blank lines", "broken lines", "empty"],
+    ids=["thousands", "percent", "two of a name", "blank lines", "broken lines", "empty"],
 )
 def test_what_would_be_misread_is_told_with_its_line_in_the_file(text: str, told: str, tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text(text)

@@ -1,1 +1,1 @@
-"""How what a user has is read: files and their headers, and what targets are meant as."""
+"""Readers for the user's data: files, tables, arrays and their targets."""

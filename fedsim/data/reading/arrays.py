@@ -1,4 +1,4 @@
-"""From arrays x, y, x_test, y_test and a client column, as a user has them, to client data."""
+"""Turn the user's arrays x, y, x_test, y_test and client ids into client data."""
 
 from __future__ import annotations
 
@@ -34,17 +34,21 @@ def deal(
     tokens: bool = True,
     texts: Array | None = None,
 ) -> Partitioned:
-    """Check the arrays x, y (x_test, y_test, the natural partition's column), hold out, and deal to clients.
+    """Check the arrays, hold out a test set, and partition the other examples among the clients.
 
-    What targets are meant as is told in `reading.targets`, unless they are said to be `numbers`: labels are sorted and
-    renumbered from 0. Without x_test a `test_fraction` is held out: stratified by label, or by client for the natural
-    partition. Whole numbers of 64 bits stay so, as features, where they may be `tokens` and are divided by nothing;
-    bytes want a `divisor`, be it 1. `texts` (C,) are what labels 0..C-1 stand for, where that is text. Errors call the
-    arrays' origin `source` and list what it holds as `names`.
+    Parameters
+    ----------
+    arrays : x and y; optionally x_test and y_test, and the column of the natural partition.
+    source, names : what errors call the origin of the arrays, and the names that they list as its content.
+    test_fraction : the share held out if there is no x_test; stratified by label, or by client if they are natural.
+    divisor : the features are divided by it. uint8 features need one, even if it is 1.
+    numbers : whether y holds regression targets even if all are whole. See `reading.targets`.
+    tokens : whether int64 features may be token ids. They then stay int64, unless they are divided.
+    texts : (C,) the names of the labels 0 to C - 1, if the labels were text.
 
     Raises
     ------
-    ScenarioError : for missing arrays, wrong types or shapes, NaN, or lengths that do not belong together.
+    ScenarioError : an array is missing, holds NaN, or has a wrong type, shape or length.
     """
     column = partition.column if isinstance(partition, Natural) else None
     for key, message in array_problems(arrays, source, column, arrays if names is None else names):
@@ -86,7 +90,7 @@ def deal(
                 f"data.clients: is needed by the {partition.kind} partition, unless each row names its client"
             )
         if test is None:
-            # numbers have no strata: one label for all
+            # Regression targets are not stratified.
             train = hold_out(y if known.labels else np.zeros(len(y), np.int64), test_fraction, seed)
         dealt = deal_out(x, y, partition, clients, known.classes, seed=seed, train=train, test=test, divisor=divisor)
     return replace(dealt, values=known.values if texts is None else texts)
@@ -95,9 +99,9 @@ def deal(
 def array_problems(
     arrays: Mapping[str, Array | Header], source: str, column: str | None, names: Iterable[str]
 ) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for arrays that are missing, or of a type, shape or length that cannot be meant.
+    """Yield (key, message) for arrays that are missing, or have a wrong type, shape or length.
 
-    Headers are enough, so that it can be told before the arrays are read; `column` is the natural partition's.
+    Headers are enough, so this works before the arrays are read. `column` is the column of the natural partition.
     """
     needed = ["x", "y"] + (["x_test", "y_test"] if "x_test" in arrays or "y_test" in arrays else [])
     missing = [name for name in (*needed[:2], *([column] if column else []), *needed[2:]) if name not in arrays]
@@ -115,12 +119,12 @@ def array_problems(
         if x.shape[1:] != x_test.shape[1:]:
             yield "path", f"{source}: an example of x is {x.shape[1:]}, of x_test {x_test.shape[1:]}"
         if {x.dtype.kind, x_test.dtype.kind} == {"u", "f"} and not is_accepted():
-            text = "what one is divided by would be wrong for the other; give both in one type"
+            text = "one `divide_by` cannot suit both; give both the same type"
             yield "path", f"{source}: x is in {x.dtype}, x_test in {x_test.dtype}: {text}"
 
 
 def scale_problems(arrays: Mapping[str, Array | Header], source: str) -> Iterator[tuple[str, str]]:
-    """Yield (key, message) for features in bytes, of which nobody said what they are divided by."""
+    """Yield (key, message) for uint8 features, which need `divide_by`."""
     stored = [name for name in ("x", "x_test") if name in arrays and arrays[name].dtype == np.uint8]
     if stored and not is_accepted():
         text = f"{source}: {' and '.join(stored)} in bytes (uint8): write `divide_by: 255` to train on numbers in"
@@ -128,7 +132,7 @@ def scale_problems(arrays: Mapping[str, Array | Header], source: str) -> Iterato
 
 
 def channels_last(example: tuple[int, ...]) -> tuple[int, ...] | None:
-    """Return the shape that an example should have when it looks like an image with channels last, else None.
+    """Return the channels-first shape if an example looks like an image with channels last, and None otherwise.
 
     >>> channels_last((32, 32, 3)), channels_last((3, 32, 32)), channels_last((28, 28, 1))
     ((3, 32, 32), None, (1, 28, 28))
@@ -139,15 +143,15 @@ def channels_last(example: tuple[int, ...]) -> tuple[int, ...] | None:
 
 
 Layout = Literal["channels_first", "channels_last"]
-"""Where the channels of images stand: (n, channels, height, width) or (n, height, width, channels)."""
+"""The axis order of images: (n, channels, height, width) or (n, height, width, channels)."""
 
 
 def channels_first(arrays: Mapping[str, Array], layout: Layout | None) -> dict[str, Array]:
-    """Return the same arrays with the channels of x and x_test first, where a layout says that they are images.
+    """Return the arrays with the channels of x and x_test first. Without a layout, they are unchanged.
 
     Raises
     ------
-    ScenarioError : they are none: (n, height, width) has one channel, four axes have channels.
+    ScenarioError : there is a layout, but the arrays are not images with three or four axes.
     """
     if layout is None:
         return dict(arrays)
@@ -162,9 +166,9 @@ def channels_first(arrays: Mapping[str, Array], layout: Layout | None) -> dict[s
 
 
 def layout_problems(array: Array | Header, name: str) -> Iterator[str]:
-    """Yield a message when an array is none of images."""
+    """Yield a message if an array does not hold images."""
     if array.ndim not in (3, 4):
-        yield f"is of images, four axes or (n, height, width), and {name} is of shape {array.shape}; leave it out"
+        yield f"is for images, which have three or four axes, but {name} has the shape {array.shape}; remove it"
 
 
 def _feature_problem(arrays: Mapping[str, Array | Header], name: str) -> Iterator[str]:
@@ -172,7 +176,7 @@ def _feature_problem(arrays: Mapping[str, Array | Header], name: str) -> Iterato
     if x.dtype.hasobject:
         yield _python_objects(name, "float")
     elif x.dtype.kind not in "fiub" or x.ndim == 0 or 0 in x.shape:
-        yield f"{name} should be numbers, shape (n, ...), got {_told(x)}"
+        yield f"{name} should be numbers, shape (n, ...), got {_described(x)}"
 
 
 def _label_problem(arrays: Mapping[str, Array | Header], name: str) -> Iterator[str]:
@@ -180,8 +184,8 @@ def _label_problem(arrays: Mapping[str, Array | Header], name: str) -> Iterator[
     if y.dtype.hasobject:
         yield _python_objects(name, "int")
     elif y.dtype.kind not in "fiub" or y.ndim == 0 or 0 in y.shape:
-        cure = f"; number them: numpy.unique({name}, return_inverse=True)[1]" if y.dtype.kind in "US" else ""
-        yield f"{name} should be integer labels or numbers, shape (n, ...), got {_told(y)}{cure}"
+        advice = f"; number them: numpy.unique({name}, return_inverse=True)[1]" if y.dtype.kind in "US" else ""
+        yield f"{name} should be integer labels or numbers, shape (n, ...), got {_described(y)}{advice}"
     elif x is not None and x.ndim and len(y.shape) and x.shape[0] != y.shape[0]:
         yield f"{x.shape[0]} examples but {y.shape[0]} labels in {name}"
 
@@ -192,7 +196,7 @@ def _column_problem(arrays: Mapping[str, Array | Header], name: str, source: str
         yield f"{source}: {_python_objects(name, 'str')}"
     elif values.dtype.kind not in "fiubUS" or values.shape != (length,):
         wanted = f"should be integers or text of shape ({length},)"
-        yield f"{name} in {source} {wanted}, got {_told(values)}"
+        yield f"{name} in {source} {wanted}, got {_described(values)}"
 
 
 def _python_objects(name: str, kind: str) -> str:
@@ -200,18 +204,20 @@ def _python_objects(name: str, kind: str) -> str:
 
 
 def features(source: str, arrays: Mapping[str, Array], name: str, *, tokens: bool) -> Features:
-    """Return features as they are held: bytes and tokens as they are, all else float32; at least a channel or column.
+    """Return the features for storage: uint8 and token ids unchanged, all else as float32.
+
+    Arrays of shape (n,) and (n, height, width) get a second axis of size 1.
 
     Raises
     ------
-    ScenarioError : for NaN, and for numbers that float32 cannot hold.
+    ScenarioError : a value is not a finite float32, or float32 cannot tell a column's values apart.
     """
     x = arrays[name]
     if x.dtype != np.uint8 and not (tokens and x.dtype == np.int64):
         if name == "x" and x.ndim <= 2 and x.dtype.itemsize > 4 and not is_accepted():
             for column in np.flatnonzero(blurred(x)):
                 raise ScenarioError(f"data.path: {source}: column {column} of x holds {BLURRED}")
-        with np.errstate(over="ignore"):  # too large for float32 is infinite, which is refused
+        with np.errstate(over="ignore"):  # A number that is too large becomes infinite, and is rejected below.
             x = x.astype(np.float32)
         if not np.isfinite(x).all():
             raise ScenarioError(f"data.path: {source}: {not_finite(name, _first_bad(x))}")
@@ -220,26 +226,26 @@ def features(source: str, arrays: Mapping[str, Array], name: str, *, tokens: boo
     return x[:, None] if x.ndim == 3 else x
 
 
-BLURRED = "numbers that differ only beyond the 7 digits that float32 keeps; subtract the least of them from all"
-"""What is wrong with `blurred` numbers, and the cure."""
+BLURRED = "numbers that differ only beyond the 7 digits that float32 keeps; subtract their minimum"
+"""The message for a `blurred` column."""
 
 
 def blurred(x: Array) -> Any:
-    """Return of which columns (of a single one: whether) float32 tells hardly any numbers apart.
+    """Return for each column whether float32 would round nearly all its values to the same number.
 
-    Numbers that differ by the rounding of float64 alone are meant as one.
+    Values that differ only by float64 rounding error count as equal.
 
     >>> blurred(np.array([[1.7e9, 5.0, 0.3], [1.7e9 + 400, 6.0, 0.1 + 0.2]]))
     array([ True, False, False])
     """
     least, most = x.min(axis=0), x.max(axis=0)
-    with np.errstate(invalid="ignore"):  # infinity less infinity
+    with np.errstate(invalid="ignore"):  # infinity minus infinity
         spread, size = most - least, np.maximum(abs(least), abs(most))
     return (spread < 1e-6 * size) & (spread > 1e-12 * size)
 
 
 def not_finite(name: str, row: int) -> str:
-    """Return what is wrong with an array one of whose rows has a number that float32 does not hold, and the cure."""
+    """Return the message for an array with a value that is not a finite float32."""
     return f"{name} holds NaN or infinite numbers, first in row {row}; fill them, or leave such rows out"
 
 
@@ -253,14 +259,14 @@ def _column(source: str, arrays: Mapping[str, Array], name: str) -> Array:
 
 
 def _first_broken(values: Array) -> int | None:
-    """Return the first row that holds no whole number of at most 2**53, None when all do, or are no floats at all."""
+    """Return the first row of a float array that is not a whole number of at most 2**53, or None."""
     if values.dtype.kind != "f":
         return None
     broken = ~((np.floor(values) == values) & (np.abs(values) <= 2.0**53))
     return int(np.flatnonzero(broken)[0]) if broken.any() else None
 
 
-def _told(array: Array | Header) -> str:
+def _described(array: Array | Header) -> str:
     return f"{array.dtype} of shape {array.shape}"
 
 

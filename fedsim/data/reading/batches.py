@@ -1,4 +1,4 @@
-"""CIFAR's python batches: pickles of arrays."""
+"""Read CIFAR's Python batches, which are pickled arrays."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def read_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt.NDArr
 
     Raises
     ------
-    ScenarioError : it is no such pickle, or asks for more than arrays.
+    ScenarioError : the file is not such a batch, or it holds objects other than arrays.
     """
     try:
         content = unpickled(read(path))

@@ -1,4 +1,4 @@
-"""Reading the files that datasets come in, with errors that say what is expected where."""
+"""Find and read the files of a dataset. Errors say which file is expected where."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from typing import Any, Protocol
 from fedsim.core import ScenarioError
 
 MOST = 1 << 28
-"""Bytes of files that are read whole to see whether they are damaged: half a second."""
+"""Validation reads files up to this total size, to check whether they are damaged."""
 
 
 class InFiles(Hashable, Protocol):
-    """A dataset, hashable, that can read its files without dealing their examples."""
+    """A hashable dataset config that can read its files without partitioning them."""
 
     def arrays(self, folder: str) -> Any:
-        """Return what the files hold; raises ScenarioError for damaged ones."""
+        """Return the content of the files. Raise ScenarioError if one is damaged."""
 
 
 def damages(data: InFiles, folder: str, files: Sequence[Path], most: int = MOST) -> Iterator[str]:
-    """Yield what is wrong in files that are there, up to `most` bytes of them: what is larger is told by the run."""
+    """Yield a message if a file is damaged. Files larger than `most` bytes in total are checked by the run."""
     states = [path.stat() for path in files]
     if sum(state.st_size for state in states) <= most:
         yield from _damages(data, folder, tuple((state.st_ino, state.st_size, state.st_mtime_ns) for state in states))
@@ -31,7 +31,7 @@ def damages(data: InFiles, folder: str, files: Sequence[Path], most: int = MOST)
 
 @lru_cache(maxsize=32)
 def _damages(data: InFiles, folder: str, _: tuple[tuple[int, int, int], ...]) -> tuple[str, ...]:
-    """Return what reading says; once for each state of the files, since every member of a sweep asks."""
+    """Return the error of reading the files. It is cached by file state, because every run of a sweep validates."""
     try:
         data.arrays(folder)
     except ScenarioError as error:
@@ -40,7 +40,7 @@ def _damages(data: InFiles, folder: str, _: tuple[tuple[int, int, int], ...]) ->
 
 
 def missing(folder: Path, files: Mapping[str, Sequence[str]]) -> Iterator[str]:
-    """Yield a message for each file that is not there; `files` maps what it is to the names that would do."""
+    """Yield a message for each missing file. `files` maps a description to the accepted file names."""
     if not folder.is_dir():
         expected = ", ".join(names[0] for names in files.values())
         kind = "is a file, not a folder" if folder.exists() else "is not there"
@@ -52,7 +52,7 @@ def missing(folder: Path, files: Mapping[str, Sequence[str]]) -> Iterator[str]:
 
 
 def find_all(folder: Path, files: Mapping[str, Sequence[str]]) -> list[Path]:
-    """Return where each of `files` is; raises ScenarioError naming everything that is expected and not there."""
+    """Return the path of each of `files`. Raise a ScenarioError that names all missing files."""
     problems = [f"data.path: {message}" for message in missing(folder, files)]
     if problems:
         raise ScenarioError("\n".join(problems))
@@ -60,7 +60,7 @@ def find_all(folder: Path, files: Mapping[str, Sequence[str]]) -> list[Path]:
 
 
 def read(path: Path) -> bytes:
-    """Return a file's bytes, unpacked when its name ends in .gz."""
+    """Return a file's bytes, decompressed if its name ends in .gz."""
     try:
         content = path.read_bytes()
         return gzip.decompress(content) if path.suffix == ".gz" else content

@@ -1,4 +1,4 @@
-"""What the arrays of an .npz file are, read from their headers: a check of gigabytes that reads some hundred bytes."""
+"""Read the types and shapes of the arrays in an .npz file, without reading their values."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Header:
 
     @property
     def ndim(self) -> int:
-        """How many dimensions."""
+        """The number of dimensions."""
         return len(self.shape)
 
 

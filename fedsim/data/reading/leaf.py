@@ -1,4 +1,4 @@
-"""LEAF's JSON files (Caldas et al. 2018): `users`, and of each user its examples."""
+"""Read LEAF's JSON files (Caldas et al. 2018), which list users and their examples."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Ints = npt.NDArray[np.int64]
 
 @dataclass(frozen=True)
 class Users:
-    """Examples by user: names, x (n, size) float32, y (n,), and the place of each example's owner among the names."""
+    """The users' names, x (n, size), y (n,), and for each example the index of its user."""
 
     names: tuple[str, ...]
     x: npt.NDArray[np.float32]
@@ -28,16 +28,16 @@ class Users:
 
 
 def json_files(folder: Path) -> list[Path]:
-    """Return the JSON files of a folder by name, those that a sampling left beside them in folders not included."""
+    """Return the JSON files directly inside a folder, sorted by name."""
     return sorted(path for path in folder.glob("*.json") if path.is_file()) if folder.is_dir() else []
 
 
 def read_users(files: Sequence[Path], size: int, classes: int, most: int | None = None) -> Users:
-    """Return the first `most` users of some files (default: all), in the files' order; later files are not looked at.
+    """Return the first `most` users (default: all), in file order. Files after the last such user are not read.
 
     Raises
     ------
-    ScenarioError : a file is none of LEAF's, or has examples of another size, or labels beyond the `classes`.
+    ScenarioError : a file is not in LEAF's format, or has examples of another size or labels out of range.
     """
     names: list[str] = []
     parts: list[tuple[npt.NDArray[np.float32], Ints]] = []
@@ -64,8 +64,8 @@ def _users(path: Path, size: int, classes: int) -> Iterator[tuple[str, npt.NDArr
         content: Any = json.loads(read(path))
         users = [(str(name), content["user_data"][name]) for name in content["users"]]
     except (ValueError, KeyError, TypeError, RecursionError) as error:
-        told = f"lacks {error}" if isinstance(error, KeyError) else str(error)
-        raise ScenarioError(f"data.path: {path} is no file of LEAF's ({{users, user_data}} in JSON): {told}") from error
+        reason = f"lacks {error}" if isinstance(error, KeyError) else str(error)
+        raise ScenarioError(f"data.path: {path} is not a LEAF file ({{users, user_data}} in JSON): {reason}") from error
     for name, held in users:
         try:
             x, y = np.asarray(held["x"], np.float32), np.asarray(held["y"])

@@ -1,4 +1,4 @@
-"""`data.normalise`: features less their mean, divided by their standard deviation, channel by channel."""
+"""`data.normalise`: standardize the features, channel by channel."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from fedsim.data.partitioned import Features, Partitioned, standardised
 Vector = npt.NDArray[np.float64]
 
 _ROWS = 4096
-"""Examples whose features are turned to float64 at a time."""
+"""The number of examples that are converted to float64 at a time."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Statistics:
-    """Means and standard deviations that are known, e.g. those that a paper gives: one number a channel."""
+    """Known means and standard deviations, for example from a paper, with one number per channel."""
 
     mean: Annotated[tuple[float, ...], MinLen(1)]
-    """What is subtracted: of features as they are after `divide_by`, so of images in [0, 1]."""
+    """The means of the features after `divide_by`; for images, on the scale [0, 1]."""
     std: Annotated[tuple[Annotated[float, Gt(0)], ...], MinLen(1)]
-    """What the difference is divided by."""
+    """The standard deviations."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for lists of different lengths."""
@@ -35,19 +35,19 @@ class Statistics:
 
 
 Normalise = Statistics | Literal["channel"] | None
-"""Statistics as given, or those of the training pool by the word `channel`; None leaves features as they are."""
+"""Given statistics, or `channel` for those of the training examples. None leaves the features unchanged."""
 
 
 def normalised(data: Partitioned, how: Normalise) -> Partitioned:
-    """Return the same data with features (x - mean) / std, of the training and of the test examples.
+    """Return the data with the features (x - mean) / std, for training and test examples.
 
-    A channel is the first axis of an example: a colour of an image (channels, height, width), a feature of a vector.
-    `channel` takes mean and standard deviation (with denominator n) over the training examples of all clients; a
-    channel that is constant there is divided by 1.
+    A channel is the first axis of an example: a color of an image, or one feature of a vector. `channel` computes the
+    mean and standard deviation (denominator n) over the training examples of all clients. A constant channel is divided
+    by 1.
 
     Raises
     ------
-    ScenarioError : the features are tokens, or have another number of channels than numbers are given.
+    ScenarioError : the features are tokens, or the number of statistics differs from the number of channels.
     """
     if how is None:
         return data
@@ -85,5 +85,5 @@ def _measured(x: Features, order: npt.NDArray[np.int64], divisor: float) -> tupl
 
     mean = total(np.zeros(channels), 1) / count
     std = np.sqrt(total(mean, 2) / count)
-    # a channel of one value: what is left of it after the mean is rounding
+    # The deviation of a constant channel is only rounding error.
     return mean, np.where(std > np.finfo(np.float32).eps * np.abs(mean), std, 1.0)

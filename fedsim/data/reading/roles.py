@@ -1,4 +1,4 @@
-"""Who says what in a play, as Project Gutenberg's older texts print it: a speaker's name on a line, then the speech."""
+"""Split a play by role. In Project Gutenberg's older texts, a line with the speaker's name precedes each speech."""
 
 from __future__ import annotations
 
@@ -13,11 +13,10 @@ _NAME = re.compile(r"(?:[A-Z][A-Za-z'&.-]*(?: [A-Za-z][A-Za-z'&.-]*){0,4}\.|[A-Z
 
 
 def speeches(play: str) -> dict[str, str]:
-    r"""Return what each role of a play says, its speeches one after the other, a line of the play a line.
+    r"""Return the text of each role: all its speeches, with the line breaks of the play.
 
-    A speech is a paragraph whose first line is a name (up to five words and a point, or capitals), and the paragraphs
-    after it up to the next name or heading. What stands in brackets is said by nobody, nor is what precedes the first
-    act.
+    A speech starts at a paragraph whose first line is a name (up to five words and a period, or capitals). It ends at
+    the next name or heading. Text in brackets and text before the first act is left out.
 
     >>> speeches("Ann, a queen.\n\nACT I.\n\nAnn.\nWho is\nthere?\n\n[Exit.]\n\nHo!\n\nBOB\nI.\n")
     {'ANN': 'Who is\nthere?\nHo!', 'BOB': 'I.'}

@@ -1,11 +1,13 @@
-"""What targets are meant as: labels, rows of classes, or numbers; told from the values alone.
+"""Decide from the values whether targets are class labels, rows of classes, or regression targets.
 
-Whole numbers, also where they are stored as floats, are labels: sorted and renumbered from 0. Anything else is a number
-to be learnt. Rows of whole numbers from 0 on (several yes or no, tokens) stay as they are.
+One whole number per example is a class label, even if it is stored as a float. Labels are renumbered from 0 in sorted
+order. Rows of non-negative whole numbers (multi-label targets, tokens) stay as they are. Anything else is a regression
+target.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -13,23 +15,26 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
+from fedsim.core.config.accepted import is_accepted
 from fedsim.core.data import Answers
 from fedsim.data.partitioned import Partitioned
 
 Array = npt.NDArray[Any]
 Ints = npt.NDArray[np.int64]
 LARGEST_WHOLE = 2.0**53
+IGNORE_INDEX = -100
+"""The value with which PyTorch and Hugging Face pad token targets."""
 
 
 @dataclass(frozen=True)
 class Meant:
-    """Targets as they are learnt.
+    """Targets in the form that training uses.
 
     Attributes
     ----------
     y, y_test : (n, ...), int64 for classes, float32 for numbers.
     classes : C; 0 for numbers.
-    values : (C,) what label k stood for, where labels were renumbered.
+    values : (C,) the original value of each label, if the labels were renumbered.
     """
 
     y: Answers
@@ -44,11 +49,11 @@ class Meant:
 
 
 def meant(source: str, y: Array, y_test: Array | None, *, numbers: bool = False) -> Meant:
-    """Return what the targets of training and test examples are meant as, by both together; `numbers`: as numbers.
+    """Interpret the training and test targets together. With `numbers`, they are always regression targets.
 
     Raises
     ------
-    ScenarioError : for NaN, and for numbers that float32 cannot hold.
+    ScenarioError : a target is not a finite float32, or token targets are padded with -100.
     """
     parts = {"y": _column(y)} | ({} if y_test is None else {"y_test": _column(y_test)})
     for name, part in parts.items():
@@ -64,15 +69,20 @@ def meant(source: str, y: Array, y_test: Array | None, *, numbers: bool = False)
         if min(int(part.min(initial=0)) for part in whole) >= 0:
             classes = 1 + max(int(part.max(initial=0)) for part in whole)
             return Meant(whole[0], whole[1] if others else None, classes)
+        if all(((part >= 0) | (part == IGNORE_INDEX)).all() for part in whole) and not is_accepted():
+            raise ScenarioError(
+                f"data.path: {source}: the targets are padded with {IGNORE_INDEX} (PyTorch's ignore_index), which "
+                "fedsim does not support; pack the sequences to full length, or pad with a token id of your own"
+            )
     return Meant(first.astype(np.float32), None if test is None else test.astype(np.float32), 0)
 
 
 def as_numbers(data: Partitioned) -> Partitioned:
-    """Return the same examples with labels as the numbers that they stood for, float32.
+    """Return the data with each label replaced by its original number, as a float32 regression target.
 
     Raises
     ------
-    ScenarioError : they stood for text.
+    ScenarioError : the labels are text.
     """
     if not data.num_classes:
         return data
@@ -87,12 +97,31 @@ def as_numbers(data: Partitioned) -> Partitioned:
     return replace(data, y=y, test=test, num_classes=0, values=None)
 
 
+def target_warnings(data: Partitioned) -> Iterator[str]:
+    """Yield a message for test labels that never occur in training, and for one-hot targets."""
+    if not data.num_classes:
+        return
+    train = data.y[data.order]
+    if train.ndim == 1 and data.test is not None:
+        unseen = np.setdiff1d(data.test.y, train)
+        if len(unseen):
+            names = (unseen if data.values is None else data.values[unseen]).tolist()
+            names = [int(one) if isinstance(one, float) else one for one in names]
+            shown = ", ".join(map(repr, names[:12])) + (f" and {len(names) - 12:,} more" if len(names) > 12 else "")
+            yield f"these test labels never occur in training: {shown}"
+    if train.ndim == 2 and data.num_classes == 2 and (train.sum(axis=1) == 1).all():
+        yield (
+            f"the targets look one-hot: each row has a single 1 among {train.shape[1]} columns. They are trained as "
+            "separate binary labels; for one class per example, give y.argmax(axis=1)"
+        )
+
+
 def must_be_chances(data: Partitioned) -> None:
-    """Refuse numbers that are no answer to yes or no.
+    """Check that the targets suit a binary loss.
 
     Raises
     ------
-    ScenarioError : with one of them that is below 0 or above 1.
+    ScenarioError : a target is below 0 or above 1.
     """
     if data.num_classes:
         return
@@ -114,7 +143,7 @@ def _whole(y: Array) -> bool:
 def _must_be_finite(source: str, name: str, y: Array) -> None:
     if y.dtype.kind != "f":
         return
-    with np.errstate(over="ignore"):  # too large for float32 is infinite
+    with np.errstate(over="ignore"):  # A number that is too large for float32 becomes infinite.
         broken = ~np.isfinite(y.astype(np.float32)).reshape(len(y), -1).all(axis=1)
     if broken.any():
         row = int(np.flatnonzero(broken)[0])
@@ -122,5 +151,5 @@ def _must_be_finite(source: str, name: str, y: Array) -> None:
 
 
 def no_target(name: str, row: int, found: object) -> str:
-    """Return what is wrong with targets one of which cannot be learnt."""
+    """Return the message for a target that is not a finite float32."""
     return f"{name} should be integer labels or numbers that float32 holds, got {found} in row {row}"

@@ -1,4 +1,4 @@
-"""`validation`: training examples that are held out, to choose options by and leave the test set alone."""
+"""The key `validation`: hold out training examples, so that hyperparameters are not tuned on the test set."""
 
 from __future__ import annotations
 
@@ -13,22 +13,21 @@ from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.windows import Overlapping
 
 MOST_BYTES = 2 << 30
-"""Data that are made on demand are held in memory up to this size."""
+"""Generated data is copied into memory up to this size."""
 _CLIENTS = 256
-"""Clients whose examples are gathered at a time."""
+"""The number of clients whose examples are gathered at a time."""
 
 
 def validated(data: ClientData, fraction: float, seed: int) -> Partitioned:
-    """Return data whose test set is a part of the training examples, on which nobody trains any more.
+    """Return the data with a validation set in place of its test set. No client trains on the validation set.
 
-    Of each client floor(n_i * fraction) examples are held out, by key: every client keeps one, natural partitions stay
-    as they are, and the part is the same whatever is learnt from the rest. Of windows that overlap these are the last,
-    and those that reach over the cut are in neither part. The test set is gone, and so is what clients had held out for
-    themselves: they too are judged on their share of these examples.
+    Each client holds out floor(n_i * fraction) examples, chosen by the seed, and keeps at least one. With overlapping
+    windows, it holds out its last windows, and the windows that cross the cut are in neither part. Per-client
+    evaluation also uses these examples, in place of the clients' own test sets.
 
     Raises
     ------
-    ScenarioError : there are no examples, or no client holds enough for a single one.
+    ScenarioError : the dataset has no examples, or no client is large enough to hold one out.
     """
     if isinstance(data, QuadraticData):
         raise ScenarioError("validation: quadratic has no examples to hold out; its objective itself is evaluated")
@@ -36,7 +35,7 @@ def validated(data: ClientData, fraction: float, seed: int) -> Partitioned:
     owners = np.repeat(np.arange(held.num_clients), held.num_examples)
     shares = np.floor(held.num_examples * fraction + 1e-9)
     overlap = held.overlap if isinstance(held, Overlapping) else 0
-    shares[held.num_examples - shares <= overlap] = 0  # or there would be none to train on
+    shares[held.num_examples - shares <= overlap] = 0  # Otherwise no training example would be left.
     if not shares.any():
         raise ScenarioError(
             f"validation: {fraction:g} of each client's examples (at most {held.num_examples.max()}) leaves none to "
@@ -60,7 +59,7 @@ def validated(data: ClientData, fraction: float, seed: int) -> Partitioned:
 
 
 def _in_memory(data: ClientData) -> Partitioned:
-    """Return data of any form with every training example in memory."""
+    """Return any client data as a `Partitioned` with all training examples in memory."""
     if getattr(data, "own_test", None) is not None:
         raise ScenarioError(
             "validation: these client data have an own_test, which would be lost; leave one of them out"

@@ -1,4 +1,4 @@
-"""From the texts of clients to examples: characters as numbers, and windows whose target is themselves, one later."""
+"""Turn each client's text into examples for next-token prediction."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ Ints = npt.NDArray[np.int64]
 
 @dataclass(frozen=True)
 class Overlapping(Partitioned):
-    """Windows in the order of their client's tokens, some of which share targets.
+    """Client data of overlapping windows, in the order of each client's text.
 
     Attributes
     ----------
-    overlap : how many windows before each one share targets with it.
+    overlap : the number of preceding windows with which a window shares targets.
     """
 
     overlap: int = 0
@@ -28,12 +28,13 @@ class Overlapping(Partitioned):
 
 @dataclass(frozen=True)
 class Windows:
-    """How the tokens of a client become examples.
+    """How a client's tokens are cut into examples.
 
     Attributes
     ----------
-    window : T, the tokens of an example. stride : from the start of one to that of the next. test_fraction : the end of
-        each client's tokens, held out for the global evaluation; no window reaches over the cut.
+    window : T, the number of tokens in an example.
+    stride : the distance between the starts of two windows.
+    test_fraction : the share at the end of each client's tokens that is held out. No window crosses the cut.
     """
 
     window: int
@@ -41,13 +42,15 @@ class Windows:
     test_fraction: float
 
     def cut(self, parts: Sequence[Ints], size: int, source: str) -> Partitioned:
-        """Return the windows of each client's tokens, which are numbers below `size`; errors name their `source`.
+        """Return the windows of each client's tokens. `size` is the vocabulary size; errors name the `source`.
 
         Raises
         ------
-        ScenarioError : a client has none to train on, or there are none to test on.
+        ScenarioError : a client has no training window, or there is no test window.
         """
-        kept, held = zip(*(self._both(part, number, source) for number, part in enumerate(parts)), strict=True)
+        kept, held = zip(
+            *(self._train_and_test(part, number, source) for number, part in enumerate(parts)), strict=True
+        )
         if not sum(map(len, held)):
             raise ScenarioError(
                 f"data.test_fraction: {self.test_fraction} of each client's part leaves none that holds a window of "
@@ -58,8 +61,8 @@ class Windows:
         data, overlap = pool(x, y, owners, len(kept), size, test=test), (self.window - 1) // self.stride
         return Overlapping(**vars(data), overlap=overlap) if overlap else data
 
-    def _both(self, part: Ints, number: int, source: str) -> tuple[Ints, Ints]:
-        """Return the windows of one client to train on and those held out, each one token longer: (n, T + 1)."""
+    def _train_and_test(self, part: Ints, number: int, source: str) -> tuple[Ints, Ints]:
+        """Return one client's training and test windows, each with the following token: (n, T + 1)."""
         train = len(part) - int(len(part) * self.test_fraction)
         kept, held = self._windows(part[:train]), self._windows(part[train:])
         if not len(kept):
@@ -76,7 +79,7 @@ class Windows:
 
 
 def numbered(texts: Sequence[str]) -> tuple[list[Ints], int]:
-    """Return each text as numbers of its characters, and how many there are; every distinct one has its place in order.
+    """Return each text as token ids, and the vocabulary size. Characters are numbered in sorted order.
 
     >>> [part.tolist() for part in numbered(["ca", "b"])[0]]
     [[2, 0], [1]]
@@ -97,5 +100,5 @@ def _codes(text: str) -> Ints:
 
 def _shifted(windows: Ints) -> tuple[Ints, Ints]:
     """Return windows without their last token, and without their first."""
-    # copies, as windows are views that overlap
+    # Copy, because the windows are overlapping views.
     return np.ascontiguousarray(windows[:, :-1]), np.ascontiguousarray(windows[:, 1:])

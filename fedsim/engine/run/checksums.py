@@ -9,7 +9,7 @@ from typing import Any
 
 from fedsim.core import ScenarioError
 from fedsim.engine.checkpoint import local as checkpoint
-from fedsim.engine.run.folder import CODE, KEPT, LOCK, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY
+from fedsim.engine.run.folder import CODE, KEPT, LOCK, NOTE, PARAMS, PREPROCESSING, ROUNDS, SCENARIO, SUMMARY
 from fedsim.metrics.event_json import from_json
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.spool import SPOOL, read_header
@@ -21,7 +21,8 @@ FILES = "files"
 
 def seal(folder: Path) -> dict[str, str]:
     """Return the sha256 of every file by which a run is known: all but logs, and the summary itself."""
-    found = [path for name in (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS) if (path := folder / name).is_file()]
+    names = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS, PREPROCESSING)
+    found = [path for name in names if (path := folder / name).is_file()]
     found += sorted(path for name in (CODE, checkpoint.FOLDER) for path in (folder / name).rglob("*") if path.is_file())
     return {path.relative_to(folder).as_posix(): _sha256(path) for path in found}
 

@@ -37,6 +37,8 @@ from fedsim.system.portable import lock
 
 SCENARIO, ROUNDS, PARAMS, SUMMARY = "scenario.yaml", "rounds.csv", "params.npz", "summary.json"
 LOCK, NOTE, CODE, ERROR_LOG = ".lock", outputs.NOTE, "code", "error.log"
+PREPROCESSING = "preprocessing.json"
+"""The class names of a data table, and how its columns were imputed, encoded and scaled."""
 KEPT = ".earlier"
 """Holds the files of a run's last end while a session goes on from there."""
 OWN = (
@@ -44,6 +46,7 @@ OWN = (
     ROUNDS,
     SCALARS,
     PARAMS,
+    PREPROCESSING,
     SUMMARY,
     LOCK,
     NOTE,

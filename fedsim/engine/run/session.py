@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -19,6 +20,11 @@ from fedsim.clients import gpu
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
 from fedsim.core.config.inputs import changes, renewed
 from fedsim.core.contracts import Parameters
+from fedsim.data import Partitioned
+from fedsim.data.npz import Npz
+from fedsim.data.plugin import ForeignData
+from fedsim.data.reading.table_encoding import EncodedTable
+from fedsim.data.reading.targets import target_warnings
 from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.checkpoint.local import Saved
 from fedsim.engine.checkpoint.place import checkpoints_of
@@ -31,7 +37,7 @@ from fedsim.engine.run.bucket import upload_run_files
 from fedsim.engine.run.checksums import FILES, seal
 from fedsim.engine.run.description import head, how_far, machine, started, summary_of
 from fedsim.engine.run.empty_run import nobody_took_part
-from fedsim.engine.run.folder import ROUNDS, SCENARIO, SUMMARY, RunFolder, remember
+from fedsim.engine.run.folder import PREPROCESSING, ROUNDS, SCENARIO, SUMMARY, RunFolder, remember
 from fedsim.engine.run.frozen_weights import frozen_weights
 from fedsim.engine.run.open_backend import open_grid, open_loop
 from fedsim.engine.run.plugin_files import keep_code
@@ -150,6 +156,9 @@ class Session:
         inputs, frozen = self.experiment.inputs, frozen_weights(self.experiment)
         remember(self.folder.path, self.run_id, self.scenario, self.hash, inputs, self.bound_for, frozen)
         keep_code(self.folder, self.scenario)
+        data = self.experiment.data
+        if isinstance(data, EncodedTable):
+            atomic_write(self.folder.path / PREPROCESSING, json.dumps(data.preprocessing(), indent=1).encode())
         status = "failed"
         error: BaseException | None = None
         place = self.bound_for or self.folder.path
@@ -157,6 +166,10 @@ class Session:
         self.recorder.emit(self.started)
         for one in unhashed(self.scenario):
             self._notice(f"{one}: is unhashed: it has no source, so nobody can tell if it changes", kind="unhashed")
+        # Validation warns about the labels of a table. It does not load the user's arrays.
+        if isinstance(self.scenario.data, Npz | ForeignData) and isinstance(data, Partitioned):
+            for line in target_warnings(data):
+                self._notice(line, kind="data")
         with self.signals.caught(), ExitStack() as ending:
             try:
                 # Again, because it turns a plain `KeyboardInterrupt` into `Stopped`.

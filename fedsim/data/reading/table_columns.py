@@ -1,0 +1,391 @@
+"""Interpret the columns of a data table as features, label and client ids, and warn about likely mistakes."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from decimal import Decimal, InvalidOperation
+from functools import reduce
+from typing import Any, Literal
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.core import ScenarioError
+from fedsim.core.config.accepted import is_accepted
+from fedsim.data.reading.arrays import BLURRED, blurred
+from fedsim.data.reading.frames import UNNAMED
+from fedsim.data.reading.table_file import Column, TableFile
+from fedsim.plugins.suggestions import did_you_mean
+from fedsim.tabular.cells import matching_columns
+from fedsim.tabular.header import clean
+from fedsim.tabular.numbers import Mask, Vector, plain_number
+
+Ints = npt.NDArray[np.int64]
+Missing = Literal["error", "drop", "impute"]
+LabelValue = str | int | float | bool
+
+MAX_CATEGORIES = 1_000
+"""The largest number of distinct values in a column that is one-hot encoded."""
+FEW_VALUES = 20
+"""A column of numbers with at most this many distinct values may hold categories."""
+MAX_LISTED = 12
+"""The number of names that a message lists."""
+_WITH_UNIT = re.compile(r"[-+]?[$€£] ?[-+]?\d[\d.,]*|[-+]?\d[\d.,]*\s?[%$€£]|\(\d[\d.,]*\)|\d[\d.,]*-")
+"""A number with a percent or currency sign, or a negative number as accountants write it."""
+_ID_NAME = re.compile(r"(?i:(^|[\s_.-])(id|index|row|no|nr)|^#)$|[a-z]I[dD]$")
+
+
+class ColumnError(ScenarioError):
+    """A table cannot be used. `key` is the key under `data` at which the error is reported."""
+
+    def __init__(self, key: str, message: str) -> None:
+        super().__init__(f"data.{key}: {message}")
+        self.key, self.message = key, message
+
+    def __reduce__(self) -> tuple[type[ColumnError], tuple[str, str]]:
+        return ColumnError, (self.key, self.message)
+
+
+@dataclass(frozen=True)
+class Feature:
+    """A feature column.
+
+    Attributes
+    ----------
+    values : (n,) float32 numbers, or indices into `categories`; NaN where a value is missing.
+    categories : the distinct texts in sorted order; None for a column of numbers.
+    """
+
+    name: str
+    values: npt.NDArray[np.float32]
+    categories: tuple[str, ...] | None = None
+
+
+@dataclass(frozen=True)
+class Label:
+    """The label column, or the client column.
+
+    Attributes
+    ----------
+    values : (n,) numbers, or indices into `texts`; NaN where a value is missing.
+    texts : the distinct values in sorted order; None for a label column of numbers.
+    has_decimals : whether any number is written with a decimal mark or an exponent.
+    """
+
+    name: str
+    values: Vector
+    texts: tuple[str, ...] | None = None
+    has_decimals: bool = False
+
+
+@dataclass(frozen=True)
+class ParsedTable:
+    """The rows of a table, followed by the rows of its test file.
+
+    Attributes
+    ----------
+    client : has values only for the rows of the first file.
+    num_main_rows : the number of rows from the first file.
+    dropped : the reason for each column that is not used.
+    warnings : (key under `data`, message).
+    """
+
+    features: tuple[Feature, ...]
+    label: Label
+    client: Label | None
+    num_main_rows: int
+    dropped: Mapping[str, str]
+    warnings: tuple[tuple[str, str], ...]
+
+
+def listed(names: Sequence[str]) -> str:
+    """Return the first names, separated by commas."""
+    return ", ".join(names[:MAX_LISTED]) + (", ..." if len(names) > MAX_LISTED else "")
+
+
+def find_column(file: TableFile, name: str, key: str) -> int:
+    """Return the index of a column. Raise ColumnError unless exactly one column has the name."""
+    found = matching_columns(file.names, name)
+    if len(found) > 1:
+        raise ColumnError("path", f"{file.path} has two columns called {name!r}; rename one")
+    if not found:
+        hint = did_you_mean(name, file.names) or f"; it has {listed([one[:40] for one in file.names])}"
+        if file.lines is not None and any(plain_number(one, "point") not in (None, "nan") for one in file.names):
+            hint += "; if the file has no header, name its columns in `data.columns`"
+        raise ColumnError(key, f"{file.path} has no column {name!r}{hint}")
+    return found[0]
+
+
+@dataclass
+class TableParser:
+    """Turns a file, and optionally a test file, into a `ParsedTable`. The fields are the keys of `Table`."""
+
+    files: Sequence[TableFile]
+    label: str
+    client: str | None
+    features: tuple[str, ...] | Literal["all"] | None
+    missing: Missing
+    rename_labels: Mapping[str, LabelValue]
+    _warnings: list[tuple[str, str]] = field(default_factory=list)
+
+    def parse(self) -> ParsedTable:
+        """Return the table. Raise ColumnError or ReadError for the first problem."""
+        main = self.files[0]
+        label_index = find_column(main, self.label, "label")
+        client_index = None if self.client is None else find_column(main, self.client, "client")
+        for key, file in zip(("path", "test_path"), self.files, strict=False):
+            if not file.num_rows:
+                raise ColumnError(key, f"{file.path} has a header but no rows")
+            if file.total_line is not None:
+                self._warnings.append((key, f"line {file.total_line} of {file.path} holds totals and is left out"))
+        label = self._label(self._column(label_index))
+        client = None if client_index is None else self._client(main.column(client_index))
+        features, dropped = self._features({label_index, client_index})
+        keep = self._complete_rows(features, label, client)
+        if not keep.all():
+            features = [replace(one, values=one.values[keep]) for one in features]
+            label = replace(label, values=label.values[keep])
+            client = None if client is None else replace(client, values=client.values[keep[: main.num_rows]])
+        self._check_one_hot_label(label, features)
+        num_main_rows = int(keep[: main.num_rows].sum())
+        return ParsedTable(tuple(features), label, client, num_main_rows, dropped, tuple(self._warnings))
+
+    def _column(self, index: int) -> Column:
+        """Return a column of the first file, followed by the column of the same name in the test file."""
+        main, *others = self.files
+        more = (file.column(find_column(file, main.names[index], "test_path")) for file in others)
+        return reduce(Column.followed_by, more, main.column(index))
+
+    def _place(self, row: int) -> str:
+        main = self.files[0]
+        return main.place(row) if row < main.num_rows else self.files[1].place(row - main.num_rows)
+
+    def _features(self, taken: set[int | None]) -> tuple[list[Feature], dict[str, str]]:
+        """Return the features, and the reason for each column that is not one."""
+        main = self.files[0]
+        others = [index for index in range(len(main.names)) if index not in taken]
+        if isinstance(self.features, tuple):
+            features = []
+            for position, name in enumerate(self.features):
+                key = f"features.{position}"
+                index = find_column(main, name, key)
+                if index not in others:
+                    raise ColumnError(key, f"{name} is already the label, the client or a feature")
+                others.remove(index)
+                features.append(self._feature(self._column(index), key))
+            return features, {main.names[index]: "not among `features`" for index in others}
+        features, dropped = [], {}
+        for index in others:
+            name = main.names[index]
+            find_column(main, name, "path")  # Rejects a name that occurs twice.
+            column = main.column(index)
+            if not column.is_text.any() and np.isnan(column.values).all():
+                dropped |= {} if name.startswith(UNNAMED) else {name: "empty"}
+            elif name.startswith(UNNAMED):
+                dropped[name] = "unnamed, like a saved index"
+            elif self.features is None and column.is_text.any() and self._number_problem(column) is None:
+                dropped[name] = f"text, as {_example(column, int(column.is_text.argmax()))}"
+            else:
+                features.append(self._feature(column if len(self.files) == 1 else self._column(index), "path"))
+        advice = "`features: all`, or a list of `features`, one-hot encodes text columns"
+        if not features:
+            raise ColumnError("features", f"{main.path} has no column of numbers besides {self.label}; {advice}")
+        if dropped:
+            names = ", ".join(f"{name} ({reason})" for name, reason in dropped.items())
+            self._warnings.append(("features", f"columns not used: {names}" + ("" if self.features else f"; {advice}")))
+        return features, dropped
+
+    def _number_problem(self, column: Column) -> str | None:
+        """Return a message if a column with text is probably meant as numbers."""
+        cells, rows = column.cells(), np.flatnonzero(column.is_text)
+        first = f"{_example(column, int(rows[0]))} in {self._place(int(rows[0]))}"
+        with_unit = sum(bool(_WITH_UNIT.fullmatch(cells[row].strip())) for row in rows[:1000])
+        if with_unit > min(len(rows), 1000) / 2:
+            return f"holds numbers that are written as text, first {first}; write them plainly, as -1501.5"
+        share = len(rows) / (len(rows) + np.count_nonzero(~np.isnan(column.values)))
+        # Codes such as ticket numbers mix numbers with many different texts.
+        if share < 0.1 or (share < 0.5 and len({cells[row] for row in rows}) <= 3):
+            return f"holds numbers, but also text, first {first}; correct or empty the cell"
+        return None
+
+    def _feature(self, column: Column, key: str) -> Feature:
+        if not column.is_text.any():
+            return self._numeric_feature(column, key)
+        texts, codes = _distinct(column.cells())
+        problem = self._number_problem(column)
+        if problem is not None:
+            if self.features is None or not has_few_values(len(texts), len(codes)):
+                raise ColumnError(key, f"the column {column.name!r} {problem}, or list `features` without the column")
+            self._warnings.append(("features", f"the column {column.name!r} is one-hot encoded; it {problem}"))
+        categories, values = _indexed(["" if text == "?" else text for text in texts], codes)
+        if len(categories) > MAX_CATEGORIES:
+            message = f"the column {column.name!r} has {len(categories):,} categories; the limit is {MAX_CATEGORIES:,}"
+            raise ColumnError(key, f"{message}; list `features` without it, or merge its rare values")
+        if is_nearly_unique(len(categories), len(codes)):
+            self._warn_row_id(column.name)
+        self._warn_spellings("features", f"values of the column {column.name!r}", categories, "correct the file")
+        return Feature(column.name, values.astype(np.float32), categories)
+
+    def _numeric_feature(self, column: Column, key: str) -> Feature:
+        with np.errstate(over="ignore"):
+            values = column.values.astype(np.float32)
+        for row in np.flatnonzero(np.isinf(values)).tolist():
+            message = f"holds {_example(column, row)} in {self._place(row)}, which is not a finite float32"
+            raise ColumnError(key, f"the column {column.name!r} {message}; correct or empty the cell")
+        present = column.values[~np.isnan(values)]
+        if not len(present):
+            raise ColumnError(key, f"the column {column.name!r} is empty; list `features` without it")
+        if blurred(present) and not is_accepted():
+            raise ColumnError(key, f"the column {column.name!r} of {self.files[0].path} holds {BLURRED}")
+        if _is_row_id(column.name, column.values[: self.files[0].num_rows]):
+            self._warn_row_id(column.name)
+        return Feature(column.name, values)
+
+    def _warn_row_id(self, name: str) -> None:
+        self._warnings.append(("features", f"the feature {name!r} looks like a row id; list `features` without it"))
+
+    def _label(self, column: Column) -> Label:
+        texts, codes = _distinct(column.cells())
+        first_rows = np.unique(codes, return_index=True)[1]
+        numbers, is_text = column.values[first_rows], column.is_text[first_rows]
+        mark = "." if column.mark == "point" else ","
+        has_decimals = np.array([bool(re.search(rf"[{mark}]|\d[eE]", text)) for text in texts])
+        written, written_numbers = np.array(texts, object), numbers.copy()
+        for old, new in self.rename_labels.items():
+            matches = (written == clean(old)) | (written_numbers == float(plain_number(old, "point") or "nan"))
+            if not matches.any():
+                self._warnings.append(("rename_labels", f"the label {old!r} does not occur"))
+            for index in np.flatnonzero(matches):
+                texts[index], has_decimals[index] = clean(str(new)), isinstance(new, float)
+                numbers[index] = np.nan if isinstance(new, str) else new
+                is_text[index] = isinstance(new, str) and bool(new)
+        if not is_text.any() and not np.isnan(numbers).all():
+            return Label(column.name, numbers[codes], None, bool(has_decimals.any()))
+        classes, values = _indexed(texts, codes)
+        if np.count_nonzero(~np.isnan(numbers[codes])) > 0.8 * len(codes):
+            row = int(is_text[codes].argmax())
+            found = f"the column {column.name!r} holds numbers, but also {_example(column, row)} in {self._place(row)}"
+            if not has_few_values(len(classes), len(codes)):
+                raise ColumnError("label", f"{found}; correct the cell")
+            self._warnings.append(("label", f"{found}, so each value is a class"))
+        if is_nearly_unique(len(classes), len(codes)):
+            found = f"the column {column.name!r} has {len(classes):,} different texts in {len(codes):,} rows"
+            advice = "choose a column of classes, or write numbers without units"
+            raise ColumnError("label", f"{found}, such as {classes[0][:40]!r}; {advice}")
+        if "?" in classes:
+            self._warnings.append(("label", "'?' is a class; `rename_labels: {'?': ''}` makes it a missing value"))
+        self._warn_spellings("label", "labels", classes, "`data.rename_labels` merges them")
+        return Label(column.name, values, classes)
+
+    def _client(self, column: Column) -> Label:
+        """Return the client ids. Whole numbers are compared as numbers, and all other ids as they are written."""
+        texts, codes = _distinct(column.cells())
+        numbers = column.values[np.unique(codes, return_index=True)[1]]
+        present = numbers[~np.isnan(numbers)]
+        if column.is_text.any() or not len(present):
+            names, values = _indexed(texts, codes)
+            self._warn_spellings("client", "client ids", names, "correct the file")
+            return Label(column.name, values, names)
+        is_whole = np.isfinite(present).all() and (present == np.floor(present)).all()
+        ids = [
+            "" if np.isnan(number) else _whole_number(text, number) if is_whole else text
+            for text, number in zip(texts, numbers, strict=True)
+        ]
+        order = {one: (number, len(one), one) for one, number in zip(ids, numbers.tolist(), strict=True)}
+        names, values = _indexed(ids, codes, order)
+        return Label(column.name, values, names)
+
+    def _warn_spellings(self, key: str, what: str, texts: Iterable[str], advice: str) -> None:
+        groups = defaultdict(list)
+        for text in texts:
+            groups[unicodedata.normalize("NFKC", text).casefold().removesuffix(".")].append(text)
+        alike = [" and ".join(map(repr, group)) for group in groups.values() if len(group) > 1]
+        if alike:
+            message = f"these {what} count as different, but differ only in case or a final period"
+            self._warnings.append((key, f"{message}: {listed(alike)}; {advice}"))
+
+    def _complete_rows(self, features: Sequence[Feature], label: Label, client: Label | None) -> Mask:
+        """Return the rows to keep under `missing`. A label or a client is never imputed."""
+        columns: list[tuple[str, Feature | Label]] = [("label", label), *([("client", client)] if client else [])]
+        columns += [("missing", one) for one in features if self.missing != "impute"]
+        keep = np.ones(len(label.values), bool)
+        for key, column in columns:
+            rows = np.flatnonzero(np.isnan(column.values))
+            if len(rows) and self.missing == "error":
+                found = f"has {len(rows):,} missing values, the first in {self._place(int(rows[0]))}"
+                advice = "`data.missing: drop`" + (" or `data.missing: impute`" if key == "missing" else "")
+                raise ColumnError(key, f"the column {column.name!r} {found}; fill them, or set {advice}")
+            keep[rows] = False
+        for file, kept in zip(self.files, np.split(keep, [self.files[0].num_rows]), strict=False):
+            if not kept.any():
+                raise ColumnError("missing", f"every row of {file.path} has a missing value, so no row is left")
+        if not keep.all():
+            what = "a missing value" if self.missing == "drop" else "a missing label or client"
+            self._warnings.append(("missing", f"{(~keep).sum():,} of {len(keep):,} rows have {what} and are dropped"))
+        return keep
+
+    def _check_one_hot_label(self, label: Label, features: Sequence[Feature]) -> None:
+        """Warn if the label is one column of a one-hot encoded target whose other columns are features."""
+        if label.texts is not None or not np.array_equal(np.unique(label.values), [0, 1]):
+            return
+        is_one = label.values == 1
+        binary = (one for one in features if one.categories is None and not one.values[is_one].any())
+        others = [one for one in binary if np.array_equal(np.unique(one.values), [0, 1])]
+        if others and np.array_equal(sum(one.values for one in others), ~is_one):
+            found = f"{label.name!r} and the features {listed([repr(one.name) for one in others])} are one-hot targets"
+            self._warnings.append(("label", f"{found}, so the features reveal the label; use one column of classes"))
+
+
+def has_few_values(num_distinct: int, num_rows: int) -> bool:
+    """Return whether a column has so few distinct values that they may be categories."""
+    return num_distinct <= min(FEW_VALUES, num_rows / 2)
+
+
+def is_nearly_unique(num_distinct: int, num_rows: int) -> bool:
+    """Return whether a column has about as many distinct values as rows."""
+    return num_rows >= 10 and num_distinct > 0.8 * num_rows
+
+
+def _is_row_id(name: str, values: Vector) -> bool:
+    """Return whether the numbers count the rows, or are distinct whole numbers under a name such as `PassengerId`."""
+    if len(values) < 10 or not np.array_equal(values, np.floor(values)):
+        return False
+    if _ID_NAME.search(name):
+        return is_nearly_unique(len(np.unique(values)), len(values))
+    return bool(values.max() - values.min() == len(values) - 1 and len(np.unique(values)) == len(values))
+
+
+def _example(column: Column, row: int) -> str:
+    return repr(column.cells()[row].strip()[:40])
+
+
+def _whole_number(text: str, number: float) -> str:
+    """Return the digits of a whole number. Long ids come from the text, because float64 would merge them."""
+    if abs(number) >= 2**53:
+        with suppress(InvalidOperation):
+            return str(int(Decimal(text)))
+    return str(int(number))
+
+
+def _distinct(cells: Sequence[str]) -> tuple[list[str], Ints]:
+    """Return the cleaned text of each distinct cell, and the index of each cell among them. Texts may repeat."""
+    index = {cell: position for position, cell in enumerate(dict.fromkeys(cells))}
+    return list(map(clean, index)), np.fromiter(map(index.__getitem__, cells), np.int64, len(cells))
+
+
+def _indexed(
+    texts: Sequence[str], codes: Ints, order: Mapping[str, Any] | None = None
+) -> tuple[tuple[str, ...], Vector]:
+    """Return the distinct texts, sorted, and the index of each row among them. The empty text has the index NaN.
+
+    >>> _indexed(["b", "", "a", "b"], np.array([0, 1, 2, 3]))
+    (('a', 'b'), array([ 1., nan,  0.,  1.]))
+    """
+    names = sorted(set(texts) - {""}, key=str if order is None else order.__getitem__)
+    index = {name: float(position) for position, name in enumerate(names)}
+    return tuple(names), np.array([index.get(text, np.nan) for text in texts])[codes]

@@ -1,0 +1,83 @@
+"""Impute and one-hot encode the features of a data table. Both are fitted on the training rows only."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.data.partitioned import Partitioned
+from fedsim.data.reading.table_columns import ColumnError, Feature, Ints
+
+
+@dataclass(frozen=True)
+class Encoding:
+    """How one column becomes inputs of the model.
+
+    Attributes
+    ----------
+    categories : the model has one input for each, in this order; None for a column of numbers.
+    fill : the value that replaces a missing one: the median or the most frequent category. None without imputation.
+    """
+
+    column: str
+    categories: tuple[str, ...] | None
+    fill: float | str | None
+
+
+@dataclass(frozen=True)
+class EncodedTable(Partitioned):
+    """Client data from a table, with everything that is needed to apply the trained model to new rows."""
+
+    label: str = ""
+    encodings: tuple[Encoding, ...] = ()
+    client_ids: tuple[str, ...] | None = None
+
+    def preprocessing(self) -> dict[str, Any]:
+        """Return the content of the run's preprocessing.json."""
+        arrays = {"classes": self.values, "mean": self.mean, "std": self.std}
+        lists = {name: None if array is None else array.tolist() for name, array in arrays.items()}
+        features = [asdict(one) for one in self.encodings]
+        return {
+            "label": self.label,
+            "features": features,
+            "divide_by": self.divisor,
+            **lists,
+            "clients": self.client_ids,
+        }
+
+
+def encode(
+    features: Sequence[Feature], train: Ints, *, impute: bool
+) -> tuple[npt.NDArray[np.float32], tuple[Encoding, ...]]:
+    """Return the inputs (n, d) of all rows, and the encodings that were fitted on the rows `train`.
+
+    A category that does not occur in the training rows is encoded as all zeros.
+
+    Raises
+    ------
+    ColumnError : a column has no value in the training rows.
+    """
+    inputs: list[npt.NDArray[Any]] = []
+    encodings = []
+    for feature in features:
+        values, fitted = feature.values, feature.values[train]
+        fitted = fitted[~np.isnan(fitted)]
+        if not len(fitted):
+            message = f"the column {feature.name!r} has no value in the training rows; list `features` without it"
+            raise ColumnError("missing", message)
+        if feature.categories is None:
+            median = float(np.median(fitted)) if impute else None
+            inputs.append(values if median is None else np.where(np.isnan(values), median, values))
+            encodings.append(Encoding(feature.name, None, median))
+        else:
+            seen, counts = np.unique(fitted.astype(np.int64), return_counts=True)
+            most_frequent = seen[counts.argmax()]
+            inputs.extend(np.where(np.isnan(values), most_frequent, values) == seen[:, None])
+            categories = tuple(feature.categories[index] for index in seen)
+            encodings.append(Encoding(feature.name, categories, feature.categories[most_frequent] if impute else None))
+    # Column-major, like the array of a pandas frame. The memory layout can change the last bit of a result.
+    return np.array(inputs, np.float32).T, tuple(encodings)

@@ -1,0 +1,139 @@
+"""Open the file of a data table and return its columns. Parquet has typed columns; all other formats hold text."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedsim.data.reading.frames import UNNAMED, is_numeric, with_float_decimals
+from fedsim.tabular.cells import Cells, Dialect, matching_columns, read_cells
+from fedsim.tabular.errors import ReadError
+from fedsim.tabular.header import clean, name_key
+from fedsim.tabular.numbers import DecimalMark, Mask, NumberParser, Vector
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_BOOLEANS = {"false": 0.0, "true": 1.0}
+
+
+@dataclass(frozen=True)
+class Column:
+    """One column of a table.
+
+    Attributes
+    ----------
+    values : (n,) the numbers, with 0 and 1 for false and true; NaN where a cell is missing or is text.
+    is_text : (n,) the cells that are neither a number nor a missing value.
+    cells : returns the cells as they were written.
+    mark : the decimal mark in `cells`.
+    """
+
+    name: str
+    values: Vector
+    is_text: Mask
+    cells: Callable[[], list[str]]
+    mark: DecimalMark = "point"
+
+    def followed_by(self, other: Column) -> Column:
+        """Return this column with the rows of another one below it."""
+        values, is_text = np.concatenate([self.values, other.values]), np.concatenate([self.is_text, other.is_text])
+        return Column(self.name, values, is_text, lambda: self.cells() + other.cells(), self.mark)
+
+
+@dataclass(frozen=True)
+class TableFile:
+    """An open table. Its columns are parsed on demand.
+
+    Attributes
+    ----------
+    names : the column names. As in pandas, the unnamed column k is called "Unnamed: k".
+    lines : (n,) the line of each row; None for Parquet.
+    total_line : the line of a row of totals that was left out.
+    """
+
+    path: Path
+    names: tuple[str, ...]
+    num_rows: int
+    column: Callable[[int], Column]
+    lines: Any = None
+    total_line: int | None = None
+
+    def place(self, row: int) -> str:
+        """Return where a row is, for a message."""
+        return f"row {row} of {self.path}" if self.lines is None else f"line {self.lines[row]} of {self.path}"
+
+
+def is_parquet(path: Path) -> bool:
+    """Return whether the file name ends in .parquet or .pq."""
+    return path.suffix.lower() in (".parquet", ".pq")
+
+
+def open_table(
+    path: Path, label: str, client: str | None, features: Sequence[str], dialect: Dialect, decimal: DecimalMark | None
+) -> TableFile:
+    """Open a table. The names `label`, `client` and `features` help to find the header.
+
+    Raises
+    ------
+    ReadError : the file cannot be read, or a row has more cells than the header.
+    """
+    if is_parquet(path):
+        return _open_parquet(path, [label, *features, *([client] if client else [])])
+    cells = read_cells(path, [label], dialect, row_names=True)
+    if matching_columns(cells.names, label):  # Otherwise the missing label is the better explanation.
+        for row, count in cells.irregular.items():
+            if count > len(cells.names):
+                message = f"has {count} cells, but there are {len(cells.names)} columns; quote cells with a delimiter"
+                raise ReadError(path, message, int(cells.lines[row]))
+    names = tuple(name or f"{UNNAMED}{index}" for index, name in enumerate(cells.names))
+    parser = NumberParser(cells, decimal, matching_columns(names, client) if client else ())
+    column = partial(_text_column, cells, parser, names)
+    return TableFile(path, names, len(cells.lines), column, cells.lines, cells.total_line)
+
+
+def _text_column(cells: Cells, parser: NumberParser, names: Sequence[str], index: int) -> Column:
+    numbers, written = parser.parse(index), partial(cells.column, index)
+    values, is_text = numbers.values, numbers.is_text
+    if is_text.any() and np.isnan(values).all():
+        texts = written()
+        if {texts[row].strip().lower() for row in np.flatnonzero(is_text)} <= _BOOLEANS.keys():
+            values = np.array([_BOOLEANS.get(text.strip().lower(), np.nan) for text in texts])
+            is_text = np.zeros_like(is_text)
+    return Column(names[index], values, is_text, written, numbers.mark)
+
+
+def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
+    import pandas as pd
+    import pyarrow
+
+    try:
+        frame = pd.read_parquet(path).rename(columns=str)
+    except (OSError, ValueError, pyarrow.ArrowException) as error:
+        raise ReadError(path, f"cannot be read as Parquet: {error}") from error
+    keys = set(map(name_key, wanted))
+    in_index = [name for name in frame.index.names if isinstance(name, str) and name_key(name) in keys]
+    in_index = [name for name in in_index if name not in frame.columns]
+    frame = with_float_decimals((frame.reset_index(in_index) if in_index else frame).infer_objects())
+    names = tuple(map(clean, frame.columns))
+    return TableFile(path, names, len(frame), lambda index: _typed_column(names[index], frame.iloc[:, index]))
+
+
+def _typed_column(name: str, series: pd.Series[Any]) -> Column:
+    from pandas.api.types import infer_dtype
+
+    if infer_dtype(series) == "boolean":  # Booleans with missing values arrive as objects.
+        series = series.astype("boolean")
+    present = series.notna().to_numpy()
+
+    def cells() -> list[str]:
+        return [str(value) if is_there else "" for value, is_there in zip(series.tolist(), present, strict=True)]
+
+    if is_numeric(series):
+        return Column(name, series.to_numpy(np.float64, na_value=np.nan), np.zeros(len(series), bool), cells)
+    return Column(name, np.full(len(series), np.nan), present, cells)
