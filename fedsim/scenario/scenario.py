@@ -14,6 +14,7 @@ from fedsim.core import ClientData, LocalWork
 from fedsim.core.config.tagged import OneOf
 from fedsim.data import plugin as foreign_data
 from fedsim.data.reading.validation import validated
+from fedsim.data.table import Table
 from fedsim.metrics import MetricsConfig
 from fedsim.models import plugin as foreign_models
 from fedsim.participation import AnyParticipation
@@ -145,9 +146,18 @@ class Scenario:
         count: int | None = self.data.num_clients
         return count
 
+    @property
+    def expected_targets(self) -> str | None:
+        """The kind of targets that `task.loss` expects, or None if the scenario names no loss."""
+        return None if self.task is None or self.task.loss is None else self.task.loss.answers
+
     def load_data(self) -> ClientData:
         """Load the clients' training data and the evaluation data, which is the validation set if there is one."""
-        found: ClientData = self.data.load(self.seed, self.folder)
+        found: ClientData
+        if isinstance(self.data, Table):
+            found = self.data.load(self.seed, self.folder, self.expected_targets)
+        else:
+            found = self.data.load(self.seed, self.folder)
         return found if self.validation is None else validated(found, self.validation, self.seed)
 
     @property

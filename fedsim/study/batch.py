@@ -326,7 +326,7 @@ class Batch:
     def data(self, scenario: Scenario, inputs: Sequence[Input]) -> ClientData:
         """Return a scenario's data, loaded unless the run before had the same."""
         files = [one for one in inputs if one.key[0] == "data"]
-        wanted = (scenario.data, scenario.validation, scenario.seed, scenario.folder, files)
+        wanted = (scenario.data, scenario.expected_targets, scenario.validation, scenario.seed, scenario.folder, files)
         if self._data is None or self._data[0] != wanted:
             self._data = None  # let go of the old ones first
             hold(files, since="since this run was planned")

@@ -7,6 +7,7 @@ from math import prod
 
 from fedsim.compression.none import Nothing
 from fedsim.core import Problem, ScenarioError, Strategy, World
+from fedsim.data.table import Table
 from fedsim.scenario.checks.triggers import defaults
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.sections import MemoryOptions
@@ -103,6 +104,9 @@ def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
     if scenario.origin is None:
         return
     found, told = why_nobody(scenario), [*_idle(scenario), *(_left_out if alone else _idle_lines)(scenario)]
+    if isinstance(scenario.data, Table):
+        in_table = scenario.data.warnings_in(scenario.folder, scenario.seed, scenario.expected_targets)
+        told += [(("data", key), text) for key, text in in_table]
     if found is not None:
         section, why = found
         told.append(((section,), f"nobody takes part in any of {scenario.rounds:,} rounds; {why}"))
