@@ -190,6 +190,10 @@ def test_a_host_that_cannot_use_the_url_stops_the_run_before_training(
     class DriverOnly(MemoryFileSystem):  # type: ignore[misc]
         protocol = "driveronly"
 
+        @classmethod
+        def _strip_protocol(cls, path: str) -> str:
+            return "/" + path.removeprefix("driveronly://").strip("/")
+
     monkeypatch.setitem(_registry, "driveronly", DriverOnly)
     engine = {"kind": "ray", "address": cluster, "hosts": 1}
     with pytest.raises(ScenarioError, match=r"checkpoint\.path: driveronly://"):
