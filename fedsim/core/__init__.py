@@ -1,6 +1,7 @@
-"""Floor 0: the contracts that every other room is written against.
+"""The interfaces and value types on which all other packages depend.
 
-Nothing here imports a framework: numpy and the standard library only.
+Subclass `Rule` for a new strategy and `Correction` for a client drift correction. Implement `Process` for a
+participation process and `ClientData` for a dataset. This package imports neither PyTorch, Flower nor Ray.
 """
 
 from fedsim.core.client_hooks import ClientHalf, Order

@@ -1,25 +1,25 @@
-"""Local work that a user writes: what it is given, and what it gives back.
+"""The interface for custom local training.
 
-The contract is one method of a class that `client.work` names:
+`client.work` names a class with one method:
 
     train(module, batches, start, round, rng, state) -> Work
 
-    module   the model, an `nn.Module` that holds the global parameters, in training mode
-    batches  the client's batches of this round, (x, y) each, the same that SGD would have; `len(batches)` of them,
-             `batches.lr` the learning rate of the round, `batches.num_examples` what the client holds
+    module   the model: an `nn.Module` with the global parameters, in training mode
+    batches  this round's (x, y) batches, the same as built-in SGD would use; `len(batches)` is their number,
+             `batches.lr` the round's learning rate, and `batches.num_examples` the size of the client's dataset
     start    the global parameters, (d,) float32
-    round    from 1
-    rng      a numpy generator of its own for every (seed, round, client)
-    state    what the client's last `Work` left as its state; None before the first
+    round    the round number, from 1
+    rng      a NumPy generator that is specific to (seed, round, client)
+    state    the `state` of this client's previous `Work`, or None the first time
 
-A `train` that also names `shared` is given the vectors (d,) float32 that the strategy's `order` sends to everybody.
+If `train` also has a parameter `shared`, it receives the (d,) float32 vectors that the strategy's `order` broadcasts.
 
-A class may have a second method. Its clients then send numbers in place of vectors, `Work(scalars=...)`, and the delta
-is what this method makes of the numbers as they were read; it sees no examples, so that anybody can do it:
+Clients can send a few scalars instead of a vector by returning `Work(scalars=...)`. The class then needs a second
+method, which reconstructs the delta from the decoded scalars. It has no access to the client's data:
 
     restore(scalars, start, lr, rng) -> delta
 
-`start` and `lr` are those of `train`, and `rng` is its generator as it was at the beginning.
+`start` and `lr` are the same as in `train`, and `rng` is the generator of `train` in its initial state.
 """
 
 from __future__ import annotations
@@ -28,26 +28,29 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, ClassVar, Literal
 
-from fedsim.core.config.catalogue import room
+from fedsim.core.config.catalogue import lazy_catalogue
 from fedsim.core.config.tagged import OneOf
 
 ARGUMENTS = ("module", "batches", "start", "round", "rng", "state")
 SHARED = "shared"
-"""The argument more, for work that asks for it."""
+"""The optional parameter of `train` that receives the strategy's broadcast vectors."""
 
 
 @dataclass(frozen=True)
 class Work:
-    """What a client's local work came to.
+    """The result of one client's local training.
 
     Attributes
     ----------
-    delta : local minus global parameters, as a vector (d,), or by name; or the trained module itself.
-    metrics : numbers by name; their means over the clients of a round are metrics of the run, `client.<name>`. One that
-        is called `loss` or `train_loss` is also the run's `train_loss`.
-    state : what this client is given the next time it takes part: numbers, text, arrays and tensors, in lists, tuples
-        and mappings. It stays where the client lives, and is part of checkpoints.
-    scalars : the numbers that travel in place of a delta, (n,), where the class has `restore`.
+    delta : local minus global parameters, as a (d,) vector or as tensors by name. The trained module is also accepted.
+    metrics : numbers by name. The mean over a round's clients is logged as `client.<name>`. A metric named `loss` or
+        `train_loss` also becomes the run's `train_loss`.
+    state : passed to this client the next time it participates. It may hold numbers, strings, arrays and tensors,
+        nested in lists, tuples and mappings. It stays on the client's worker and is saved in checkpoints.
+    scalars : (n,) numbers that are sent instead of a delta. The class must define `restore`.
+
+    >>> Work(delta=[0.5, -0.5], metrics={"loss": 0.25}).metrics
+    {'loss': 0.25}
     """
 
     delta: Any = None
@@ -58,42 +61,45 @@ class Work:
 
 @dataclass(frozen=True, kw_only=True)
 class ClientWork:
-    """What stands under `client: {work: ...}`."""
+    """Base class of the configs for `client.work`, the local training method."""
 
     name: str
 
     takes: ClassVar[tuple[str, ...]] = ()
-    """Keys of `client:` that belong to this work alone."""
+    """The keys of `client:` that only this method accepts."""
     batches: ClassVar[int | None] = None
-    """Local steps of a round where `client:` counts neither steps nor epochs; None is one epoch."""
+    """The default number of local steps if `client:` sets neither steps nor epochs. None means one epoch."""
     restores: ClassVar[bool] = False
-    """Whether clients send scalars, of which `restore` makes their deltas."""
+    """Whether clients send scalars from which `restore` reconstructs their deltas."""
 
     def build(self, folder: str, client: Any) -> Any:
-        """Return the object whose `train` does the work, under a section `client:`; None for SGD by the kernels."""
+        """Return the object whose `train` method trains a client, or None for built-in training.
+
+        `folder` is the base of relative paths, and `client` is the scenario's `client:` section.
+        """
         return None
 
     def scalars(self, client: Any) -> int | None:
-        """Return how many scalars a client sends, where that is known before it trains."""
+        """Return how many scalars a client sends, or None if that is not known before training."""
         return None
 
     def problems_in(self, client: Any) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for keys of a section `client:` that do not go with this work."""
+        """Yield (key, message) for each key of the `client:` section that conflicts with this method."""
         yield from ()
 
 
 @dataclass(frozen=True, kw_only=True)
 class OwnWork(ClientWork):
-    """Steps of `client.optimizer` on the client's batches."""
+    """Built-in training: steps of `client.optimizer` on the client's batches."""
 
     name: Literal["sgd"] = "sgd"
 
 
-BUILT_IN = room("fedsim.clients.works", "name")
+BUILT_IN = lazy_catalogue("fedsim.clients.works", "name")
 
 
 def catalogue() -> Mapping[str, type[ClientWork]]:
-    """Return the work that has a word: SGD, and whatever stands beside the kernels."""
+    """Return the built-in local training methods by name."""
     return {"sgd": OwnWork, **BUILT_IN()}
 
 

@@ -1,12 +1,11 @@
-"""Several server models in one run: a strategy says which client has which, and a rule moves each over its own clients.
+"""The interface for clustered federated learning, in which the server keeps several models.
 
-A cluster is a population of its own. The rule under `inner:` is told of nobody else: for each model it has a state, an
-optimiser and a correction of their own, over the clients that have the model, whose weights a_i sum to 1 again. So any
-rule that moves one model moves several.
+The strategy assigns each client to a model. The aggregation rule under `inner:` treats each cluster as a separate
+population, with its own state, server optimizer and correction, and with weights a_i renormalized to sum to 1. Any rule
+for a single model therefore also works for several.
 
-Before a round the strategy may ask clients what they know, and then places them. Who moves from one cluster to another
-takes along what is known of it, its memories and the estimates of its presence; running means of memories are summed
-anew then.
+Before a round, the strategy may query the clients and then reassign them. A client that changes cluster keeps its
+stored updates and its participation estimates, and the running means of stored updates are recomputed.
 """
 
 from __future__ import annotations
@@ -23,13 +22,14 @@ from fedsim.core.contracts import Cohort, Ids, MemoryOf, Population, Rule, Strat
 
 @dataclass(frozen=True)
 class Question:
-    """What a strategy asks some clients before it places them.
+    """A query that a strategy sends to clients before it assigns them to clusters.
 
     Attributes
     ----------
-    what : `losses`, the mean loss (M, k) of each of the k models over a client's examples; or `deltas`, what each would
-        send in this round (M, s), in a seeded projection where that is long, not a number where it cannot.
-    clients : (M,) ids, ascending; None asks all N clients, present or not.
+    what : `losses` asks for the mean loss of each of the k models on each client's data, (M, k). `deltas` asks for the
+        update that each client would send in this round, (M, s). Long updates are shortened by a seeded projection, and
+        a client that fails returns NaN.
+    clients : (M,) ascending client ids. None queries all N clients, whether they are available or not.
     """
 
     what: Literal["losses", "deltas"]
@@ -38,12 +38,13 @@ class Question:
 
 @dataclass(frozen=True)
 class Placement:
-    """Who has which model.
+    """An assignment of clients to models.
 
     Attributes
     ----------
-    of : (N,) the model of each client, counted from 0.
-    origins : (k,) the model of the round before as which each begins; a model that is no origin is gone.
+    of : (N,) the index of each client's model, from 0.
+    origins : (k,) for each model, the index of the previous round's model that it starts from. A previous model that is
+        not listed is discarded.
     """
 
     of: Ids
@@ -52,72 +53,75 @@ class Placement:
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterRule(Strategy, ABC):
-    """A strategy with several server models. Its own mathematics are pure functions of a state, as a rule's are."""
+    """Base class of strategies with several server models. Like a `Rule`, it is a pure function of explicit state."""
 
     inner: Any
-    """The rule that moves each model."""
+    """The aggregation rule that updates each model."""
 
     def __post_init__(self) -> None:
-        """Take over the objective of the rule inside."""
+        """Adopt the client weights of the inner rule."""
         if getattr(self.inner, "weights", "uniform") != "uniform":
             object.__setattr__(self, "weights", self.inner.weights)
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for what cannot move several models."""
+        """Yield (key, message) for options that do not work with several models."""
         if not isinstance(self.inner, Rule):
-            yield "inner.name", f"a cluster has a server model, and {self.inner.name} has none that others could move"
+            yield (
+                "inner.name",
+                f"{self.inner.name} cannot update a cluster's model; use an aggregation rule like fedavg",
+            )
             return
         for part, key in ((self.inner, "inner.name"), (self.inner.corrected_by(), "inner.correction")):
             if part is not None and part.one_model is not None:
-                yield key, f"has no meaning where clients move between models: {part.one_model}"
+                yield key, f"is not supported when clients move between clusters: {part.one_model}"
         if self.weights != self.inner.weights:
-            yield "weights", "the objective is that of the rule inside; write inner.weights"
+            yield "weights", "the inner rule sets the client weights; use inner.weights"
         if isinstance(getattr(self.inner, "probabilities", None), tuple):
-            yield "inner.probabilities", "a list is for one population, and each cluster is one; use known or estimated"
+            yield "inner.probabilities", "a list cannot be used, because clusters change; use known or estimated"
         if getattr(self.inner, "server_noise", 0.0):
-            text = "covers what enters a sum, and who is in a cluster says more of a client; leave it out"
+            text = "the noise protects the sum of updates, but not the cluster assignments; remove this key"
             yield "inner.server_noise", text
 
     @property
     def rule(self) -> Rule:
-        """The rule inside."""
+        """The inner aggregation rule."""
         found: Rule = self.inner
         return found
 
     @property
-    def remembers(self) -> bool:  # type: ignore[override]  # of a rule's class, and here of the rule inside
-        """Whether the rule inside does."""
+    def remembers(self) -> bool:  # type: ignore[override]  # a class variable in the base class
+        """Whether the inner rule stores client updates."""
         return self.rule.remembers
 
     @property
-    def memory_of(self) -> MemoryOf:  # type: ignore[override]  # a field of other rules, and here of the rule inside
-        """What memories stand for, as the rule inside has it."""
+    def memory_of(self) -> MemoryOf:  # type: ignore[override]  # a class variable in the base class
+        """How the inner rule interprets stored updates. See `Strategy.memory_of`."""
         return self.rule.memory_of
 
     @property
     def starts(self) -> int:
-        """How many models there are in round 1, each with a start of its own."""
+        """The number of models in round 1. Each has its own initialization."""
         return 1
 
     def pace(self, round: int) -> float:
-        """Return what the server's rate is multiplied by in a round."""
+        """Return the factor that scales the server learning rate in a round."""
         return 1.0
 
     @abstractmethod
     def start(self, population: Population) -> Any:
-        """Return the state before round 1, when everybody has the first model."""
+        """Return the state before round 1, in which all clients are assigned to the first model."""
 
     def asks(self, state: Any, cohort: Cohort) -> Question | None:
-        """Return what must be known of clients before this round; None places nobody anew."""
+        """Return the query to send to the clients before this round, or None to keep the current assignment."""
         return None
 
     @abstractmethod
     def place(self, state: Any, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[Any, Placement | None]:
-        """Return the next state and who has which model from this round on (None: as before).
+        """Return the next state and the assignment from this round on, or None to keep the current one.
 
-        `told` is the answer to what was asked, (M, k) or (M, s) as in `Question`; it is called only after a question.
+        This is called only after `asks` returned a query. `told` holds the answers, (M, k) or (M, s); see `Question`.
         """
 
     def tells(self, state: Any) -> Mapping[str, npt.NDArray[Any]]:
-        """Return vectors that reports draw, by name."""
+        """Return named arrays for the report's plots."""
         return {}

@@ -1,8 +1,8 @@
-"""A round's update written out as coefficients of single deltas and memories, read off the rule itself.
+"""Derive the coefficient of each client's delta and stored update in a round's update.
 
-A linear rule does not look at the vectors it adds up. So in place of delta_i and h_i it is given unit vectors: the sum
-it asks for is then the vector of its coefficients, and so is the update that its step returns. The mathematics of a
-rule is said once, in `ask` and `step`. Effective weights and the variance probe read this.
+A linear rule does not inspect the vectors that it aggregates. If it is given unit vectors in place of delta_i and h_i,
+its `step` therefore returns the vector of coefficients. This way a rule states its formula only once, in `ask` and
+`step`. The effective client weights and the variance probe use these coefficients.
 """
 
 from __future__ import annotations
@@ -21,29 +21,32 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Coefficients:
-    """A round's update: v = sum_{i in S} fresh_i delta_i + sum_{i=1..N} stale_i h_i, with the OLD memories.
+    """A round's update as v = sum_{i in S} fresh_i delta_i + sum_{i=1..N} stale_i h_i, with h_i from before the round.
 
     Attributes
     ----------
-    fresh : (|S|,) coefficients of the deltas of the cohort.
-    stale : (N,) coefficients of the memories of all clients, or None when the rule has none.
+    fresh : (|S|,) coefficients of the participants' deltas.
+    stale : (N,) coefficients of all clients' stored updates, or None if the rule stores none.
     """
 
     fresh: Vector
     stale: Vector | None = None
 
     def rescaled(self, factors: Vector | None) -> Coefficients:
-        """Return the coefficients of memories that count `factors` (N,) times; None leaves them as they are."""
+        """Return a copy with `stale` multiplied by `factors` (N,). None leaves the coefficients unchanged."""
         return self if self.stale is None or factors is None else replace(self, stale=self.stale * factors)
 
 
 def coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector) -> Coefficients:
-    """Return what this round's update is made of, before any server transform; O(|S| + N) numbers, N with memories.
+    """Return the coefficients of this round's update, before the server optimizer.
+
+    This takes O(|S|) memory, or O(|S| + N) if the rule stores updates.
 
     Parameters
     ----------
     rule : a rule with `linear = True`.
-    state : the rule's state before the round, with vectors of any length: they are not looked at.
+    state : the rule's state before the round. The values and lengths of its model-sized vectors are ignored.
+    cohort : the round's participants.
     weights : (N,) the a_i of the running mean H = sum_i a_i h_i.
     """
     assert rule.linear, f"{type(rule).__name__} is not linear: its update has no coefficients"
@@ -52,17 +55,17 @@ def coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector) -> Coe
     mean = rule.memory_mean(state)
     if mean is not None:
         state = swapped(state, mean, np.concatenate([np.zeros(present), weights]))  # H = sum_i a_i h_i, as coefficients
-    sums = {name: _units(asked, cohort, width) for name, asked in rule.ask(state, cohort).items()}
+    sums = {name: _sum_unit_vectors(asked, cohort, width) for name, asked in rule.ask(state, cohort).items()}
     _, update = rule.step(state, cohort, sums)
     found = np.zeros(width) if update is None else update
     return Coefficients(found[:present], found[present:] if rule.remembers else None)
 
 
-def _units(asked: Asked, cohort: Cohort, width: int) -> Vector:
-    """Return a sum over unit vectors: deltas of the cohort first, then the memories of all clients."""
+def _sum_unit_vectors(asked: Asked, cohort: Cohort, width: int) -> Vector:
+    """Evaluate a requested sum on unit vectors: first the participants' deltas, then all clients' stored updates."""
     if isinstance(asked, Dot):
-        return np.zeros(1)  # a linear rule lets it enter the next state only
-    assert asked.of == DELTA, "the rule that adds up other vectors than deltas is not linear"
+        return np.zeros(1)  # in a linear rule, a dot product affects only the next state
+    assert asked.of == DELTA, "a linear rule may only request sums of deltas"
     found, present = np.zeros(width), len(cohort)
     if asked.over == "cohort":
         found[:present] = asked.fresh
@@ -72,28 +75,28 @@ def _units(asked: Asked, cohort: Cohort, width: int) -> Vector:
     found[:present] = asked.fresh[cohort.clients]
     if asked.stale is not None:
         found[present:] = asked.stale
-        found[present + cohort.clients] = 0.0  # who delivers counts by its delta, not by its memory
+        found[present + cohort.clients] = 0.0  # a participant contributes its delta instead of its stored update
     return found
 
 
 def swapped(state: T, old: Vector, new: Vector) -> T:
-    """Return a state with one of its arrays, known by identity, in place of another.
+    """Return a copy of `state` in which the array `old`, matched by identity, is replaced by `new`.
 
     >>> mean = np.zeros(2)
     >>> swapped({"count": 1, "inner": ((), mean)}, mean, np.ones(3))
     {'count': 1, 'inner': ((), array([1., 1., 1.]))}
     """
     found: T | None = _swapped(state, old, new)
-    assert found is not None, "the array belongs to the state"
+    assert found is not None, "the array to replace is not in the state"
     return found
 
 
 def _swapped(value: Any, old: Vector, new: Vector) -> Any:
-    """Return the value with the array swapped, None where the array is not in it."""
+    """Return `value` with the array replaced, or None if it does not contain the array."""
     if value is old:
         return new
     if isinstance(value, Constant):
-        return None  # a constant of the run that a state may refer to, not part of it
+        return None  # a state may refer to constants, but they are not part of it
     if is_dataclass(value):
         for field in fields(value):
             moved = _swapped(getattr(value, field.name), old, new)

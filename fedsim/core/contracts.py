@@ -1,8 +1,14 @@
-"""The contracts of a run: population, cohort, participation process, and the rule that a strategy is.
+"""The interfaces for strategies, client drift corrections and participation processes.
 
-Notation used throughout: N clients, a cohort S_t in round t, delta_i = local - global (added, never subtracted),
-h_i the delta that client i sent last (its memory, zero at first), a_i the objective weights with sum a_i = 1, p_i the
-probability that client i takes part in a round, d the number of parameters.
+Notation used throughout fedsim:
+
+    N        the number of clients
+    d        the number of parameters
+    S_t      the cohort: the clients that participate in round t
+    delta_i  client i's update, local minus global parameters; the server adds it
+    h_i      client i's memory: the last delta that it sent, initially zero
+    a_i      client i's weight in the objective, with sum_i a_i = 1
+    p_i      the probability that client i participates in a round
 """
 
 from __future__ import annotations
@@ -17,7 +23,7 @@ import numpy.typing as npt
 from annotated_types import Ge, Lt
 
 from fedsim.core.client_hooks import NOTHING, ClientHalf, Order
-from fedsim.core.config.catalogue import room
+from fedsim.core.config.catalogue import lazy_catalogue
 from fedsim.core.config.plain import LATER
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.correction import Correction
@@ -34,22 +40,22 @@ MemoryOf = Literal["update", "gradient"]
 
 
 class Constant:
-    """Marks what a state may refer to without holding it: the same all through a run, and in no checkpoint."""
+    """Base class of objects that never change during a run. A state may refer to them, but checkpoints omit them."""
 
 
 @dataclass(frozen=True)
 class Population(Constant):
-    """All clients of a run, whether present or not.
+    """All clients of a run, whether they are available or not.
 
     Attributes
     ----------
-    num_examples : (N,) training examples of each client.
+    num_examples : (N,) the number of training examples of each client.
     weights : (N,) objective weights a_i, summing to 1.
-    probabilities : (N,) marginal participation p_i in (0, 1], or None when the run does not know them.
-    steps : (N,) local steps K_i that each client takes in a round, or None when the run does not know them.
-    seed : the run's seed, for a rule that draws; what it draws must be a function of it and of the round.
-    coins : True when clients come independently of each other and of earlier rounds; False also when that is not known.
-    work : the scenario's `client:` section, or None when the run does not know how clients train.
+    probabilities : (N,) marginal participation probabilities p_i in (0, 1], or None if unknown.
+    steps : (N,) the number of local steps K_i that each client takes per round, or None if unknown.
+    seed : the run's seed. A rule's random draws must depend only on the seed and the round.
+    coins : True if participation is known to be independent across clients and rounds (Bernoulli sampling).
+    work : the scenario's `client:` section, or None if the local training settings are unknown.
     """
 
     num_examples: npt.NDArray[np.int64]
@@ -62,17 +68,17 @@ class Population(Constant):
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients, N."""
         return len(self.weights)
 
     def part(self, clients: Ids) -> Population:
-        """Return some clients, ids ascending, as a population of their own: numbered anew, weights summing to 1.
+        """Return the subpopulation of `clients` (ascending ids), renumbered from 0 and with weights that sum to 1.
 
         >>> whole = Population(np.array([5, 1, 3]), np.array([0.5, 0.25, 0.25]))
         >>> whole.part(np.array([0, 2])).weights.tolist(), whole.part(np.arange(3)) is whole
         ([0.6666666666666666, 0.3333333333333333], True)
         """
-        if len(clients) == self.num_clients:  # the weights keep their bits, which dividing by their sum could move
+        if len(clients) == self.num_clients:  # renormalizing could change the last bits of the weights
             return self
         weights = self.weights[clients]
         return replace(
@@ -86,10 +92,17 @@ class Population(Constant):
 
 @dataclass(frozen=True)
 class Cohort:
-    """Who took part in a round: what happened, never who is to blame. Ids ascending, rounds from 1.
+    """The clients that take part in one round.
 
-    `statistics` is what those who replied report, added up: `clients`, `examples`, `steps`, `loss`, `delta_square`
-    and what their kind of training adds. `step` has them, `ask` has none yet.
+    Attributes
+    ----------
+    round : the round number, from 1.
+    clients : (|S|,) ascending client ids.
+    statistics : totals over the clients that replied: `clients`, `examples`, `steps`, `loss`, `delta_square`, and any
+        that the training method adds. They are available in `step`, but not yet in `ask`.
+
+    >>> len(Cohort(1, np.array([0, 3])))
+    2
     """
 
     round: int
@@ -102,14 +115,15 @@ class Cohort:
 
 @dataclass(frozen=True)
 class Diagnostics:
-    """What a strategy tells of itself in a round, for those who measure: nothing of it feeds back into the run.
+    """Values that a strategy reports about one round. They are logged and never affect training.
 
     Attributes
     ----------
-    values : metrics of the round, by their registered names.
-    vectors : (N,) a number per client. `weight`, an estimate of 1/p_i as the round used it, is compared with the p_i
-        where these are known; `cutoff`, whose estimate was capped in this round, is counted. Others are told as is.
-    heuristics : options whose formula does not hold in this run, so that what they give is a heuristic.
+    values : the round's metrics, by their registered names.
+    vectors : named (N,) arrays with one value per client. Two names are special. `weight` is the estimate of 1/p_i used
+        in this round, and is compared with the true p_i if known. `cutoff` marks the clients whose estimate was capped
+        in this round, and is counted. Other arrays are reported unchanged.
+    heuristics : the options whose assumptions do not hold in this run, so that their values are only heuristic.
     """
 
     values: Mapping[str, float] = field(default_factory=dict)
@@ -119,173 +133,228 @@ class Diagnostics:
 
 SILENT = Diagnostics()
 WEIGHT, CUTOFF = ADDED_UP = ("weight", "cutoff")
-"""Vectors of diagnostics that are added up over a run."""
+"""The diagnostic vectors that are summed over a run."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Strategy:
-    """What stands under `strategy:` in a scenario: a rule of a server, or of peers that have none.
+    """Base class of everything that a scenario's `strategy:` section can select.
 
-    Each concrete strategy has a field `name: Literal["<module>"]`, the word in `strategy: {name: ...}`.
+    Subclass `Rule` for a strategy with a server model, or `PeerRule` for a decentralized one. A built-in strategy has a
+    field `name: Literal["<module>"]`, its name in `strategy: {name: ...}`.
     """
 
     remembers: ClassVar[bool] = False
-    """True when clients keep h_i, the last delta they sent."""
+    """True if clients store h_i, the last delta that they sent."""
     memory_of: ClassVar[MemoryOf] = "gradient"
-    """What h_i stands for when the learning rate changes, unless the scenario says `memory.of`: `update` is the delta
-    as it was sent; `gradient` is used at the rate of the round, h_i lr_t / lr_i with lr_i the rate it was made with."""
+    """The default for `memory.of`, which matters if the learning rate changes. With `update`, h_i is used as it was
+    sent. With `gradient`, it is rescaled to h_i lr_t / lr_i, where lr_i is the rate that produced it.
+    """
     resumable: ClassVar[bool] = True
-    """False when it keeps to itself what a checkpoint would have to hold: a run that is cut short begins anew."""
+    """False if the strategy has internal state that cannot be checkpointed. An interrupted run then starts again."""
 
     weights: Literal["uniform", "examples"] = "uniform"
-    """Objective weights a_i: 1/N each, or proportional to the clients' examples."""
+    """Client weights a_i in the objective: `uniform` is 1/N, and `examples` is proportional to the dataset size."""
 
     @property
     def rule(self) -> Rule | None:
-        """What moves a server's model: the strategy itself, or a rule that it brings; None where there is neither."""
+        """The aggregation rule that updates the server model: this strategy, the rule that it wraps, or None."""
         return None
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that exclude each other."""
+        """Yield (key, message) for invalid or conflicting options. fedsim reports them before training."""
         yield from ()
 
     def needs_probabilities(self) -> bool:
-        """Return whether the population's p_i must be known before round 1."""
+        """Return whether the participation probabilities p_i must be known before round 1."""
         return False
 
     def needs_coins(self) -> str | None:
-        """Return the option that has a meaning only where clients come independently of each other, if there is one."""
+        """Return the name of an option that requires clients to participate independently, or None."""
         return None
 
     def diagnostics(self, state: Any, cohort: Cohort) -> Diagnostics:
-        """Return what there is to tell of a round, given the state before it and who took part; the same names always.
+        """Return the values to log for a round. Every round must report the same names.
 
-        `memory_mean` and this are all that the engine knows of what is inside a state.
+        The engine reads a state only through this method and `memory_mean`.
+
+        Parameters
+        ----------
+        state : the state before the round.
+        cohort : the round's participants.
         """
         return SILENT
 
     def memory_mean(self, state: Any) -> Vector | None:
-        """Return the running mean H = sum_i a_i h_i (d,) as the state holds it, None when it holds none."""
+        """Return the running mean H = sum_i a_i h_i (d,) held in the state, or None if the state has none."""
         return None
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerRule(Strategy):
-    """A strategy without a server model: every client keeps its own, and models go from client to client."""
+    """Base class of decentralized strategies: each client keeps its own model and exchanges it with other clients."""
 
 
 AnyCorrection = Annotated[
-    Any, OneOf("name", room("fedsim.strategies.corrections", "name"), "fedsim.strategies.corrections.plugin:DOOR")
+    Any,
+    OneOf("name", lazy_catalogue("fedsim.strategies.corrections", "name"), "fedsim.strategies.corrections.plugin:DOOR"),
 ]
-"""A `Correction` with the field `name`, which the abstract one has not."""
+"""The type of a key that accepts any `Correction`, selected by `name`."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Rule(Strategy, ClientHalf, ABC):
-    """A strategy with a server model: options are its fields, its mathematics three pure functions of a state, a value.
+    """Base class of aggregation rules, the strategies with a server model.
 
-    A rule never writes to itself, to its arguments or to a module. Its state is a (nested) dataclass, tuple or dict of
-    arrays and numbers, so that a checkpoint can hold it; its structure is that of `start`. A rule that needs the
-    clients' memories says `remembers = True`; one that has them do more than train has a client half (`begin`,
-    `remember`, `memories`) and an `order`.
+    A rule is a frozen dataclass whose fields are its options. It implements three pure functions of an explicit state:
+    `start` creates the state, `ask` requests weighted sums of the clients' updates, and `step` turns these sums into
+    the model update.
+
+    A rule must not modify itself, its arguments or global variables. Its state consists of arrays and numbers, nested
+    in dataclasses, tuples or dicts, so that it can be checkpointed.
+
+    Set `remembers = True` to use the clients' stored updates. To change local training, override the client-side hooks
+    of `ClientHalf` (`begin`, `remember`, `memories`), and use `order` to send them data.
+
+    >>> class Mean(Rule):
+    ...     def start(self, params, population):
+    ...         return ()
+    ...
+    ...     def ask(self, state, cohort):
+    ...         return {"total": LinearSum(np.ones(len(cohort)))}
+    ...
+    ...     def step(self, state, cohort, sums):
+    ...         return state, sums["total"] / len(cohort) if len(cohort) else None
+    >>> Mean().step((), Cohort(1, np.array([0, 3])), {"total": np.array([2.0, 4.0])})
+    ((), array([1., 2.]))
     """
 
     linear: ClassVar[bool] = True
-    """True when the update is a combination of this round's deltas and the memories, with coefficients that do not
-    depend on them, and the state holds no vector of length d but their running mean. Effective weights are told of
-    linear rules only; the update of others is probed by drawing alone, without closed form."""
+    """True if the update is a linear combination of this round's deltas and the stored updates, with coefficients that
+    do not depend on them. The running mean of the stored updates must be the state's only vector of length d. Only
+    linear rules have effective client weights and a closed-form bias and variance; the probe estimates these by
+    sampling for other rules.
+    """
     needs_steps: ClassVar[bool] = False
-    """True when it counts by how many local steps each client takes: `Population.steps` must be known."""
+    """True if the rule uses each client's number of local steps, so that `Population.steps` must be known."""
     forms: ClassVar[tuple[str, ...]] = ()
-    """Options that make strategies of their own: a probe shows the rule once for each of their words or numbers."""
+    """The options that select a variant of the rule. The probe evaluates the rule once for each of their values."""
 
     server_lr: Annotated[float, Ge(0)] = 1.0
-    """The server adds server_lr * update to the parameters."""
+    """Server learning rate: the server adds server_lr * update to the parameters."""
     server_schedule: AnySchedule | None = field(default=None, metadata=LATER)
-    """How server_lr changes from round to round; null keeps it."""
+    """Schedule for server_lr over the rounds. The default is a constant rate."""
     server_optimizer: ServerOptimizer | None = None
-    """What the server does with the update before adding it: null for nothing, or a transform such as adam."""
+    """Server optimizer, such as adam, that transforms the aggregated update. The default applies it unchanged."""
     server_weight_decay: Annotated[float, Ge(0), Lt(1)] = field(default=0.0, metadata=LATER)
-    """Share of the parameters that goes with every step at rate 1: x <- x + rate (update - server_weight_decay x)."""
+    """Decoupled weight decay on the server: x <- x + rate * (update - server_weight_decay * x)."""
     correction: AnyCorrection | None = field(default=None, metadata=LATER)
-    """What corrects the drift of clients while they train; none by default."""
+    """Client drift correction during local training, such as scaffold. The default is none."""
 
     @property
     def rule(self) -> Rule:
-        """Itself."""
+        """This rule itself."""
         return self
 
     def unbiased(self) -> bool:
-        """Return whether the update's mean over who comes is sum_i a_i delta_i where clients come independently.
+        """Return whether the expected update is sum_i a_i delta_i when clients participate independently.
 
-        A claim that `fedsim check` tries on all cohorts there are.
+        `fedsim check` tests this claim by enumerating all cohorts.
         """
         return False
 
     def corrected_by(self) -> Correction | None:
-        """Return the correction under this rule; a rule may bring one of its own."""
+        """Return the client drift correction to apply, or None. Override this if the rule has a built-in one."""
         found: Correction | None = self.correction
         return found
 
     def server_rate(self, round: int) -> float:
-        """Return what the update of a round (1-based) is multiplied by."""
+        """Return the server learning rate of a round, counted from 1."""
         return self.server_lr if self.server_schedule is None else self.server_schedule.rate(self.server_lr, round)
 
     @abstractmethod
     def start(self, params: Parameters, population: Population) -> Any:
-        """Return the state before round 1, whose model is `params` (d,).
+        """Return the state before round 1.
+
+        Parameters
+        ----------
+        params : (d,) the initial model parameters.
+        population : all clients, with their weights and participation probabilities.
 
         Raises
         ------
-        ScenarioError : an option does not fit this population.
+        ScenarioError : an option is invalid for this population.
         """
 
     def order(self, state: Any, cohort: Cohort) -> Order:
-        """Return what goes down beside the model, for the rule's own client half."""
+        """Return the data to send to the clients along with the model. The rule's client-side hooks receive it."""
         return NOTHING
 
     @abstractmethod
     def ask(self, state: Any, cohort: Cohort) -> Mapping[str, Asked]:
-        """Return the sums this round needs, by names of its own; `cohort` is who is invited.
+        """Request the sums that `step` needs in this round.
 
-        Coefficients must not depend on who will manage to reply.
+        Parameters
+        ----------
+        state : the state before the round.
+        cohort : the selected clients. Some may fail to reply, so the coefficients must not assume that all do.
+
+        Returns
+        -------
+        The requests, such as `LinearSum` or `Dot`, under names that the rule chooses.
         """
 
     @abstractmethod
     def step(self, state: Any, cohort: Cohort, sums: Sums) -> tuple[Any, Vector | None]:
-        """Return the next state and the update (d,) that is added to the parameters.
+        """Compute the round's model update from the requested sums.
 
-        `cohort` is the *realised* one: who replied. An empty cohort brings zero sums. None instead of an update means
-        that this round does not move the model: neither server momentum nor weight decay do either.
+        Parameters
+        ----------
+        state : the state before the round.
+        cohort : the clients that replied. If it is empty, the sums over the cohort are zero.
+        sums : the results of the requests, under the names that `ask` chose.
+
+        Returns
+        -------
+        The next state and the (d,) update to add to the parameters. Return None as the update to leave the model
+        unchanged; server momentum and weight decay are then skipped too.
         """
 
 
 class Process(Protocol):
-    """Who is there, round by round: the world's doing, the same for every strategy of a comparison."""
+    """A participation process: it determines which clients are available in each round.
+
+    It is independent of the strategy, so all strategies of a comparison see the same clients.
+    """
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients, N."""
 
     def cohort(self, round: int) -> Ids:
-        """Return the ids present in a round (1-based), ascending; a pure function of (seed, round)."""
+        """Return the ascending ids of the clients available in a round (from 1). Depends only on seed and round."""
 
     @property
     def probabilities(self) -> Vector | None:
-        """The marginal participation probabilities (N,), or None when this process does not know its own."""
+        """The marginal participation probabilities (N,), or None if they are unknown."""
 
 
 @dataclass(frozen=True)
 class World:
-    """What a participation process may know of the run: the seed, how many clients, and their labels.
+    """The information about a run from which a participation process is built.
 
-    `label_counts` is a function (N, C) so that processes which do not look at labels load no data.
+    Attributes
+    ----------
+    seed : the run's seed.
+    num_clients : the number of clients, N.
+    label_counts : returns the (N, C) number of examples per client and label. It is a function so that the data is
+        loaded only if the process needs it.
     """
 
     seed: int
     num_clients: int
     label_counts: Callable[[], npt.NDArray[np.int64]] | None = None
     folder: str = "."
-    """Where relative input paths of the scenario start."""
+    """The base folder of the scenario's relative paths."""
     content: str = ""
-    """What the scenario's input files hold, as one word; empty where they have not been looked at."""
+    """A hash of the scenario's input files. Empty if they have not been hashed."""

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Setting:
-    """What a correction stands in: sections of the scenario that it may look at, and the rule above it."""
+    """The parts of a scenario that a correction can validate: its rule and three sections."""
 
     rule: Rule
     client: LocalWork
@@ -32,59 +32,74 @@ class Setting:
 
 @dataclass(frozen=True, kw_only=True)
 class Correction(ClientHalf, ABC):
-    """What stands under `correction:`. Each concrete one has a field `name: Literal["<module>"]`.
+    """Base class of client drift corrections, selected by `strategy: {correction: {name: ...}}`.
 
-    Its `begin` and `remember` run where the clients are; `start`, `order`, `ask` and `step` on the server, before and
-    after those of the rule. The state is a value as a rule's is.
+    A rule aggregates the clients' deltas. A correction modifies their gradients during local training, stores what it
+    needs for that, and may adjust the rule's update. The two are independent, so any correction combines with any rule.
+
+    The hooks `begin` and `remember` run on the clients. `start`, `order`, `ask` and `step` run on the server, next to
+    the rule's methods of the same names, and are pure functions of an explicit state. A built-in correction has a field
+    `name: Literal["<module>"]`.
     """
 
     linear: ClassVar[bool] = True
-    """True when the rule's update is handed on as it is, so that what is said of its coefficients stays true."""
+    """True if `step` returns the rule's update unchanged, so that the rule's coefficients remain valid."""
 
     off: ClassVar[str | None] = None
-    """The option at whose zero nothing is corrected, so that the rule has its own bits; None when there is none."""
+    """The option that disables the correction at 0, with results bitwise identical to the plain rule. None if absent.
+    """
 
     everybody: ClassVar[str | None] = None
-    """Why the model must be the mean of all clients after every round; None where it need not be."""
+    """The reason why the model must be the mean over all clients after every round, or None if it need not be."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for options that exclude each other."""
+        """Yield (key, message) for invalid or conflicting options."""
         yield from ()
 
     def problems_in(self, setting: Setting) -> Iterator[tuple[str, str]]:
-        """Yield (dotted key of the scenario, message) for surroundings in which the method has no meaning."""
+        """Yield (dotted scenario key, message) for each setting that this correction does not support."""
         yield from ()
 
     def memory_means(self, state: Any) -> Mapping[str, Vector]:
-        """Return sum_i a_i m_i (d,) of memories by name, as the state holds them; an audit sums them anew."""
+        """Return the state's running means sum_i a_i m_i (d,) by memory name. An audit recomputes them."""
         return {}
 
     def regrouped(self, state: Any, audit: Callable[[str, Vector], Vector]) -> Any:
-        """Return the state after clients came to a model or left it, where more of it than `memory_means` is of them.
+        """Return the state after clients joined or left this model's cluster.
 
-        `audit` gives sum_i weights_i m_i (d,) of a memory, from its name and `weights` (N,).
+        Override this if the state depends on the set of clients beyond `memory_means`. `audit(name, weights)` returns
+        sum_i weights_i m_i (d,) for the memory `name` and `weights` (N,).
         """
         return state
 
     def exact(self) -> bool:
-        """Return whether quadratics end at their optimum whoever comes; `fedsim check` tries the claim."""
+        """Return whether quadratic problems reach their optimum under any participation. `fedsim check` tests this."""
         return False
 
     @abstractmethod
     def start(self, params: Parameters, population: Population) -> Any:
-        """Return the state before round 1, whose model is `params` (d,)."""
+        """Return the state before round 1, given the initial parameters (d,) and all clients."""
 
     def order(self, state: Any, cohort: Cohort) -> Order:
-        """Return what goes down beside the model."""
+        """Return the data to send to the clients along with the model."""
         return NOTHING
 
     def ask(self, state: Any, cohort: Cohort) -> Mapping[str, Asked]:
-        """Return the sums this round needs beside the rule's own; see `Rule.ask`."""
+        """Request the sums that `step` needs, in addition to those of the rule. See `Rule.ask`."""
         return {}
 
     @abstractmethod
     def step(self, state: Any, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Any, Vector | None]:
-        """Return the next state and what becomes of the rule's update (d,) (None: the model does not move).
+        """Update the state, and adjust the rule's update.
 
-        `cohort` is who replied; an empty one brings zero sums.
+        Parameters
+        ----------
+        state : the correction's state before the round.
+        cohort : the clients that replied. If it is empty, the sums over the cohort are zero.
+        sums : the results of the requests, under the names that `ask` chose.
+        update : (d,) the rule's update, or None if the rule leaves the model unchanged.
+
+        Returns
+        -------
+        The next state and the (d,) update to apply, or None to leave the model unchanged.
         """

@@ -1,4 +1,4 @@
-"""Every way in which fedsim stops, each with the exit code that the command line returns."""
+"""fedsim's exceptions, each with the exit code that the command line returns."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from dataclasses import dataclass
 
 
 class FedsimError(Exception):
-    """A stop with a reason. `exit_code` is what the process returns."""
+    """Base class of fedsim's errors. The command line prints the message and exits with `exit_code`."""
 
     exit_code = 1
     details = ""
-    """The whole traceback, where foreign code raised: it is kept in the run's folder."""
+    """The full traceback if user code raised the error. It is saved in the run folder."""
 
 
 @dataclass(frozen=True)
 class Problem:
-    """One thing that is wrong in a scenario: where, at which key, and in the user's words what.
+    """One error in a scenario, with its location, key and message.
 
     >>> print(Problem("s.yaml", 3, 7, "client.lr", "must be at least 0, got -1"))
     s.yaml:3:7: client.lr: must be at least 0, got -1
 
-    What was given as an option is named as it was given: `file` holds the option, `line` its number among its like, and
-    `column` is 0.
+    For a value from the command line, `file` is the option as it was typed, `line` is its position among the options of
+    that kind, and `column` is 0.
 
     >>> print(Problem("--set client.lr=-1", 1, 0, "client.lr", "must be at least 0, got -1"))
     --set client.lr=-1: client.lr: must be at least 0, got -1
@@ -37,11 +37,16 @@ class Problem:
     def __str__(self) -> str:
         place = f"{self.file}:{self.line}:{self.column}" if self.column else self.file
         text = f"{place}: {self.key}: {self.message}" if self.key else f"{place}: {self.message}"
-        return " ".join(text.splitlines())  # a problem is one line, whatever text of the user's it quotes
+        return " ".join(text.splitlines())  # one line, even if the message quotes multiline input
 
 
 class ScenarioError(FedsimError):
-    """The scenario, an input file it names, or an option is wrong. Carries every problem at once."""
+    """The scenario, one of its input files, or an option is invalid (exit code 2).
+
+    Attributes
+    ----------
+    problems : every `Problem` found. Empty if the error was created from a plain message.
+    """
 
     exit_code = 2
 
@@ -51,50 +56,50 @@ class ScenarioError(FedsimError):
 
 
 class InputsChangedError(ScenarioError):
-    """A file that a run reads holds something else than it did when the run began, or was planned."""
+    """An input file has changed since the run was planned or started."""
 
 
 class ClientError(FedsimError):
-    """A client raised, or returned something unusable, and the scenario says `on_client_error: fail`."""
+    """A client raised an error or returned an invalid result, with `on_client_error: fail` (exit code 3)."""
 
     exit_code = 3
 
 
 class CapacityError(FedsimError):
-    """What was asked for does not fit on this machine or cluster."""
+    """The run needs more resources than this machine or cluster has (exit code 4)."""
 
     exit_code = 4
 
 
 class ClusterLostError(FedsimError):
-    """The Ray cluster, or a host beyond its retries, is gone."""
+    """The Ray cluster is unreachable, or a worker died and no retries are left (exit code 5)."""
 
     exit_code = 5
 
 
 class NonFiniteError(FedsimError):
-    """A client's delta or the global model is not finite."""
+    """A client's update or the global model contains NaN or infinity (exit code 6)."""
 
     exit_code = 6
 
 
 class NoCheckpointError(FedsimError):
-    """A resume was asked for and no good checkpoint exists."""
+    """The run cannot be resumed, because it has no valid checkpoint (exit code 7)."""
 
     exit_code = 7
 
 
 class DiskError(FedsimError):
-    """The disk is full or a folder cannot be written."""
+    """The disk is full or a folder is not writable (exit code 8)."""
 
     exit_code = 8
 
 
 class LockedError(FedsimError):
-    """Another process is writing into the same run folder."""
+    """Another process is writing to the same run folder (exit code 10)."""
 
     exit_code = 10
 
 
 class HostLostError(ClusterLostError):
-    """A host was lost together with its clients' state, so its work cannot simply be sent again."""
+    """A worker died and its clients' state was lost, so its task cannot simply be retried."""

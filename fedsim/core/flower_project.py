@@ -1,4 +1,4 @@
-"""The folder of a Flower app as files: its configuration, and the sources of its ClientApp. Flower is not loaded."""
+"""Read a Flower app's configuration and list its source files, without importing Flower."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from pkgutil import resolve_name
 from typing import Any
 
 PROJECT = "pyproject.toml"
-LEFT_OUT = frozenset({"__pycache__", "node_modules", "build", "dist"})
+IGNORED_FOLDERS = frozenset({"__pycache__", "node_modules", "build", "dist"})
 RATES = ("lr", "learning-rate", "learning_rate")
-"""Options of an app that its ServerApp would send to clients as `lr`."""
+"""The app options that a ServerApp conventionally sends to its clients as `lr`."""
 Value = bool | int | float | str
 
 
 @dataclass(frozen=True)
 class Project:
-    """What `pyproject.toml` says: where the ClientApp is, and the options of the app."""
+    """A Flower app as declared in `pyproject.toml`: its folder, the reference to its ClientApp, and its options."""
 
     folder: Path
     client: str
@@ -26,49 +26,49 @@ class Project:
 
     @property
     def module(self) -> Path | None:
-        """The file of the module that holds the ClientApp, None where there is none."""
+        """The file that defines the ClientApp, or None if it does not exist."""
         place = self.folder.joinpath(*self.client.partition(":")[0].split("."))
         found = (path for path in (place.with_name(f"{place.name}.py"), place / "__init__.py") if path.is_file())
         return next(found, None)
 
     def sources(self) -> dict[str, Path]:
-        """Return the files by which the app is known, by their names from its folder.
+        """Return the source files that identify the app, keyed by their paths relative to its folder.
 
-        These are `pyproject.toml`, the modules beside it, its packages, and what the ClientApp imports of folders
-        without `__init__.py`; files of data are not among them.
+        These are `pyproject.toml`, the modules next to it, the app's packages, and any modules that the ClientApp
+        imports from folders without `__init__.py`. Data files are not included.
         """
         module = self.client.partition(":")[0]
         packages = [path.parent for path in self.folder.glob("*/__init__.py")]
         first = self.folder / module.partition(".")[0]
         packages += [first] if first.is_dir() and first not in packages else []  # a package may lack __init__.py
         found = [self.folder / PROJECT, *self.folder.glob("*.py")]
-        found += [path for package in packages for path in _python(package)]
+        found += [path for package in packages for path in _python_files(package)]
         loader = resolve_name("fedsim.plugins.loader:Folder")  # by name, because core imports no package above it
         found += [Path(one.path) for one in loader(str(self.folder)).closure(module).values() if one.path]
         return {path.relative_to(self.folder).as_posix(): path for path in sorted(found)}
 
 
 def rate_among(options: Mapping[str, Any]) -> str | None:
-    """Return which of an app's options is its learning rate, None where it has none."""
+    """Return the name of the app's learning rate option, or None."""
     return next((name for name in RATES if isinstance(options.get(name), int | float)), None)
 
 
-def _python(folder: Path) -> Iterator[Path]:
+def _python_files(folder: Path) -> Iterator[Path]:
     for path in sorted(folder.iterdir()):
-        if path.name.startswith(".") or path.name in LEFT_OUT:
+        if path.name.startswith(".") or path.name in IGNORED_FOLDERS:
             continue
         if path.is_dir():
-            yield from _python(path)
+            yield from _python_files(path)
         elif path.suffix == ".py":
             yield path
 
 
 def read_project(folder: Path) -> Project:
-    """Return the app of a folder.
+    """Read the Flower app in a folder.
 
     Raises
     ------
-    ValueError : there is none, or it does not say where its ClientApp is.
+    ValueError : `pyproject.toml` is missing, is unreadable, or names no ClientApp.
     """
     if not (folder / PROJECT).is_file():
         raise ValueError(f"there is no Flower app in {folder}: no {PROJECT}")
@@ -76,15 +76,15 @@ def read_project(folder: Path) -> Project:
         app = tomllib.loads((folder / PROJECT).read_text(encoding="utf-8"))["tool"]["flwr"]["app"]
         client = str(app["components"]["clientapp"])
     except (KeyError, TypeError) as error:
-        raise ValueError(f"{folder / PROJECT} names no ClientApp: no tool.flwr.app.components.clientapp") from error
+        raise ValueError(f"{folder / PROJECT} names no ClientApp; set tool.flwr.app.components.clientapp") from error
     except (tomllib.TOMLDecodeError, OSError, UnicodeDecodeError) as error:
         raise ValueError(f"{folder / PROJECT}: {error}") from error
-    return Project(folder, client, dict(_flat(app.get("config", {}))))
+    return Project(folder, client, dict(_flatten_options(app.get("config", {}))))
 
 
-def _flat(options: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Value]]:
+def _flatten_options(options: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Value]]:
     for key, value in options.items():
         if isinstance(value, Mapping):
-            yield from _flat(value, f"{before}{key}.")
+            yield from _flatten_options(value, f"{before}{key}.")
         else:
             yield f"{before}{key}", value

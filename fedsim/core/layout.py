@@ -1,4 +1,4 @@
-"""A model is one flat float32 vector with a fixed layout of names and shapes: its parameters, then its buffers."""
+"""The layout of a model as one flat float32 vector: first the parameters, then the buffers."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ import numpy.typing as npt
 
 @dataclass(frozen=True)
 class Buffers:
-    """The buffers of a model that clients move, such as running statistics: the part behind the parameters.
+    """The model buffers that change in training, such as batch norm statistics. They follow the parameters.
 
     Attributes
     ----------
-    names, shapes : of the tensors, in order.
-    itemsizes : bytes of one entry of each, as the module holds it.
-    local : each client keeps its own, so that they do not travel.
+    names, shapes : the names and shapes of the tensors, in order.
+    itemsizes : bytes per entry of each tensor in the module.
+    local : whether each client keeps its own buffers instead of sending them.
     """
 
     names: tuple[str, ...] = ()
@@ -35,20 +35,20 @@ class Buffers:
 
     @cached_property
     def size(self) -> int:
-        """Entries b of all of them."""
+        """The total number of buffer entries, b."""
         return sum(self.sizes)
 
     @cached_property
     def nbytes(self) -> int:
-        """Bytes that travel each way."""
+        """Bytes of buffers transferred per client in each direction."""
         return 0 if self.local else sum(n * each for n, each in zip(self.sizes, self.itemsizes, strict=True))
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Names and shapes of the tensors inside a flat vector, in order.
+    """The names and shapes of the tensors in a flat vector, in order.
 
-    A model with buffers is a vector (d + b,): rules see its first d entries, the parameters that train.
+    A model with buffers is a (d + b,) vector. Aggregation rules see only the first d entries, the trainable parameters.
 
     >>> layout = Layout(("weight", "bias"), ((2, 3), (2,)))
     >>> layout.size
@@ -68,26 +68,26 @@ class Layout:
 
     @cached_property
     def offsets(self) -> tuple[int, ...]:
-        """Where each tensor starts, and the total length last."""
+        """The start index of each tensor, followed by the total length."""
         return (0, *accumulate(self.sizes))
 
     @cached_property
     def size(self) -> int:
-        """Length d of the parameters."""
+        """The number of parameters, d."""
         return sum(self.sizes)
 
     @property
     def total(self) -> int:
-        """Length d + b of the whole model."""
+        """The length d + b of the whole vector, including buffers."""
         return self.size + self.buffers.size
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the model on its way to or from a client."""
+        """Bytes needed to send the model to or from one client."""
         return 4 * self.size + self.buffers.nbytes
 
     def views(self, flat: npt.NDArray[np.float32]) -> dict[str, npt.NDArray[np.float32]]:
-        """Cut the last axis of `flat` (..., d or d + b) into the parameters by name; views, not copies."""
+        """Split the last axis of `flat` (..., d or d + b) into named parameters. The results are views, not copies."""
         starts = self.offsets
         return {
             name: flat[..., starts[k] : starts[k + 1]].reshape((*flat.shape[:-1], *self.shapes[k]))

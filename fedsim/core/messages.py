@@ -1,4 +1,4 @@
-"""What travels between the engine and the nodes: one task and one reply per node and round."""
+"""The messages between the engine and the nodes: one task and one reply per node and round."""
 
 from __future__ import annotations
 
@@ -13,15 +13,22 @@ from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.sums import Asked, Sums
 
 BUFFERS = "model.buffers"
-"""The sum of the clients' buffers (b,), asked for beside those of the rule; no rule has a sum of this name."""
+"""The reserved name of the sum of the clients' buffers (b,), which is requested along with the rule's sums."""
 
 PAYLOAD = "payload_bytes"
-"""The statistic of the bytes that clients sent up, where these are not a vector of the model's size for each."""
+"""The statistic that counts uploaded bytes when clients do not send full model-sized vectors."""
 
 
 @dataclass(frozen=True)
 class Failure:
-    """One client that did not deliver: kind is raised | non-finite | shape | timeout | host | crash | message_loss."""
+    """The failure of one client in one round.
+
+    Attributes
+    ----------
+    client : the client's id.
+    kind : `raised`, `non-finite`, `shape`, `timeout`, `host`, `crash` or `message_loss`.
+    text : the error message.
+    """
 
     client: int
     kind: str
@@ -29,17 +36,24 @@ class Failure:
 
 
 LAST_OF_ONE = "`client.drop_last: true` leaves out a last batch of one example, which has no statistics"
-"""What a failure says that needs no client to be given up: it is told in place of that advice."""
+"""Advice for batch norm failing on a batch of one example. It replaces the usual advice to skip failed clients."""
 
 
 @dataclass(frozen=True)
 class Task:
-    """A round's work for one node: the model (d + b,), the ids that take part (ascending), and the sums to form.
+    """One node's work in one round.
 
-    `remember` says that each client keeps its delta as h_i after the round; `attempt` counts deliveries of one task.
-    `struck` are clients that brought their host down before in this round: they are not trained, only reported.
-    `order` is what goes down beside the model. `everyone` are all clients of the node (ascending), when a sum goes over
-    all memories.
+    Attributes
+    ----------
+    round : the round number, from 1.
+    params : (d + b,) the global model.
+    clients : the ascending ids of the node's participants.
+    sums : the sums to compute, by name.
+    remember : whether each client stores its delta as h_i after the round.
+    attempt : how many times this task was sent before.
+    struck : clients that crashed their worker earlier in this round. They are reported as failed and not trained.
+    order : the data that the strategy sends along with the model.
+    everyone : the ascending ids of all the node's clients. Set only if a sum covers all stored updates.
     """
 
     round: int
@@ -55,11 +69,18 @@ class Task:
 
 @dataclass(frozen=True)
 class Reply:
-    """What a node gives back: its sums over the clients that delivered, additive statistics, and the failures.
+    """One node's result in one round.
 
-    `statistics` add up over nodes: counts, sums, sums of squares. `seconds` are wall-clock phases of this node.
-    `scalars` are what each of `clients` sent in place of a vector, (n,) float32 as they were read; none where vectors
-    travel.
+    Attributes
+    ----------
+    node, round : the node's index and the round number.
+    clients : the ascending ids of the clients that succeeded.
+    sums : the requested sums over these clients, by name.
+    statistics : counts, sums and sums of squares, which can be added across nodes.
+    failures : the clients that failed.
+    seconds : the node's wall-clock time in each phase.
+    scalars : for each of `clients`, the decoded (n,) float32 scalars that it sent instead of a vector. Empty if clients
+        send vectors.
     """
 
     node: int

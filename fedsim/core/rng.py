@@ -1,14 +1,14 @@
 """Keyed randomness: every draw is a function of (seed, purpose, round, client).
 
-Three tools, all vectorised, none with any global state:
+There are three vectorized tools, none of which has global state:
 
-- `stream` is one Philox generator per (seed, purpose, round). Entry i of a vector drawn from it belongs to
-  client i, so one more client changes nobody else's draw.
-- `bits` is a counter hash over arrays (SplitMix64's finaliser, applied along each coordinate): entry (i, j) depends
-  on the key, i and j only, so any subset of clients can be drawn without the others.
-- `toss` is a coin for each client of a round, out of one stream, entry i belonging to client i. It shows heads when a
-  uniform number is below p. The first 32 bits of that number decide all but one in 2**32 coins; only for the others are
-  53 more bits drawn. This is exact, and costs half of drawing doubles.
+- `stream` returns one Philox generator per (seed, purpose, round). Entry i of a drawn vector belongs to client i, so
+  adding a client does not change the other clients' draws.
+- `bits` is a counter-based hash of arrays (SplitMix64's finalizer, applied to each coordinate). Entry (i, j) depends
+  only on the key, i and j, so any subset of clients can be drawn on its own.
+- `toss` makes one Bernoulli draw per client and round, by comparing a uniform number with p. The first 32 bits decide
+  all but one in 2**32 comparisons, and 53 more bits are drawn only for ties. This is exact, and takes half the time of
+  drawing doubles.
 
 Philox: Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011. SplitMix64: Steele, Lea and Flood,
 "Fast splittable pseudorandom number generators", OOPSLA 2014.
@@ -34,32 +34,38 @@ _MIX_2 = np.uint64(0x94D049BB133111EB)
 
 
 def digest(seed: int, purpose: str, *numbers: int) -> int:
-    """Return the 128-bit key of (seed, purpose, numbers): a hash, so that no two purposes share a stream."""
-    # a mark that no purpose holds, or ("a", 12) could meet ("a1", 2)
+    """Hash (seed, purpose, numbers) to a 128-bit key, so that different purposes get independent streams."""
+    # The separator appears in no purpose. Without it, ("a", 12) would collide with ("a1", 2).
     text = "\x1f".join([str(seed), purpose, *map(str, numbers)])
     return int.from_bytes(blake2b(text.encode(), digest_size=16).digest(), "little")
 
 
 def stream(seed: int, purpose: str, *numbers: int) -> np.random.Generator:
-    """Return the Philox generator that belongs to (seed, purpose, numbers); usually numbers = (round,).
+    """Return a reproducible Philox generator.
+
+    Parameters
+    ----------
+    seed : the run's seed.
+    purpose : a name for this use of randomness. Different names give independent streams.
+    numbers : further parts of the key, usually just the round.
 
     >>> float(stream(1, "example", 7).random()) == float(stream(1, "example", 7).random())
     True
     >>> bool((stream(1, "example", 7).random(3) == stream(1, "example", 7).random(5)[:3]).all())
     True
     """
-    key: Any = _Key(digest(seed, purpose, *numbers))  # numpy takes any ISeedSequence, and its types do not say so
+    key: Any = _Key(digest(seed, purpose, *numbers))  # NumPy accepts any ISeedSequence, despite its type hints
     return np.random.Generator(np.random.Philox(key))
 
 
 class _Key(ISeedSequence):
-    """Gives Philox its key. With `key=` alone it would ask the system for a seed first, and throw that away."""
+    """Passes a key to Philox. With `key=`, Philox would first read entropy from the system and then discard it."""
 
     def __init__(self, key: int) -> None:
         self.key = key
 
     def generate_state(self, n_words: int, dtype: Any = np.uint32) -> U64:
-        """Return the key as the two words that Philox asks for."""
+        """Return the key as the two 64-bit words that Philox needs."""
         return np.array([self.key & 0xFFFFFFFFFFFFFFFF, self.key >> 64], np.uint64)
 
 
@@ -77,7 +83,7 @@ def bits(key: int, *coordinates: npt.ArrayLike) -> U64:
     shape = np.broadcast_shapes(*(np.shape(c) for c in coordinates))
     state: Any = np.full((1,) * len(shape), key & 0xFFFFFFFFFFFFFFFF, dtype=np.uint64)
     high = np.uint64(key >> 64)
-    # uint64 arithmetic wraps, which is what a hash wants; numpy would warn of it where a coordinate is a scalar
+    # The hash relies on uint64 overflow, about which NumPy warns if a coordinate is a scalar.
     with np.errstate(over="ignore"):
         for coordinate in coordinates:
             state = _mix(state + _GOLDEN * (np.asarray(coordinate, dtype=np.uint64) + high))
@@ -91,7 +97,7 @@ def uniforms(key: int, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float64]:
 
 
 def uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
-    """Return `uniforms(key, rows[:, None], columns)`, computed where `columns` lies, which may be a GPU.
+    """Return `uniforms(key, rows[:, None], columns)`, computed on the device of `columns`, which may be a GPU.
 
     PyTorch has no arithmetic on uint64. Sums and products wrap around in the same way in int64, and a mask turns its
     arithmetic shift into a logical one.
@@ -114,15 +120,22 @@ def uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.
 def permutations(
     key: int, clients: npt.NDArray[np.int64], counts: npt.NDArray[np.int64], epoch: int | npt.NDArray[np.int64]
 ) -> npt.NDArray[np.int64]:
-    """Return one keyed permutation per client: row i shuffles 0..counts[i]-1; the columns beyond hold the rest.
+    """Return one keyed permutation per client, independent of the other clients in the call.
 
-    Shape (len(clients), max(counts)); `epoch` is one for all, or one for each client (C,). A client's permutation
-    depends on (key, client, epoch) and its own count, so it is the same in every company: places beyond a client's
-    count sort last.
+    Parameters
+    ----------
+    key : the result of `digest`.
+    clients : (C,) client ids.
+    counts : (C,) the length of each client's permutation.
+    epoch : one epoch for all clients, or one per client (C,).
+
+    Returns
+    -------
+    A (C, max(counts)) array. Row i is a permutation of 0..counts[i]-1, followed by the remaining indices as padding.
     """
     width = int(counts.max(initial=0))
     places = np.arange(width, dtype=np.int64)
-    # 63 bits: the largest number is left for places beyond a client's count
+    # Use 63 bits, so that the largest value is free for the padding, which must sort last.
     order = bits(key, clients[:, None], np.reshape(epoch, (-1, 1)), places[None, :]) >> np.uint64(1)
     if (counts != width).any():
         order[places[None, :] >= counts[:, None]] = np.uint64(0xFFFFFFFFFFFFFFFF)
@@ -134,7 +147,7 @@ _TWO_32 = float(2**32)
 
 @dataclass(frozen=True, eq=False)
 class Chances:
-    """Probabilities, (N,) or one for all, as limits for 32 random bits: p = (whole + rest) / 2**32, 0 <= rest <= 1."""
+    """Probabilities, (N,) or scalar, as thresholds for 32 random bits: p = (whole + rest) / 2**32, 0 <= rest <= 1."""
 
     whole: npt.NDArray[np.uint32]
     rest: npt.NDArray[np.float64]
@@ -149,13 +162,13 @@ class Chances:
 
 @dataclass(frozen=True, eq=False)
 class Toss:
-    """One uniform number for each client of a round, to be compared with as many probabilities as one likes."""
+    """One uniform number per client for one round. It can be compared with several sets of probabilities."""
 
     key: tuple[int, str, int]
     bits: npt.NDArray[np.uint32]
 
     def below(self, chances: Chances) -> Mask:
-        """Return where the numbers are below the probabilities (N,)."""
+        """Return an (N,) mask of the clients whose number is below their probability."""
         heads: Mask = self.bits < chances.whole
         close = np.flatnonzero(self.bits == chances.whole)
         if close.size:
@@ -167,9 +180,9 @@ class Toss:
         return heads
 
 
-@lru_cache(maxsize=1)  # the runs of a study that have one seed ask one after the other
+@lru_cache(maxsize=1)  # batched runs with the same seed make the same call in a row
 def toss(seed: int, purpose: str, round: int, size: int) -> Toss:
-    """Return the numbers of a round for `size` clients; more clients change nobody's number."""
+    """Draw a round's uniform numbers for `size` clients. A client's number does not depend on `size`."""
     raw = stream(seed, purpose, round).bit_generator.random_raw((size + 1) // 2)
-    # two coins a word, in one order everywhere
+    # Each 64-bit word gives two draws. The byte order is fixed, so that all platforms agree.
     return Toss((seed, purpose, round), np.asarray(raw, dtype="<u8").view("<u4")[:size])

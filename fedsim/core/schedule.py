@@ -1,4 +1,4 @@
-"""What every schedule is: a frozen config with one pure function."""
+"""The interface for learning rate schedules."""
 
 from __future__ import annotations
 
@@ -6,23 +6,23 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from fedsim.core.config.catalogue import room
+from fedsim.core.config.catalogue import lazy_catalogue
 from fedsim.core.config.tagged import OneOf
 
 
 @dataclass(frozen=True, kw_only=True)
 class Schedule(ABC):
-    """The options of one kind of schedule. Concrete classes carry `kind: Literal["..."]`, the word in the scenario."""
+    """Base class of learning rate schedules. A subclass has a field `kind: Literal["..."]`, its name in a scenario."""
 
     kind: str
-    """The word that chooses this kind of schedule."""
+    """The name of the schedule."""
     by: Literal["round", "step"] = "round"
-    """What it counts: the rounds of the run, or a client's local steps within each round, from 1 every round anew."""
+    """Advance the schedule by `round`, or by local `step`. Steps are counted from 1 again in every round."""
 
     @abstractmethod
     def rate(self, first: float, count: int) -> float:
-        """Return the rate of round (or local step) `count`, 1-based; that of the first is `first`."""
+        """Return the learning rate at round or step `count` (from 1), given the initial rate `first`."""
 
 
-AnySchedule = Annotated[Schedule, OneOf("kind", room("fedsim.optimizers.schedules", "kind"))]
+AnySchedule = Annotated[Schedule, OneOf("kind", lazy_catalogue("fedsim.optimizers.schedules", "kind"))]
 """The type of a key that accepts any learning rate schedule, selected by `kind`."""

@@ -1,4 +1,4 @@
-"""What a server optimiser is: pure functions of a state that is a value, and of where the server stands."""
+"""The interface for server optimizers, which transform the aggregated update before it is applied."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.core.config.catalogue import room
+from fedsim.core.config.catalogue import lazy_catalogue
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.layout import Layout
 
@@ -19,14 +19,14 @@ Parameters = npt.NDArray[np.float32]
 
 @dataclass(frozen=True)
 class Server:
-    """Where the server stands before it moves.
+    """The server's position before a step.
 
     Attributes
     ----------
-    round : the round (1-based).
+    round : the round number, from 1.
     params : (d,) the parameters x.
-    rate : what the transformed update is multiplied by before it is added to x.
-    layout : which entries of x are one tensor; None takes all of them for one.
+    rate : the server learning rate, which multiplies the transformed update before it is added to x.
+    layout : the tensors in x. None treats x as a single tensor.
     """
 
     round: int
@@ -37,7 +37,7 @@ class Server:
 
 @dataclass(frozen=True)
 class Moments:
-    """First and second moment of the update (d,) each; (0,) where a transform keeps none."""
+    """First and second moment estimates of the update, each (d,), or (0,) if the optimizer does not use it."""
 
     first: Vector
     second: Vector
@@ -45,7 +45,7 @@ class Moments:
 
 @dataclass(frozen=True)
 class Counted:
-    """Moments, and the number of updates that they are made of."""
+    """Moment estimates and the number of updates that they include."""
 
     moments: Moments
     count: int
@@ -53,22 +53,36 @@ class Counted:
 
 @dataclass(frozen=True, kw_only=True)
 class Transform(ABC):
-    """What stands under `server_optimizer:`: options are its fields, its state a value that a checkpoint can hold."""
+    """Base class of server optimizers, selected by `server_optimizer:`.
+
+    The fields are the options. The methods are pure functions of an explicit state, which is saved in checkpoints.
+    """
 
     @abstractmethod
     def init(self, params: Parameters) -> Any:
-        """Return the state before the first update of the parameters (d,)."""
+        """Return the initial state, given the initial parameters (d,)."""
 
     @abstractmethod
     def apply(self, state: Any, update: Vector, server: Server) -> tuple[Any, Vector]:
-        """Return the next state and the transformed update (d,)."""
+        """Transform one round's update.
+
+        Parameters
+        ----------
+        state : the optimizer's state before the step.
+        update : (d,) the aggregated update. It points in the direction of descent, unlike a gradient.
+        server : the round, the current parameters and the server learning rate.
+
+        Returns
+        -------
+        The next state and the transformed (d,) update, which the server multiplies by `server.rate` and adds.
+        """
 
     def rest(self, state: Any, server: Server) -> tuple[Any, Vector | None]:
-        """Return the next state and an update, None for no move, of a round in which the rule moves nothing."""
+        """Handle a round in which the rule returned no update. Return the next state and an update, or None."""
         return state, None
 
 
 ServerOptimizer = Annotated[
-    Transform, OneOf("kind", room("fedsim.optimizers.server", "kind"), "fedsim.optimizers.server.plugin:DOOR")
+    Transform, OneOf("kind", lazy_catalogue("fedsim.optimizers.server", "kind"), "fedsim.optimizers.server.plugin:DOOR")
 ]
 """The type of a key that accepts any server optimizer, selected by `kind`."""

@@ -1,8 +1,8 @@
 """Convert a state to named arrays and back, without pickle.
 
-A checkpoint holds the result of `packed`: the arrays of `flatten`, and a JSON outline of how they are nested. The
-outline lets a state come back as it was, even if it has grown since the run began. It names no module, so a class can
-move without breaking stored checkpoints.
+A checkpoint holds the result of `packed`: the arrays from `flatten`, and a JSON outline of how they are nested. With
+the outline, a state can be restored even if its structure has changed since the run began. The outline contains no
+module names, so a class can move without breaking stored checkpoints.
 """
 
 from __future__ import annotations
@@ -22,29 +22,29 @@ import numpy.typing as npt
 from fedsim.core.contracts import Constant
 
 SAVED_AS = "saved_as"
-"""In a field's metadata: the name that its arrays have, where the field was renamed since checkpoints hold it."""
+"""Field metadata for a renamed field: the old name, under which checkpoints store it."""
 T = TypeVar("T")
 Arrays = dict[str, npt.NDArray[Any]]
 OUTLINE = "#outline"
-"""The outline's name among the arrays; no dotted name begins so."""
+"""The key of the outline among the arrays. It cannot collide with a dotted name."""
 PLAIN = (bool, int, float, str)
 
 
 class UnsavableError(TypeError):
-    """A state holds something that no checkpoint can hold."""
+    """A state contains a value that cannot be saved in a checkpoint."""
 
 
 class Growing(ABC):
-    """A dataclass in a state whose parts, dataclasses too, may become more or fewer in the course of a run."""
+    """Base class of state dataclasses whose number of nested dataclasses can change during a run."""
 
     @abstractmethod
     def shaped(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Self:
-        """Return one with as many parts as that of which `flatten` made these arrays; what it holds does not matter."""
+        """Return a template with the same structure as the flattened state `arrays`. Its values are ignored."""
 
 
 def _children(value: Any) -> Iterator[tuple[str, Any]] | None:
     if isinstance(value, Constant):
-        return iter(())  # a constant of the run that a state may refer to, not part of it
+        return iter(())  # a state may refer to constants, but they are not part of it
     if is_dataclass(value) and not isinstance(value, type):
         return ((_saved_as(f), getattr(value, f.name)) for f in fields(value))
     if isinstance(value, Mapping):
@@ -59,63 +59,64 @@ def _saved_as(field: Field[Any]) -> str:
     return name
 
 
-def _beneath(prefix: str, name: str) -> str:
+def _join(prefix: str, name: str) -> str:
     return f"{prefix}.{name}" if prefix else name
 
 
 def flatten(state: Any, prefix: str = "") -> Arrays:
-    """Take a state apart: dataclasses, mappings, sequences, arrays, numbers and None -> arrays by dotted name.
+    """Convert nested dataclasses, mappings, sequences, arrays, numbers and None to arrays keyed by dotted name.
 
     >>> sorted(flatten({"a": np.zeros(2), "b": (1, 2.5)}))
     ['a', 'b.0', 'b.1']
 
     Raises
     ------
-    UnsavableError : two parts have one name, as in {"a": {"b": 1}, "a.b": 2}.
+    UnsavableError : two values have the same dotted name, as in {"a": {"b": 1}, "a.b": 2}.
     """
     children = _children(state)
     if children is not None:
         found: Arrays = {}
         for name, child in children:
-            parts = flatten(child, _beneath(prefix, name))
+            parts = flatten(child, _join(prefix, name))
             if twice := found.keys() & parts.keys():
-                raise UnsavableError(f"{min(twice)} is there twice")
+                raise UnsavableError(f"{min(twice)} is the name of two different values")
             found |= parts
         return found
     return {} if state is None else {prefix: np.asarray(str(state) if _is_long(state) else state)}
 
 
 def _is_long(value: Any) -> bool:
-    """Return whether a value is a whole number that no array holds but as an object."""
+    """Return whether a value is an integer that does not fit in 64 bits."""
     return type(value) is int and not -(2**63) <= value < 2**64
 
 
 def packed(state: Any) -> Arrays:
-    """Take a state apart into arrays of which `restore` makes the same state again.
+    """Convert a state to arrays from which `restore` can rebuild it.
 
     Raises
     ------
-    UnsavableError : it holds something else than numbers, text, arrays and None in dataclasses, mappings and sequences.
+    UnsavableError : the state contains something other than numbers, strings, arrays and None, nested in dataclasses,
+        mappings and sequences.
     """
     outline = json.dumps(_outline(state, ""), separators=(",", ":"))
     return flatten(state) | {OUTLINE: np.frombuffer(outline.encode(), np.uint8)}
 
 
 def _outline(value: Any, prefix: str) -> Any:
-    """Return what a value is, as data for JSON: a word, or a word and its parts."""
+    """Describe a value's structure for JSON: a type name, or a type name and the outlines of its children."""
     if value is None:
         return "none"
     if isinstance(value, Constant):
         return "constant"
     if is_dataclass(value) and not isinstance(value, type):
-        parts = {name: _outline(part, _beneath(prefix, name)) for name, part in _children(value) or ()}
+        parts = {name: _outline(part, _join(prefix, name)) for name, part in _children(value) or ()}
         return ["fields", parts, type(value).__qualname__]
     if isinstance(value, Mapping):
-        return ["mapping", [[_key(key, prefix), _outline(value[key], _beneath(prefix, str(key)))] for key in value]]
+        return ["mapping", [[_key(key, prefix), _outline(value[key], _join(prefix, str(key)))] for key in value]]
     if isinstance(value, tuple | list):
         kind = "tuple" if isinstance(value, tuple) else "list"
-        return [kind, [_outline(part, _beneath(prefix, str(place))) for place, part in enumerate(value)]]
-    # not isinstance: np.float64 is a float too, and would come back as one, which gives sums another dtype
+        return [kind, [_outline(part, _join(prefix, str(place))) for place, part in enumerate(value)]]
+    # isinstance would also match np.float64, and restoring that as a Python float would change the dtype of sums.
     if type(value) in PLAIN:
         return "digits" if _is_long(value) else "plain"
     if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
@@ -159,7 +160,7 @@ def _restored(
     find: Callable[[str, frozenset[str]], Any],
 ) -> Any:
     def child(like: Any, part: Any, name: object) -> Any:
-        return _restored(like, part, arrays, _beneath(prefix, str(name)), find)
+        return _restored(like, part, arrays, _join(prefix, str(name)), find)
 
     if isinstance(template, Growing):
         head = f"{prefix}." if prefix else ""

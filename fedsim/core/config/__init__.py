@@ -1,1 +1,1 @@
-"""What a section of a scenario is made of: choices by a word, catalogues by file name, input files, plain values."""
+"""Building blocks for config classes: tagged unions, discovery by file name, input files and serialization."""

@@ -1,4 +1,4 @@
-"""Marks input that belongs to a stored run. Checks and readings that were added later must not apply to it."""
+"""Mark input that belongs to a stored run, so that newer validation and parsing rules do not apply to it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _old_release: ContextVar[bool] = ContextVar("old_release", default=False)
 
 @contextmanager
 def accepted(*, old_release: bool = False) -> Iterator[None]:
-    """Read the scenario and data of a run that has already begun; with `old_release`, under release 0.1 or 0.2."""
+    """Treat input as that of a run that has already started. `old_release` means it started in release 0.1 or 0.2."""
     token, old_token = _accepted.set(True), _old_release.set(old_release or _old_release.get())
     try:
         yield
@@ -27,5 +27,5 @@ def is_accepted() -> bool:
 
 
 def began_in_old_release() -> bool:
-    """Return whether the input belongs to a run that began under release 0.1 or 0.2 and keeps that reading."""
+    """Return whether the input belongs to a run started in release 0.1 or 0.2, whose parsing rules still apply."""
     return _old_release.get()

@@ -1,4 +1,4 @@
-"""Types as they are annotated: the alternatives of a union, and what is inside of lists and mappings."""
+"""Inspect type annotations: the members of a union, and the item types of lists and mappings."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Annotated, Any, Union, get_args, get_origin
 
 
 def arms(annotation: Any) -> Sequence[Any]:
-    """Return the alternatives of a type, each with the marks of the whole.
+    """Return the members of a union type, each with the union's `Annotated` metadata.
 
     >>> arms(int | None), arms(int)
     ((<class 'int'>, <class 'NoneType'>), [<class 'int'>])
@@ -21,7 +21,7 @@ def arms(annotation: Any) -> Sequence[Any]:
 
 
 def inside(annotation: Any, key: str) -> Any:
-    """Return the type of one entry of a list or mapping type, Any where it has none.
+    """Return the type of the item at `key` in a list or mapping type, or Any if it is unknown.
 
     >>> inside(list[int] | None, "0"), inside(tuple[int, str], "1"), inside(dict[str, float], "x"), inside(int, "0")
     (<class 'int'>, <class 'str'>, <class 'float'>, typing.Any)

@@ -1,4 +1,4 @@
-"""A catalogue by file name: whatever a room holds one file of is found, so that a new one touches no list."""
+"""Discover config classes by file name, so that adding a built-in needs no change to a registry."""
 
 from __future__ import annotations
 
@@ -12,14 +12,16 @@ from typing import Any
 
 
 def discover(package: str, path: Iterable[str], key: str) -> dict[str, type[Any]]:
-    """Return the configs of a package by the word that chooses each: a dataclass whose `key` is its file's name.
+    """Return a package's config classes by name.
 
-    `strategies/fedau.py` holds a dataclass with the field `name: Literal["fedau"] = "fedau"`. A hyphen in the word is
-    an underscore in the file's name. Other modules of the package are its tools; subpackages are left alone.
+    A config class is a dataclass whose field `key` defaults to the name of its module. For example,
+    `strategies/fedau.py` defines a dataclass with `name: Literal["fedau"] = "fedau"`. A hyphen in the name matches an
+    underscore in the file name. Other modules and subpackages are skipped.
 
     Parameters
     ----------
-    package, path : the package's `__name__` and `__path__`. key : the field that holds the word.
+    package, path : the package's `__name__` and `__path__`.
+    key : the field that holds the name.
     """
     found: dict[str, type[Any]] = {}
     for module in iter_modules(path):
@@ -33,10 +35,10 @@ def discover(package: str, path: Iterable[str], key: str) -> dict[str, type[Any]
     return dict(sorted(found.items()))
 
 
-def room(package: str, key: str) -> Callable[[], Mapping[str, type[Any]]]:
-    """Return the catalogue of a package by the package's name, looked at when it is first asked for.
+def lazy_catalogue(package: str, key: str) -> Callable[[], Mapping[str, type[Any]]]:
+    """Return a function that imports `package` on first use and returns its config classes by name.
 
-    So a contract can have an option whose choices stand on a floor above it.
+    This lets an interface in `core` have an option whose choices are defined in a higher layer.
     """
 
     @cache

@@ -1,4 +1,4 @@
-"""What is known of config classes: asked once, and forgotten before it holds on to what a user has let go of."""
+"""Caches keyed by config class, which can be cleared together to release the user's objects."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ if TYPE_CHECKING:
     from functools import _lru_cache_wrapper
 
 T = TypeVar("T")
-_asked: list[_lru_cache_wrapper[object]] = []
+_caches: list[_lru_cache_wrapper[object]] = []
 
 
-def of_class(tell: Callable[[type], T]) -> _lru_cache_wrapper[T]:
-    """Ask a function once for each class, until `forget`."""
-    told = lru_cache(maxsize=512)(tell)
-    _asked.append(told)
-    return told
+def of_class(function: Callable[[type], T]) -> _lru_cache_wrapper[T]:
+    """Cache a function's result for each class until `forget` is called."""
+    cached = lru_cache(maxsize=512)(function)
+    _caches.append(cached)
+    return cached
 
 
 def forget() -> None:
-    """Let go of all classes: that of a Python object holds the object, an array of gigabytes maybe."""
-    for told in _asked:
-        told.cache_clear()
+    """Clear all caches. A config class built for a Python object keeps that object alive, and it may be very large."""
+    for cached in _caches:
+        cached.cache_clear()

@@ -1,4 +1,4 @@
-"""Which keys of a config were written: what is written wins over a preset, also where it equals a default."""
+"""Track which config keys were set explicitly. An explicit value overrides a preset, even if it equals the default."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, Self
 
 
 class Written:
-    """A frozen config that remembers which of its keys were given, for `__post_init__` and `problems`.
+    """Mixin for a frozen config that records which keys were set, for use in `__post_init__` and `problems`.
 
     >>> from dataclasses import dataclass
     >>> @dataclass(frozen=True, kw_only=True)
@@ -19,11 +19,11 @@ class Written:
     _written: frozenset[str] = frozenset()
 
     def __new__(cls, **given: Any) -> Self:
-        """Note what is given; the dataclass does the rest."""
+        """Record the given keys. The dataclass's `__init__` sets their values."""
         config = super().__new__(cls)
         object.__setattr__(config, "_written", frozenset(given))
         return config
 
     def wrote(self, key: str) -> bool:
-        """Return whether a key was given."""
+        """Return whether a key was set explicitly."""
         return key in self._written

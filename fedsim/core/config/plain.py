@@ -20,7 +20,7 @@ keep their identity. The default must give the behavior that the class had witho
 def plain_value(value: Any, *, later: bool = True, preset: bool = True) -> Any:
     """Return a config as dicts, lists and scalars.
 
-    `later=False` leaves out later keys that are at their default, `preset=False` what a preset beside them says.
+    `later=False` omits `LATER` keys that have their default value. `preset=False` omits values implied by a preset.
     """
     if is_dataclass(value) and not isinstance(value, type):
         known = {f.name: f for f in fields(value)}
@@ -37,7 +37,7 @@ def plain_value(value: Any, *, later: bool = True, preset: bool = True) -> Any:
 
 
 def options(config: Any, *, preset: bool = False) -> dict[str, Any]:
-    """Return what a scenario says of a config, by key; with `preset` also what follows from its preset.
+    """Return a config's options by key. Values implied by its preset are included only with `preset=True`.
 
     >>> from dataclasses import dataclass
     >>> @dataclass
@@ -54,7 +54,7 @@ def options(config: Any, *, preset: bool = False) -> dict[str, Any]:
 
 
 def in_short(value: Any) -> str:
-    """Return the value of an option as a label has it.
+    """Format an option's value for a short label.
 
     >>> in_short(0.50), in_short(None), in_short((0.5,) * 60)
     ('0.5', 'null', '[60 values]')

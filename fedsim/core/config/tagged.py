@@ -1,7 +1,7 @@
-"""A union of frozen dataclasses told apart by one key, e.g. `kind: bernoulli`.
+"""Unions of frozen dataclasses that are distinguished by one key, such as `kind: bernoulli`.
 
-`Annotated[A | B, Tagged("kind")]` says that each class has a field `kind: Literal["a"] = "a"`. The marker speaks
-pydantic's schema protocol (plain dictionaries), so that a config module need not import pydantic.
+`Annotated[A | B, Tagged("kind")]` declares that each class has a field like `kind: Literal["a"] = "a"`. The marker
+implements pydantic's schema protocol with plain dictionaries, so that config modules need not import pydantic.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class Tagged:
     key: str
 
     def tag(self, cls: type) -> str:
-        """Return the word that chooses a member: the default of its field `key`."""
+        """Return the name that selects a member: the default of its field `key`."""
         found = next(f.default for f in fields(cls) if f.name == self.key)
         assert isinstance(found, str), f"{cls.__name__}.{self.key} needs a default"
         return found
@@ -28,26 +28,26 @@ class Tagged:
         return {self.tag(cls): cls for cls in (get_args(union) or (union,))}
 
     def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> dict[str, Any]:
-        """Return a tagged-union core schema, so that errors speak of the chosen member alone."""
+        """Return a tagged-union core schema, so that validation errors refer only to the selected member."""
         choices = {tag: handler.generate_schema(cls) for tag, cls in self.members(source).items()}
         return {"type": "tagged-union", "discriminator": self.key, "choices": choices}
 
 
 @dataclass(frozen=True)
 class OneOf(Tagged):
-    """Marks a place where any member of a catalogue may stand, told apart by the value of `key`.
+    """Marks a field that accepts any config class of a catalog, selected by the value of `key`.
 
-    The members are looked up when asked: a catalogue may grow, and a member may hold members. With a `door` a reference
-    to foreign code may stand there too, `./file.py:Name`, `package.module:Name` or a word that a package registered.
-    A word alone stands for the mapping that chooses it.
+    Members are looked up on demand, because a catalog can grow and members can be nested. If `door` is set, the field
+    also accepts a plugin: `./file.py:Name`, `package.module:Name`, or a name registered by an installed package. A bare
+    name is shorthand for the mapping `{key: name}`.
     """
 
     catalogue: Callable[[], Mapping[str, type]]
     door: object = None
     """The extension point that accepts plugins here, or its name `package.module:NAME`, imported on first use."""
     spelled: Callable[[str], Mapping[str, Any]] | None = None
-    """What a word alone means as a mapping, where it says more than which member: `top_5`."""
+    """Expands a shorthand that also sets options, such as `top_5`, to a mapping."""
 
     def members(self, union: Any) -> dict[str, type]:
-        """Return the configs of the catalogue by their tags."""
+        """Return the catalog's config classes by name."""
         return dict(self.catalogue())
