@@ -253,7 +253,7 @@ class Rule(Strategy, ClientHalf, ABC):
 
     @property
     def rule(self) -> Rule:
-        """This rule itself."""
+        """The rule itself."""
         return self
 
     def unbiased(self) -> bool:

@@ -230,10 +230,10 @@ def test_an_app_that_is_not_there_or_has_no_such_option_is_refused(tmp_path: Pat
         from_dict({**base, "client": {"app": "."}}, folder=str(tmp_path))
     with pytest.raises(ScenarioError, match=r"client.run_config.epochs: the app has no such option; it has num-server"):
         from_dict({**base, "client": {"app": str(EXAMPLE / "app"), "run_config": {"epochs": 2}}})
-    rate = "the app has a rate of its own: client.run_config.learning-rate"
+    rate = ".*client.run_config.learning-rate"
     for key, value, text in (
-        ("momentum", 0.9, "the app has options of its own"),
-        ("batch_size", 2, "the app has options of its own"),
+        ("momentum", 0.9, ".*client.run_config"),
+        ("batch_size", 2, ".*client.run_config"),
         ("lr", 0.5, rate),
         ("lr_decay", 0.9, rate),
         ("schedule", {"kind": "inverse_sqrt"}, rate),

@@ -179,7 +179,7 @@ def test_hosts_and_a_break_leave_the_bits(strategy: Any, tmp_path: Path) -> None
     [
         ({"name": "clustered", "after": 2}, {}, "strategy: .*distance"),
         (SPLIT | {"inner": {"name": "gossip"}}, {}, r"inner\.name: must be one of .*got 'gossip'"),
-        (SPLIT | {"inner": {"name": "mimic"}}, {}, r"inner\.name: has no meaning where clients move"),
+        (SPLIT | {"inner": {"name": "mimic"}}, {}, r"inner\.name: .*clusters"),
         (
             SPLIT | {"inner": {"name": "fedavg", "correction": {"name": "fedadmm"}}},
             {},

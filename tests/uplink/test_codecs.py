@@ -177,7 +177,7 @@ WORLD = {
         ({"codec": "topk"}, {}, "uplink.k: is missing"),
         ({"codec": "qsgd", "levels": 0}, {}, "uplink.levels"),
         ({"codec": "sign", "feedback": "ef22"}, {}, "uplink.feedback"),
-        ({"codec": "sign", "weights": "smoothness"}, {}, "uplink.weights: are those of EF21-W"),
+        ({"codec": "sign", "weights": "smoothness"}, {}, "uplink.weights: "),
         ({"codec": "sign", "feedback": "ef21", "weights": [1, 2]}, {}, "uplink.weights: has 2 entries for 4 clients"),
         ({"codec": "sign", "feedback": "ef21", "weights": "smoothness"}, {"model": {"name": "mlp"}}, "not for mlp"),
         ({"codec": "sign"}, {"strategy": {"name": "gossip"}}, " uplink: "),

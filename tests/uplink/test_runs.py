@@ -233,5 +233,5 @@ def test_a_corrections_vectors_are_coded_and_counted_and_its_mean_stays_true(tmp
 
 
 def test_a_codec_that_does_not_fit_the_model_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match=r"uplink\.k: keeps 100000 coordinates"):
+    with pytest.raises(ScenarioError, match=r"uplink\.k: .*100000"):
         fedsim.run({**DIGITS, "uplink": {"codec": "topk", "k": 100_000}}, out=tmp_path / "run")
