@@ -6,13 +6,10 @@ import inspect
 import logging
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from flwr.serverapp import strategy as shipped
 from flwr.serverapp.strategy import Strategy as FlowerStrategy
-
-if TYPE_CHECKING:
-    from fedsim.strategies.stock import Stock
 
 ALONE: Mapping[str, Any] = {
     "fraction_train": 1.0,
@@ -28,6 +25,30 @@ INNER = "strategy"
 """The constructor argument through which a wrapper receives its inner strategy."""
 FUNCTIONS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn", "selection_rule", "accountant")
 """Constructor arguments that take Python objects, which a scenario cannot provide."""
+
+
+class Selection(Protocol):
+    """The name of a Flower strategy and its constructor arguments."""
+
+    @property
+    def flower(self) -> str:
+        """The class name in `flwr.serverapp.strategy`."""
+
+    @property
+    def options(self) -> Mapping[str, Any]:
+        """The keyword arguments of that class."""
+
+
+class StockConfig(Selection, Protocol):
+    """A selection that may wrap another strategy. `fedsim.strategies.stock.Stock` implements this."""
+
+    @property
+    def inner(self) -> Selection | None:
+        """The wrapped strategy, if the scenario names one."""
+
+    @property
+    def inside(self) -> Selection:
+        """The wrapped strategy, or the default if the scenario names none."""
 
 
 def names() -> list[str]:
@@ -49,7 +70,7 @@ def wraps(name: str) -> bool:
     return INNER in _parameters(name)
 
 
-def make(config: Stock) -> FlowerStrategy:
+def make(config: StockConfig) -> FlowerStrategy:
     """Construct the Flower strategy of a validated config, including its inner strategy."""
     with _silent():
         if not wraps(config.flower):
@@ -63,7 +84,7 @@ def _made(name: str, options: Mapping[str, Any]) -> FlowerStrategy:
     return _class(name)(**{**alone, **options})
 
 
-def problems(config: Stock) -> Iterator[tuple[str, str]]:
+def problems(config: StockConfig) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for unknown or unsupported strategies and for invalid options."""
     found = list(_wrong("", config.flower, config.options))
     known = not any(key == "flower" for key, _ in found)
