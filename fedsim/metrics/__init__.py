@@ -1,6 +1,7 @@
-"""Floor 1: what a run measures. Events are the truth; sinks (database, console, ...) read them and never disturb a run.
+"""Metrics and events: what a run measures and how it reports it.
 
-Cheap to import: SQLAlchemy, pandas and rich are loaded by the functions that need them.
+A run emits events. Sinks (the database, the console, experiment trackers) consume them and cannot disturb the run.
+The package is cheap to import: SQLAlchemy, pandas and rich are loaded by the functions that need them.
 """
 
 from fedsim.metrics.config import MetricsConfig, catalogue

@@ -1,4 +1,4 @@
-"""Where a store is: a file's path or a URL, in the forms a scenario may give."""
+"""Parse and display the address of a run database: a file path or a URL."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from fedsim.system.files import possible
 
 
 def parse(store: str | Path, start: str = "") -> URL:
-    """Return the URL of a store; relative files start at the folder `start`, by default the working folder, now.
+    """Return the URL of a store. Relative paths are resolved against `start` (default: the working directory).
 
     >>> parse("/tmp/runs/fedsim.db").render_as_string()
     'sqlite:////tmp/runs/fedsim.db'
@@ -22,7 +22,7 @@ def parse(store: str | Path, start: str = "") -> URL:
 
     Raises
     ------
-    ScenarioError : for anything else than a path, `sqlite:///FILE` or `postgresql://...`.
+    ScenarioError : for anything other than a path, `sqlite:///FILE` or `postgresql://...`.
     """
     allowed = "give a file (runs/fedsim.db), sqlite:///FILE or postgresql://USER@HOST/DATABASE"
     if not str(store).strip():
@@ -37,9 +37,9 @@ def parse(store: str | Path, start: str = "") -> URL:
     if kind in ("postgresql", "postgres"):
         return url.set(drivername="postgresql+psycopg")
     if kind != "sqlite":
-        raise ScenarioError(f"metrics.store: {kind} is no kind of store; {allowed}")
+        raise ScenarioError(f"metrics.store: the database type {kind!r} is not supported; {allowed}")
     if url.database in (None, "", ":memory:"):
-        raise ScenarioError(f"metrics.store: a database in memory would be gone with the run; {allowed}")
+        raise ScenarioError(f"metrics.store: an in-memory database would be lost when the run ends; {allowed}")
     return url.set(database=_file(str(url.database), start))
 
 
@@ -48,11 +48,11 @@ def _file(path: str | Path, start: str) -> str:
 
 
 def file_of(url: URL) -> Path | None:
-    """Return the file of an SQLite store, None for a server."""
+    """Return the file of an SQLite store, or None for a database server."""
     return Path(str(url.database)) if url.get_backend_name() == "sqlite" else None
 
 
 def shown(url: URL) -> str:
-    """Return the address for people, without a password."""
+    """Return the address for display, without the password."""
     file = file_of(url)
     return url.render_as_string(hide_password=True).replace("+psycopg", "") if file is None else str(file)

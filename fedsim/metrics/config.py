@@ -1,4 +1,4 @@
-"""The `metrics:` section of a scenario: where rows go, and which further sinks read the events."""
+"""The `metrics:` section of a scenario: the run database and additional event sinks."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
 @cache
 def catalogue() -> dict[str, type[Any]]:
-    """Return the sinks that a scenario can name, by their word in `metrics: {sinks: [{kind: ...}]}`."""
+    """Return the config classes of the built-in sinks by their `kind` in `metrics.sinks`."""
     return discover(sinks.__name__, sinks.__path__, "kind")
 
 
-def _foreign(door: Door, thing: Thing) -> type:
-    """Return a user's sink as the config class `metrics: {sinks: [{kind: ...}]}`."""
+def _plugin_config(door: Door, thing: Thing) -> type:
+    """Build the config class for a custom sink in `metrics.sinks`."""
     target = thing.target
     if not callable(target) or not (
         callable(getattr(target, "open", None)) or callable(getattr(target, "write", None))
@@ -39,37 +39,40 @@ def _foreign(door: Door, thing: Thing) -> type:
         from fedsim.metrics.sinks.base import whole
 
         with blamed(str(thing.text)):
-            made_of = target(**dict.fromkeys(named, run_folder), **self.options())
-            return whole(made_of.open(run_folder) if hasattr(made_of, "open") else made_of)
+            sink = target(**dict.fromkeys(named, run_folder), **self.options())
+            return whole(sink.open(run_folder) if hasattr(sink, "open") else sink)
 
     return made(door, thing, "kind", SinkConfig, options=options, methods={"open": opened})
 
 
 @dataclass(frozen=True, kw_only=True)
 class SinkConfig:
-    """A sink of the user's own."""
+    """Base class for the configuration of a custom sink."""
 
 
-DOOR = Door("fedsim.sinks", "a sink: a class derived from fedsim.metrics.sinks.base.Sink, with write(events)", _foreign)
+DOOR = Door(
+    "fedsim.sinks", "a sink: a class derived from fedsim.metrics.sinks.base.Sink, with write(events)", _plugin_config
+)
 AnySink = Annotated[Any, OneOf("kind", catalogue, DOOR)]
 
 
 @dataclass(frozen=True, kw_only=True)
 class MetricsConfig:
-    """What is recorded beside rounds.csv and summary.json. Nothing here changes a bit of the training."""
+    """Where metrics are recorded in addition to rounds.csv and summary.json. These settings do not affect training."""
 
     store: str | None = None
-    """Database of the runs: a file (`runs/fedsim.db`, `sqlite:///...`) or `postgresql://...`; default `fedsim.db`
-    beside the run folder."""
+    """The run database: a file (`runs/fedsim.db`, `sqlite:///...`) or `postgresql://...`. The default is `fedsim.db`
+    next to the run folder.
+    """
     service: str | None = None
-    """A service (`fedsim serve`) that gets the events too, for instance `http://lab:8080`."""
+    """URL of a `fedsim serve` service that also receives the events, for example `http://lab:8080`."""
     token_env: str | None = None
-    """Name of the environment variable that holds the service's token; the token itself stands in no file."""
+    """Name of the environment variable that holds the service's token. The token is never written to a file."""
     sinks: tuple[AnySink, ...] = ()
-    """Further readers of the events, e.g. `[{kind: tensorboard}]`."""
+    """Additional event sinks, such as experiment trackers. Example: `[{kind: tensorboard}]`."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for an address that is none, and for a token without a service."""
+        """Yield (key, message) for an invalid address and for a token without a service."""
         if self.store is not None:
             from fedsim.metrics.address import parse
 
@@ -85,12 +88,14 @@ class MetricsConfig:
             except ScenarioError as error:
                 yield "service", str(error).removeprefix("metrics.service: ")
         elif self.token_env is not None:
-            yield "token_env", "a token without `service` goes nowhere"
+            yield "token_env", "has no effect without `service`; set `service` or remove this key"
 
     def open(self, run_folder: Path) -> list[Sink]:
-        """Return the sinks of one run, besides the store's.
+        """Open and return the sinks of the run in `run_folder`, except for the database sink.
 
-        Raises ScenarioError for a token that is not in the environment, or a package that is not installed.
+        Raises
+        ------
+        ScenarioError : the token variable is not set, or a required package is not installed.
         """
         from fedsim.metrics.sinks import remote
 

@@ -1,4 +1,4 @@
-"""Text in a CSV file that a spreadsheet opens, or a terminal shows: never a formula, and no escapes."""
+"""Escape text in CSV files, so that spreadsheets see no formulas and terminals see no control codes."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ if TYPE_CHECKING:
 
 
 def harmless(text: str) -> str:
-    """Return a text field that no spreadsheet takes for a formula; numbers are not texts and stay what they are.
+    """Escape a text field so that a spreadsheet does not treat it as a formula. Do not use it for numbers.
 
     >>> harmless("=1+1"), harmless("fedavg")
     ("'=1+1", 'fedavg')
     """
     guarded = f"'{text}" if text.startswith(("=", "+", "-", "@", "\t", "\r")) else text
-    # a bare carriage return ends a line for some readers, and is not quoted; a terminal is steered by what is left
+    # Some readers end a line at an unquoted carriage return. Other control characters would act on a terminal.
     return visible(guarded.replace("\r", " "))
 
 
 def harmless_texts(frame: pd.DataFrame) -> pd.DataFrame:
-    """Return a table whose texts, those of its header among them, are harmless."""
+    """Return a copy of a table with all text cells and column names escaped by `harmless`."""
 
     def cell(value: object) -> object:
         return harmless(value) if isinstance(value, str) else value

@@ -1,7 +1,7 @@
-"""Events as JSON and back, without loss: what waits in a spool file, and what travels to a service.
+"""Lossless JSON encoding of events, used in spool files and in requests to the service.
 
-JSON knows no infinity and no arrays: numbers that are not finite are written as "nan", "inf" and "-inf", arrays as
-their dtype, shape and base64 bytes (little-endian).
+JSON has no infinity and no typed arrays. Non-finite numbers are written as "nan", "inf" and "-inf". Arrays are
+written as dtype, shape and base64 bytes (little-endian).
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ def to_json(event: Event) -> str:
 
 
 def from_json(text: str | bytes) -> Event:
-    """Read an event back. Raises ValueError, saying what is wrong, for anything `to_json` did not write."""
+    """Decode an event written by `to_json`. Raises ValueError for any other input."""
     return from_plain(json.loads(text))
 
 
 def from_plain(content: Any) -> Event:
-    """Read an event from its decoded JSON object, which is used up. Raises ValueError like `from_json`."""
+    """Build an event from a decoded JSON object, which is modified in place. Raises ValueError if it is invalid."""
     kind = KINDS.get(str(content.pop("event", ""))) if isinstance(content, dict) else None
     if kind is None:
-        raise ValueError(f"not an event; it needs event: {' | '.join(KINDS)}")
+        raise ValueError(f"not an event; the key 'event' must be one of {' | '.join(KINDS)}")
     try:
         if "vectors" in content:
             content["vectors"] = {name: array_from_json(item) for name, item in content["vectors"].items()}
@@ -59,7 +59,7 @@ def from_plain(content: Any) -> Event:
 
 
 def plain(value: Any) -> Any:
-    """Turn nested mappings, sequences and numpy scalars into what strict JSON can hold."""
+    """Convert nested mappings, sequences and NumPy values to types that strict JSON supports."""
     if isinstance(value, Mapping):
         return {str(key): plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
@@ -72,14 +72,14 @@ def plain(value: Any) -> Any:
 
 
 def array_bytes(array: npt.NDArray[Any]) -> tuple[str, list[int], bytes]:
-    """Take an array apart: dtype (little-endian), shape, bytes in C order."""
+    """Return an array's dtype (little-endian), shape, and bytes in C order."""
     array = np.asarray(array)
     little = np.ascontiguousarray(array, dtype=array.dtype.newbyteorder("<"))
     return little.dtype.str, list(array.shape), little.tobytes()
 
 
 def array_from_bytes(dtype: str, shape: list[int], content: bytes) -> npt.NDArray[Any]:
-    """Put an array together again, as a fresh writable copy in native byte order."""
+    """Invert `array_bytes`. The result is a writable copy in native byte order."""
     array = np.frombuffer(content, dtype=np.dtype(dtype)).reshape(shape)
     return array.astype(array.dtype.newbyteorder("="))
 

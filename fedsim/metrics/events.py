@@ -1,7 +1,7 @@
-"""What happened in a run, as frozen values. Events are the truth; everything else (database, console, ...) reads them.
+"""The immutable events that a run emits. The database, the console and all other sinks are fed from them.
 
-Keys make events idempotent: a value belongs to (run, round, metric), so that an event told twice changes nothing. A
-run that goes back to a checkpoint says so by `RolledBack` and then tells the rounds anew.
+Events are idempotent: a value is identified by (run, round, metric), so receiving an event twice changes nothing.
+A run that returns to a checkpoint emits `RolledBack` and then reports the following rounds again.
 """
 
 from __future__ import annotations
@@ -18,19 +18,21 @@ Vectors = Mapping[str, npt.NDArray[Any]]
 
 
 def new_run_id() -> str:
-    """Return a fresh name for a run, 16 hexadecimal digits. A resumed run keeps the one it had."""
+    """Return a new random run id of 16 hexadecimal digits. A resumed run keeps its id."""
     return os.urandom(8).hex()
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunStarted:
-    """A run begins, or goes on after a resume.
+    """A run has started or resumed.
 
     Attributes
     ----------
+    run : the run id.
     scenario : the resolved scenario as YAML text.
-    versions : of fedsim, Python, and what the bits depend on.
-    folder, store : where the run leaves its files and its rows, for people to read.
+    versions : versions of fedsim, Python and the libraries that affect numerical results.
+    folder, store : the run folder and the database address, for display.
+    wall_time : seconds since the epoch, as in all events.
     """
 
     run: str
@@ -50,7 +52,13 @@ class RunStarted:
 
 @dataclass(frozen=True, kw_only=True)
 class RoundDone:
-    """A training round is over: registered metrics by name, and vectors over clients (ids, ages, ...) by name."""
+    """A training round has finished.
+
+    Attributes
+    ----------
+    values : the round's metrics by name.
+    vectors : per-client arrays (ids, ages, ...) by name.
+    """
 
     run: str
     round: int
@@ -61,7 +69,10 @@ class RoundDone:
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluated:
-    """The model after a round was evaluated (round 0: the initial model). May arrive after later rounds."""
+    """The model was evaluated after a round. Round 0 is the initial model.
+
+    This event may arrive after the `RoundDone` events of later rounds. The attributes are those of `RoundDone`.
+    """
 
     run: str
     round: int
@@ -72,11 +83,13 @@ class Evaluated:
 
 @dataclass(frozen=True, kw_only=True)
 class Notice:
-    """Something beyond the plan: a crash, a retry, a rollback, a lost host.
+    """Something unexpected happened, such as a crash, a retry, a rollback or a lost host.
 
-    `kind` is a word (crash, raised, non-finite, timeout, retry, host-lost, rollback, ...). The key is everything but
-    the text and the time: a second retry of the same thing in the same round has another `attempt`.
-    A notice about a client belongs to the round and is void after a rollback; the others are history and stay.
+    `kind` is crash, raised, non-finite, timeout, retry, host-lost, rollback, or a similar name. A notice is identified
+    by
+    all fields except `text` and `wall_time`, so repeated retries in one round differ in `attempt`. A rollback discards
+    the
+    notices about clients in the rounds that it undoes. Other notices are kept.
     """
 
     run: str
@@ -91,7 +104,7 @@ class Notice:
 
 @dataclass(frozen=True, kw_only=True)
 class RolledBack:
-    """Everything that was told of rounds beyond this one is void; the run goes on from here."""
+    """The run returned to the state after `round`. Sinks should discard what they received for later rounds."""
 
     run: str
     round: int
@@ -100,7 +113,13 @@ class RolledBack:
 
 @dataclass(frozen=True, kw_only=True)
 class RunEnded:
-    """A run is over: completed | stopped | diverged | interrupted | failed, with the content of summary.json."""
+    """A run has ended.
+
+    Attributes
+    ----------
+    status : completed, stopped, diverged, interrupted or failed.
+    summary : the content of summary.json.
+    """
 
     run: str
     status: str

@@ -1,7 +1,7 @@
-"""What a metric is: name, unit, meaning, direction, which runs have it, and how it is computed where a function says.
+"""The definition of a metric: its name, unit, meaning and direction, and the runs that report it.
 
-Names are snake_case; counts of things start with `num_` or end in `_size`, seconds end in `_s`, shares in `_fraction`.
-A *tagged* metric is a family: it is reported once per tag, as `<name>.<tag>` (`probe_variance.fedvarp`).
+Names are snake_case. Counts start with `num_` or end in `_size`, seconds end in `_s`, and fractions in `_fraction`.
+A *tagged* metric (a family) is reported once per tag, as `<name>.<tag>`, for example `probe_variance.fedvarp`.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ FACTS: Mapping[Fact, str] = {
     "labels": "accuracy among `task.metrics`",
     "task": "`task.metrics`",
     "optimum": "a known optimum",
-    "memories": "a strategy that remembers",
-    "audit": "`memory.audit` and a running mean of the memories",
-    "controls": "`memory.audit` and a correction that knows the means of its memories",
+    "memories": "a strategy that stores client updates",
+    "audit": "`memory.audit` and a running mean of the stored updates",
+    "controls": "`memory.audit` and a correction that tracks the mean of its client state",
     "estimates": "a strategy that estimates 1/p_i, where the p_i are known",
-    "told": "a strategy that tells it",
+    "told": "a strategy that reports it",
     "clock": "`devices`",
     "probe": "`probe`",
     "privacy": "`strategy.dp_delta`",
@@ -54,19 +54,19 @@ FACTS: Mapping[Fact, str] = {
     "own": "`evaluate.clients`",
     "personal": "`evaluate.personal_epochs`",
     "clusters": "a strategy with several server models",
-    "deciles": "`evaluate.clients` and p_i that are known and differ, of at least ten clients",
+    "deciles": "`evaluate.clients`, at least ten clients, and known p_i that are not all equal",
 }
-"""What can hold of a run, in words: the conditions under which metrics appear."""
+"""The conditions under which a metric is reported (`Metric.when`), with their descriptions for the reference."""
 
 SPREAD: Mapping[str, str] = {
     "mean": "mean over clients",
     "sd": "standard deviation over clients",
-    "q10": "one client in ten is below",
+    "q10": "10th percentile over clients",
     "q50": "median over clients",
-    "q90": "nine clients in ten are below",
-    "worst_decile": "mean of the worst tenth of the clients",
+    "q90": "90th percentile over clients",
+    "worst_decile": "mean of the worst 10% of the clients",
 }
-"""What is told of a metric over clients."""
+"""The statistics that summarize a per-client metric, with their descriptions."""
 SHORT: Mapping[str, str] = {
     "sd": "standard deviation",
     "q10": "tenth percentile",
@@ -74,23 +74,23 @@ SHORT: Mapping[str, str] = {
     "q90": "ninetieth percentile",
     "worst_decile": "worst tenth",
 }
-"""The same as a title says it, where the key is no word."""
+"""Short labels for the abbreviated keys of `SPREAD`."""
 
 CLUSTERS: Facts = ("clusters",)
-_WHOLE = frozenset({"clients", "nodes", "messages", "bytes", "0/1", "round"})
+_COUNT_UNITS = frozenset({"clients", "nodes", "messages", "bytes", "0/1", "round"})
 
 
 @dataclass(frozen=True)
 class Round:
-    """What a metric with a function of its own is computed from; nothing of it may be written to.
+    """The input of a metric's `of` function. Do not modify its arrays.
 
     Attributes
     ----------
-    number : from 1.
-    clients : ids of those who took part, ascending.
-    values : what the engine has measured of this round, by name.
-    params : (d,) the global model after the round, None in gossip.
-    update : (d,) what the rule made of the round, before any server optimiser; None where nothing moved.
+    number : the round number, starting at 1.
+    clients : ids of the participants, in ascending order.
+    values : the metrics that the engine measured in this round, by name.
+    params : (d,) the global model after the round. None in gossip.
+    update : (d,) the aggregated update, before the server optimizer. None if the model was not updated.
     """
 
     number: int
@@ -102,21 +102,22 @@ class Round:
 
 @dataclass(frozen=True)
 class Metric:
-    """One registered metric.
+    """The definition of one metric.
 
     Attributes
     ----------
-    name, meaning : as in tables and on the page of metrics.
-    unit : "1" for a pure number; "norm" and "norm^2" are lengths in parameter space.
-    better : which way is better, None when neither is.
-    when : a run reports it when all of these hold.
-    column : whether rounds.csv shows it (in runs that report it).
-    tagged : whether it is a family, reported as `<name>.<tag>`.
-    reproducible : False for what depends on the machine and the hour: two runs of one scenario may differ in it.
-    signed : whether it may be negative.
-    most : no value is above.
-    title : what people call it, everywhere; without one, its name in plain words.
-    of : how it follows from a round as it was played; None where the engine or the strategy reports it by its name.
+    name : the snake_case name, used as the column name.
+    unit : "1" for a dimensionless number. "norm" and "norm^2" are lengths in parameter space.
+    meaning : the description in the metrics reference.
+    better : "higher", "lower", or None if neither is better.
+    when : the conditions (see `FACTS`) that must all hold for a run to report the metric.
+    column : whether the metric is a column of rounds.csv.
+    tagged : whether the metric is a family, reported as `<name>.<tag>`.
+    reproducible : False if two runs of the same scenario may give different values, as for wall-clock times.
+    signed : whether values may be negative.
+    most : the upper bound of the values.
+    title : the display name. The default is `name` with spaces for underscores.
+    of : a function that computes the value from a `Round`. None if the engine or the strategy reports the value.
     """
 
     name: str
@@ -144,7 +145,7 @@ class Metric:
 
     @property
     def words(self) -> str:
-        """What terminal, reports, pages and figures call it."""
+        """The display name in the terminal, reports, the dashboard and figures."""
         if self.title:
             return self.title
         words = self.name.replace("_", " ")
@@ -152,12 +153,12 @@ class Metric:
 
     @property
     def whole(self) -> bool:
-        """Whether its values count things, and are written without a decimal point."""
-        return self.unit in _WHOLE
+        """Whether the values are counts, which are written without a decimal point."""
+        return self.unit in _COUNT_UNITS
 
     @property
     def adds_up(self) -> bool:
-        """Whether the rounds' values add up to an amount so far: bytes, and seconds of machines (not `virtual_s`)."""
+        """Whether a cumulative sum over rounds is meaningful: true for bytes and wall-clock time, not `virtual_s`."""
         return self.unit == "bytes" or (self.unit == "s" and not self.reproducible)
 
 
@@ -177,7 +178,7 @@ def family(
 
 
 def of_task(metric: TaskMetric) -> Metric:
-    """Return a metric of the task as a run reports it."""
+    """Return the `test_<name>` metric for a task metric."""
     return Metric(
         f"test_{metric.name}",
         metric.unit,
@@ -190,21 +191,21 @@ def of_task(metric: TaskMetric) -> Metric:
 
 
 def of_clients(metric: TaskMetric) -> tuple[Metric, ...]:
-    """Return how a metric of the task is spread over clients: as it is, after local epochs, and by who is there."""
+    """Return the per-client statistics of a task metric: global model, personalized models, and by decile of p_i."""
     found = []
     kinds: tuple[tuple[Fact, str, str, str], ...] = (
         ("own", "client", "of the global model on each client's own examples", "of the clients"),
-        ("personal", "personal", "on each client's own examples after local epochs of its own", "after local epochs"),
+        ("personal", "personal", "on each client's own examples after local fine-tuning", "after local epochs"),
     )
     for fact, prefix, what, called in kinds:
-        for key, told in SPREAD.items():
+        for key, statistic in SPREAD.items():
             better: Better | None = "lower" if key == "sd" else metric.better
-            name, text = f"{prefix}_{metric.name}_{key}", f"{metric.name} {what}: {told}"
+            name, text = f"{prefix}_{metric.name}_{key}", f"{metric.name} {what}: {statistic}"
             signed = metric.signed and key != "sd"
             title = f"{metric.name.replace('_', ' ')} {called}, {SHORT.get(key, key)}"
             found.append(Metric(name, metric.unit, text, better, (fact,), signed=signed, most=metric.most, title=title))
     for tenth in range(1, 11):
-        text = f"{metric.name} of the global model on own examples, mean of the clients in tenth {tenth} by p_i"
+        text = f"{metric.name} of the global model on the clients' own examples: mean over decile {tenth} of p_i"
         name = f"client_{metric.name}_p{tenth}"
         found.append(
             Metric(name, metric.unit, text, metric.better, ("deciles",), signed=metric.signed, most=metric.most)
@@ -213,17 +214,17 @@ def of_clients(metric: TaskMetric) -> tuple[Metric, ...]:
 
 
 def of_clusters(metric: TaskMetric) -> tuple[Metric, ...]:
-    """Return what a metric of the task tells of each of several server models."""
+    """Return the per-cluster metrics for a task metric."""
     name, words = metric.name, metric.name.replace("_", " ")
     own = f"{name} of one server model on its clients' own examples: mean over clients"
-    told = (
+    variants = (
         (f"cluster_{name}", f"test_{name} of one server model", f"test {words} of each cluster's model"),
         (f"cluster_client_{name}", own, f"{words} of each cluster's clients"),
     )
     bounds: Any = {"signed": metric.signed, "most": metric.most}
     return tuple(
         family(called, metric.unit, text, metric.better, CLUSTERS, **bounds, title=title)
-        for called, text, title in told
+        for called, text, title in variants
     )
 
 

@@ -1,7 +1,8 @@
-"""Where a run writes outside its folder: relative paths start in the working folder in which the run began.
+"""Resolve the paths that a run writes to outside its folder: the database, checkpoints and logs.
 
-That folder is noted beside the run, so that store, checkpoints and logs are found from wherever one stands, and also
-when a whole project, runs and all, was moved or copied: what lies beside a run's folder as it did is still its own.
+Relative paths start at the working directory in which the run was started. That directory is recorded in the run
+folder, so the paths resolve from any directory. If a whole project is moved or copied, the paths move with the run
+folder.
 """
 
 from __future__ import annotations
@@ -15,20 +16,20 @@ from typing import Any, NamedTuple
 from fedsim.core.config.inputs import place_of
 
 NOTE = ".run.json"
-"""The file in a run's folder that notes what is being run, and where it began."""
+"""The file in a run folder that records what is being run and where it was started."""
 
 
 class Beginning(NamedTuple):
-    """Where a run began: the working folder, and the run's own, both absolute."""
+    """The working directory and the run folder at the start of a run, both absolute."""
 
     working: str
     run: str
 
     @classmethod
     def of(cls, run_folder: Path, home: Path | None = None) -> Beginning:
-        """Return what is noted; here and now for a run that begins, or one of a version that did not note it.
+        """Return the recorded paths, or the current ones for a new run or an old run without this record.
 
-        `home` is where the folder will lie, when that is elsewhere.
+        `home` is the final location of the run folder, if the run is being written somewhere else.
         """
         try:
             working, run = json.loads((run_folder / NOTE).read_text(encoding="utf-8"))["began"]
@@ -38,15 +39,15 @@ class Beginning(NamedTuple):
 
 
 def output(path: str, run_folder: Path) -> Path:
-    """Return where an output path of a run's scenario points, absolute."""
+    """Return the absolute location of an output path in a run's scenario."""
     began = Beginning.of(run_folder)
     return moved(place_of(path, began.working), began.run, run_folder)
 
 
 def moved(path: Path, before: str, run_folder: Path) -> Path:
-    """Return where a path is now that was noted when its run's folder was `before`.
+    """Return the current location of a path that was recorded when the run folder was at `before`.
 
-    Where the folder is another now, that is what lies beside it as the path did then, if anything does.
+    If the run folder has moved, return the path at the same position relative to it, provided that this path exists.
     """
     now = os.path.abspath(run_folder)
     if now == before:
@@ -56,9 +57,10 @@ def moved(path: Path, before: str, run_folder: Path) -> Path:
 
 
 def store_in(run_folder: Path, given: str | None, home: Path | None = None) -> str:
-    """Return the address of a run's store: a file's absolute path, or the URL of a server.
+    """Return the address of a run's store: an absolute file path or the URL of a server.
 
-    `given` is that of its scenario; without it, it is `fedsim.db` in `home`, or beside the run's folder.
+    `given` is the scenario's `metrics.store`. If it is None, the store is `fedsim.db` in `home` or next to the run
+    folder.
     """
     from fedsim.metrics.address import file_of, parse
 
@@ -69,7 +71,7 @@ def store_in(run_folder: Path, given: str | None, home: Path | None = None) -> s
 
 
 def store_of(run_folder: Path, summary: Mapping[str, Any]) -> str | None:
-    """Return the store that a run's summary notes, where it is now; None when there is none any more."""
+    """Return the current address of the store named in a run's summary, or None if the store no longer exists."""
     from fedsim.metrics.address import file_of, parse
 
     noted = summary.get("store")

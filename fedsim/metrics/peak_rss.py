@@ -1,4 +1,4 @@
-"""How much memory a run took at most: resident set sizes of this process and everything it started."""
+"""Peak memory use (resident set size) of a process and its descendants."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from fedsim.system.portable import has_children, parents, peak_of
 
 
 def peak_rss_bytes(pid: int | None = None) -> int:
-    """Return the sum of the peak resident sizes of a process (default: this one) and its living descendants.
+    """Return the sum of the peak resident sizes of a process (default: this one) and its running descendants.
 
-    Pages shared between processes (the object store, libraries) count once in each. Processes that have ended count
-    no more: ask before hosts are shut down.
+    Shared pages (Ray's object store, libraries) are counted once per process. Processes that have exited are not
+    counted,
+    so call this before the hosts shut down.
     """
     return sum(map(peak_of, family(os.getpid() if pid is None else pid)))
 
@@ -19,7 +20,7 @@ def peak_rss_bytes(pid: int | None = None) -> int:
 def family(root: int) -> set[int]:
     """Return the ids of a process and of its living descendants."""
     found = {root}
-    if root == os.getpid() and not has_children():  # to look at every process takes longer than many a short run
+    if root == os.getpid() and not has_children():  # Scanning all processes can take longer than a short run.
         return found
     known = parents()
     while more := {child for child, parent in known.items() if parent in found} - found:

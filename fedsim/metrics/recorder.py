@@ -1,7 +1,7 @@
-"""The recorder: hands events to sinks, each in a thread of its own, so that no sink can slow or stop a run.
+"""Deliver events to sinks. Each sink has its own thread, so that it cannot slow down or stop a run.
 
-`emit` costs a few microseconds: a check of names and one put into a queue per sink. Everything else (batching,
-databases, terminals, retries) happens behind the queues.
+`emit` takes a few microseconds: it checks the metric names and puts the event into one queue per sink. Batching,
+database writes, printing and retries happen in the sinks' threads.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from fedsim.plugins.errors import place_of_error
 log = logging.getLogger(__name__)
 
 BATCH = 2000
-"""A batch is handed over early when it has grown to this many events."""
+"""A batch is written early when it reaches this many events."""
 
 
 class Recorder:
     """Emits events to sinks. Use as a context manager, or call `close`."""
 
     def __init__(self, sinks: Sequence[Sink]) -> None:
-        self._pumps = [_Pump(sink) for sink in sinks]
+        self._threads = [_SinkThread(sink) for sink in sinks]
         self._known: set[str] = set()
 
     def __enter__(self) -> Recorder:
@@ -37,45 +37,46 @@ class Recorder:
         self.close()
 
     def emit(self, event: Event) -> None:
-        """Tell every sink, without waiting for any. A value that is not registered is a mistake of ours."""
-        # rounds report the same names again and again: each is checked once
+        """Queue an event for every sink without waiting. An unregistered metric name is a programming error."""
+        # Every round reports the same names, so each name is checked only once.
         if isinstance(event, RoundDone | Evaluated) and not event.values.keys() <= self._known:
             check(event.values)
             self._known.update(event.values)
-        for pump in self._pumps:
-            pump.put(event)
+        for thread in self._threads:
+            thread.put(event)
 
     def discard_after(self, run: str, round: int) -> None:
-        """Declare everything told of rounds beyond `round` void, in order with what is emitted before and after."""
+        """Emit `RolledBack`, so that sinks discard the rounds after `round`. The order of events is preserved."""
         self.emit(RolledBack(run=run, round=round))
 
     def flush(self, timeout_s: float = 5.0) -> bool:
-        """Wait until every sink has read what was emitted so far; the database's events are then durable.
+        """Wait until every sink has processed all events so far. The database has then stored them durably.
 
-        Say this before a checkpoint is committed: what a resumed run does not repeat must not be lost. Returns False
-        when a sink did not make it in time.
+        Call this before committing a checkpoint, because a resumed run does not emit the earlier events again. Returns
+        False
+        if a sink did not finish in time.
         """
         deadline = time.monotonic() + timeout_s
-        barriers = [pump.barrier() for pump in self._pumps]
+        barriers = [thread.barrier() for thread in self._threads]
         return all(barrier.wait(max(0.0, deadline - time.monotonic())) for barrier in barriers)
 
     def close(self, timeout_s: float = 10.0) -> bool:
-        """Let every sink read what was emitted, and finish. Returns False when one hung. Closing twice is allowed.
+        """Deliver the remaining events and close the sinks. Returns False if a sink hung. May be called twice.
 
-        A sink that is known to be slow is waited for as long as its `patience_s` says.
+        Each sink gets `timeout_s` or its own `patience_s`, whichever is longer.
         """
         began = time.monotonic()
-        for pump in self._pumps:
-            pump.stop()
-        # every sink is waited for, also after one that hung
-        return all([*(pump.join(began + max(timeout_s, pump.patience_s)) for pump in self._pumps)])
+        for thread in self._threads:
+            thread.stop()
+        # Build the list first, so that all sinks are joined even if one hangs.
+        return all([*(thread.join(began + max(timeout_s, thread.patience_s)) for thread in self._threads)])
 
 
 class _Stop:
-    """The last thing in a queue."""
+    """The marker that ends a queue."""
 
 
-class _Pump:
+class _SinkThread:
     """One sink, its queue and its thread."""
 
     def __init__(self, sink: Sink) -> None:
@@ -114,53 +115,53 @@ class _Pump:
         self._thread.join(max(0.0, deadline - time.monotonic()))
         if not self._thread.is_alive():
             return True
-        # what it hangs with may have been taken or not; told twice, it changes nothing
+        # The sink may have written its current batch already. Repeating it is safe, because events are idempotent.
         left = [*self._batch, *(item for item in _drain(self._queue) if not isinstance(item, threading.Event | _Stop))]
-        log.warning("%s hangs and is left behind with %d events", self._sink.called, len(left))
+        log.warning("%s did not finish in time; %d events were not delivered to it", self._sink.called, len(left))
         if left:
-            self._guarded(lambda: self._sink.rescue(left))
+            self._call_safely(lambda: self._sink.rescue(left))
         return False
 
     def _run(self) -> None:
         while True:
             items = self._gather()
-            # on `self`, where `join` finds it should the sink hang
+            # Stored on `self`, so that `join` can rescue the batch if the sink hangs.
             self._batch = [item for item in items if not isinstance(item, threading.Event | _Stop)]
             if self._batch:
-                self._guarded(lambda: self._sink.write(self._batch))
+                self._call_safely(lambda: self._sink.write(self._batch))
                 self._batch = []
             for item in items:
-                if isinstance(item, threading.Event):  # after the write: who waits for it relies on that
+                if isinstance(item, threading.Event):  # Release barriers only after the write; `flush` relies on this.
                     item.set()
             if any(isinstance(item, _Stop) for item in items):
                 break
-            self._guarded(self._sink.tick)
-        self._guarded(self._sink.close)
+            self._call_safely(self._sink.tick)
+        self._call_safely(self._sink.close)
 
     def _gather(self) -> list[Event | threading.Event | _Stop]:
-        """Wait for something, then a little longer: one wake-up per batch, not one per event."""
+        """Wait for an item, then briefly for more, so that the thread wakes once per batch and not once per event."""
         try:
             first = self._queue.get(timeout=1.0)
         except queue.Empty:
             return []
-        if not isinstance(first, threading.Event | _Stop):  # who asks for a barrier or the end is waiting
+        if not isinstance(first, threading.Event | _Stop):  # Do not delay a caller of `flush` or `close`.
             self._hurry.wait(self._sink.interval_s)
         self._hurry.clear()
         return [first, *_drain(self._queue)]
 
-    def _guarded(self, call: Callable[[], None]) -> None:
+    def _call_safely(self, call: Callable[[], None]) -> None:
         if self._broken:
             return
         try:
             call()
-        except SystemExit:  # what rich raises when who read the terminal's lines has gone, as `| head` does
+        except SystemExit:  # rich raises this when the output pipe is closed, as with `| head`.
             self._broken = True
         except Exception as error:  # a sink must never stop a run
             self._broken = True
-            place = place_of_error(error)  # of a user's own sink
+            place = place_of_error(error)  # the file and line in a custom sink
             whose = f"{self._sink.called} ({place})" if place else self._sink.called
-            log.warning("%s failed and is left out from here on: %s", whose, error)
-            log.debug("its traceback", exc_info=error)
+            log.warning("%s failed and is disabled for the rest of the run: %s", whose, error)
+            log.debug("traceback of the failed sink", exc_info=error)
 
 
 def _drain(

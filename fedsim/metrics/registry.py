@@ -1,4 +1,4 @@
-"""Every number that a run reports, found in the files of the room `measured`, and asked for by name."""
+"""The registry of all metrics, collected from the package `measured`, and lookups by name."""
 
 from __future__ import annotations
 
@@ -15,26 +15,37 @@ from fedsim.plugins.suggestions import did_you_mean
 from fedsim.task.metrics import brought, known
 
 METRICS: dict[str, Metric] = {}
-"""All metrics of the files by name, in the order in which rounds.csv shows them; a task may bring others."""
+"""The registered metrics by name, in the column order of rounds.csv. A task may define further metrics."""
 
 _CLIENTS = ("client_", "personal_")
-_OF_TASK = re.compile(
+_TASK_METRIC_NAME = re.compile(
     r"test_(.+)|(?:client|personal)_(.+?)_(?:mean|sd|q10|q50|q90|worst_decile|p[0-9]+)|cluster_(?:client_)?(.+)"
 )
-"""What a task's metric is reported as; the metric itself is a group."""
+"""Matches the names derived from a task metric. The matching group is the task metric's own name."""
 
 HEADLINES = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
-"""What a run is judged by at a glance: the first of these that it reports, or all of them where there is room."""
+"""The main metrics of a run, by priority. Summaries show the first that a run reports, or all if there is space."""
 
 
 def register(metric: Metric) -> Metric:
-    """Add a metric. A second one of the same name, or a name against the conventions, is a mistake of ours."""
+    """Add a metric to the registry and return it.
+
+    Raises
+    ------
+    AssertionError : the name is taken, or the metric breaks the conventions in `fedsim.metrics.metric`.
+
+    Examples
+    --------
+    A metric that is computed from each round::
+
+        register(Metric("max_weight", "1", "largest parameter", of=lambda round: float(round.params.max())))
+    """
     assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", metric.name), f"{metric.name}: not snake_case"
     assert metric.name not in METRICS, f"{metric.name}: registered twice"
     assert (metric.unit == "s") == metric.name.endswith("_s"), f"{metric.name}: _s is the suffix of seconds"
     assert metric.unit, f"{metric.name}: needs a unit"
     assert metric.meaning, f"{metric.name}: needs a meaning"
-    assert not (metric.tagged and metric.column), f"{metric.name}: a family is no column"
+    assert not (metric.tagged and metric.column), f"{metric.name}: a tagged metric cannot be a column"
     METRICS[metric.name] = metric
     return metric
 
@@ -47,59 +58,59 @@ def find(name: str) -> Metric:
     """
     metric = metric_of(name)
     assert metric is not None, f"{name}: not a registered metric"
-    assert metric.tagged == (metric.name != name), f"{name}: a tag belongs to tagged metrics, and only to them"
+    assert metric.tagged == (metric.name != name), f"{name}: tagged metrics need a tag, and others must not have one"
     return metric
 
 
 def metric_of(name: str) -> Metric | None:
-    """Return the metric that a name belongs to, None when there is none; a task's as the latest task has it.
+    """Return the metric that a reported name belongs to, or None. Task metrics come from the task loaded last.
 
     >>> metric_of("test_top_7").name, metric_of("test_top_0"), metric_of("probe_variance.fedvarp").tagged
     ('test_top_7', None, True)
     """
     base = name.split(".", 1)[0]
-    parts = _OF_TASK.fullmatch(base)
+    parts = _TASK_METRIC_NAME.fullmatch(base)
     metric = None if parts is None else known(str(parts[parts.lastindex or 0]))
     told = () if metric is None else (of_task(metric), *of_clients(metric), *of_clusters(metric))
     return next((one for one in told if one.name == base), None) or METRICS.get(base)
 
 
 def reported(name: str) -> Metric:
-    """Return the metric of a name that runs have; of a task's own in another process nobody here knows more.
+    """Return the metric for a name found in a stored run, or a placeholder if this process does not know it.
 
     >>> reported("test_hits").better, reported("test_hits").words
     (None, 'test hits')
     """
-    return metric_of(name) or Metric(name.split(".", 1)[0], "1", "known to its runs alone", signed=True)
+    return metric_of(name) or Metric(name.split(".", 1)[0], "1", "a custom metric of the run", signed=True)
 
 
 def unknown(name: str, *others: str) -> str | None:
-    """Return that there is no metric of a name, and which was meant, it or one of the `others`; None when there is.
+    """Return an error message if `name` is not a metric, else None. It suggests a close metric or one of `others`.
 
     >>> unknown("test_acuracy")
-    "'test_acuracy' is no metric; did you mean 'test_accuracy'?"
+    "'test_acuracy' is not a metric; did you mean 'test_accuracy'?"
     """
     if metric_of(name) is not None:
         return None
-    return f"{name!r} is no metric{did_you_mean(name, (*METRICS, *(f'test_{own}' for own in brought), *others))}"
+    return f"{name!r} is not a metric{did_you_mean(name, (*METRICS, *(f'test_{own}' for own in brought), *others))}"
 
 
 def no_goal(name: str) -> str | None:
-    """Return why nothing can be judged by a metric, None when it can: it must be known which way is better.
+    """Return an error message if runs cannot be ranked by this metric, else None.
 
     >>> no_goal("params_norm")
-    'of params_norm neither more nor less is better, so that nothing can be judged by it'
+    'params_norm cannot be used to rank runs, because neither higher nor lower is better; choose another metric'
     """
     metric = metric_of(name)
     if metric is None or metric.better is not None:
         return unknown(name)
     if metric.name not in METRICS:
         return f"{name} does not say which way is better; give the metric an attribute `better`, 'higher' or 'lower'"
-    return f"of {name} neither more nor less is better, so that nothing can be judged by it"
+    return f"{name} cannot be used to rank runs, because neither higher nor lower is better; choose another metric"
 
 
 def of_tasks(names: Iterable[str]) -> list[str]:
-    """Return those names that a task's metrics have, but for accuracy, by name, then what is first told of clients.
+    """Select the test metrics other than loss and accuracy, followed by the main per-client statistics.
 
     >>> of_tasks(["test_r2", "test_accuracy", "client_r2_mean", "client_r2_q10", "test_loss", "test_mse"])
     ['test_mse', 'test_r2', 'client_r2_mean']
@@ -111,7 +122,7 @@ def of_tasks(names: Iterable[str]) -> list[str]:
 
 
 def unit_words(name: str) -> str:
-    """Return the unit of a metric as an axis shows it; nothing for a pure number.
+    """Return a metric's unit for an axis label, or an empty string if it is dimensionless.
 
     >>> unit_words("update_variance"), unit_words("virtual_s"), unit_words("test_accuracy")
     ('norm²', 's', '')
@@ -121,7 +132,7 @@ def unit_words(name: str) -> str:
 
 
 def called(name: str) -> str:
-    """Return what terminal, reports, pages and figures call a metric; the tag `this` is the run's own update.
+    """Return a metric's display name. The tag `this`, which stands for the run's own strategy, is omitted.
 
     >>> called("test_accuracy"), called("virtual_s"), called("probe_variance.this"), called("probe_variance.fedvarp")
     ('test accuracy', 'simulated time (s)', 'variance of the applied update', 'variance of the applied update, fedvarp')
@@ -141,17 +152,17 @@ def bounds(name: str) -> tuple[float, float]:
 
 
 def out_of_reach(name: str, target: float) -> str | None:
-    """Return why a metric can never have a value, None when it can.
+    """Return an error message if `target` is outside the metric's range, else None.
 
     >>> out_of_reach("test_accuracy", 90)
-    'test_accuracy is a share, between 0 and 1: it never reaches 90'
+    'test_accuracy is a fraction between 0 and 1: it never reaches 90'
     >>> out_of_reach("test_loss", -1)
     'test_loss is never below 0: it never reaches -1'
     >>> out_of_reach("test_accuracy", 0.9)
     """
     low, high = bounds(name)
     if (low, high) == (0, 1) and not low <= target <= high:
-        return f"{name} is a share, between 0 and 1: it never reaches {target:g}"
+        return f"{name} is a fraction between 0 and 1: it never reaches {target:g}"
     if target > high:
         return f"{name} is never above {high:g}: it never reaches {target:g}"
     if target < low:
@@ -178,12 +189,15 @@ def columns(names: Iterable[str]) -> tuple[str, ...]:
 
 
 def _in_order(names: Set[str]) -> tuple[str, ...]:
-    """Return names in the order of the registry, then those that a task brought by name."""
+    """Sort names in registry order, followed by the task's own metrics in alphabetical order."""
     return (*(name for name in METRICS if name in names), *sorted(names - METRICS.keys()))
 
 
 def appearing(facts: Iterable[Fact], told: Iterable[str] = ()) -> tuple[str, ...]:
-    """Return the metrics that a run of this kind reports, without tagged ones; `told` are those its strategy tells.
+    """Return the names of the untagged metrics that a run reports.
+
+    `facts` are the conditions that hold for the run (see `FACTS`). `told` are further metrics that its strategy
+    reports.
 
     >>> "num_late" in appearing(["server"]), "num_late" in appearing(["server", "clock"])
     (False, True)
@@ -194,7 +208,7 @@ def appearing(facts: Iterable[Fact], told: Iterable[str] = ()) -> tuple[str, ...
 
 
 def direction(name: str) -> str:
-    """Return what a title adds on which way is better, nothing where neither is.
+    """Return a title suffix that says which direction is better, or an empty string if neither is.
 
     >>> direction("test_accuracy"), direction("params_norm")
     ('; higher is better', '')
@@ -204,7 +218,7 @@ def direction(name: str) -> str:
 
 
 def higher_is_better(name: str) -> bool:
-    """Return whether more of a metric is better, and not less, or neither.
+    """Return whether higher values of the named metric are better. False if lower is better or neither is.
 
     >>> higher_is_better("test_accuracy"), higher_is_better("node_accuracy_std"), higher_is_better("test_loss")
     (True, False, False)
@@ -213,7 +227,7 @@ def higher_is_better(name: str) -> bool:
 
 
 def collect() -> None:
-    """Register what the files of the room `measured` hold."""
+    """Rebuild the registry from the modules of the package `measured`."""
     METRICS.clear()
     found = [module.name for module in iter_modules(measured.__path__)]
     for name in sorted(found, key=lambda name: (SUBJECTS.index(name) if name in SUBJECTS else len(SUBJECTS), name)):

@@ -1,7 +1,7 @@
-"""rounds.csv: a header, then one row per training round, in order, written when the round is complete.
+"""Write and read rounds.csv, which has a header and one row per training round.
 
-The evaluation of round r may overlap with round r + 1. A round that awaits one is held back until `evaluated` brings
-it, and later rounds wait behind it, so that rows are only ever appended.
+The evaluation of round r may overlap with round r + 1. A row is held back until its evaluation arrives, and later rows
+wait behind it, so that rows are only ever appended.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def _counts(columns: tuple[str, ...]) -> frozenset[str]:
 
 
 def line(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
-    """Write one row: counts as integers, floats in the shortest form that reads back to the same bits.
+    """Format one row: counts as integers, and floats in the shortest form that parses back to the same value.
 
     >>> line(("cohort_size", "num_late", "test_loss"), {"cohort_size": 3.0, "test_loss": 2.0})
     '3,,2.0'
@@ -45,9 +45,9 @@ def line(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
 
 
 class RoundsCsv:
-    """The file while a run goes on. An existing file is continued; say `cut` to go back to a round.
+    """Writer of rounds.csv during a run. It continues an existing file; call `cut` to return to an earlier round.
 
-    Before a checkpoint of round r is committed, `sync` must have returned and `written` be at least r.
+    Before a checkpoint of round r is committed, `sync` must have returned and `written` must be at least r.
     """
 
     def __init__(self, path: str | Path, columns: Sequence[str]) -> None:
@@ -60,7 +60,7 @@ class RoundsCsv:
         self.written = 0
         """The last round whose row is in the file."""
         self.scalars = ScalarsCsv(self._path.with_name(SCALARS))
-        """The file beside it, which goes back and becomes durable with it."""
+        """The writer of scalars.csv, which is truncated and synced together with this file."""
         self.cut(None)
 
     def __enter__(self) -> RoundsCsv:
@@ -70,7 +70,7 @@ class RoundsCsv:
         self.close()
 
     def cut(self, round: int | None) -> None:
-        """Keep rows 1..round only (None: all whole rows), atomically; rows after a gap or a torn one go too."""
+        """Atomically truncate the file to rows 1..round (None: all complete rows). Rows after a gap are dropped too."""
         if round is not None:
             self.scalars.cut(round)
         rows = self._read()
@@ -85,20 +85,20 @@ class RoundsCsv:
         writer = csv.DictWriter(text, self._columns, restval="", extrasaction="ignore", lineterminator="\n")
         writer.writeheader()
         writer.writerows(rows[:keep])
-        # in this run's columns: an earlier version may have had others
+        # Rewrite the file with this run's columns, since an earlier release may have had others.
         atomic_write(self._path, text.getvalue().encode())
         with told_plainly(self._path):
-            # unbuffered: a row is in the file when `_write` returns, whatever becomes of the process
+            # Unbuffered, so that a written row survives a crash of the process.
             self._file = open(self._path, "a+b", buffering=0)  # noqa: SIM115 - lives as long as the run
         self._size = len(text.getvalue().encode())
         self.written = keep
 
     def mend(self) -> bool:
-        """Put the file back when it was removed or replaced; return whether that was so.
+        """Restore the file if it was removed or replaced. Returns whether it had to be restored.
 
         Raises
         ------
-        DiskError : its rows cannot be had any more: somebody cut the file, or wrote into it.
+        DiskError : another process truncated or modified the file, so the rows cannot be recovered.
         """
         assert self._file is not None, "the file is closed"
         try:
@@ -108,7 +108,7 @@ class RoundsCsv:
             except FileNotFoundError:
                 there = None
             if ours.st_size != self._size:
-                raise DiskError(f"{self._path}: was changed by somebody else while the run went on")
+                raise DiskError(f"{self._path}: was modified by another process during the run")
             if there is not None and (there.st_dev, there.st_ino) == (ours.st_dev, ours.st_ino):
                 return False
             atomic_write(self._path, os.pread(self._file.fileno(), self._size, 0))
@@ -119,13 +119,13 @@ class RoundsCsv:
         return True
 
     def add(self, round: int, values: Mapping[str, float], *, awaits_evaluation: bool = False) -> None:
-        """Take the values of a finished round. Rounds come one after the other."""
+        """Add the values of a finished round. Rounds must be added in order."""
         assert round == self.written + len(self._waiting) + 1, f"round {round} does not follow"
         self._waiting[round] = (dict(values), awaits_evaluation)
         self._write()
 
     def evaluated(self, round: int, values: Mapping[str, float]) -> None:
-        """Bring the evaluation that a round awaits. Round 0, the initial model, has no row: nothing happens."""
+        """Add the evaluation that a round is waiting for. Round 0, the initial model, has no row and is ignored."""
         if round == 0:
             return
         assert self._waiting.get(round, ({}, False))[1], f"round {round} awaits no evaluation"
@@ -133,14 +133,14 @@ class RoundsCsv:
         self._write()
 
     def sync(self) -> None:
-        """Make the rows durable."""
+        """Flush the rows to disk."""
         if self._file is not None:
             with told_plainly(self._path):
                 os.fsync(self._file.fileno())
             self.scalars.sync()
 
     def close(self) -> None:
-        """Write what still waits, evaluated or not, and close the file. Closing twice is allowed."""
+        """Write all pending rows, even without their evaluation, and close the file. May be called twice."""
         if self._file is not None:
             self._waiting = {round: (values, False) for round, (values, _) in self._waiting.items()}
             self._write()
@@ -159,7 +159,7 @@ class RoundsCsv:
             left = memoryview(("\n".join(lines) + "\n").encode())
             self._size += len(left)
             try:
-                while left:  # a full disk takes a part and refuses only the next write
+                while left:  # On a full disk, one write is partial and only the next one fails.
                     left = left[self._file.write(left) :]
             except OSError as error:
                 raise unwritable(self._path, error) from error
@@ -170,18 +170,18 @@ class RoundsCsv:
 
 
 def read_rows(path: Path) -> list[dict[str, str]]:
-    """Return the whole rows of a file, none when there is no file; what is torn, or holds no numbers, is left out."""
+    """Return the complete, numeric rows of a file, or an empty list if the file does not exist."""
     if not path.exists():
         return []
     text = path.read_text(encoding="utf-8", errors="replace")
     rows = []
     try:
-        # without a last line that was not finished
+        # Ignore an unfinished last line.
         for row in csv.DictReader(io.StringIO(text[: text.rfind("\n") + 1])):
             # a row with more cells than the header has the key None, one with fewer the value None
             if None not in row and None not in row.values() and _are_numbers(row.values()):
                 rows.append(row)
-    except csv.Error:  # a cell without an end: nothing after it is a row
+    except csv.Error:  # An unterminated cell makes the rest of the file unreadable.
         pass
     return rows
 
@@ -196,7 +196,7 @@ def _are_numbers(cells: Iterable[str]) -> bool:
 
 
 def whole_rounds(path: Path) -> int:
-    """Return after how many rounds, counted from the first without a gap, the file's whole rows end."""
+    """Return the number of consecutive complete rows, starting at round 1."""
     count = 0
     for count, row in enumerate(read_rows(path), start=1):
         if row.get("round") != str(count):

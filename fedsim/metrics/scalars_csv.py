@@ -1,7 +1,7 @@
-"""scalars.csv: what clients sent where they send numbers in place of vectors; with it the run can be made again.
+"""Write and read scalars.csv: the scalars that clients send instead of vectors, from which a run can be replayed.
 
-A header, then one line for each client that delivered, in order: `round,client,scalars`, the numbers as the server read
-them, with blanks between, in the shortest form that reads back to the same float32.
+The header is `round,client,scalars`, followed by one line per received reply. The scalars are the values that the
+server decoded, separated by spaces, in the shortest form that parses back to the same float32.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Numbers = npt.NDArray[np.float32]
 
 
 class ScalarsCsv:
-    """The file while a run goes on; it is made with the first line."""
+    """Writer of scalars.csv during a run. The file is created when the first line is added."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -31,37 +31,37 @@ class ScalarsCsv:
         lines = [f"{round},{client},{' '.join(map(str, numbers))}\n" for client, numbers in sent]
         if lines:
             with told_plainly(self._path), self._path.open("a", encoding="utf-8") as file:
-                # opened to append, a file tells its length
+                # In append mode, `tell` returns the file's length.
                 file.write("".join(lines if file.tell() else [HEADER, *lines]))
 
     def cut(self, round: int) -> None:
         """Keep the lines of rounds 1..round only."""
         if self._path.exists():
             with told_plainly(self._path):
-                kept = [line for line in _whole(self._path) if int(line.partition(",")[0]) <= round]
+                kept = [line for line in _complete_lines(self._path) if int(line.partition(",")[0]) <= round]
             atomic_write(self._path, (HEADER + "".join(kept)).encode())
 
     def sync(self) -> None:
-        """Make the lines durable."""
+        """Flush the lines to disk."""
         if self._path.exists():
             with told_plainly(self._path), self._path.open("rb") as file:
                 os.fsync(file.fileno())
 
 
-def _whole(path: Path) -> list[str]:
-    """Return the lines that are whole, without the header."""
+def _complete_lines(path: Path) -> list[str]:
+    """Return the complete lines, without the header."""
     return [line for line in path.read_text(encoding="utf-8").splitlines(keepends=True)[1:] if line.endswith("\n")]
 
 
 def read_scalars(path: Path) -> Mapping[tuple[int, int], Numbers]:
-    """Return what was sent, by (round, client).
+    """Return the scalars by (round, client).
 
     Raises
     ------
-    ValueError : a line is not what was written.
+    ValueError : a line is malformed.
     """
     found = {}
-    for line in _whole(path):
+    for line in _complete_lines(path):
         round, client, numbers = line.rstrip("\n").split(",")
         found[int(round), int(client)] = np.array(numbers.split(), np.float32)
     return found

@@ -1,8 +1,7 @@
-"""Where events wait while the store cannot take them: an append-only file of JSON lines, synced, in the run folder.
+"""The spool: an append-only JSON Lines file in the run folder that buffers events while the store is unavailable.
 
-The file exists only while something waits in it; its first line says for which store. It is locked while a process
-has it open, so that a later run, or `deliver`, can bring home what a killed run left behind, and never touches what a
-living one still writes.
+The file exists only while it holds undelivered events. Its first line names the store. A process locks the file while
+it has it open, so another process can deliver the events of a killed run without touching those of a running one.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ def _header(store: str) -> bytes:
 
 
 def read_header(line: bytes, path: Path) -> dict[str, Any]:
-    """Return the content of a spool's first line, or nothing if the line is not a whole header.
+    """Return the content of a spool's first line, or an empty dict if the line is not a complete header.
 
     Raises
     ------
@@ -61,21 +60,21 @@ class Spool:
         self._store = store
         self._mutex = threading.Lock()
         self._file: int | None = None
-        self._delivered = 0  # bytes that are in the store already; a new process starts at 0, which only repeats
+        self._delivered = 0  # Bytes already in the store. A new process starts at 0, which only repeats events.
 
     @property
     def waiting(self) -> bool:
-        """Whether events wait."""
+        """Whether there are undelivered events."""
         return self._file is not None or self.path.exists()
 
     def intended(self) -> str:
-        """Return the store that the events wait for, '' when the file does not say."""
+        """Return the address of the store that the events are meant for, or '' if the file has no header."""
         with open(self.path, "rb") as file:
             first = file.readline()
         return str(read_header(first, self.path).get("store", ""))
 
     def append(self, events: Sequence[Event]) -> None:
-        """Add events and make them durable: all of them, or none and an OSError."""
+        """Append events and flush them to disk. On an OSError, none of them is appended."""
         content = "".join(to_json(event) + "\n" for event in events).encode()
         with self._mutex:
             file = self._open(create=True)
@@ -91,10 +90,11 @@ class Spool:
                 raise
 
     def deliver(self, write: Callable[[Sequence[Event]], None]) -> int:
-        """Hand everything that waits to `write`, in order, and remove the file; return the number of events.
+        """Pass all events to `write` in order, remove the file, and return the number of events.
 
-        An error of `write` passes through: what it had taken is not handed over again by this object, and a repeat by
-        another process changes nothing, because events are idempotent. Lines that are no events are set aside.
+        Exceptions from `write` propagate. This object does not resend batches that were accepted. Another process may,
+        which
+        is safe because events are idempotent. Invalid lines are moved to a file with the suffix `.unreadable`.
         """
         count = 0
         while True:
@@ -109,10 +109,10 @@ class Spool:
             if events:
                 write(events)
             count += len(events)
-            self._delivered = end  # only now: what `write` refused is handed over again
+            self._delivered = end  # Advance only after `write` succeeded, so that a failed batch is retried.
 
     def close(self) -> None:
-        """Let go of the file; what waits in it goes on waiting."""
+        """Close and unlock the file. Undelivered events stay in it."""
         with self._mutex:
             if self._file is not None:
                 os.close(self._file)
@@ -128,7 +128,7 @@ class Spool:
         file = os.open(self.path, os.O_RDWR | (os.O_CREAT if create else 0), 0o644)
         try:
             lock(file)
-            # removed between opening and locking: what is appended to it would be gone
+            # If the file was removed between opening and locking, appended events would be lost.
             if not self.path.exists() or os.fstat(file).st_ino != self.path.stat().st_ino:
                 raise BlockingIOError("another process has just delivered this spool")
             if new:
@@ -146,7 +146,7 @@ class Spool:
         file = self._open(create=False)
         lines: list[bytes] = []
         end = self._delivered
-        # a number of its own: the reader closes it, and the spool stays open and locked
+        # Duplicate the descriptor, so that the spool stays open and locked when the reader closes.
         with open(os.dup(file), "rb") as reader:
             reader.seek(end)
             for line in reader:
@@ -164,19 +164,19 @@ class Spool:
                 yield from_json(line)
             except ValueError as error:
                 aside = self.path.with_suffix(".unreadable")
-                log.warning("%s: a line is no event (%s); it is kept in %s", self.path, error, aside.name)
+                log.warning("%s: a line is not a valid event (%s); it was moved to %s", self.path, error, aside.name)
                 with open(aside, "ab") as file:
                     file.write(line)
 
     def _remove(self) -> None:
         assert self._file is not None
-        self.path.unlink(missing_ok=True)  # while it is locked: nobody can have begun to write into it
+        self.path.unlink(missing_ok=True)  # Still locked, so no other process can have started writing.
         os.close(self._file)
         self._file = None
 
 
 def _trim(file: int) -> None:
-    """Cut off a last line that a killed process did not finish: it was never promised to be there."""
+    """Remove an unfinished last line left by a killed process. Its `append` never returned, so it is safe to drop."""
     size = os.lseek(file, 0, os.SEEK_END)
     keep = size
     while keep:

@@ -1,4 +1,4 @@
-"""summary.json: what a run came to, written once and whole."""
+"""Write and read summary.json, the final result of a run."""
 
 from __future__ import annotations
 
@@ -30,27 +30,30 @@ REQUIRED = frozenset(
         "peak_rss_bytes",
     }
 )
-"""What every summary holds at least."""
+"""The keys that every summary contains."""
 SEAL = "sealed"
-"""The key of the sha256 over all other keys."""
+"""The key of the checksum: the SHA-256 of the rest of the summary."""
 
 
 def write_summary(path: str | Path, summary: Mapping[str, Any]) -> dict[str, Any]:
-    """Write summary.json atomically, as strict JSON: numbers that are not finite become "nan", "inf", "-inf".
+    """Write `summary` to `path` atomically as strict JSON, and return it with its checksum added.
 
-    Its last key is a seal over all others, by which `altered` sees whether a byte was changed; it is returned with it.
-    Raises DiskError when the file cannot be written.
+    Non-finite numbers become "nan", "inf" and "-inf". The last key is the checksum, which `altered` verifies.
+
+    Raises
+    ------
+    DiskError : the file cannot be written.
     """
     missing = REQUIRED - summary.keys()
     assert not missing, f"a summary needs {sorted(missing)}"
-    assert summary["status"] in STATUSES, f"{summary['status']} is no status"
-    content = _sealed(plain(summary))
+    assert summary["status"] in STATUSES, f"{summary['status']} is not a valid status"
+    content = _encode_with_checksum(plain(summary))
     atomic_write(path, content)
     return {**summary, SEAL: json.loads(content)[SEAL]}
 
 
 def read_summary(folder: str | Path) -> dict[str, Any]:
-    """Return the content of a run folder's summary.json, empty when there is none yet.
+    """Return the content of summary.json in a run folder, or an empty dict if the file does not exist yet.
 
     Raises
     ------
@@ -64,28 +67,28 @@ def read_summary(folder: str | Path) -> dict[str, Any]:
     except (OSError, ValueError, RecursionError) as error:
         raise _damaged(path, f"cannot be read ({error})") from error
     if not isinstance(content, dict):
-        raise _damaged(path, "is no table of keys and values")
+        raise _damaged(path, "is not a JSON object")
     rounds, status = content.get("rounds", 0), content.get("status", "completed")
     if type(rounds) is not int or rounds < 0:  # True is an int, too
-        raise _damaged(path, f"has {rounds!r} rounds")
+        raise _damaged(path, f"has an invalid number of rounds, {rounds!r}")
     if status not in STATUSES:
-        raise _damaged(path, f"has the status {status!r}")
+        raise _damaged(path, f"has the unknown status {status!r}")
     return content
 
 
 def altered(path: Path) -> bool:
-    """Return whether a summary with a seal is not byte for byte as it was written; one without tells nothing."""
+    """Return whether a summary file changed after it was written. Returns False if it has no checksum."""
     content = path.read_bytes()
     summary = json.loads(content)
-    return SEAL in summary and _sealed(summary) != content
+    return SEAL in summary and _encode_with_checksum(summary) != content
 
 
-def _sealed(summary: dict[str, Any]) -> bytes:
+def _encode_with_checksum(summary: dict[str, Any]) -> bytes:
     rest = {key: value for key, value in summary.items() if key != SEAL}
     seal = sha256(json.dumps(rest, allow_nan=False).encode()).hexdigest()
     return (json.dumps({**rest, SEAL: seal}, indent=2) + "\n").encode()
 
 
 def _damaged(path: Path, how: str) -> ScenarioError:
-    advice = "remove it, and `fedsim resume` goes on from the last checkpoint"
-    return ScenarioError(" ".join(f"{path}: {how}; it is damaged: {advice}".split()))
+    advice = "remove it and run `fedsim resume` to continue from the last checkpoint"
+    return ScenarioError(" ".join(f"{path}: {how}; the file is damaged: {advice}".split()))

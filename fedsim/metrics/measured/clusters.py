@@ -1,4 +1,7 @@
-"""Several server models: how many are in use, and what each is worth; a metric of the task is told as accuracy is."""
+"""Clustered federated learning: the number of server models in use and the quality of each.
+
+Other task metrics are reported per cluster in the same way as accuracy.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from fedsim.metrics.metric import CLUSTERS, Metric, family, of_clusters
 from fedsim.task.metrics.accuracy import Accuracy
 
 METRICS = (
-    Metric("num_clusters", "1", "server models that clients have in this round", when=CLUSTERS),
+    Metric("num_clusters", "1", "server models that have at least one client in this round", when=CLUSTERS),
     family(
         "cluster_loss",
         "1",

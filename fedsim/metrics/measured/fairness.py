@@ -1,4 +1,4 @@
-"""How the model serves each client, on its own examples; another metric of a task brings the same under its name."""
+"""Per-client accuracy on each client's own data. Other task metrics get the same statistics under their own names."""
 
 from __future__ import annotations
 

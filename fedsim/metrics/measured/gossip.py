@@ -1,4 +1,4 @@
-"""Models that go from node to node: their agreement, their accuracies, their weights' variance."""
+"""Decentralized (gossip) training: consensus, accuracy and weight variance of the nodes' models."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ METRICS = (
         "higher",
         NODES,
         most=1,
-        title="test accuracy, lowest of a node",
+        title="test accuracy, minimum over nodes",
     ),
     Metric(
         "node_accuracy_q10",
         "1",
-        "test accuracy that one node in ten stays below",
+        "10th percentile of the nodes' test accuracies",
         "higher",
         NODES,
         most=1,
@@ -56,7 +56,7 @@ METRICS = (
     Metric(
         "node_accuracy_q90",
         "1",
-        "test accuracy that nine nodes in ten stay below",
+        "90th percentile of the nodes' test accuracies",
         "higher",
         NODES,
         most=1,
@@ -69,7 +69,7 @@ METRICS = (
         "higher",
         NODES,
         most=1,
-        title="test accuracy, highest of a node",
+        title="test accuracy, maximum over nodes",
     ),
     Metric(
         "node_loss_mean",
@@ -82,7 +82,7 @@ METRICS = (
     Metric(
         "spectral_gap",
         "1",
-        "1 minus the second largest modulus of the window's mixing product, per round",
+        "1 minus the second largest eigenvalue modulus of the product of recent mixing matrices, per round",
         when=PEERS,
         signed=True,
     ),
@@ -107,7 +107,7 @@ METRICS = (
         when=PEERS,
         title="variance of each tensor after merging",
     ),
-    family("correction_factor", "1", "factor that restores a tensor's variance, mean", when=PEERS),
-    family("correction_factor_max", "1", "largest factor of a client in the round", when=PEERS),
+    family("correction_factor", "1", "mean factor that restores a tensor's variance after merging", when=PEERS),
+    family("correction_factor_max", "1", "largest correction factor of any client in the round", when=PEERS),
     Metric("num_degenerate", "1", "tensors whose variance could not be restored in this round", when=PEERS),
 )

@@ -1,4 +1,4 @@
-"""How learning goes."""
+"""Training progress: losses, task metrics, and values reported by user code."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ METRICS = (
         title="distance to the optimum",
     ),
     Metric("params_norm", "norm", "Euclidean norm of the global parameters", when=SERVER),
-    family("client", "1", "mean over the cohort of what foreign local work tells by this name", signed=True),
-    family("evaluate", "1", "what a Flower app's strategy makes of its clients' evaluation", signed=True),
-    family("server", "1", "what a Flower app's own evaluation tells", signed=True),
+    family("client", "1", "cohort mean of a value that custom local training reports", signed=True),
+    family("evaluate", "1", "client evaluation metric aggregated by a Flower app's strategy", signed=True),
+    family("server", "1", "metric from a Flower app's server-side evaluation", signed=True),
 )

@@ -1,4 +1,4 @@
-"""What a run has spent of its clients' privacy."""
+"""The differential privacy budget that a run has spent."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ METRICS = (
     Metric(
         "dp_epsilon",
         "1",
-        "epsilon at `strategy.dp_delta` of the rounds so far, for one client more or less where each comes by a coin, "
-        "for one in place of another where cohorts have a fixed size",
+        "cumulative epsilon at `strategy.dp_delta`; neighboring datasets add or remove one client under Poisson "
+        "sampling, and replace one client under fixed-size sampling",
         "lower",
         ("privacy",),
     ),

@@ -1,4 +1,4 @@
-"""Variance and bias of the update, and what of the past enters it."""
+"""Variance and bias of the server's update, and the staleness of stored client updates (memories)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ PROBE: Facts = ("probe",)
 
 METRICS = (
     Metric(
-        "update_norm", "norm", "Euclidean norm of the rule's update, before any server optimiser", "lower", when=SERVER
+        "update_norm",
+        "norm",
+        "Euclidean norm of the aggregated update, before the server optimizer",
+        "lower",
+        when=SERVER,
     ),
     Metric(
         "update_variance",
@@ -29,7 +33,7 @@ METRICS = (
         "mean over clients of the rounds since they last took part",
         "lower",
         MEMORIES,
-        title="age of memories, mean",
+        title="age of stored updates, mean",
     ),
     Metric(
         "memory_age_max",
@@ -37,19 +41,19 @@ METRICS = (
         "largest number of rounds since a client last took part",
         "lower",
         MEMORIES,
-        title="age of memories, largest",
+        title="age of stored updates, maximum",
     ),
     Metric(
         "memory_drift",
         "norm",
-        "distance of the running mean memory to the memories summed anew (audit)",
+        "distance between the running mean of the stored updates and the recomputed mean",
         "lower",
         AUDIT,
     ),
     Metric(
         "control_drift",
         "norm",
-        "distance of a correction's means to the memories of its clients summed anew, the largest (audit)",
+        "largest distance between a correction's running means and the means recomputed from the clients' state",
         "lower",
         CONTROLS,
     ),
@@ -70,8 +74,13 @@ METRICS = (
         ESTIMATES,
     ),
     Metric("num_cutoffs", "clients", "clients whose participation interval was cut off in this round", when=("told",)),
-    Metric("beta", "1", "share of the memories that the round's update trusts, where it sets itself", when=("told",)),
-    Metric("beta_heuristic", "0/1", "clients do not come by independent coins of known chance", when=("told",)),
+    Metric("beta", "1", "weight of the stored updates, if the strategy chooses it automatically", when=("told",)),
+    Metric(
+        "beta_heuristic",
+        "0/1",
+        "1 if beta is heuristic, because participation is not independent Bernoulli with known probabilities",
+        when=("told",),
+    ),
     family(
         "probe_bias2",
         "norm^2",
@@ -96,7 +105,7 @@ METRICS = (
     Metric(
         "probe_full",
         "norm^2",
-        "||g||^2 of the update that everybody together would make: the error of not moving at all",
+        "||g||^2 of the full-participation update g, which is the squared error of a zero update",
         when=PROBE,
         column=False,
     ),

@@ -1,10 +1,13 @@
-"""The schedule as an artefact: an .npz file of rounds x clients bits, written and read in bounded memory.
+"""Read and write participation schedules as .npz files of rounds x clients bits, in bounded memory.
 
-Arrays: `matrix` (rounds, ceil(clients / 8)) uint8, one row for each round 1..R, numpy.packbits along the clients;
-`format` (optional), `rounds` and `clients`, int64 numbers;
-`hash`, the sha256 of the bytes of `matrix` as 64 hexadecimal digits.
-The arrays are stored, not deflated, so that a round is read from the disk without the others; a file that
-numpy.savez_compressed wrote is read as well, its matrix then into memory.
+The file holds these arrays:
+
+- `matrix`: (rounds, ceil(clients / 8)) uint8. One row per round 1..R, packed along the clients with `numpy.packbits`.
+- `rounds`, `clients` and optionally `format`: int64 scalars.
+- `hash`: the SHA-256 of the bytes of `matrix`, as 64 hexadecimal digits.
+
+The arrays are uncompressed, so that one round can be read without the others. A file written by
+`numpy.savez_compressed` also works, but its matrix is loaded into memory.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ _UNREADABLE = (zipfile.BadZipFile, zlib.error, EOFError, KeyError, NotImplemente
 
 @dataclass(frozen=True, eq=False)
 class SavedSchedule:
-    """A schedule file that passed every check. `matrix` may be a view of the file, which had this `signature` then."""
+    """A validated schedule file. `matrix` may be memory-mapped; `signature` identifies the validated file version."""
 
     rounds: int
     clients: int
@@ -47,32 +50,32 @@ class SavedSchedule:
     signature: Signature
 
     def row(self, round: int) -> npt.NDArray[np.uint8]:
-        """Return the bits of a round, cycled; they are read from the file now.
+        """Return the packed bits of a round. The schedule repeats after its last round.
 
         Raises
         ------
-        InputsChangedError : the file was written to since it was checked. One that took its name changes nothing.
+        InputsChangedError : the file was modified in place after validation. Replacing or removing it is harmless.
         """
-        if isinstance(self.matrix, np.memmap) and self._written():
-            raise InputsChangedError(f"participation.file: {self.path}: was written to while a run was reading it")
+        if isinstance(self.matrix, np.memmap) and self._was_modified():
+            raise InputsChangedError(f"participation.file: {self.path}: was modified while a run was reading it")
         return np.asarray(self.matrix[(round - 1) % self.rounds])
 
-    def _written(self) -> bool:
+    def _was_modified(self) -> bool:
         try:
             size, changed, _, inode = signature(os.fspath(self.path))
-        except OSError:  # removed: what is open here stays readable
+        except OSError:  # The file was removed, but the memory map stays readable.
             return False
         return inode == self.signature[3] and (size, changed) != self.signature[:2]
 
 
 def write_schedule(path: str | Path, process: Process, rounds: int) -> str:
-    """Write rounds 1..`rounds` of a process and return the hash; the file appears whole or not at all."""
+    """Write rounds 1..`rounds` of a participation process to `path` atomically, and return the schedule's hash."""
     path = Path(path)
     clients = process.num_clients
     shape = (rounds, (clients + 7) // 8)
     running = ScheduleHash(clients)
-    with _replaced(path) as stream, zipfile.ZipFile(stream, "w", zipfile.ZIP_STORED) as archive:
-        # force_zip64: its size is not known yet, and may pass 2 GiB
+    with _open_atomically(path) as stream, zipfile.ZipFile(stream, "w", zipfile.ZIP_STORED) as archive:
+        # force_zip64: the size is not known yet and may exceed 2 GiB.
         with archive.open(_entry("matrix"), "w", force_zip64=True) as member:
             header = {"descr": "|u1", "fortran_order": False, "shape": shape}
             np.lib.format.write_array_header_1_0(member, header)
@@ -88,21 +91,21 @@ def write_schedule(path: str | Path, process: Process, rounds: int) -> str:
 
 
 def read_schedule(path: str | Path) -> SavedSchedule:
-    """Read and check a schedule file: raises ScenarioError that names the file and what is wrong with it."""
+    """Read and validate a schedule file. Raises ScenarioError if it is unreadable or invalid."""
     path = Path(path)
     if path.is_dir():
         raise ScenarioError(f"{path}: is a folder, not a schedule file")
     try:
         before = signature(os.fspath(path))
         with zipfile.ZipFile(path) as archive:
-            return _checked(path, archive, before)
+            return _validate(path, archive, before)
     except OSError as error:
         raise ScenarioError(f"{path}: cannot be read: {error.strerror or error}") from None
     except _UNREADABLE as error:
         raise ScenarioError(f"{path}: truncated, corrupted or not a schedule file: {error}") from None
 
 
-def _checked(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedSchedule:
+def _validate(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedSchedule:
     if f"{KEY}.npy" in archive.namelist():  # Without it, the version is 1.
         SCHEDULE_FORMAT.check(int(_scalar(archive, KEY)), path)
     missing = sorted({"matrix.npy", "rounds.npy", "clients.npy", "hash.npy"} - set(archive.namelist()))
@@ -119,10 +122,10 @@ def _checked(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedSc
         row_bytes = (clients + 7) // 8
         for block in _blocks(member, rounds, row_bytes):
             digest.update(block.tobytes())
-            # the bits behind the last client, which must be 0
+            # The padding bits after the last client must be 0.
             unused |= int(np.bitwise_or.reduce(block[:, -1])) & (0xFF >> ((clients - 1) % 8 + 1))
     if digest.hexdigest() != str(_scalar(archive, "hash")):
-        raise ScenarioError(f"{path}: corrupted: the matrix does not have the hash that is written in the file")
+        raise ScenarioError(f"{path}: corrupted: the matrix does not match the hash stored in the file")
     if unused:
         raise ScenarioError(f"{path}: matrix has bits beyond client {clients - 1}")
     matrix = _matrix(path, archive, start, (rounds, row_bytes))
@@ -130,7 +133,7 @@ def _checked(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedSc
 
 
 def _scalar(archive: zipfile.ZipFile, name: str) -> Any:
-    if archive.getinfo(f"{name}.npy").file_size > 4096:  # before it is read: a small file may unpack to anything
+    if archive.getinfo(f"{name}.npy").file_size > 4096:  # Check before reading: a small archive may expand to any size.
         raise ValueError(f"{name} is not a single value")
     with archive.open(f"{name}.npy") as member:
         value = np.lib.format.read_array(member, allow_pickle=False)
@@ -159,7 +162,7 @@ def _blocks(member: IO[bytes], rounds: int, row_bytes: int) -> Iterator[npt.NDAr
             raise EOFError("the matrix ends early")
         yield np.frombuffer(data, np.uint8).reshape(-1, row_bytes)
     if member.read(1):
-        raise ValueError("the matrix is longer than it says")
+        raise ValueError("the matrix is longer than its header declares")
 
 
 def _matrix(path: Path, archive: zipfile.ZipFile, start: int, shape: tuple[int, int]) -> npt.NDArray[np.uint8]:
@@ -173,13 +176,13 @@ def _matrix(path: Path, archive: zipfile.ZipFile, start: int, shape: tuple[int, 
 
 
 def _entry(name: str) -> zipfile.ZipInfo:
-    """Return a member with a fixed date, so that the same schedule is the same file."""
+    """Return a zip entry with a fixed date, so that equal schedules give identical files."""
     return zipfile.ZipInfo(f"{name}.npy", date_time=(1980, 1, 1, 0, 0, 0))
 
 
 @contextmanager
-def _replaced(path: Path) -> Iterator[IO[bytes]]:
-    """Open a file beside `path` that takes its name when everything went well, and is removed otherwise."""
+def _open_atomically(path: Path) -> Iterator[IO[bytes]]:
+    """Open a temporary file that replaces `path` on success and is removed on failure."""
     if path.is_dir():
         raise ScenarioError(f"--out {path}: is a folder; name a file, e.g. {path / 'schedule.npz'}")
     partial = path.with_name(f".{path.name}.{os.getpid()}{TEMPORARY}")

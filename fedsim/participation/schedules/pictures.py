@@ -1,7 +1,7 @@
-"""Pictures of a process: who is there when, how many, how long the gaps are, and whose labels come.
+"""Plots of a participation schedule: participants per round, cohort sizes, gaps, and label distribution.
 
-Colours are those of Okabe and Ito (2008), which stay apart for colour-blind readers and in grey. matplotlib is loaded
-when a picture is drawn, without a window and without its global state.
+The colors are from Okabe and Ito (2008), which are distinguishable for color-blind readers and in grayscale.
+matplotlib is imported on first use. No window is opened and pyplot's global state is not used.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ _STYLE: dict[Any, Any] = STYLE | {"axes.titlepad": 10, "legend.fontsize": 9}
 def write_pictures(
     folder: Path, title: str, found: ScheduleSummary, label_counts: Counts | None, rates: Vector
 ) -> list[Path]:
-    """Write participation.png (all panels) and one file for each panel; return their paths.
+    """Write participation.png with all panels, and one file per panel. Returns their paths.
 
-    `label_counts` (n, C) and `rates` (n,) belong to the same clients (all, or a sample); without labels that panel is
-    left out.
+    `label_counts` (n, C) and `rates` (n,) describe the same clients: all of them, or a sample. The label panel is
+    omitted
+    if the data has no labels.
     """
     from matplotlib import rc_context
 
@@ -80,20 +81,20 @@ def _overview(title: str, found: ScheduleSummary, labels: Counts | None, rates: 
 
 
 def draw_presence(axes: Axes, found: ScheduleSummary) -> None:
-    """Draw clients x rounds: dark where a client is there; in a large population, how many of a band are."""
+    """Draw a clients x rounds heat map of participation. In a large schedule, each cell averages a block."""
     from matplotlib.colors import LinearSegmentedColormap
     from matplotlib.ticker import MaxNLocator
 
     ramp = LinearSegmentedColormap.from_list("presence", ["#FFFFFF", "#CFE3F1", "#56A0D3", "#00508A", "#002B4F"])
     exact = found.presence.shape == (found.num_clients, found.rounds)
-    # shares of a cell may all be small, and white would hide them
+    # Scale to the largest value, because block averages may all be too small to see.
     top = 1.0 if exact else float(found.presence.max()) or 1.0
     extent = (0.5, found.rounds + 0.5, found.num_clients - 0.5, -0.5)
     image = axes.imshow(
         found.presence, aspect="auto", interpolation="nearest", cmap=ramp, vmin=0, vmax=top, extent=extent
     )
     axes.spines[:].set_visible(True)
-    axes.set(xlabel="round", ylabel="client", title="Who is there")
+    axes.set(xlabel="round", ylabel="client", title="Participants")
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     axes.yaxis.set_major_formatter(lambda value, _: f"{value:,.0f}")
@@ -107,13 +108,13 @@ def _cell(found: ScheduleSummary) -> str:
     clients, rounds = -(-found.num_clients // found.presence.shape[0]), -(-found.rounds // found.presence.shape[1])
     of_clients = f"{clients:,} clients" if clients > 1 else "1 client"
     of_rounds = f"{rounds:,} rounds" if rounds > 1 else "1 round"
-    return f"a cell: share of {of_clients} x {of_rounds}"
+    return f"each cell averages {of_clients} x {of_rounds}"
 
 
 def draw_cohorts(axes: Axes, found: ScheduleSummary) -> None:
-    """Draw the cohort size over rounds, with what is expected and the empty rounds marked."""
+    """Draw the cohort size per round, its expected value, and markers for empty rounds."""
     rounds = np.arange(1, found.rounds + 1)
-    edges, low, high, middle = _thinned(found.sizes.astype(np.float64))
+    edges, low, high, middle = _bin_rounds(found.sizes.astype(np.float64))
     if len(edges) < found.rounds:
         axes.fill_between(edges, low, high, color=BLUE, alpha=0.25, lw=0, label="smallest to largest")
         axes.plot(edges, middle, color=BLUE, lw=1.4, label="mean")
@@ -133,8 +134,8 @@ def draw_cohorts(axes: Axes, found: ScheduleSummary) -> None:
     axes.legend(loc="upper right", ncols=4, borderaxespad=0.1, handlelength=1.6, columnspacing=1.2)
 
 
-def _thinned(values: Vector, places: int = 400) -> tuple[Vector, Vector, Vector, Vector]:
-    """Return round, smallest, largest and mean of at most `places` stretches of rounds."""
+def _bin_rounds(values: Vector, places: int = 400) -> tuple[Vector, Vector, Vector, Vector]:
+    """Split the rounds into at most `places` bins. Returns each bin's middle round, minimum, maximum and mean."""
     parts = np.array_split(np.arange(len(values)), min(places, len(values)))
     middle = [float(part.mean()) + 1 for part in parts]
     summed = [(values[part].min(), values[part].max(), values[part].mean()) for part in parts]
@@ -143,13 +144,15 @@ def _thinned(values: Vector, places: int = 400) -> tuple[Vector, Vector, Vector,
 
 
 def draw_gaps(axes: Axes, found: ScheduleSummary) -> None:
-    """Draw how many rounds lie between two participations of a client."""
+    """Draw a histogram of the number of rounds between consecutive participations of a client."""
     from matplotlib.ticker import MaxNLocator
 
-    axes.set(xlabel="rounds from a client's participation to its next", ylabel="share of gaps", title="Gaps")
+    axes.set(xlabel="rounds between a client's participations", ylabel="share of gaps", title="Gaps")
     total = int(found.gaps.sum())
     if total == 0:
-        axes.text(0.5, 0.5, "no client came twice", ha="center", va="center", transform=axes.transAxes, color=SOFT)
+        axes.text(
+            0.5, 0.5, "no client participated twice", ha="center", va="center", transform=axes.transAxes, color=SOFT
+        )
         axes.set(xticks=[], yticks=[])
         return
     longest = int(np.flatnonzero(found.gaps)[-1])
@@ -160,7 +163,7 @@ def draw_gaps(axes: Axes, found: ScheduleSummary) -> None:
     axes.bar(starts + (width - 1) / 2, bars, width=0.86 * width, color=GREEN)
     axes.set_xlim(0.5 - 0.2 * width, starts[-1] + width - 0.5 + 0.2 * width)
     if width > 1:
-        axes.set_title(f"a bar: {width} rounds", loc="right", fontsize=8.5, fontweight="normal", color="#6A6A6A")
+        axes.set_title(f"bin width: {width} rounds", loc="right", fontsize=8.5, fontweight="normal", color="#6A6A6A")
     mean = float((np.arange(1, longest + 1) * shares).sum())
     axes.axvline(mean, color=INK, lw=1.2, ls=":")
     right = mean < 0.7 * longest
@@ -182,13 +185,13 @@ def draw_gaps(axes: Axes, found: ScheduleSummary) -> None:
 
 
 def draw_labels(axes: Axes, label_counts: Counts, rates: Vector) -> None:
-    """Draw each label's share of the data against its share among those who come, and the correlations with p_i."""
+    """Draw each label's share of all data and of the participants' data, and its correlation with p_i."""
     there, seen = label_shares(rates, label_counts)
     related = correlations(rates, label_counts)
     shown = np.arange(len(there)) if len(there) <= 20 else np.sort(np.argsort(-np.abs(seen - there))[:20])
     places = np.arange(len(shown))
-    axes.bar(places - 0.2, there[shown], 0.38, color="#BDBDBD", label="of all data")
-    axes.bar(places + 0.2, seen[shown], 0.38, color=BLUE, label="of the data that comes")
+    axes.bar(places - 0.2, there[shown], 0.38, color="#BDBDBD", label="all data")
+    axes.bar(places + 0.2, seen[shown], 0.38, color=BLUE, label="participants' data")
     top = float(max(there[shown].max(), seen[shown].max()))
     for place, label in zip(places, shown, strict=True):
         value = related[label]
@@ -200,7 +203,7 @@ def draw_labels(axes: Axes, label_counts: Counts, rates: Vector) -> None:
     axes.set(xticks=places, xticklabels=[str(label) for label in shown], xlabel="label", ylabel="share")
     axes.set_ylim(0, 1.28 * top)
     some = "" if len(shown) == len(there) else f" ({len(shown)} of {len(there)} that differ most)"
-    above = "p$_i$ is the same for all" if np.isnan(related).all() else "above: correlation with p$_i$"
+    above = "p$_i$ is the same for all" if np.isnan(related).all() else "numbers: correlation with p$_i$"
     axes.set_title(f"Labels; {above}{some}")
     axes.legend(loc="upper right", ncols=2, borderaxespad=0.1)
     axes.grid(axis="y", color="#E8E8E8", lw=0.8)
