@@ -1,1 +1,1 @@
-"""What runs came to: paired statistics, tables, figures, reports, tidy frames."""
+"""Analysis of results: paired statistics, tables, figures, reports and pandas frames."""

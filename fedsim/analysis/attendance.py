@@ -1,4 +1,4 @@
-"""Who took part when: the matrix of clients and rounds in blocks, and one line for each client."""
+"""Read a run's participation from the store: a downsampled clients x rounds matrix, and per-client counts."""
 
 from __future__ import annotations
 
@@ -19,12 +19,19 @@ from fedsim.store.database import Store
 VECTOR = "participants"
 MOST_BYTES = 32_000_000
 MOST_ROUNDS = 10_000
-"""More than this is not read for one answer: every k-th round stands for all then, and the answer says so."""
+"""Limits for one query. Beyond them only every k-th round is read, and the result reports k as `every`."""
 
 
 @dataclass(frozen=True)
 class AttendanceRecord:
-    """Rounds looked at (T,), every `stride`-th; for each participation its place among them and the client's id."""
+    """The participations in a range of rounds.
+
+    Attributes
+    ----------
+    rounds : (T,) the rounds that were read.
+    stride : the distance between these rounds.
+    places, clients : for each participation, its index into `rounds` and the client id.
+    """
 
     rounds: npt.NDArray[np.int64]
     stride: int
@@ -55,9 +62,9 @@ def attendance(store: Store, run: str, num_clients: int, first: int, last: int) 
 def blocks(
     store: Store, run: str, num_clients: int, *, first: int, last: int, rows: int, columns: int
 ) -> dict[str, Any]:
-    """Return the share of participations in blocks of clients (rows) by rounds (columns).
+    """Return the participation rate in blocks of clients (rows) by rounds (columns).
 
-    `clients` and `rounds` are the first of each block, and one more number for where the last block ends.
+    `clients` and `rounds` in the result are the block edges, so they have one more entry than there are blocks.
     """
     found = attendance(store, run, num_clients, first, last)
     count = len(found.rounds)
@@ -80,7 +87,7 @@ def blocks(
 
 
 def clients(store: Store, run: str, num_clients: int, offset: int, limit: int) -> dict[str, Any]:
-    """Return for clients offset..offset+limit-1 how often each took part, when last, and how often it failed."""
+    """Return the participation count, last round and failure count of clients offset..offset+limit-1."""
     found = attendance(store, run, num_clients, 1, 2**53)
     chosen = range(offset, min(num_clients, offset + limit))
     mine = (found.clients >= offset) & (found.clients < offset + len(chosen))
@@ -107,9 +114,9 @@ def clients(store: Store, run: str, num_clients: int, offset: int, limit: int) -
 
 
 def others_came(ours: RunResult, theirs: RunResult, *, told: bool) -> bool:
-    """Return whether two runs had other clients in the rounds that both of them trained.
+    """Return whether two runs had different participants in the rounds that both completed.
 
-    `told` says that all who were invited delivered, so that the hashes of the schedules tell it.
+    Pass `told=True` if every invited client replied. Equal schedule hashes then prove equal participants.
     """
     one, other = ours.summary, theirs.summary
     last = min(one.get("rounds", 0), other.get("rounds", 0))
@@ -121,12 +128,12 @@ def others_came(ours: RunResult, theirs: RunResult, *, told: bool) -> bool:
         if told:
             return False
     sizes = [rounds(run.folder)["cohort_size"][:last].tolist() for run in (ours, theirs)]
-    who = [_who(run, last) for run in (ours, theirs)]
-    return sizes[0] != sizes[1] or ("" not in who and who[0] != who[1])
+    hashes = [_hash_participants(run, last) for run in (ours, theirs)]
+    return sizes[0] != sizes[1] or ("" not in hashes and hashes[0] != hashes[1])
 
 
-def _who(run: RunResult, last: int) -> str:
-    """Return a hash of who took part in rounds 1..last, empty where the store is gone."""
+def _hash_participants(run: RunResult, last: int) -> str:
+    """Return a hash of the participants of rounds 1..last, or an empty string if the store is unavailable."""
     about, found = schema.blobs.c, sha256()
     query = select(about.round, about.data).where(
         about.run == run.summary["run"], about.name == VECTOR, about.round <= last

@@ -1,4 +1,4 @@
-"""Curves with bands: the mean over seeds round by round, and Student's interval around it."""
+"""Curves with confidence bands: the mean over seeds in each round, and its Student's t interval."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Rounds = npt.NDArray[np.int64]
 
 @dataclass(frozen=True)
 class Band:
-    """A curve over rounds (T,): mean, interval and number of seeds; low and high are NaN where only one seed is."""
+    """A mean curve with its confidence band. All arrays are (T,). `low` and `high` are NaN where `count` is 1 seed."""
 
     rounds: Vector
     mean: Vector
@@ -25,16 +25,17 @@ class Band:
     count: npt.NDArray[np.int64]
 
     def within(self, least: float, greatest: float) -> Band:
-        """Return the band cut off where no value can be: an interval of an accuracy ends at 0 and at 1."""
+        """Return the band clipped to the range of its metric, for example to [0, 1] for an accuracy."""
         low, high = (np.clip(end, least, greatest) for end in (self.low, self.high))
         return replace(self, low=low, high=high)
 
 
 def aligned(series: Sequence[tuple[Rounds, Vector]], *, ended: bool = True) -> tuple[Rounds, Vector]:
-    """Return all rounds that any series has (T,), and what each had measured last by then (seeds, T), NaN before.
+    """Align series on the union of their rounds. Returns the rounds (T,) and the values (seeds, T).
 
-    So a mean is over the same seeds from end to end: a run that ended early stays where it was. One that has not
-    `ended` is not there yet: NaN after its last value.
+    Values are forward-filled, and NaN before a series starts. A run that stopped early thus keeps its last value, and
+    the
+    mean covers the same seeds in every round. Pass `ended=False` for runs in progress, to get NaN after the last value.
 
     >>> aligned([(np.array([0, 2]), np.array([1.0, 3.0])), (np.array([1]), np.array([5.0]))])[1].tolist()
     [[1.0, 1.0, 3.0], [nan, 5.0, 5.0]]
@@ -50,7 +51,7 @@ def aligned(series: Sequence[tuple[Rounds, Vector]], *, ended: bool = True) -> t
 
 
 def thinned(rounds: Rounds, values: Vector, places: int) -> tuple[Vector, Vector]:
-    """Average each seed's values (seeds, T) over at most `places` stretches of rounds, and the rounds likewise.
+    """Downsample rounds (T,) and values (seeds, T) by averaging them over at most `places` bins.
 
     >>> thinned(np.array([1, 2, 3, 4]), np.array([[1.0, 3.0, 5.0, np.nan]]), 2)[1].tolist()
     [[2.0, 5.0]]
@@ -68,9 +69,9 @@ def thinned(rounds: Rounds, values: Vector, places: int) -> tuple[Vector, Vector
 def band(
     series: Sequence[tuple[Rounds, Vector]], *, places: int | None = None, level: float = LEVEL, ended: bool = True
 ) -> Band:
-    """Return the band of one series (rounds, values) per seed; with `places`, thinned to that many.
+    """Return the band for one (rounds, values) series per seed, downsampled to `places` points if given.
 
-    Values that are not finite are left out; where no seed has one there is no point. `ended` is as for `aligned`.
+    Non-finite values are ignored, and rounds without any value are dropped. For `ended`, see `aligned`.
 
     >>> one = (np.array([0, 1]), np.array([1.0, 1.0]))
     >>> found = band([one, (np.array([0, 1]), np.array([3.0, 1.0]))])
@@ -85,7 +86,7 @@ def band(
     kept = np.where(there, values, 0.0)
     mean = kept.sum(axis=0) / count
     squares = np.where(there, (kept - mean) ** 2, 0.0).sum(axis=0)
-    several = np.maximum(count - 1, 1)  # one seed has no spread: its `reach` is NaN, and so is its band
+    several = np.maximum(count - 1, 1)  # With one seed, the t quantile and hence the band are NaN.
     reach = np.array([t_quantile(int(n), level) for n in count])
     half = reach * np.sqrt(squares / several / count)
     return Band(middles, mean, mean - half, mean + half, count.astype(np.int64))

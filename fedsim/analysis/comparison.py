@@ -1,8 +1,8 @@
-"""Strategies compared on the same clients, data and absences: paired over seeds, as tables and curves.
+"""The result of comparing strategies: statistics paired over seeds, as tables and curves.
 
-All strategies of a seed share its data, first parameters and schedule (common random numbers), so that differences
-within seeds are due to the strategies alone. A run that fails or diverges is listed and left out of the means; the
-others go on.
+For each seed, all strategies share the data, the initial parameters and the participation schedule (common random
+numbers). Differences within a seed are therefore due to the strategies alone. A run that fails or diverges is listed
+and excluded from the means.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Measure:
-    """A number that each run comes to. `per_round`: its mean over the rounds, else its value at the end."""
+    """A metric reduced to one number per run: its mean over rounds if `per_round`, otherwise its final value."""
 
     name: str
     metric: str
@@ -55,7 +55,7 @@ class Measure:
 
     @property
     def title(self) -> str:
-        """What it is called, as its metric is."""
+        """The display name of the metric."""
         return called(self.metric)
 
     @property
@@ -66,7 +66,7 @@ class Measure:
 
 LAST = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
 OVER_ROUNDS = ("update_variance", "probe_variance", "probe_bias2", "probe_variance_exact", "probe_bias2_exact")
-"""Metrics of which the mean over the rounds counts, whatever their tag."""
+"""Metrics that are averaged over rounds, with any tag."""
 MEASURES = (
     *(Measure(metric, metric) for metric in LAST),
     Measure("update_variance", "update_variance", per_round=True),
@@ -78,7 +78,7 @@ MEASURES = (
 
 @dataclass(frozen=True)
 class Target:
-    """A level of a metric; `chosen` when nobody named it."""
+    """A target value of a metric. `chosen` is True if fedsim chose it automatically."""
 
     metric: str
     value: float
@@ -96,7 +96,7 @@ class ComparedRun:
 
 @dataclass(frozen=True)
 class MeasureSummary:
-    """What a strategy came to in one measure, over seeds; no difference for the baseline itself."""
+    """One strategy's result in one measure: the mean over seeds, and the paired difference (None for the baseline)."""
 
     interval: Interval
     difference: Difference | None = None
@@ -105,15 +105,22 @@ class MeasureSummary:
 
 @dataclass(frozen=True)
 class Comparison:
-    """A finished comparison: `table` has a row for each strategy, `rounds` every number of every round.
+    """The result of `fedsim.compare`.
+
+    `table` has one row per strategy, `rounds` has every metric of every round, and `plot()` draws the curves.
 
     Attributes
     ----------
-    baseline : the strategy that the others are compared with, by its label.
-    entries : the runs, seed by seed; their final values are means over the `last` evaluations.
-    marks : what a line has of its own of data, first parameters and absences, which all others share.
-    also : metrics that are measured besides those of every comparison.
-    tuning : what was tried for each line before, and what was picked; None where nothing was tuned.
+    name, folder : the name of the comparison and the folder with its files.
+    strategies : the configuration of each strategy, by label.
+    baseline : the label of the strategy that the others are compared with.
+    seeds : the seeds. Every strategy ran once with each.
+    entries : the runs, seed by seed.
+    asked : the target that the user gave, if any.
+    last : final values are means over this many last evaluations.
+    marks : by label, what a strategy does not share with the others: data, initial parameters or participation.
+    also : additional metrics to compare.
+    tuning : the result of hyperparameter tuning, or None if nothing was tuned.
     """
 
     name: str
@@ -129,27 +136,27 @@ class Comparison:
     tuning: Tuning | None = None
 
     def shown(self, label: str) -> str:
-        """Return what a table calls a line: its label, and what it does not share with the others."""
+        """Return a strategy's name in tables: its label, followed by its entry in `marks`, if any."""
         return f"{label} [{self.marks[label]}]" if label in self.marks else label
 
     @property
     def labels(self) -> list[str]:
-        """What the strategies are called, in the order in which they were given."""
+        """The labels of the strategies, in the order given."""
         return list(self.strategies)
 
     @property
     def failed(self) -> list[ComparedRun]:
-        """The runs that did not come to their end."""
+        """The runs that did not finish."""
         return [entry for entry in self.entries if entry.outcome.exit_code]
 
     @property
     def anew(self) -> tuple[str, ...]:
-        """Why runs that had been here before were trained again: what changed in which input file."""
+        """Descriptions of the input changes that caused existing runs to be trained again."""
         return tuple(dict.fromkeys(entry.outcome.anew for entry in self.entries if entry.outcome.anew))
 
     @property
     def exit_code(self) -> int:
-        """Return 0 when all runs ended well, else the highest exit code."""
+        """0 if all runs succeeded, otherwise the highest exit code."""
         return max((entry.outcome.exit_code for entry in self.entries), default=0)
 
     @cached_property
@@ -165,7 +172,9 @@ class Comparison:
     @cached_property
     def _series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
         """(metric, label) -> seed -> (rounds, values), for the metrics of the measures."""
-        wanted = {*SENT, *(one.metric for one in self._known)} | ({self.asked.metric} if self.asked else set())
+        wanted = {*SENT, *(one.metric for one in self._candidate_measures)} | (
+            {self.asked.metric} if self.asked else set()
+        )
         found: dict[tuple[str, str], dict[int, tuple[Any, Any]]] = {}
         frame = self._frame(sorted(wanted))
         for key, rows in frame.sort_values("round").groupby(["metric", "label", "seed"], sort=False):
@@ -174,13 +183,13 @@ class Comparison:
         return found
 
     def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
-        """Return (rounds, values) of a strategy for each seed that has the metric; no failed runs, unless all did."""
+        """Return a strategy's (rounds, values) for each seed. Failed runs are excluded unless all runs failed."""
         found, failed = self._series.get((metric, label), {}), {e.seed for e in self.failed if e.label == label}
         return [one for seed, one in found.items() if seed not in failed] or list(found.values())
 
     @cached_property
     def lost(self) -> list[ComparedRun]:
-        """The runs that are not in their store: without probes and the first model, which rounds.csv has not."""
+        """The runs that are missing from their store. They lack probes and round 0, which are not in rounds.csv."""
         begun = {
             (label, seed)
             for (_, label), found in self._series.items()
@@ -194,14 +203,14 @@ class Comparison:
     def measures(self) -> list[Measure]:
         """The measures that these runs report."""
         reported = {metric for metric, _ in self._series}
-        return [measure for measure in self._known if measure.metric in reported]
+        return [measure for measure in self._candidate_measures if measure.metric in reported]
 
     @cached_property
-    def _known(self) -> list[Measure]:
-        """The measures that there are: those of every run, after the accuracy those of the task."""
-        told = of_tasks(name for entry in self.entries for name in entry.outcome.final)
-        more = [name for name in self.also if name not in {*told, *(m.name for m in MEASURES)}]
-        named = [Measure(name, name, name.partition(".")[0] in OVER_ROUNDS) for name in (*told, *more)]
+    def _candidate_measures(self) -> list[Measure]:
+        """All candidate measures: accuracy, then the task's metrics and those in `also`, then the other defaults."""
+        task_metrics = of_tasks(name for entry in self.entries for name in entry.outcome.final)
+        more = [name for name in self.also if name not in {*task_metrics, *(m.name for m in MEASURES)}]
+        named = [Measure(name, name, name.partition(".")[0] in OVER_ROUNDS) for name in (*task_metrics, *more)]
         return [*MEASURES[:1], *named, *MEASURES[1:]]
 
     def values(self, measure: Measure, label: str) -> list[float]:
@@ -212,13 +221,13 @@ class Comparison:
 
     def _value(self, measure: Measure, rounds: Any, values: Any) -> float:
         if measure.name == "objective_tv":
-            return float(values[-1])  # a running total: its last value is what the whole run came to
-        trained = values[rounds > 0]  # the model of round 0 is nobody's result
+            return float(values[-1])  # This metric is cumulative, so its last value covers the whole run.
+        trained = values[rounds > 0]  # Round 0 is the untrained model.
         kept = trained if measure.per_round else trained[-self.last :]
         return float(np.mean(kept)) if len(kept) else nan
 
     def averaged(self, measure: Measure) -> int:
-        """Return over how many evaluations final values are means: `last`, or fewer where a run has no more."""
+        """Return the number of evaluations in the final values: `last`, or fewer if a run has fewer."""
         ended = ((self._series.get((measure.metric, e.label), {}), e) for e in self.entries if not e.outcome.exit_code)
         return min([self.last, *(int((found[e.seed][0] > 0).sum()) for found, e in ended if e.seed in found)])
 
@@ -239,7 +248,12 @@ class Comparison:
 
     @cached_property
     def target(self) -> Target | None:
-        """The target asked for; else 95 % of the way from round 0 to the best end's mean, unless a run begins there."""
+        """The target for rounds-to-target: the requested one, or one chosen automatically.
+
+        The automatic target lies 95% of the way from the initial value to the best final mean. A metric is skipped if a
+        run
+        already starts at that level. The result is None if no metric qualifies.
+        """
         if self.asked is not None:
             return self.asked
         for measure in self.measures:
@@ -259,9 +273,9 @@ class Comparison:
 
     @cached_property
     def reached(self) -> dict[str, list[Reached]]:
-        """Strategy -> for each seed the round at which the target was reached, censored where it was not.
+        """By label, the round in which each seed reached the target. The round is censored if the seed never did.
 
-        A run that failed or gave up without reaching it counts as followed to the last round that any was evaluated at.
+        A run that failed or gave up before the target is censored at the last round in which any run was evaluated.
         """
         if self.target is None:
             return {}
@@ -279,7 +293,7 @@ class Comparison:
         return found
 
     def saved(self, label: str) -> Difference:
-        """Return the paired difference to the baseline in rounds to the target; none where a run did not reach it."""
+        """Return the paired difference to the baseline in rounds to the target. It is NaN if a run missed the target."""
         return rounds_difference(self.reached[label], self.reached[self.baseline])
 
     def reached_p(self, label: str) -> float:
@@ -314,9 +328,9 @@ class Comparison:
         return pd.DataFrame(rows).set_index("strategy")
 
     def curves(self, metric: str, places: int = 100) -> dict[str, Band]:
-        """Return the mean curve of each strategy with its band over seeds, thinned to so many points.
+        """Return each strategy's mean curve of `metric` with its confidence band, downsampled to `places` points.
 
-        A band ends where no value of the metric can be.
+        The bands are clipped to the range of the metric.
         """
         ends = bounds(metric)
         found = {label: band(self.series(metric, label), places=places).within(*ends) for label in self.labels}
@@ -324,7 +338,7 @@ class Comparison:
 
     @cached_property
     def panels(self) -> list[Panel | Forest]:
-        """What figures show: accuracy (over bytes too, where these differ), loss, differences, and variance."""
+        """The panels of the figure: accuracy, loss, paired differences, variance, and accuracy against bytes sent."""
         titles = {m.name: m for m in self.measures}
         accuracies = [name for name in titles if higher_is_better(name)]
         first = accuracies or [name for name in titles if name == "distance"]
@@ -344,7 +358,7 @@ class Comparison:
         return panels
 
     def plot(self) -> Figure:
-        """Return the figure of the comparison: curves with their bands, and the paired differences."""
+        """Return a matplotlib figure with the curves, their confidence bands, and the paired differences."""
         from fedsim.analysis.notebook.display import plot
 
         return plot(self.name, self.panels)
@@ -361,7 +375,7 @@ class Comparison:
         return self.target.value if self.target is not None and self.target.metric == measure.metric else None
 
     def as_json(self) -> dict[str, Any]:
-        """Return everything that was found, with the values of each run, so that it can be computed anew."""
+        """Return the content of comparison.json. It has each run's values, so the statistics can be recomputed."""
         strategies = []
         for label, rule in self.strategies.items():
             runs = [

@@ -1,4 +1,4 @@
-"""The files of a comparison: its table, everything that was found, a picture, a page, and what a paper needs."""
+"""The output files of a comparison: CSV, JSON, a PNG, an HTML report, and a figure and tables for a paper."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from fedsim.system.terminal import visible
 TABLE, RESULT, PICTURE, PAGE = "comparison.csv", "comparison.json", "comparison.png", "comparison.html"
 FIGURE = "comparison.pdf"
 LIBRARIES = ("pandas", "scipy.stats", "matplotlib.backends.backend_pdf")
-"""What `write` loads, which takes as long as its work."""
+"""The libraries that `write` imports. Importing them takes as long as writing, so callers may preload them."""
 
 
 def write(found: Comparison) -> None:
-    """Write the results, the picture, the page, and figure and tables for a paper into the comparison's folder."""
+    """Write all output files into the comparison's folder."""
     atomic_write(found.folder / TABLE, harmless_texts(found.table.reset_index()).to_csv(index=False).encode())
     if found.tuning is not None:
         atomic_write(found.folder / TUNING, harmless_texts(found.tuning.frame).to_csv(index=False).encode())

@@ -14,20 +14,20 @@ if TYPE_CHECKING:
 
 
 def tables(found: Comparison) -> list[TextTable]:
-    """Return the tables of a comparison: what was tuned, one for each measure, then the rounds to the target."""
-    made = [] if found.tuning is None else [found.tuning.as_table()]
-    made += [_measure_table(found, k) for k in range(len(found.measures))]
-    return [*made, _target_table(found)] if found.target is not None else made
+    """Return the text tables of a comparison: the tuning results, one table per measure, and the rounds to the target."""
+    result = [] if found.tuning is None else [found.tuning.as_table()]
+    result += [_measure_table(found, k) for k in range(len(found.measures))]
+    return [*result, _target_table(found)] if found.target is not None else result
 
 
 def remarks(found: Comparison) -> TextTable | None:
-    """Return what must be known of single runs: which failed, in which nobody took part, and of which rows are gone."""
+    """Return a table of the runs that failed, had no participants or are missing from the store, or None."""
     rows = [(e.label, str(e.seed), f"{e.outcome.status}: {e.outcome.error}") for e in found.failed]
     empty = ((e, e.outcome.summary.get("empty")) for e in found.entries)
     rows += [(entry.label, str(entry.seed), str(why)) for entry, why in empty if why]
-    gone = "is not in its store: without probes and the first model; --overwrite runs it again"
+    gone = "missing from its store, so probes and round 0 are unavailable; rerun it with --overwrite"
     rows += [(entry.label, str(entry.seed), gone) for entry in found.lost]
-    return TextTable("Runs to know about", ("", "seed", ""), tuple(rows)) if rows else None
+    return TextTable("Runs with problems", ("", "seed", ""), tuple(rows)) if rows else None
 
 
 def _measure_table(found: Comparison, place: int) -> TextTable:
@@ -37,7 +37,8 @@ def _measure_table(found: Comparison, place: int) -> TextTable:
     when = "the whole run" if measure.name == "objective_tv" else probed if measure.per_round else end
     rows = []
     summaries, seeds = found.summaries[measure.name], len(found.seeds)
-    short = any(summary.interval.count < seeds for summary in summaries.values())  # the mean of those that are left
+    # If runs failed, add a column with the seed counts.
+    short = any(summary.interval.count < seeds for summary in summaries.values())
     for label in found.labels:
         summary = summaries[label]
         cells = [found.shown(label), with_interval(summary.interval)]
@@ -52,7 +53,7 @@ def _measure_table(found: Comparison, place: int) -> TextTable:
 
 
 def _target_table(found: Comparison) -> TextTable:
-    assert found.target is not None, "asked for only when there is one"
+    assert found.target is not None, "the comparison has no target"
     target, rows = found.target, []
     sign = "at least" if higher_is_better(target.metric) else "at most"
     chosen = "; 95 % of the way to the best mean" if target.chosen else ""
@@ -66,7 +67,7 @@ def _target_table(found: Comparison) -> TextTable:
             cells += [difference_words(found.saved(label), ".4g"), number(found.reached_p(label), ".2g")]
         rows.append(tuple(cells))
     header = ("", "median", "reached", f"difference to {found.baseline}", "p (log-rank)")
-    note = " (>: not within these rounds; –: no difference where a run never did)"
+    note = " (>: not reached by this round; –: undefined because a run missed the target)"
     every = [one for each in found.reached.values() for one in each]
     censored, apart = any(one.censored for one in every), max(one.apart for one in every)
     chosen += f"; known to within {apart} rounds" if apart > 1 else ""
@@ -79,10 +80,10 @@ def _p(found: Difference) -> str:
 
 
 def difference_words(found: Difference, form: str = ".3g") -> str:
-    """Write a mean difference and its interval."""
+    """Format a mean difference with its confidence interval."""
     if not isfinite(found.mean):
         return "–"
     if not isfinite(found.low):
         return f"{found.mean:+{form}}"
-    middle = 0.0 if abs(found.mean) < 1e-9 * found.half else found.mean  # no rounding error dressed as a difference
+    middle = 0.0 if abs(found.mean) < 1e-9 * found.half else found.mean  # Show a rounding error as zero.
     return f"{middle:+{form}} [{found.low:+{form}}, {found.high:+{form}}]"

@@ -1,7 +1,7 @@
-"""Figures of a comparison: curves with bands and paired differences, as a PNG.
+"""Draw curves with confidence bands and paired differences with matplotlib.
 
-Colours are those of Okabe and Ito (2008), which stay apart for colour-blind readers; dashes tell strategies apart once
-more. matplotlib is loaded when something is drawn, without a window and without global state.
+The colors are from Okabe and Ito (2008), which color-blind readers can distinguish. Each strategy also has its own dash
+pattern. matplotlib is imported on first use. No window is opened and pyplot's global state is not used.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ GRID = "#E8E8E8"
 
 @dataclass(frozen=True)
 class Panel:
-    """Curves of one metric over rounds, or over another metric, by label; `target` is drawn as a line."""
+    """The curves of one metric, by label. `over` names the x axis, and `target` is drawn as a horizontal line."""
 
     title: str
     curves: Mapping[str, Band]
@@ -40,7 +40,7 @@ class Panel:
 
     @property
     def unit(self) -> str:
-        """What an axis says of the unit; nothing for a pure number."""
+        """The unit for the y axis, or an empty string if the metric is dimensionless."""
         return unit_words(self.metric)
 
     @property
@@ -51,21 +51,24 @@ class Panel:
 
     @property
     def floor(self) -> float | None:
-        """Where bands that reach below zero end on a log axis, which is for wide ranges of what is best when least."""
+        """The value at which bands are clipped on a log y axis, or None if the axis is linear.
+
+        A log axis is used if lower is better and the means span more than a factor of 5.
+        """
         low, high = self.range
         return low / 3 if reported(self.metric).better == "lower" and high > 5 * low > 0 else None
 
 
 @dataclass(frozen=True)
 class Forest:
-    """Paired differences to a baseline, by label: a dot and its interval each."""
+    """A forest plot: paired differences to a baseline by label, each drawn as a dot with its confidence interval."""
 
     title: str
     rows: Mapping[str, Difference]
 
 
 def labels_of(panels: Sequence[Panel | Forest]) -> list[str]:
-    """Return every label that a curve has, in order of appearance: its place decides its colour."""
+    """Return all curve labels in order of appearance. A label's index determines its color."""
     return list(dict.fromkeys(label for panel in panels if isinstance(panel, Panel) for label in panel.curves))
 
 
@@ -85,7 +88,7 @@ def draw(title: str, panels: Sequence[Panel | Forest]) -> bytes:
 
 
 def compose(figure: Figure, title: str, panels: Sequence[Panel | Forest]) -> None:
-    """Draw a grid of panels, one legend for all, into an empty figure, and give it the size that they need."""
+    """Draw a grid of panels with a shared legend into an empty figure, and resize the figure to fit."""
     from matplotlib import rc_context
     from matplotlib.lines import Line2D
 
@@ -93,7 +96,7 @@ def compose(figure: Figure, title: str, panels: Sequence[Panel | Forest]) -> Non
     columns = 1 if len(panels) == 1 else 2 if len(panels) in (2, 4) else 3
     rows = max(1, ceil(len(panels) / columns))
     longest = max(map(len, labels), default=0)
-    across = max(1, min(4, int(5.4 * columns / (0.6 + 0.075 * longest))))  # inches of a line, and of a letter
+    across = max(1, min(4, int(5.4 * columns / (0.6 + 0.075 * longest))))  # inches per line sample and per character
     legend_rows = ceil(len(labels) / across)
     height = 3.55 * rows + 0.6 + 0.24 * legend_rows
     with rc_context(STYLE):
@@ -124,19 +127,19 @@ def compose(figure: Figure, title: str, panels: Sequence[Panel | Forest]) -> Non
 
 
 def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 1.0) -> None:
-    """Draw the curves of a panel with their bands; `scale` is that of lines and dots."""
+    """Draw the curves of a panel with their bands. `scale` multiplies line widths and marker sizes."""
     from matplotlib.ticker import EngFormatter, MaxNLocator
 
     positive = panel.floor
     for label, curve in panel.curves.items():
         k = labels.index(label)
         colour = COLOURS[k % len(COLOURS)]
-        # a log axis has no place for zero
+        # Zero cannot be shown on a log axis.
         mean = np.where(curve.mean > 0, curve.mean, np.nan) if positive else curve.mean
         if (curve.count > 1).any():
             low = np.maximum(curve.low, positive) if positive else curve.low
             axes.fill_between(curve.rounds, low, curve.high, color=colour, alpha=0.16, lw=0)
-        dots = "o" if len(curve.rounds) <= 3 else ""  # so few points make no line that one would see
+        dots = "o" if len(curve.rounds) <= 3 else ""  # Very short curves are hard to see without markers.
         axes.plot(
             curve.rounds, mean, color=colour, ls=DASHES[k % len(DASHES)], lw=1.7 * scale, marker=dots, ms=4 * scale
         )
@@ -159,7 +162,7 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
     axes.xaxis.set_major_locator(MaxNLocator(integer=panel.over == "round", nbins=7))
     if panel.over != "round" and reported(panel.over).unit == "bytes":
         axes.xaxis.set_major_formatter(EngFormatter("B", sep=" "))
-    if _wide(panel):
+    if _needs_log_x(panel):
         axes.set_xscale("log")
         plain_ticks(axes.xaxis)
     axes.margins(x=0.01)
@@ -167,8 +170,8 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
     axes.set_axisbelow(True)
 
 
-def _wide(panel: Panel) -> bool:
-    """Whether curves over another metric end so far apart that the shorter ones would be a stroke on a linear axis."""
+def _needs_log_x(panel: Panel) -> bool:
+    """Return whether the curves end at such different x values that the x axis should be logarithmic."""
     ends = [float(curve.rounds[-1]) for curve in panel.curves.values() if len(curve.rounds)]
     return panel.over != "round" and max(ends, default=0) > 5 * min(ends, default=0) > 0
 
@@ -187,7 +190,7 @@ def _log_scale(axes: Axes, panel: Panel) -> None:
 
 
 def draw_forest(axes: Axes, panel: Forest, labels: Sequence[str], scale: float = 1.0) -> None:
-    """Draw paired differences, a row each; `scale` is that of lines and dots."""
+    """Draw paired differences, one per row. `scale` multiplies line widths and marker sizes."""
     from matplotlib.patheffects import withStroke
 
     count = len(panel.rows)
@@ -211,7 +214,7 @@ def draw_forest(axes: Axes, panel: Forest, labels: Sequence[str], scale: float =
     axes.set_yticks([])
     axes.set_ylim(count - 0.5, -0.75)
     axes.spines["left"].set_visible(False)
-    axes.set(title=panel.title, xlabel="mean over seeds with 95 % interval; filled: it leaves out zero")
+    axes.set(title=panel.title, xlabel="mean over seeds with 95 % interval; filled: the interval excludes zero")
     axes.margins(x=0.08)
     axes.grid(axis="x", color=GRID, lw=0.8)
     axes.set_axisbelow(True)

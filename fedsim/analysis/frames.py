@@ -1,4 +1,4 @@
-"""Runs as tidy pandas frames: one row per (run, round, metric)."""
+"""Find stored runs and load their metrics as pandas frames, with one row per (run, round, metric)."""
 
 from __future__ import annotations
 
@@ -28,24 +28,32 @@ COLUMNS = ("run", "name", "strategy", "seed", "round", "metric", "value")
 def load(
     store: str | Path | Store, *, runs: Sequence[str] | None = None, metrics: Sequence[str] | None = None
 ) -> pd.DataFrame:
-    """Return the metrics of all runs in a store as a tidy frame, a row for each run, metric and round, in this order.
-
-    Its columns are run, name, strategy, seed, round, metric and value; units are in the list of metrics.
+    """Load metrics from a run database as a long-format pandas frame.
 
     Parameters
     ----------
-    store : a store's file or URL, a folder that holds `fedsim.db`, or the folder of a run or study, which knows its
-        store.
-    runs : run ids, unique beginnings of them, names, or folders of runs or studies; all when None.
-    metrics : names of metrics; all when None.
+    store : the database's file or URL, a folder that contains `fedsim.db`, or the folder of a run or study.
+    runs : run ids, unique id prefixes, run names, or folders of runs or studies. The default is all runs.
+    metrics : metric names. The default is all metrics.
+
+    Returns
+    -------
+    A frame with the columns run, name, strategy, seed, round, metric and value, sorted by run, metric and round.
 
     Raises
     ------
-    ScenarioError : there is no such store or run.
+    ScenarioError : the store or a run does not exist.
 
     Warns
     -----
     UserWarning : none of the runs has one of the metrics. The frame has no rows for that metric.
+
+    Examples
+    --------
+    Accuracy curves of all runs in the folder `runs`::
+
+        frame = fedsim.load("runs", metrics=["test_accuracy"])
+        frame.pivot(index="round", columns="run", values="value").plot()
     """
     from fedsim.store.database import Store
 
@@ -68,8 +76,8 @@ def _folder_of_runs(store: str | Path) -> Path | None:
         return place.parent
     if not os.path.isdir(place) or (place / "fedsim.db").exists():
         return None
-    if not _of_runs(place):
-        raise ScenarioError(f"{place}: neither the folder of a run or study nor one with a store (fedsim.db)")
+    if not _holds_runs(place):
+        raise ScenarioError(f"{place}: is not the folder of a run or study, and contains no store (fedsim.db)")
     return place
 
 
@@ -94,7 +102,7 @@ def load_checked(
 
 
 def holding(folder: Path, summary: Mapping[str, Any]) -> str | None:
-    """Return the store that holds a run; None when there is none, or its folder has still to tell it something."""
+    """Return the address of a run's store, or None if the run has no store or has undelivered events."""
     from fedsim.metrics.outputs import store_of
     from fedsim.metrics.spool import SPOOL
 
@@ -102,7 +110,7 @@ def holding(folder: Path, summary: Mapping[str, Any]) -> str | None:
 
 
 def load_run(folder: str | Path) -> pd.DataFrame:
-    """Return one run's metrics as `load` does: from its store, or from rounds.csv when the store lacks the run."""
+    """Return one run's metrics in the format of `load`: from its store, or from rounds.csv if the store lacks the run."""
     from fedsim.metrics.summary import read_summary
 
     about = read_summary(folder)
@@ -111,7 +119,7 @@ def load_run(folder: str | Path) -> pd.DataFrame:
         try:
             return load(store, runs=[str(about["run"])])
         except ScenarioError:
-            pass  # the store is gone, or was replaced: the folder still has the rows
+            pass  # The store was removed or replaced, so fall back to rounds.csv.
     frame = rounds(folder).melt("round", var_name="metric", value_name="value").dropna(subset="value")
     for name in ("run", "name", "strategy", "seed"):
         frame[name] = about.get(name)
@@ -119,9 +127,9 @@ def load_run(folder: str | Path) -> pd.DataFrame:
 
 
 def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -> pd.DataFrame:
-    """Return the rows of many runs as `load` does; every store is read once, and what it lacks from the runs' folders.
+    """Return the metrics of several runs in the format of `load`, opening each store only once.
 
-    Those have neither the evaluation before round 1 nor tagged metrics.
+    A run that is missing from its store is read from rounds.csv, which has neither round 0 nor tagged metrics.
     """
     import pandas as pd
 
@@ -131,7 +139,7 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
     frames = []
     for store, folders in by_store.items():
         there: list[str] = []
-        with suppress(ScenarioError):  # the store is gone, or was replaced
+        with suppress(ScenarioError):  # The store may have been removed or replaced.
             if store:
                 with open_for_reading(store) as opened:
                     there = [row.run for row in opened.runs([*folders])]
@@ -152,7 +160,7 @@ def rounds(folder: str | Path) -> pd.DataFrame:
         raise ScenarioError(f"{path}: there is no such file; is {folder} a run folder?")
     with open(path, newline="", encoding="utf-8") as file:
         header, *rows = csv.reader(file)
-    # Python's float is exact; the default of pandas 2 may miss the last bit
+    # Python's float() is exact, while the default parser of pandas 2 may get the last bit wrong.
     columns = zip(*rows, strict=True) if rows else ([] for _ in header)
     frame = pd.DataFrame(
         {name: [float(cell or "nan") for cell in column] for name, column in zip(header, columns, strict=True)}
@@ -161,23 +169,24 @@ def rounds(folder: str | Path) -> pd.DataFrame:
 
 
 def open_for_reading(store: str | Path) -> Store:
-    """Open a store by its file or URL, the folder it is in, or that of a run or study. Raises ScenarioError."""
-    return _opened(store, writes=False)
+    """Open a store read-only. For the accepted forms of `store`, see `load`. Raises ScenarioError on failure."""
+    return _open_store(store, writes=False)
 
 
 def open_for_writing(store: str | Path) -> Store:
-    """Open a store that is there as `open_for_reading` does, to change it. Raises ScenarioError."""
+    """Open an existing store for writing. Accepts the same arguments as `open_for_reading`."""
     with open_for_reading(store) as found:
         place = found.url
-    return _opened(place, writes=True)
+    return _open_store(place, writes=True)
 
 
 def store_for(words: Sequence[str], store: str | None) -> str:
-    """Return the store that a command means which names runs: what `--store` says, or that of the first run folder."""
+    """Return the store for a command with run arguments `words`: `--store`, the first run folder's, or the default."""
     if store:
         return store
     for word in words:
-        if word.strip() and os.path.isdir(place_of(word)):  # or a name that a folder happens to have, too
+        # It may also be a run name that matches an unrelated folder.
+        if word.strip() and os.path.isdir(place_of(word)):
             place = str(place_of_store(word))
             if "://" in place or os.path.isfile(place):
                 return place
@@ -185,7 +194,7 @@ def store_for(words: Sequence[str], store: str | None) -> str:
 
 
 def place_of_store(store: str | Path) -> str | Path:
-    """Return the file or URL of a store that is named by it, by the folder it is in, or by that of a run or study."""
+    """Resolve a store argument (file, URL, containing folder, or folder of a run or study) to a file or URL."""
     from fedsim.metrics.outputs import store_of
     from fedsim.metrics.summary import read_summary
 
@@ -200,18 +209,18 @@ def place_of_store(store: str | Path) -> str | Path:
     if inside.exists():
         return inside
     for one in (folder, *sorted(path.parent for path in folder.glob("*/summary.json"))):
-        with suppress(ScenarioError):  # a damaged summary notes nothing
+        with suppress(ScenarioError):  # Skip damaged summaries.
             if noted := store_of(one, read_summary(one)):
                 return noted
     return beside if beside.exists() else inside
 
 
-def _of_runs(folder: Path) -> bool:
-    """Return whether a folder is that of a run or study."""
+def _holds_runs(folder: Path) -> bool:
+    """Return whether a folder belongs to a run or a study."""
     return (folder / "rounds.csv").exists() or any(folder.glob("*/rounds.csv"))
 
 
-def _opened(store: str | Path | URL, writes: bool) -> Store:
+def _open_store(store: str | Path | URL, writes: bool) -> Store:
     from sqlalchemy import URL
     from sqlalchemy.exc import SQLAlchemyError
 
@@ -220,43 +229,48 @@ def _opened(store: str | Path | URL, writes: bool) -> Store:
 
     place = store if isinstance(store, URL) else place_of_store(store)
     try:
-        return Store(place, create=writes, busy_s=10.0)  # a run may be writing just now
+        return Store(place, create=writes, busy_s=10.0)  # A run may be writing at the same time.
     except (SQLAlchemyError, StoreError) as error:
         reason = " ".join(str(getattr(error, "orig", None) or error).split())
-        raise ScenarioError(f"{place}: cannot be {'changed' if writes else 'read'} as a store: {reason}") from error
+        raise ScenarioError(f"{place}: cannot be {'written' if writes else 'read'} as a store: {reason}") from error
 
 
 def about(row: RunRow, name: str) -> About:
-    """Return what grouping needs to know of a run that is called so."""
+    """Return the fields of a stored run that grouping needs, under the given name."""
     return About(row.run, name, row.strategy, row.seed, row.scenario, row.status, row.started)
 
 
 def chosen(rows: Sequence[RunRow], words: Sequence[str], *, moved: bool = True) -> list[RunRow]:
-    """Return the runs that words name: an id, the unique beginning of one, a name (all of that name), or a folder.
+    """Return the runs selected by ids, unique id prefixes, names (all runs with that name) or folders.
 
-    The folder of a comparison or sweep names all runs in it; where it was `moved`, or is a copy, by what lies there.
+    The folder of a comparison or sweep selects all runs in it. If `moved` is true, a folder that was moved or copied is
+    matched by the run ids in its summaries.
 
-    Raises ScenarioError for a word that names no run, or the beginning of several ids.
+    Raises
+    ------
+    ScenarioError : an argument matches no run, or is an ambiguous id prefix.
     """
     found: dict[str, RunRow] = {}
     for word in words:
-        if not word.strip():  # an unset variable of a shell, of which every id would be the beginning
-            raise ScenarioError("an empty word names no run; give an id, a name or a folder")
+        if not word.strip():  # Usually an unset shell variable. It would be a prefix of every id.
+            raise ScenarioError("the run argument is empty; give an id, a name or a folder")
         place = os.path.abspath(place_of(word))
         exact = [row for row in rows if word in (row.run, row.name)] or _in_folder(rows, place)
-        exact = exact or (_moved(rows, place) if moved else [])
+        exact = exact or (_find_by_summaries(rows, place) if moved else [])
         hits = exact or [row for row in rows if row.run.startswith(word)]
         if not hits:
             known = ", ".join(f"{row.run} ({row.name})" for row in rows[:5]) or "none"
-            raise ScenarioError(f"{word}: no run of this id, name or folder; the latest are: {known}")
+            raise ScenarioError(f"{word}: no run has this id, name or folder; the latest runs are: {known}")
         if not exact and len(hits) > 1:
-            raise ScenarioError(f"{word}: several runs begin so: {', '.join(row.run for row in hits[:5])}")
+            raise ScenarioError(
+                f"{word}: several run ids start with this prefix: {', '.join(row.run for row in hits[:5])}"
+            )
         found |= {row.run: row for row in hits}
     return list(found.values())
 
 
 def _in_folder(rows: Sequence[RunRow], place: str) -> list[RunRow]:
-    """Return the runs of a folder, of each place in it the latest: the others were replaced. The latest come first."""
+    """Return the runs stored for a folder, newest first. Runs that were overwritten by later ones are excluded."""
     latest: dict[str, RunRow] = {}
     for row in rows:
         if place in _places(row):
@@ -264,8 +278,8 @@ def _in_folder(rows: Sequence[RunRow], place: str) -> list[RunRow]:
     return list(latest.values())
 
 
-def _moved(rows: Sequence[RunRow], place: str) -> list[RunRow]:
-    """Return the runs that lie in a folder, or in folders there, and were elsewhere when they were stored."""
+def _find_by_summaries(rows: Sequence[RunRow], place: str) -> list[RunRow]:
+    """Return the runs whose summaries are in a folder or its subfolders, wherever they were originally written."""
     from fedsim.metrics.summary import read_summary
 
     if not os.path.isdir(place):

@@ -1,4 +1,4 @@
-"""Runs that differ in nothing but the seed belong together; what else differs is what a group is called."""
+"""Group runs that differ only in the seed, and label each group by the settings that distinguish it."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ NOT_COMPARED = frozenset(
         "figure",
     }
 )
-"""Sections of a scenario that change neither what is trained nor what is compared."""
+"""Scenario sections that are ignored when runs are grouped."""
 
 LONGEST, MOST_NODES, DEEPEST = 1_000_000, 20_000, 20
 SECTION = re.compile(r"^[a-z0-9_]+:.*\n(?:(?: .*)?\n)*", re.MULTILINE)
-"""A section of a resolved scenario: most are alike in the runs of a list, and each is read once."""
+"""Matches a top-level section of a resolved scenario. Most sections repeat across runs, so parsing them is cached."""
 LONGEST_SHARED = 20_000
 LONGEST_KEY = 200
-"""Of a text; the service gets texts from strangers."""
+"""The limits above bound the cost of parsing, because the service accepts scenario texts from untrusted senders."""
 
 
 @dataclass(frozen=True)
 class About:
-    """What grouping needs to know of a run; `scenario` is the resolved YAML text, `started` in Unix seconds."""
+    """The fields of a run that grouping needs. `scenario` is the resolved YAML text, and `started` is a Unix time."""
 
     run: str
     name: str
@@ -52,7 +52,7 @@ class About:
 
 
 class _Listed(Protocol):
-    """What tells runs of one name apart."""
+    """The fields needed to distinguish runs with the same name."""
 
     @property
     def run(self) -> str: ...
@@ -64,31 +64,31 @@ class _Listed(Protocol):
 
 @dataclass(frozen=True)
 class RunGroup:
-    """Runs of one scenario under several seeds, with a word for it."""
+    """The runs of one scenario with different seeds, and a label for them."""
 
     label: str
     runs: tuple[About, ...]
 
     @cached_property
     def results(self) -> dict[int, str]:
-        """For each seed the latest run that ended well: those before it were repeated, after a correction say."""
+        """By seed, the id of the latest successful run. It supersedes earlier runs with the same seed."""
         return _latest(about for about in self.runs if about.status in GOOD)
 
     @property
     def by_seed(self) -> dict[int, str]:
-        """What is drawn: the results; while there are none, the latest run of each seed as it stands."""
+        """By seed, the id of the run to plot: `results`, or the latest runs if none has succeeded yet."""
         return self.results or _latest(self.runs)
 
     @property
     def not_counted(self) -> str:
-        """What became of the runs that are no results, in words; empty where all are."""
+        """The numbers of runs that are not in `results`, by status, as text. Empty if there are none."""
         others = [about for about in self.runs if about.run not in self.results.values()]
-        found = Counter("repeated since" if about.status in GOOD else about.status for about in others)
+        found = Counter("superseded" if about.status in GOOD else about.status for about in others)
         return ", ".join(f"{count} {word}" for word, count in found.items())
 
 
 def _latest(runs: Iterable[About]) -> dict[int, str]:
-    """Return the run of each seed that began last, in the order of appearance of the seeds."""
+    """Return the id of the most recently started run of each seed, in order of the seeds' first appearance."""
     found: dict[int, About] = {}
     for about in runs:
         if about.seed not in found or about.started > found[about.seed].started:
@@ -97,19 +97,19 @@ def _latest(runs: Iterable[About]) -> dict[int, str]:
 
 
 def not_counted(groups: Iterable[RunGroup]) -> str:
-    """Return which runs of some groups are no results, in words; empty where all are."""
+    """Describe the runs that are excluded from the results of these groups. Empty if there are none."""
     return "; ".join(f"{group.label}: {group.not_counted}" for group in groups if group.not_counted)
 
 
 def flat(scenario: str) -> dict[str, str]:
-    """Return the scalars of a YAML text by dotted key; nothing for a text that is none.
+    """Return the scalars of a YAML text by dotted key, or an empty dict if the text is invalid.
 
     >>> flat("{rounds: 5, strategy: {name: fedstale, beta: 0.5}}")
     {'rounds': '5', 'strategy.name': 'fedstale', 'strategy.beta': '0.5'}
     """
     sections = SECTION.findall(scenario)
     if sections and "".join(sections) == scenario:
-        if len(scenario) > LONGEST_SHARED:  # reading may stop: long lists of data come last
+        if len(scenario) > LONGEST_SHARED:  # Parsing may stop at a limit, so put long sections last.
             return _leaves("".join(sorted(sections, key=len)))
         parts = [_section(one) for one in sections]
         if all(parts):
@@ -131,7 +131,8 @@ def _leaves(scenario: str) -> dict[str, str]:
     levels: list[_Level] = []
     spent = 0
     try:
-        # events, not nodes: nothing is built, no alias is followed, and reading stops where it is enough
+        # Parse events instead of nodes, so that no objects are built, aliases are not expanded, and parsing can stop
+        # early.
         for event in islice(yaml.parse(scenario, Loader=yaml.CSafeLoader), 2 * MOST_NODES):
             if isinstance(event, yaml.CollectionEndEvent):
                 levels.pop()
@@ -152,7 +153,7 @@ def _leaves(scenario: str) -> dict[str, str]:
 
 @dataclass
 class _Level:
-    """A mapping or sequence that is being read; its path is None where it is a key, or below one."""
+    """A mapping or sequence being parsed. `path` is None if it is a mapping key or is nested in one."""
 
     path: str | None
     mapping: bool
@@ -160,7 +161,7 @@ class _Level:
     key: str | None = None
 
     def place(self, scalar: str | None) -> str | None:
-        """Return the path of what comes next, None for a key. A key that is no short scalar has nothing below it."""
+        """Return the path of the next item, or None for a key. Values under long or non-scalar keys are skipped."""
         self.count += 1
         if self.mapping and self.count % 2:
             self.key = scalar if scalar is not None and len(scalar) <= LONGEST_KEY else None
@@ -172,7 +173,7 @@ class _Level:
 
 
 def groups(runs: Sequence[About]) -> list[RunGroup]:
-    """Put runs of the same scenario together, in order of appearance, and name each group by what sets it apart.
+    """Group runs with the same scenario, in order of appearance. Each label lists the group's distinct settings.
 
     >>> text = "strategy: {{name: fedstale, beta: {}}}"
     >>> made = [About(f"r{k}", "x", "fedstale", k % 2, text.format(k // 2)) for k in range(4)]
@@ -182,15 +183,15 @@ def groups(runs: Sequence[About]) -> list[RunGroup]:
     together: dict[str | frozenset[tuple[str, str]], list[About]] = {}
     for about in runs:
         text = SECTION.sub(lambda found: "" if found[0].partition(":")[0] in NOT_COMPARED else found[0], about.scenario)
-        # not all of a long text is read
-        key = text if len(text) > LONGEST_SHARED else frozenset(_told(about).items())
+        # A long scenario is only partly parsed, so compare its text.
+        key = text if len(text) > LONGEST_SHARED else frozenset(_grouping_settings(about).items())
         together.setdefault(key, []).append(about)
-    labels = _labels([_told(members[0]) for members in together.values()], list(together.values()))
+    labels = _labels([_grouping_settings(members[0]) for members in together.values()], list(together.values()))
     return [RunGroup(label, tuple(members)) for label, members in zip(labels, together.values(), strict=True)]
 
 
-def _told(about: About) -> dict[str, str]:
-    """Return what a run's scenario says of what is compared; its name and strategy where that is nothing."""
+def _grouping_settings(about: About) -> dict[str, str]:
+    """Return the settings that a run is grouped by, or its name and strategy if the scenario has none."""
     return _compared(about.scenario) or {"name": about.name, "strategy.name": about.strategy}
 
 
@@ -199,7 +200,7 @@ def _compared(scenario: str) -> dict[str, str]:
 
 
 def common_name(names: Iterable[str]) -> str:
-    """Return the name of the scenario whose comparison some runs belong to, empty where there are several.
+    """Return the scenario name that these run names share, or an empty string if they share none.
 
     >>> common_name(["digits: fedavg", "digits: mifa"]), common_name(["one", "one"]), common_name(["one", "two"])
     ('digits', 'one', '')
@@ -210,7 +211,7 @@ def common_name(names: Iterable[str]) -> str:
 
 
 def differences(runs: Sequence[_Listed]) -> dict[str, str]:
-    """Return, by run, what of its scenario sets it apart from the others of its name; strategies and seeds go unsaid.
+    """Return, by run id, the settings that distinguish a run from others of the same name, except strategy and seed.
 
     >>> text = "{{strategy: {{name: fedstale, beta: {}}}, seed: {}, rounds: 5}}"
     >>> differences([About(f"r{k}", "x", "fedstale", k, text.format(k / 10, k)) for k in range(2)])
@@ -219,16 +220,16 @@ def differences(runs: Sequence[_Listed]) -> dict[str, str]:
     named: dict[str, dict[str, dict[str, str]]] = {}
     count = Counter(about.name for about in runs)
     for about in runs:
-        if count[about.name] == 1:  # nothing to differ from: its text is not read
+        if count[about.name] == 1:  # The name is unique, so the scenario need not be parsed.
             named[about.name] = {about.run: {}}
             continue
         kept = {key: value for key, value in _compared(about.scenario).items() if key != "strategy.name"}
         named.setdefault(about.name, {})[about.run] = kept
-    return {run: words for members in named.values() for run, words in _apart(members).items()}
+    return {run: words for members in named.values() for run, words in _describe_differences(members).items()}
 
 
-def _apart(members: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
-    known = [leaves for leaves in members.values() if leaves]  # a text that is none says nothing of the others
+def _describe_differences(members: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
+    known = [leaves for leaves in members.values() if leaves]  # Ignore empty or invalid scenarios.
     keys = list(dict.fromkeys(key for leaves in known for key in leaves))
     apart = [key for key in keys if len({leaves.get(key) for leaves in known}) > 1]
     last = [key.rpartition(".")[2] for key in apart]

@@ -1,25 +1,30 @@
-"""How a run of a study ended."""
+"""The outcome of one run in a study."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fedsim.metrics.registry import HEADLINES
 
-if TYPE_CHECKING:
-    pass
-
-
 GOOD = ("completed", "stopped")
-"""How a run ends that came to a result."""
+"""The statuses of a successful run."""
 
 
 @dataclass(frozen=True)
 class RunResult:
-    """How one of many runs ended. `recognised`: it had been finished before and was not repeated."""
+    """The outcome of one run in a comparison or sweep.
+
+    Attributes
+    ----------
+    folder : the run folder.
+    status : completed, stopped, diverged, interrupted or failed.
+    summary : the content of summary.json.
+    exit_code, error : 0 and an empty string, unless the run failed.
+    recognised : whether the run had already finished earlier and was reused.
+    """
 
     folder: Path
     status: str
@@ -28,15 +33,16 @@ class RunResult:
     error: str = ""
     recognised: bool = False
     anew: str = ""
-    """Why it was trained although the same scenario had been run here before: what changed in its input files."""
+    """If the same scenario had run here before and was trained again: the change in its input files that caused this.
+    """
 
     @property
     def final(self) -> Mapping[str, float]:
-        """The metrics of the last evaluation; nothing when the run did not come so far."""
+        """The metrics of the last evaluation. Empty if the run was never evaluated."""
         final: Mapping[str, float] = self.summary.get("final", {})
         return final
 
     @property
     def headlines(self) -> dict[str, float]:
-        """The final metrics that a line has room for."""
+        """The main final metrics, for a one-line summary."""
         return {name: float(self.final[name]) for name in HEADLINES if name in self.final}

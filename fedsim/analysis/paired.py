@@ -1,11 +1,11 @@
-"""Statistics of a comparison: intervals over seeds, paired differences, and the round at which a target is reached.
+"""Statistics for comparisons: confidence intervals over seeds, paired differences, and rounds to a target.
 
-Runs of one seed see the same data, the same first parameters and the same absences, so two strategies are compared by
-the differences *within* seeds (common random numbers): what the seeds have in common cancels. Intervals are Student's
-(Gosset 1908), p-values those of the two-sided paired t-test, adjusted for many strategies by Holm (1979).
+Runs with the same seed share the data, the initial parameters and the participation schedule (common random numbers).
+Two strategies are therefore compared by their differences *within* each seed, which cancels the variation between
+seeds. Intervals are Student's t intervals (Gosset 1908). P-values come from the two-sided paired t-test and are
+adjusted for multiple comparisons by Holm's method (1979).
 
-Everywhere a value that is not finite stands for a run that has none (it failed, or diverged); `count` says how many
-values were left.
+A non-finite value marks a run that failed or diverged, and is ignored. `count` is the number of values that remain.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ EXACT_RUNS = 40
 
 @dataclass(frozen=True)
 class Interval:
-    """A mean over `count` seeds with its confidence interval; NaN where there are too few values to tell."""
+    """A mean over `count` seeds with its confidence interval. Fields are NaN if there are too few values."""
 
     mean: float
     low: float
@@ -34,7 +34,7 @@ class Interval:
 
     @property
     def half(self) -> float:
-        """Half the width: mean plus or minus this. What is left of equal values by rounding is 0."""
+        """Half the interval's width. It is 0 if the width is only a rounding error."""
         half = (self.high - self.low) / 2
         return 0.0 if half < 1e-12 * abs(self.mean) else half
 
@@ -47,12 +47,12 @@ class Difference(Interval):
 
     @property
     def verdict(self) -> str:
-        """Return "above", "below", or "" when the interval holds zero (or there is none)."""
+        """The side of zero that the interval lies on, "above" or "below". Empty if it contains zero or is NaN."""
         return "above" if self.low > 0 else "below" if self.high < 0 else ""
 
 
 def t_quantile(count: int, level: float = LEVEL) -> float:
-    """Return how many standard errors the interval of `count` values reaches to each side.
+    """Return the half-width of the t interval for `count` values, in standard errors.
 
     >>> round(t_quantile(5), 3)
     2.776
@@ -82,14 +82,14 @@ def t_interval(values: Values, level: float = LEVEL) -> Interval:
 
 
 def paired_difference(values: Values, baseline: Values, level: float = LEVEL) -> Difference:
-    """Return the mean of values - baseline over the seeds that have both, entry i of each belonging to one seed.
+    """Return the mean of `values - baseline` with its interval and p-value. Entry i of both belongs to one seed.
 
     >>> found = paired_difference([11.0, 22.0, 33.0], [10.0, 20.0, 30.0])   # differences 1, 2, 3
     >>> found.mean, round(found.half, 3), round(found.p_value, 4)   # t = 2 / (1 / sqrt(3)) = 3.464 on 2 degrees
     (2.0, 2.484, 0.0742)
     """
     ours, theirs = np.asarray(values, dtype=np.float64), np.asarray(baseline, dtype=np.float64)
-    assert ours.shape == theirs.shape, "one value of each for every seed"
+    assert ours.shape == theirs.shape, "both arrays need one value per seed"
     both = np.isfinite(ours) & np.isfinite(theirs)
     differences = ours[both] - theirs[both]
     found = t_interval(differences, level)
@@ -97,7 +97,7 @@ def paired_difference(values: Values, baseline: Values, level: float = LEVEL) ->
 
 
 def _p_value(differences: npt.NDArray[np.float64]) -> float:
-    """Return the two-sided p-value of mean zero."""
+    """Return the two-sided p-value of the t-test that the mean is zero."""
     from scipy.special import stdtr
 
     count = len(differences)
@@ -110,7 +110,7 @@ def _p_value(differences: npt.NDArray[np.float64]) -> float:
 
 
 def holm(p_values: Sequence[float]) -> list[float]:
-    """Adjust p-values of several comparisons so that 5 % is the chance of any false alarm; NaN stays and counts none.
+    """Adjust p-values by Holm's method, which controls the family-wise error rate. NaN is kept and not counted.
 
     >>> holm([0.01, 0.04, 0.03])
     [0.03, 0.06, 0.06]
@@ -119,16 +119,18 @@ def holm(p_values: Sequence[float]) -> list[float]:
     adjusted = [nan] * len(p_values)
     largest = 0.0
     for place, k in enumerate(order):
-        largest = max(largest, min(1.0, (len(order) - place) * p_values[k]))  # none is smaller than one before it
+        largest = max(largest, min(1.0, (len(order) - place) * p_values[k]))  # keep the adjusted values monotonic
         adjusted[k] = largest
     return adjusted
 
 
 @dataclass(frozen=True)
 class Reached:
-    """The first evaluated round at the target; censored: it was not reached by `round`, the last one looked at.
+    """The first evaluated round in which a run reached the target.
 
-    The evaluation before was `apart` rounds earlier: when in between the target was reached is not known.
+    If `censored`, the run had not reached the target by `round`, its last evaluation. The previous evaluation was
+    `apart`
+    rounds earlier, so the true round lies between `earliest` and `round`.
     """
 
     round: int
@@ -159,10 +161,11 @@ def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, hi
 
 
 def rounds_difference(found: Sequence[Reached], baseline: Sequence[Reached], times: float = 1.0) -> Difference:
-    """Return the paired difference in rounds to a target, the baseline's `times` so many; none where a run missed it.
+    """Return the paired difference `found - times * baseline` in rounds to a target. It is NaN if a run is censored.
 
-    The interval reaches from that of the lowest differences that there may be between evaluations to that of the
-    highest, and the p-value is that of those nearest to zero.
+    The exact round between two evaluations is unknown, so the result is conservative. The interval covers both the
+    lowest
+    and the highest possible differences, and the p-value is that of the possible differences closest to zero.
 
     >>> late, soon = Reached(20, apart=10), Reached(10, apart=10)
     >>> apart = rounds_difference([late, late], [soon, soon])
@@ -262,9 +265,9 @@ def _subset_sums(scores: npt.NDArray[np.float64]) -> list[npt.NDArray[np.float64
 
 
 def median_reached(found: Sequence[Reached]) -> Reached:
-    """Return the round by which half of the seeds had reached the target, censored when fewer ever did.
+    """Return the median round in which the seeds reached the target. It is censored if fewer than half did.
 
-    Equal to the Kaplan-Meier median when all seeds are followed for the same number of rounds.
+    This equals the Kaplan-Meier median if all seeds ran for the same number of rounds.
 
     >>> str(median_reached([Reached(10), Reached(30, censored=True), Reached(20)]))
     '20'

@@ -1,6 +1,6 @@
-"""Figures for a paper: as wide as a column, with the fonts inside, as PDF or SVG; the same input gives the same bytes.
+"""Publication figures in PDF or SVG, sized for a paper's column and with embedded fonts.
 
-Colours stay apart for colour-blind readers, and dashes where a page is printed in grey.
+The same input gives the same bytes. The curves are distinguishable for color-blind readers and in grayscale.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 COLUMN, TEXT, HEIGHT = 3.3, 6.75, 2.1
-"""Inches: the column and the text of a two-column paper, and what a panel takes of its height."""
+"""In inches: the column width and text width of a two-column paper, and the height of a panel."""
 LETTER = 0.062
-"""Inches of a letter of the legend."""
+"""The width of a legend character, in inches."""
 LINE = 28
-"""Letters of a line along an axis; a longer title has two."""
+"""Axis labels are wrapped at this many characters."""
 STACKED = 3
-"""Panels below each other in one column; more stand in two columns, over the width of the page."""
+"""The maximum number of panels in one column. More panels use two columns and the full text width."""
 _STYLE: dict[Any, Any] = STYLE | {
     "font.size": 7.5,
     "axes.labelsize": 7.5,
@@ -35,8 +35,8 @@ _STYLE: dict[Any, Any] = STYLE | {
     "ytick.major.width": 0.6,
     "xtick.major.size": 2.5,
     "ytick.major.size": 2.5,
-    "pdf.fonttype": 42,  # TrueType, whole: what submission systems ask for
-    "svg.fonttype": "path",  # letters as shapes: no font has to be there
+    "pdf.fonttype": 42,  # embedded TrueType, as submission systems require
+    "svg.fonttype": "path",  # Draw text as paths, so that no font needs to be installed.
     "svg.hashsalt": "fedsim",
 }
 
@@ -47,15 +47,16 @@ def figure(
     kind: Literal["pdf", "svg"],
     width: Literal["column", "text"] | None = None,
 ) -> bytes:
-    """Return the panels as a vector figure with one legend, each panel with its measure and unit along its axis.
+    """Return the panels as a vector figure with one legend. Each panel's metric and unit label its axis.
 
-    The title is kept in the file's metadata: a paper has captions. Without a width up to three panels take a column.
+    The title goes only into the file's metadata, since a paper has captions. If `width` is None, up to three panels get
+    the column width and more get the text width.
     """
     from matplotlib import rc_context
     from matplotlib.figure import Figure
     from matplotlib.lines import Line2D
 
-    assert panels, "a figure has something to show"
+    assert panels, "a figure needs at least one panel"
     labels = labels_of(panels)
     wide = len(panels) > STACKED if width is None else width == "text"
     columns = min(len(panels), 3 if len(panels) % 3 == 0 and width else 2) if wide else 1
@@ -75,7 +76,7 @@ def figure(
         for place, panel in enumerate(panels):
             _panel(made.add_subplot(rows, columns, place + 1), panel, labels)
         file = io.BytesIO()
-        # a date would make other bytes of the same figure
+        # Omit the date, so that the output is reproducible.
         about: dict[str, Any] = {"CreationDate": None} if kind == "pdf" else {"Date": None}
         made.savefig(file, format=kind, metadata=about | {"Title": title})
     return file.getvalue()

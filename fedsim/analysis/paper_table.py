@@ -1,7 +1,7 @@
-"""A comparison as the table of a paper: one row a strategy, one column a measure, in LaTeX, Markdown and CSV.
+"""Publication tables in LaTeX, Markdown and CSV, with one row per strategy and one column per measure.
 
-A mean is written to the digits that its interval leaves. The best mean is bold only where it is better than that of
-every other strategy by the paired test over seeds at the level of the intervals.
+Each mean is rounded to the precision of its confidence interval. The best mean is bold only if the paired t-test over
+seeds finds it significantly better than every other strategy.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from fedsim.analysis.comparison import Comparison, Measure
 
 WIDE = 20
-"""Letters of a line of a column's title in LaTeX."""
+"""Column titles in LaTeX are wrapped at this many characters."""
 TEX, MARKDOWN, CSV = "table.tex", "table.md", "table.csv"
 
 
 @dataclass(frozen=True)
 class Notation:
-    """How a format writes text, a number in scientific notation, plus-minus, bold, and which way is better."""
+    """The syntax of an output format: text escaping, scientific notation, plus-minus, bold, and direction arrows."""
 
     text: Callable[[str], str]
     power: str
@@ -53,7 +53,7 @@ def tex(text: str) -> str:
 
 
 def markdown(text: str) -> str:
-    r"""Return text that Markdown shows as it is, in one cell.
+    r"""Escape text for a Markdown table cell.
 
     >>> print(markdown("a_b | <i>"))
     a\_b \| \<i\>
@@ -68,22 +68,22 @@ _MARKDOWN = Notation(markdown, "{}e{}", "{}", "{} ± {}", "**{}**", "↑", "↓"
 def as_tex(found: Comparison) -> str:
     r"""Return the table in LaTeX; a paper needs `\usepackage{booktabs}` for it."""
     header, rows = _header(found, _TEX), _rows(found, _TEX)
-    lines = [f"% {line}" for line in (*_about(found).splitlines(), r"Needs \usepackage{booktabs} in the preamble.")]
+    lines = [f"% {line}" for line in (*_caption(found).splitlines(), r"Needs \usepackage{booktabs} in the preamble.")]
     lines += [rf"\begin{{tabular}}{{l{'r' * (len(header) - 1)}}}", r"\toprule", _tex_row(header), r"\midrule"]
     lines += [*map(_tex_row, rows), r"\bottomrule", r"\end{tabular}"]
     return "\n".join(lines) + "\n"
 
 
 def as_markdown(found: Comparison) -> str:
-    """Return the table in Markdown, with what it says below it."""
+    """Return the table in Markdown, followed by its caption."""
     header, rows = _header(found, _MARKDOWN), _rows(found, _MARKDOWN)
     rule = ["---", *("---:" for _ in header[1:])]
     lines = ["| " + " | ".join(cells) + " |" for cells in (header, rule, *rows)]
-    return "\n".join([*lines, "", *(markdown(line) for line in _about(found).splitlines())]) + "\n"
+    return "\n".join([*lines, "", *(markdown(line) for line in _caption(found).splitlines())]) + "\n"
 
 
 def as_csv(found: Comparison) -> str:
-    """Return the table's numbers unrounded: mean, ends of the interval, and whether it is bold."""
+    """Return the table as CSV with unrounded numbers: the mean, the interval's limits, and whether the mean is best."""
     import pandas as pd
 
     rows = []
@@ -101,9 +101,9 @@ def as_csv(found: Comparison) -> str:
 
 
 def best(found: Comparison, measure: Measure) -> str | None:
-    """Return the strategy that is better than every other by the paired test; None where none is, or nothing is better.
+    """Return the strategy that is significantly better than all others by the paired t-test, or None.
 
-    Strategies of which no run came to its end are not compared with.
+    Strategies without a finished run are ignored. The result is None if the measure has no better direction.
     """
     values = {label: found.values(measure, label) for label in found.labels}
     means = {label: found.summaries[measure.name][label].interval.mean for label in found.labels}
@@ -117,7 +117,7 @@ def best(found: Comparison, measure: Measure) -> str | None:
 
 
 def rounded(mean: float, half: float) -> tuple[str, str]:
-    """Return a mean and half its interval as text: two digits of the half, and the mean to the same place.
+    """Format a half-width with two significant digits, and the mean with the same number of decimals.
 
     >>> rounded(0.97214, 0.00351), rounded(12345.6, 234.0), rounded(0.5, float("nan"))
     (('0.9721', '0.0035'), ('12346', '234'), ('0.5', ''))
@@ -156,7 +156,7 @@ def _header(found: Comparison, form: Notation) -> list[str]:
 
 
 def _titled(title: str, arrow: str, form: Notation) -> str:
-    """Return a column's title; in LaTeX a long one has several lines."""
+    """Return a column title. In LaTeX, long titles are wrapped."""
     lines = [form.text(line) for line in (wrap(title, WIDE) if form is _TEX else [title])]
     lines[-1] = f"{lines[-1]} {arrow}".rstrip()
     return lines[0] if len(lines) == 1 else "\\shortstack[r]{" + r"\\".join(lines) + "}"
@@ -177,12 +177,12 @@ def _rows(found: Comparison, form: Notation) -> list[list[str]]:
     return rows
 
 
-def _about(found: Comparison) -> str:
+def _caption(found: Comparison) -> str:
     count = len(found.seeds)
-    failed = f"; {len(found.failed)} runs that failed are left out" if found.failed else ""
+    failed = f"; {len(found.failed)} failed runs are excluded" if found.failed else ""
     return (
         f"{' '.join(found.name.split())}: mean ± half the {LEVEL:.0%} interval over {count} seed{'s' * (count > 1)}"
-        f"{failed}.\nBold: better than every other by the paired t-test over seeds at {1 - LEVEL:.0%}."
+        f"{failed}.\nBold: better than every other strategy by the paired t-test over seeds at {1 - LEVEL:.0%}."
     )
 
 

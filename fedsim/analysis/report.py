@@ -1,7 +1,7 @@
-"""A report of runs: what was set up, curves with bands, a table with paired tests, who took part, and provenance.
+"""A report on stored runs: settings, curves with confidence bands, paired tests, participation and provenance.
 
-One file, HTML or PNG, with everything inside: it can be attached to a paper and opened without a network. PDF and SVG
-hold its curves and differences as a figure of the paper itself.
+The HTML and PNG reports are single files that open without a network. The PDF and SVG formats contain only the curves
+and paired differences, as a figure for a paper.
 """
 
 from __future__ import annotations
@@ -46,18 +46,18 @@ MEASURES = (
     "probe_bias2.this",
     "objective_tv",
 )
-"""What a report shows, of what the runs measured; variances and biases are means over rounds, the rest last values."""
+"""The metrics that a report shows if the runs have them. Those in `PER_ROUND` are averaged; the others are final."""
 
 PER_ROUND = ("update_variance", "probe_variance.this", "probe_bias2.this")
 NARROW = 10.8
-"""Inches of a picture of two panels: those of `figures.draw`."""
+"""The width of a two-panel figure from `figures.draw`, in inches."""
 PICTURED = 4
-"""Groups whose participation is drawn, at most."""
+"""The maximum number of groups whose participation is drawn."""
 
 
 @dataclass(frozen=True)
 class Report:
-    """Some runs of a store, grouped by what they have in common but for the seed; the first group is the baseline."""
+    """A report on stored runs. Runs that differ only in the seed form a group, and the first group is the baseline."""
 
     store: Store
     rows: tuple[RunRow, ...]
@@ -72,13 +72,13 @@ class Report:
 
     @cached_property
     def _parts(self) -> dict[Pair, Series]:
-        return series(self.store, {(row.run, metric): -1 for row in self.rows for metric in self._known})
+        return series(self.store, {(row.run, metric): -1 for row in self.rows for metric in self._candidate_metrics})
 
     @cached_property
-    def _known(self) -> list[str]:
-        """What a report shows: after the accuracy the metrics of the runs' tasks."""
-        told = of_tasks(name for row in self.rows for name in names(self.store, row.run))
-        return [*MEASURES[:1], *told, *MEASURES[1:]]
+    def _candidate_metrics(self) -> list[str]:
+        """All candidate metrics: accuracy, then the metrics of the runs' tasks, then the other defaults."""
+        found_names = of_tasks(name for row in self.rows for name in names(self.store, row.run))
+        return [*MEASURES[:1], *found_names, *MEASURES[1:]]
 
     def _of(self, group: RunGroup, metric: str) -> dict[int, Series]:
         """Return the series of a group's seeds."""
@@ -89,10 +89,10 @@ class Report:
     def measured(self) -> list[tuple[str, str]]:
         """The measures that any run reports, with their titles."""
         there = {metric for _, metric in self._parts}
-        return [(metric, called(metric)) for metric in self._known if metric in there]
+        return [(metric, called(metric)) for metric in self._candidate_metrics if metric in there]
 
     def values(self, metric: str) -> list[dict[int, float]]:
-        """Return for each group what each seed came to."""
+        """Return, for each group, the metric's final or mean value by seed."""
 
         def value(found: Series) -> float:
             rounds, measured = found
@@ -100,12 +100,12 @@ class Report:
             return float(np.mean(kept)) if len(kept) else float("nan")
 
         found = [{seed: value(one) for seed, one in self._of(group, metric).items()} for group in self.grouped]
-        if len(self.rows) == 1:  # told as it stands, with its state
+        if len(self.rows) == 1:  # A single run is reported even if it is unfinished.
             return found
         return [one if group.results else {} for group, one in zip(self.grouped, found, strict=True)]
 
     def differences(self, metric: str) -> dict[str, Difference]:
-        """Return the paired difference of each group but the first to the first, by label."""
+        """Return each group's paired difference to the first group, by label."""
         values = self.values(metric)
         found = {}
         for group, ours in list(zip(self.grouped, values, strict=True))[1:]:
@@ -115,7 +115,7 @@ class Report:
 
     @cached_property
     def panels(self) -> list[Panel | Forest]:
-        """The curves of every measure, and the differences of the first after its curves."""
+        """The curves of every metric, and a forest plot of the paired differences in the first metric."""
         made: list[Panel | Forest] = []
         for metric, title in self.measured:
             curves: dict[str, Band] = {}
@@ -134,12 +134,12 @@ class Report:
         return made + self._clustered()
 
     def _clustered(self) -> list[Panel]:
-        """Return curves of each cluster's model, of the first seed of each group: numbers differ between seeds."""
+        """Return the per-cluster curves. Only each group's first seed is used, as cluster numbers vary by seed."""
         alone, curves = len(self.grouped) == 1, dict[str, dict[str, Band]]()
         for group in self.grouped:
             run = group.by_seed[min(group.by_seed)]
-            told = [name for name in names(self.store, run) if name.startswith("cluster_") and "." in name]
-            for (_, name), found in series(self.store, {(run, name): -1 for name in sorted(told)}).items():
+            found_names = [name for name in names(self.store, run) if name.startswith("cluster_") and "." in name]
+            for (_, name), found in series(self.store, {(run, name): -1 for name in sorted(found_names)}).items():
                 base, _, number = name.partition(".")
                 label = f"cluster {number}" if alone else f"{group.label}, cluster {number}"
                 curves.setdefault(base, {})[label] = band([found], places=400)
@@ -147,7 +147,7 @@ class Report:
 
     @cached_property
     def setup(self) -> TextTable:
-        """What was set up: every value that differs between groups, and what all have in common."""
+        """The scenario settings of each group. Settings that differ between groups come first."""
         leaves = [flat(next(row.scenario for row in self.rows if row.run == g.runs[0].run)) for g in self.grouped]
         keys = list(dict.fromkeys(key for one in leaves for key in one))
         shown = [key for key in keys if key.split(".")[0] not in NOT_COMPARED - {"engine", "evaluate"}]
@@ -156,24 +156,24 @@ class Report:
         seeds = ("seeds", *(", ".join(map(str, sorted(group.by_seed))) for group in self.grouped))
         out = [("not counted", *(group.not_counted for group in self.grouped))] if self.not_counted else []
         rows = [(key, *(_cut(one.get(key, "")) for one in leaves)) for key in kept[:60]]
-        return TextTable("Set-up", ("", *(group.label for group in self.grouped)), (seeds, *out, *rows))
+        return TextTable("Settings", ("", *(group.label for group in self.grouped)), (seeds, *out, *rows))
 
     @property
     def not_counted(self) -> str:
-        """Which runs are no results, by group; empty where all are, or there is one run alone."""
+        """A description of the excluded runs by group. Empty if there are none, or if the report has one run."""
         return not_counted(self.grouped) if len(self.rows) > 1 else ""
 
     @cached_property
     def tables(self) -> list[TextTable]:
-        """One table for each measure: mean and interval over seeds, paired difference to the first group, p-values.
+        """One table per metric: the mean and interval over seeds, the paired difference to the baseline, and p-values.
 
-        A single run has nothing to be tested: one table has what it came to.
+        A report on a single run has one table with that run's values.
         """
         if len(self.rows) == 1:
             only = [
                 (title, f"{value:.4g}") for metric, title in self.measured for value in self.values(metric)[0].values()
             ]
-            return [TextTable("What it came to", ("", "last or mean value"), tuple(only))]
+            return [TextTable("Results", ("", "last or mean value"), tuple(only))]
         made = []
         for metric, title in self.measured:
             values, differences = self.values(metric), self.differences(metric)
@@ -193,7 +193,7 @@ class Report:
 
     @cached_property
     def provenance(self) -> TextTable:
-        """Which runs these are, and what their bits depend on."""
+        """The runs, with the hashes that identify their inputs and results."""
         rows = []
         for row in sorted(self.rows, key=lambda row: row.started):
             kept = [str(row.summary.get(key) or "")[:16] for key in ("schedule_hash", "params_sha256")]
@@ -212,7 +212,7 @@ class Report:
         return TextTable("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in found.items()))
 
     def participation(self, width: float = NARROW) -> bytes | None:
-        """Return a PNG of who took part in the first seed of each group; one picture where all saw the same."""
+        """Return a PNG of the participation in each group's first seed. Identical schedules are drawn once."""
         drawn: list[tuple[str, dict[str, Any]]] = []
         clients = {row.run: row.num_clients for row in self.rows}
         for group in self.grouped:
@@ -226,22 +226,22 @@ class Report:
         return presence([("" if alone else label, found) for label, found in drawn[:PICTURED]], width)
 
     def clusters(self, width: float = NARROW) -> bytes | None:
-        """Return a PNG of who was in which cluster, in the first seed of each group that has several."""
+        """Return a PNG of the cluster assignments in each group's first seed, or None if no run has clusters."""
         runs = {group.label: group.by_seed[min(group.by_seed)] for group in self.grouped}
         drawn = [(label, found) for label, run in runs.items() if (found := memberships(self.store, run)) is not None]
         return clusters(drawn[:PICTURED], width) if drawn else None
 
     def html(self) -> str:
-        """Return the report as one page with everything inside."""
+        """Return the report as a self-contained HTML page."""
         first, sections = self.grouped[0], [Section.of(table) for table in self.tables]
         pictures = (
-            ("Who took part", "Clients by rounds, dark where they took part", self.participation()),
-            ("Who was in which cluster", "Clients by rounds, coloured by their cluster", self.clusters()),
+            ("Participation", "Clients by rounds; dark cells mark participation", self.participation()),
+            ("Cluster membership", "Clients by rounds, colored by cluster", self.clusters()),
         )
-        for title, told, picture in pictures:
+        for title, description, picture in pictures:
             if picture is not None:
                 source = base64.b64encode(picture).decode("ascii")
-                image = f'<img alt="{told}" src="data:image/png;base64,{source}">'
+                image = f'<img alt="{description}" src="data:image/png;base64,{source}">'
                 about = f'class="wide" tabindex="0" role="region" aria-label="{title}"'
                 sections.append(Section(title, f"<div {about}>{image}</div>"))
         text = f"<pre>{escape(first.runs[0].scenario)}</pre>"
@@ -250,25 +250,25 @@ class Report:
         return page(self.title, self.panels, sections)
 
     def figure(self, kind: Literal["pdf", "svg"]) -> bytes:
-        """Return the curves and differences as a vector figure, as wide as a column of a paper."""
+        """Return the curves and paired differences as a vector figure for a paper."""
         if not self.panels:
-            raise ScenarioError("these runs measured nothing that a figure could show")
+            raise ScenarioError("these runs have no metrics to plot")
         return figure(visible(self.title), self.panels, kind)
 
     def png(self) -> bytes:
-        """Return the report as one picture: curves, participation, tables, and which runs these are."""
+        """Return the report as one PNG with the curves, participation, tables and provenance."""
         pictures = [draw(visible(self.title), self.panels)] if self.panels else []
         width = _width(pictures[0]) if pictures else NARROW
         others = [one for one in (self.participation(width), self.clusters(width)) if one is not None]
         right = [*self.tables, self.provenance] if width > NARROW else [self.provenance]
         left = [self.setup] if width > NARROW else [self.setup, *self.tables]
-        return _stacked([*pictures, *others, _tabled(left, right, width)])
+        return _stacked([*pictures, *others, _draw_tables(left, right, width)])
 
 
 def report(store: Store, rows: Sequence[RunRow], title: str | None = None) -> Report:
-    """Return the report of some runs; its title is the runs' common name, unless one is given."""
+    """Return the report on the runs in `rows`. The default title is their common name. Raises ScenarioError if empty."""
     if not rows:
-        raise ScenarioError("a report needs runs, and none was given")
+        raise ScenarioError("a report needs at least one run")
     return Report(store, tuple(rows), title or common_name(row.name for row in rows) or f"{len(rows)} runs")
 
 
@@ -276,8 +276,8 @@ def _cut(text: str, most: int = 48) -> str:
     return text if len(text) <= most else text[: most - 1] + "…"
 
 
-def _tabled(left: Sequence[TextTable], right: Sequence[TextTable], width: float) -> bytes:
-    """Draw tables as text, in two columns where there is room, else below each other."""
+def _draw_tables(left: Sequence[TextTable], right: Sequence[TextTable], width: float) -> bytes:
+    """Draw tables as text in a PNG, in two columns if they fit."""
     longest = max((len(line) for line, title in _lines(left) if not title), default=0)
     beside = width > NARROW and 0.2 + LETTER * longest < SECOND * width
     columns = [_lines(left), _lines(right)] if beside else [_lines([*left, *right])]
@@ -300,9 +300,9 @@ def _tabled(left: Sequence[TextTable], right: Sequence[TextTable], width: float)
 
 
 LINE, LETTER = 0.19, 0.066
-"""Inches from one line of a table to the next, and of one of its letters."""
+"""The line height and the character width of a table, in inches."""
 SECOND = 0.44
-"""Where the second column begins, as a share of the width."""
+"""The start of the second column, as a fraction of the width."""
 
 
 def _lines(tables: Sequence[TextTable]) -> list[tuple[str, bool]]:
@@ -315,15 +315,15 @@ def _lines(tables: Sequence[TextTable]) -> list[tuple[str, bool]]:
 
 
 def _width(picture: bytes) -> float:
-    """Return the inches that a picture is wide: the number stands in the PNG's header."""
+    """Return the width of a PNG in inches, read from its header."""
     return int.from_bytes(picture[16:20], "big") / DPI
 
 
 def _stacked(pictures: Sequence[bytes]) -> bytes:
-    """Put pictures below each other, on white."""
+    """Stack PNGs vertically on a white background."""
     from matplotlib.image import imread, imsave
 
-    # without transparency: what is below each other must have the same depth
+    # Drop the alpha channel, so that all images have the same number of channels.
     images = [np.asarray(imread(io.BytesIO(picture)))[..., :3] for picture in pictures]
     width = max(image.shape[1] for image in images)
     filled = [np.pad(image, ((0, 0), (0, width - image.shape[1]), (0, 0)), constant_values=1.0) for image in images]

@@ -37,7 +37,7 @@ class TextTable:
 
 
 def number(value: float, form: str) -> str:
-    """Write a number; a dash for what is none."""
+    """Format a number, or return a dash if it is not finite."""
     return f"{value:{form}}" if isfinite(value) else "–"
 
 
@@ -50,14 +50,14 @@ def value_words(value: Any) -> str:
 
 
 def end_words(last: int, averaged: int) -> str:
-    """Say what final values are means of, where `last` evaluations were asked for."""
+    """Describe the final values, given the requested (`last`) and actual (`averaged`) number of evaluations."""
     if last == 1:
         return "last round"
-    return f"mean of the last {averaged} evaluations" + (f", where {last} were asked for" if averaged < last else "")
+    return f"mean of the last {averaged} evaluations" + (f", although {last} were requested" if averaged < last else "")
 
 
 def with_interval(found: Interval) -> str:
-    """Write a mean and half its interval.
+    """Format a mean and the half-width of its interval.
 
     >>> with_interval(Interval(0.5, 0.4, 0.6, 5)), with_interval(Interval(0.5, float("nan"), float("nan"), 1))
     ('0.5 ± 0.1', '0.5')

@@ -1,7 +1,7 @@
-"""What tuning found: for each method of a comparison every value that was tried, and the one that it is compared with.
+"""The result of hyperparameter tuning in a comparison: all settings tried for each method, and the best one.
 
-A value stands for its mean over the seeds of the tuning, judged on training examples that were held out. One with a run
-that did not come to its end is worse than any other; of equal ones the first as they were given is picked.
+A setting is scored by its mean over the tuning seeds, on a validation split of the training data. A setting with an
+unfinished run ranks last. Ties go to the setting that was listed first.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CSV = "tuning.csv"
 
 @dataclass(frozen=True)
 class Tried:
-    """One cell of the grid: a method, its values by dotted key, and what each seed came to (NaN: not to its end)."""
+    """One grid point: a method, its settings by dotted key, and the result of each seed (NaN if unfinished)."""
 
     label: str
     values: Mapping[str, Any]
@@ -38,15 +38,17 @@ class Tried:
 
 @dataclass(frozen=True)
 class Tuning:
-    """The grid of a comparison.
+    """The grid search that preceded a comparison.
 
     Attributes
     ----------
-    metric : what was judged by. `share`: of the training examples, on which; None where the objective is known.
-    axes : the values of each key that was tuned. `seeds`: of the runs; the comparison has others.
-    tried : every cell, method by method, in the order of the grid.
-    kept : (method, key) -> why this key was not tuned there.
-    last : results are means over so many evaluations at the end, or over `averaged` where runs have no more.
+    metric : the metric that was optimized.
+    share : the fraction of the training data held out for validation. None if the exact objective is known.
+    axes : the candidate values of each tuned key.
+    seeds : the seeds of the tuning runs. The comparison uses different ones.
+    tried : all grid points, method by method, in grid order.
+    kept : by (method, key), the reason why the key was not tuned for that method.
+    last, averaged : the requested and the actual number of final evaluations that a result averages.
     """
 
     metric: str
@@ -60,19 +62,19 @@ class Tuning:
 
     @cached_property
     def picked(self) -> dict[str, Tried]:
-        """The best cell of each method that has any key that was tuned."""
+        """The best grid point of each tuned method, by label."""
         found: dict[str, Tried] = {}
         for one in self.tried:
-            if one.label not in found or self._worth(one) > self._worth(found[one.label]):
+            if one.label not in found or self._score(one) > self._score(found[one.label]):
                 found[one.label] = one
         return found
 
-    def _worth(self, one: Tried) -> float:
+    def _score(self, one: Tried) -> float:
         mean = sum(one.results) / len(one.results)
         return (mean if higher_is_better(self.metric) else -mean) if isfinite(mean) else float("-inf")
 
     def edges(self, one: Tried) -> tuple[str, ...]:
-        """Return the keys of which a cell has the least or the greatest number tried: beyond it may be a better one."""
+        """Return the keys for which a grid point has the smallest or largest value tried. A wider grid may do better."""
         return tuple(
             key
             for key, value in one.values.items()
@@ -82,23 +84,23 @@ class Tuning:
         )
 
     def mark(self, one: Tried) -> str:
-        """Return what a table says beside a cell: picked or nothing, and whether at the grid's edge."""
+        """Return a grid point's note in the table: whether it was picked, and whether it lies at the grid's edge."""
         if self.picked[one.label] is not one:
             return ""
-        if self._worth(one) == float("-inf"):
-            return "picked, though no run came to its end"
+        if self._score(one) == float("-inf"):
+            return "picked, although every setting had an unfinished run"
         edges = self.edges(one)
         return f"picked; at the edge of {', '.join(edges)}" if edges else "picked"
 
     @property
     def judged(self) -> str:
-        """On what the values were judged, in words."""
+        """A description of the tuning metric and the data it was measured on."""
         on = "the objective itself" if self.share is None else f"{self.share:.3g} of the training examples, held out"
         return f"{called(self.metric)} on {on}"
 
     @property
     def sentences(self) -> list[str]:
-        """What was picked for whom, and what was not tuned, a line each."""
+        """One line for each method's picked setting, and one for each key that was not tuned."""
         found = []
         for label, one in self.picked.items():
             more = self.mark(one).removeprefix("picked").lstrip(";, ")
@@ -106,13 +108,13 @@ class Tuning:
         return [*found, *(f"{key} not tuned for {label}: {why}" for (label, key), why in self.kept.items())]
 
     def as_table(self) -> TextTable:
-        """Return a row for each cell."""
+        """Return a table with one row per grid point."""
         keys = list(self.axes)
         rows = [
             (
                 one.label,
                 *(value_words(one.values[key]) if key in one.values else "" for key in keys),
-                with_interval(t_interval(list(one.results))) if self._worth(one) > float("-inf") else "–",
+                with_interval(t_interval(list(one.results))) if self._score(one) > float("-inf") else "–",
                 self.mark(one),
             )
             for one in self.tried
@@ -143,7 +145,7 @@ class Tuning:
         )
 
     def as_json(self) -> dict[str, Any]:
-        """Return everything that was found."""
+        """Return the `tuning` entry of comparison.json."""
         cells = [
             {
                 "label": one.label,

@@ -1,1 +1,1 @@
-"""Cards: a set-up of a paper with its claims, and the verdict on each."""
+"""Results of cards. A card reproduces a paper's experiment and checks each of the paper's claims."""

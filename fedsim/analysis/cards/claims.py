@@ -1,4 +1,4 @@
-"""What a paper claims, as something that can be checked: one measure, one line of a comparison against another."""
+"""Test a paper's claims statistically. A claim compares one metric of a method with another method or a number."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ WORDS: dict[str, str] = {"holds": "holds", "fails": "fails", "undecided": "undec
 
 @dataclass(frozen=True)
 class Judged:
-    """A claim and its verdict: the difference that was found, over so many seeds, and what else there is to say."""
+    """A claim with its verdict, the measured difference, and an optional explanatory note."""
 
     claim: Claim
     verdict: Verdict
@@ -25,11 +25,11 @@ class Judged:
 
     @property
     def words(self) -> str:
-        """The verdict as it is told."""
+        """The verdict as displayed."""
         return WORDS[self.verdict]
 
     def as_json(self) -> dict[str, Any]:
-        """Return what a file holds of it."""
+        """Return the claim's entry in card.json."""
         difference = {"mean": self.found.mean, "low": self.found.low, "high": self.found.high, "p": self.found.p_value}
         return {
             "says": self.claim.says,
@@ -43,10 +43,11 @@ class Judged:
 
 
 def judge(claim: Claim, ours: Sequence[float], theirs: Sequence[float] | None = None) -> Judged:
-    """Return the verdict on a claim whose line came to `ours`, a value a seed, and the other line, if any, to `theirs`.
+    """Return the verdict on a claim, given one value per seed for its method (`ours`) and any other method (`theirs`).
 
-    It holds when the interval of the mean difference lies wholly on the claimed side, fails when it lies wholly on the
-    other, and is undecided in between, or with fewer than two seeds. A value that is not finite is no value.
+    The claim holds if the confidence interval of the mean difference lies entirely on the claimed side, and fails if it
+    lies entirely on the other side. Otherwise, or with fewer than two seeds, it is undecided. Non-finite values are
+    ignored.
 
     >>> claim = Claim(says="a is better", of="a", above="b")
     >>> [judge(claim, ours, [0.5, 0.6]).verdict for ours in ([0.7, 0.81], [0.3, 0.41], [0.4, 0.7])]
@@ -60,7 +61,7 @@ def judge(claim: Claim, ours: Sequence[float], theirs: Sequence[float] | None = 
 def _judged(claim: Claim, found: Difference, seeds: int) -> Judged:
     low, high = found.low, found.high
     if found.count < 2:
-        why = "nothing was measured" if found.count == 0 else "one seed has no interval"
+        why = "nothing was measured" if found.count == 0 else "an interval needs at least two seeds"
         return Judged(claim, "undecided", found, why)
     if claim.side == "within":
         holds, fails = -claim.by <= low and high <= claim.by, low > claim.by or high < -claim.by
@@ -69,7 +70,7 @@ def _judged(claim: Claim, found: Difference, seeds: int) -> Judged:
     else:
         holds, fails = high < -claim.by, low >= -claim.by
     lost = seeds - found.count
-    note = f"{lost} seed{'s' * (lost > 1)} without a value left out" if lost else ""
+    note = f"{lost} seed{'s' * (lost > 1)} without a value excluded" if lost else ""
     return Judged(claim, "holds" if holds else "fails" if fails else "undecided", found, note)
 
 
@@ -81,11 +82,12 @@ def judge_rounds(claim: Claim, ours: Sequence[Reached], theirs: Sequence[Reached
     """
     if not any(one.censored for one in (*ours, *theirs)):
         return _judged(claim, rounds_difference(ours, theirs, claim.times), len(ours))
-    none = replace(paired_difference([], []), count=len(ours))  # no difference, but a verdict rests on all seeds
+    # There is no mean difference, but the test uses all seeds.
+    none = replace(paired_difference([], []), count=len(ours))
     missed = sum(one.censored for one in (*ours, *theirs))
     never = f"{missed} run{'s' * (missed > 1)} never reached the target"
     if claim.by or claim.times != 1 or claim.side == "within":
-        return Judged(claim, "undecided", none, f"{never}: no difference can be formed")
+        return Judged(claim, "undecided", none, f"{never}: the difference cannot be computed")
     z, p = log_rank_z(ours, theirs)
     note = f"{never}; log-rank test" + (f", p = {p:.2g}" if isfinite(p) else ": nothing to compare")
     if not isfinite(p) or p >= 1 - LEVEL or z == 0:

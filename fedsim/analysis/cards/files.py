@@ -1,4 +1,4 @@
-"""The files of a card: its verdicts with everything they rest on, a page, and its curves."""
+"""The output files of a card: the verdicts with their evidence, an HTML report, and the curves."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def write(found: CardResult) -> None:
     atomic_write(folder / RESULT, f"{content}\n".encode())
     tables = [found.about, *found.tables, found.runs]
     again = f"<pre>fedsim reproduce {escape(found.name)}{' --quick' if found.quick else ''}</pre>"
-    sections = [*map(Section.of, tables), Section("Again", again)]
+    sections = [*map(Section.of, tables), Section("How to reproduce", again)]
     atomic_write(folder / PAGE, page(title, found.found.panels, sections).encode())
     if found.found.panels:
         atomic_write(folder / PICTURE, draw(visible(title), found.found.panels))

@@ -1,4 +1,4 @@
-"""What a card came to: a verdict on every claim, the numbers beside those of the paper, and what all of it rests on."""
+"""The result of a card: a verdict for each claim, measured and published numbers, and provenance."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ from fedsim.scenario.claim import ROUNDS, Claim
 
 @dataclass(frozen=True)
 class CardResult:
-    """A card that was run.
+    """The result of running a card with `fedsim.reproduce`.
 
     Attributes
     ----------
-    name : the card's name. `quick`: it was its quick form. `changed`: what `--set` and `--seeds` changed.
-    found : the comparison of its lines.
-    data : sha256 of the data by seed; of a line with data of its own, by its label and the seed.
-    hours : hours that the machine spent on these runs, and on how many cores.
+    name : the card's name.
+    card : the card's configuration.
+    found : the comparison of the card's methods.
+    quick : whether the reduced `--quick` version was run.
+    changed : the settings that `--set` and `--seeds` overrode.
+    data : SHA-256 of the data, by seed. For a method with its own data, the key is its label and the seed.
+    hours, cores : the hours spent on the runs, and the number of cores used.
     """
 
     name: str
@@ -46,9 +49,9 @@ class CardResult:
         other = claim.other
         if claim.metric == ROUNDS:
             return judge_rounds(claim, self.found.reached[claim.of], self.found.reached[str(other)])
-        return judge(claim, self._values(claim.metric, claim.of), self._against(claim))
+        return judge(claim, self._values(claim.metric, claim.of), self._baseline_values(claim))
 
-    def _against(self, claim: Claim) -> list[float] | None:
+    def _baseline_values(self, claim: Claim) -> list[float] | None:
         return self._values(claim.metric, claim.other) if isinstance(claim.other, str) else None
 
     def _values(self, metric: str, label: str) -> list[float]:
@@ -72,7 +75,7 @@ class CardResult:
 
     @property
     def published(self) -> TextTable | None:
-        """What the paper prints beside what was found; None where no number of it was read."""
+        """The paper's numbers next to the measured ones, or None if the card lists no published numbers."""
         rows = []
         for one in self.card.published:
             measure = next((m for m in self.found.measures if one.metric in (m.name, m.metric)), None)
@@ -80,11 +83,11 @@ class CardResult:
             theirs = f"{one.value:g}" + (f" ± {one.spread:g}" if one.spread is not None else "")
             rows.append((one.of, one.metric, theirs, ours, one.where))
         header = ("", "metric", "paper", "here (mean ± 95 %)", "where")
-        return TextTable("Beside published numbers", header, tuple(rows)) if rows else None
+        return TextTable("Published numbers", header, tuple(rows)) if rows else None
 
     @property
     def runs(self) -> TextTable:
-        """Which runs these are, and what their bits depend on."""
+        """The runs, with the hashes that identify their inputs and results."""
         rows = []
         for entry in self.found.entries:
             about = entry.outcome.summary
@@ -96,11 +99,11 @@ class CardResult:
 
     @property
     def about(self) -> TextTable:
-        """Source, and what is ours."""
+        """The paper and code that the card is based on, fedsim's own choices, and how the card was run."""
         source, hours = self.card.source, self.card.hours
         expected = hours.quick if self.quick else hours.full
         rows = [("paper", source.paper), ("code", source.code), ("commit read", source.commit)]
-        rows += [("ours", text) for text in self.card.ours]
+        rows += [("our choice", text) for text in self.card.ours]
         rows += [("form", "quick" if self.quick else "full"), *(("changed", text) for text in self.changed)]
         rows += [("seeds", ", ".join(map(str, self.found.seeds)))]
         rows += [("hours", f"{self.hours:.2g} on {self.cores} cores ({expected:g} expected on two)")]
@@ -108,7 +111,7 @@ class CardResult:
 
     @property
     def tables(self) -> list[TextTable]:
-        """Every table: the claims first, then published numbers and what was measured."""
+        """All tables: the claims, the published numbers, and the measurements."""
         return [self.claims, *self._measured.values()]
 
     @cached_property
@@ -120,7 +123,7 @@ class CardResult:
         return published | dict(zip(names, tables(self.found), strict=False))
 
     def as_json(self) -> dict[str, Any]:
-        """Return everything that was found: verdicts, tables, values of each run, hashes."""
+        """Return the content of card.json: verdicts, tables, the values of each run, and hashes."""
         found = self.found.as_json()
         for strategy in found["strategies"]:
             for run in strategy["runs"]:
@@ -142,7 +145,7 @@ class CardResult:
         }
 
     def _schedules(self) -> dict[str, str]:
-        """Return the hash of the schedule by seed; of a line with absences of its own, by its label and the seed."""
+        """Return the schedule hashes by seed, or by label and seed for a method with its own setting."""
         found: dict[str, str] = {}
         for entry in self.found.entries:
             key = f"{entry.label} {entry.seed}" if entry.label in self.found.marks else str(entry.seed)

@@ -1,1 +1,1 @@
-"""A figure of the user's own choice: which metrics, over what, and a panel for each value of a key."""
+"""Custom figures: the user chooses the metrics, the x axis, and a scenario key that splits the runs into panels."""

@@ -1,4 +1,4 @@
-"""Draws a `Figure` from runs of a store: bands over seeds, each group of runs a curve."""
+"""Draw a `Figure` specification from stored runs: one curve per group of runs, with a band over seeds."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ from fedsim.system.terminal import visible
 Kind = Literal["pdf", "svg", "png", "html"]
 KINDS: tuple[Kind, ...] = ("pdf", "svg", "png", "html")
 log = logging.getLogger(__name__)
-LEFT = "figure.pdf"
-MOST = 400
-"""Points of a curve."""
+FIGURE_FILE = "figure.pdf"
+MAX_POINTS = 400
+"""The maximum number of points in a curve."""
 
 
 @dataclass(frozen=True)
 class Drawn:
-    """Some runs of a store, drawn as a `Figure` says."""
+    """The figure that the specification `asked` describes, for the stored runs in `rows`."""
 
     store: Store
     rows: tuple[RunRow, ...]
@@ -45,7 +45,7 @@ class Drawn:
 
     @cached_property
     def title(self) -> str:
-        """The scenario's name, with which those of a comparison's lines begin, or how many runs there are."""
+        """The runs' common scenario name, or the number of runs if they have none."""
         return common_name(row.name for row in self.rows) or f"{len(self.rows)} runs"
 
     @cached_property
@@ -62,7 +62,7 @@ class Drawn:
             return self.asked.y
         first = next((name for name in HEADLINES if name in there), None)
         if first is None:
-            raise ScenarioError(f"--y: say which metric; these runs have {', '.join(there) or 'none yet'}")
+            raise ScenarioError(f"--y: choose a metric; these runs have {', '.join(there) or 'none yet'}")
         return (first,)
 
     @cached_property
@@ -72,7 +72,7 @@ class Drawn:
         return series(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
 
     def _facets(self) -> Iterator[tuple[str, list[About]]]:
-        """Yield the runs of each panel with a word for it: all of them, or by the values of a key."""
+        """Yield each panel's caption and runs: all runs, or one set per value of the `panels` key."""
         ordered = sorted(self.rows, key=lambda row: row.started)
         names = [row.name.removeprefix(f"{self.title}: ") for row in ordered]
         abouts = [about(row, name) for name, row in zip(names, ordered, strict=True)]
@@ -89,7 +89,7 @@ class Drawn:
 
     @property
     def not_counted(self) -> str:
-        """Which runs are not drawn, as others of their seed are the result; empty where all are."""
+        """A description of the runs that are excluded from the curves, or an empty string."""
         return not_counted(group for _, abouts in self._facets() for group in groups(abouts) if group.results)
 
     @cached_property
@@ -105,21 +105,21 @@ class Drawn:
                 if curves:
                     made.append(Panel(title, curves, metric, over=self.asked.x))
         if not made:
-            raise ScenarioError("these runs have measured nothing that could be drawn yet")
+            raise ScenarioError("these runs have no values to plot yet")
         return made
 
     def _curve(self, group: RunGroup, metric: str) -> Band:
-        """Return the band of a metric over rounds, or over what x has come to by then, in the mean over seeds."""
+        """Return a group's band for a metric. The x values are rounds, or the x metric's mean over seeds."""
         wanted = {metric, self.asked.x} - {ROUND}
         runs = [run for run in group.by_seed.values() if all((run, one) in self.parts for one in wanted)]
-        found = band([self.parts[run, metric] for run in runs], places=MOST, ended=bool(group.results))
+        found = band([self.parts[run, metric] for run in runs], places=MAX_POINTS, ended=bool(group.results))
         found = found.within(*bounds(metric))
         if self.asked.x == ROUND:
             return found
         return over(found, self.asked.x, [self.parts[run, self.asked.x] for run in runs])
 
     def file(self, kind: Kind, only: Panel | None = None) -> bytes:
-        """Return the figure, or one panel of it, in a form; PDF and SVG are as wide as a paper wants them."""
+        """Render the figure, or the panel `only`, in the format `kind`. PDF and SVG are sized for a paper."""
         title, panels = visible(self.title), self.panels if only is None else [only]
         if kind == "png":
             return draw(title, panels)
@@ -128,17 +128,17 @@ class Drawn:
         return paper_figure.figure(title, panels, kind, self.asked.width)
 
     def files(self, kind: Kind) -> dict[str, bytes]:
-        """Return each panel by itself, by a word for its file's name."""
+        """Render each panel separately. The keys are suitable as file names."""
         return {re.sub(r"\W+", "-", panel.title).strip("-"): self.file(kind, panel) for panel in self.panels}
 
 
 def leave(folder: Path, runs: Iterable[RunResult], asked: Figure) -> None:
-    """Draw the runs of a comparison or sweep into its folder; nothing, but a warning, where they lack what is asked."""
+    """Write figure.pdf for the runs of a comparison or sweep. Logs a warning if they lack a requested metric."""
     ids = [str(one.summary["run"]) for one in runs if "store" in one.summary]
     if ids:
         with open_for_reading(folder) as opened:
             if rows := tuple(opened.runs(ids)):
                 try:
-                    atomic_write(folder / LEFT, Drawn(opened, rows, asked).file("pdf"))
-                except ScenarioError as error:  # all has been trained
-                    log.warning("no %s: %s", LEFT, error)
+                    atomic_write(folder / FIGURE_FILE, Drawn(opened, rows, asked).file("pdf"))
+                except ScenarioError as error:  # Training has finished, so this should not fail the command.
+                    log.warning("%s was not written: %s", FIGURE_FILE, error)

@@ -1,4 +1,4 @@
-"""Curves over something else than rounds: over what another metric has come to by then."""
+"""Plot curves against another metric, such as bytes sent or simulated time, instead of rounds."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from fedsim.metrics.registry import reported
 Measured = tuple[Rounds, Vector]
 UP = "bytes_up"
 SENT = ("bytes_exchanged", UP)
-"""What clients send is the first of these that a line has: in gossip only reports go up, and models to neighbours."""
+"""The metrics for client traffic, by priority. In gossip, models go to neighbors and only reports are uploaded."""
 ALIKE = 1.01
-"""Lines whose bytes differ by no more than this factor say nothing over bytes that they do not say over rounds."""
+"""If total bytes differ by at most this factor, a plot against bytes would only repeat the plot against rounds."""
 
 
 def over(curve: Band, metric: str, measured: Sequence[Measured]) -> Band:
-    """Return a curve over what a metric, `measured` for each seed, has come to by then in the mean over seeds."""
-    ways = [_so_far(metric, one) for one in measured]
+    """Replace a curve's rounds by the values of `metric` in these rounds, averaged over the seeds in `measured`."""
+    ways = [_cumulative(metric, one) for one in measured]
     if not ways:
         return band([])
     places = np.mean([np.interp(curve.rounds, rounds, values) for rounds, values in ways], axis=0)
     return replace(curve, rounds=places)
 
 
-def _so_far(metric: str, found: Measured) -> Measured:
-    """Return the values of x, added up where they are amounts of a round; bytes and times are 0 before round 1."""
+def _cumulative(metric: str, found: Measured) -> Measured:
+    """Return a series as x values. Per-round amounts are accumulated, and bytes and times start at 0 in round 0."""
     (rounds, values), about = found, reported(metric)
     if about.adds_up:
         values = np.cumsum(np.nan_to_num(values))
@@ -39,9 +39,9 @@ def _so_far(metric: str, found: Measured) -> Measured:
 
 
 def over_bytes(panel: Panel, sent: Mapping[str, Sequence[Measured]]) -> Panel | None:
-    """Return a panel's curves over the bytes that clients had sent; None where all lines have sent as many.
+    """Return the panel plotted against cumulative bytes sent, or None if all curves sent about the same amount.
 
-    `sent` are the bytes of each round, for each seed of a line.
+    `sent` maps each label to one series of bytes per round for each seed.
     """
     curves = {label: over(curve, UP, sent[label]) for label, curve in panel.curves.items()}
     last = [float(curve.rounds[-1]) if len(curve.rounds) else 0.0 for curve in curves.values()]

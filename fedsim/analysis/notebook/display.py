@@ -1,4 +1,4 @@
-"""Runs and comparisons as a notebook shows them: small escaped HTML that needs nothing else, and figures."""
+"""Display results in a Jupyter notebook, as self-contained HTML and matplotlib figures."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class NotebookFigure(Figure):
-    """A figure that a notebook shows as it is, with no call of pyplot."""
+    """A figure that a notebook displays without pyplot."""
 
     def _repr_png_(self) -> bytes:
         file = io.BytesIO()
@@ -36,7 +36,7 @@ class NotebookFigure(Figure):
 
 
 def plot(title: str, panels: Sequence[Panel | Forest]) -> Figure:
-    """Return panels as a figure of matplotlib, which pyplot does not know of."""
+    """Return the panels as a matplotlib figure that is not registered with pyplot."""
     figure = NotebookFigure()
     FigureCanvasAgg(figure)
     compose(figure, visible(title), panels)
@@ -44,7 +44,7 @@ def plot(title: str, panels: Sequence[Panel | Forest]) -> Figure:
 
 
 def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
-    """Return the curves of what a run is judged by: the metrics of its task, the headlines, the training loss."""
+    """Plot the main metrics of a run: the headline metrics, the task's metrics and the training loss."""
     reported = set(rounds["metric"])
     named = of_tasks(name for name in summary.get("final", {}) if name != "round")
     panels: list[Panel | Forest] = []
@@ -60,10 +60,10 @@ def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
 
 
 def html_of_run(run: str, folder: str, summary: Mapping[str, Any]) -> str:
-    """Return a run as one small table: what it is, how it ended, its last evaluation."""
-    told = {"run": run, **{name: summary.get(name) for name in ("strategy", "seed", "clients", "rounds", "status")}}
-    told |= {"reason": summary.get("reason"), "folder": folder}
-    rows = [(name, str(value)) for name, value in told.items() if value is not None]
+    """Return an HTML table with a run's identity, status and final metrics."""
+    facts = {"run": run, **{name: summary.get(name) for name in ("strategy", "seed", "clients", "rounds", "status")}}
+    facts |= {"reason": summary.get("reason"), "folder": folder}
+    rows = [(name, str(value)) for name, value in facts.items() if value is not None]
     for name, value in summary.get("final", {}).items():
         if name != "round":
             rows.append((called(name), f"{float(value):.5g} {unit_words(name)}".rstrip()))

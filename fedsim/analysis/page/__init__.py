@@ -1,4 +1,4 @@
-"""Reports as one HTML file: the live page's look, charts of the file's own, nothing fetched."""
+"""Self-contained HTML reports with interactive charts, in the style of the dashboard."""
 
 from fedsim.analysis.page.page import page
 

@@ -1,4 +1,4 @@
-"""An axis of a chart: where values lie on it, and which are written beside it."""
+"""A chart axis: the mapping from values to positions, and the tick labels."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ Vector = npt.NDArray[np.float64]
 
 @dataclass(frozen=True)
 class Axis:
-    """From `low` to `high`, both finite and apart; on a log axis both are positive."""
+    """An axis from `low` to `high`. The limits are finite and distinct, and positive on a log axis."""
 
     low: float
     high: float
     log: bool = False
     whole: bool = False
-    """Only whole numbers are written."""
+    """Whether ticks are restricted to integers."""
 
     @classmethod
     def around(cls, values: Vector, *, log: bool = False, whole: bool = False, margin: float = 0.04) -> Axis:
-        """Return an axis with a little room on both sides of what is finite in `values`."""
+        """Return an axis that covers the finite `values` with a small margin."""
         there = values[np.isfinite(values)]
         low, high = (float(there.min()), float(there.max())) if len(there) else (0.0, 1.0)
         if log:
@@ -33,7 +33,7 @@ class Axis:
         return cls(low - room, high + room, False, whole)
 
     def places(self, values: Any) -> Vector:
-        """Return where values lie: 0 at the axis's low end, 1 at its high end."""
+        """Map values to positions: 0 at the low end of the axis and 1 at the high end."""
         given, ends = np.asarray(values, np.float64), np.array([self.low, self.high])
         if self.log:
             with np.errstate(divide="ignore", invalid="ignore"):
@@ -41,7 +41,7 @@ class Axis:
         return np.asarray((given - ends[0]) / (ends[1] - ends[0]), np.float64)
 
     def ticks(self, most: int = 6) -> list[tuple[float, str]]:
-        """Return the places and texts of the numbers beside the axis.
+        """Return the position and label of each tick.
 
         >>> Axis(0, 1).ticks(4)
         [(0.0, '0'), (0.25, '0.25'), (0.5, '0.5'), (0.75, '0.75'), (1.0, '1')]
@@ -62,11 +62,8 @@ class Axis:
         return [(round(float(self.places(value)), 6), _short(value)) for value in inside]
 
 
-_LETTERS = {1e12: "T", 1e9: "G", 1e6: "M"}
-
-
 def _short(value: float) -> str:
-    """Write a number as people do; thousands and millions by letters.
+    """Format a tick label, with the suffixes M, G and T for large numbers.
 
     >>> [_short(value) for value in (0.1 + 0.2, 1500, 2_000_000, 1e-7, -0.0)]
     ['0.3', '1,500', '2M', '1e-07', '0']

@@ -1,6 +1,6 @@
-"""Charts as HTML: lines in an SVG that stretches with the page, and texts beside it that do not.
+"""Charts as HTML. The lines are an SVG that stretches with the page; the labels are HTML and keep their size.
 
-Coordinates of the SVG run from 0 to 1000 both ways, y downwards. `page.js` reads them back for what is pointed at.
+SVG coordinates run from 0 to 1000 on both axes, with y pointing down. `page.js` converts them back for tooltips.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from fedsim.analysis.page.axis import Axis
 from fedsim.metrics.registry import called, reported
 
 COLOURS = 8
-"""Curves whose colours and dashes are all different; `look.css` has the colours, `page.css` the dashes."""
+"""The number of distinct curve styles. The colors are in `look.css` and the dash patterns in `page.css`."""
 Vector = npt.NDArray[np.float64]
 
 
 def curves(panel: Panel, labels: Sequence[str]) -> str:
-    """Return a panel's curves with their bands; a label's place decides its colour."""
+    """Return the HTML for a panel's curves and bands. A label's index in `labels` determines its color."""
     least = panel.floor
     drawn = {label: _positive(curve) if least else curve for label, curve in panel.curves.items()}
     x = Axis.around(np.concatenate([c.rounds for c in drawn.values()]), whole=panel.over == "round", margin=0.0)
@@ -40,7 +40,7 @@ def curves(panel: Panel, labels: Sequence[str]) -> str:
         if (curve.count > 1).any():
             there = np.isfinite(curve.high)
             low = np.maximum(curve.low, y.low) if least else curve.low
-            # there and back: the outline of the band
+            # The band's outline runs forward along the top and back along the bottom.
             across = np.concatenate([curve.rounds[there], curve.rounds[there][::-1]])
             up = np.concatenate([np.minimum(curve.high, y.high)[there], low[there][::-1]])
             shapes.append(f'<polygon class="s{k} c{k % COLOURS}" points="{_points(x.places(across), y.places(up))}"/>')
@@ -54,13 +54,13 @@ def curves(panel: Panel, labels: Sequence[str]) -> str:
     body = (
         f'<div class="plot" data-ends="{ends}" data-over="{escape(called(panel.over))}">{_grid(y)}'
         f'<svg viewBox="0 0 1000 1000" preserveAspectRatio="none" aria-hidden="true">{"".join(shapes)}</svg>'
-        f'{_beside(x, y)}</div><p class="across">{escape(called(panel.over))}</p>'
+        f'{_tick_labels(x, y)}</div><p class="across">{escape(called(panel.over))}</p>'
     )
-    return _figure(panel.title, unit + body, "A chart; the tables below have its last values")
+    return _figure(panel.title, unit + body, "Line chart; the final values are in the tables below")
 
 
 def forest(panel: Forest, labels: Sequence[str]) -> str:
-    """Return paired differences, a row each: a dot and its interval; filled where that leaves out zero."""
+    """Return the HTML for a forest plot. A dot is filled if its interval excludes zero."""
     ends = [0.0, *(end for one in panel.rows.values() for end in (one.low, one.mean, one.high))]
     x = Axis.around(np.array(ends))
     zero, rows = 100 * float(x.places(0.0)), []
@@ -69,19 +69,21 @@ def forest(panel: Forest, labels: Sequence[str]) -> str:
         low, mean, high = (100 * float(x.places(value)) for value in (one.low, one.mean, one.high))
         bar = f'<i class="bar" style="left:{low:.2f}%;width:{high - low:.2f}%"></i>' if np.isfinite(high - low) else ""
         dot = f'<b class="{"full" if one.verdict else "open"}" style="left:{mean:.2f}%"></b>'
-        told = f"{one.mean:.4g} [{one.low:.4g}, {one.high:.4g}], p = {one.p_value:.3g}"
-        rows.append(f'<li class="c{k}" title="{escape(told)}"><span>{escape(label)}</span>{bar}{dot}</li>')
+        description = f"{one.mean:.4g} [{one.low:.4g}, {one.high:.4g}], p = {one.p_value:.3g}"
+        rows.append(f'<li class="c{k}" title="{escape(description)}"><span>{escape(label)}</span>{bar}{dot}</li>')
     ticks = "".join(f'<span class="x" style="left:{100 * place:.2f}%">{text}</span>' for place, text in x.ticks(5))
     body = (
         f'<div class="forest"><i class="zero" style="left:{zero:.2f}%"></i><ul>{"".join(rows)}</ul>{ticks}</div>'
-        '<p class="across">mean over seeds with 95 % interval; filled: it leaves out zero</p>'
+        '<p class="across">mean over seeds with 95 % interval; filled: the interval excludes zero</p>'
     )
-    return _figure(panel.title, body, "Differences; a table below has them")
+    return _figure(panel.title, body, "Paired differences; the values are in a table below")
 
 
-def _figure(title: str, body: str, told: str) -> str:
+def _figure(title: str, body: str, description: str) -> str:
     name = escape(title)
-    return f'<figure class="card chart" aria-label="{name}. {told}"><figcaption>{name}</figcaption>{body}</figure>'
+    return (
+        f'<figure class="card chart" aria-label="{name}. {description}"><figcaption>{name}</figcaption>{body}</figure>'
+    )
 
 
 def _positive(curve: Band) -> Band:
@@ -99,6 +101,6 @@ def _grid(y: Axis) -> str:
     return "".join(f'<i style="bottom:{100 * place:.2f}%"></i>' for place, _ in y.ticks())
 
 
-def _beside(x: Axis, y: Axis) -> str:
+def _tick_labels(x: Axis, y: Axis) -> str:
     ups = "".join(f'<span class="y" style="bottom:{100 * place:.2f}%">{text}</span>' for place, text in y.ticks())
     return ups + "".join(f'<span class="x" style="left:{100 * place:.2f}%">{text}</span>' for place, text in x.ticks())

@@ -1,4 +1,4 @@
-// A report without a network: the reader's theme, curves to leave out, and the numbers under the pointer.
+// Interaction in an HTML report: follow the system theme, toggle curves from the legend, and show tooltips.
 const dark = matchMedia("(prefers-color-scheme: dark)");
 const theme = () => (document.documentElement.dataset.theme = dark.matches ? "dark" : "light");
 theme();
@@ -6,7 +6,7 @@ dark.addEventListener("change", theme);
 
 const short = (value) => (Math.abs(value) >= 1e6 ? value.toExponential(3) : String(Number(value.toPrecision(4))));
 
-function under(plot, event) {
+function tooltipText(plot, event) {
   const [x0, x1, y0, y1, scale] = plot.dataset.ends.split(" ").map((word) => (isNaN(word) ? word : Number(word)));
   const box = plot.getBoundingClientRect();
   const at = (1000 * (event.clientX - box.left)) / box.width;
@@ -26,15 +26,15 @@ function under(plot, event) {
 }
 
 addEventListener("DOMContentLoaded", () => {
-  const told = document.getElementById("told");
+  const tooltip = document.getElementById("tooltip");
   for (const plot of document.querySelectorAll(".plot")) {
     plot.addEventListener("pointermove", (event) => {
-      told.textContent = under(plot, event);
-      told.hidden = !told.textContent;
-      told.style.left = `${Math.max(4, Math.min(event.clientX + 14, innerWidth - told.offsetWidth - 8))}px`;
-      told.style.top = `${Math.max(4, event.clientY - told.offsetHeight - 12)}px`;
+      tooltip.textContent = tooltipText(plot, event);
+      tooltip.hidden = !tooltip.textContent;
+      tooltip.style.left = `${Math.max(4, Math.min(event.clientX + 14, innerWidth - tooltip.offsetWidth - 8))}px`;
+      tooltip.style.top = `${Math.max(4, event.clientY - tooltip.offsetHeight - 12)}px`;
     });
-    plot.addEventListener("pointerleave", () => (told.hidden = true));
+    plot.addEventListener("pointerleave", () => (tooltip.hidden = true));
   }
   for (const button of document.querySelectorAll("[data-curve]")) {
     button.addEventListener("click", () => {

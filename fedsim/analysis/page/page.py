@@ -1,4 +1,4 @@
-"""A whole page: charts with one legend, then sections with headings that links lead to."""
+"""The layout of an HTML report: charts with a shared legend, followed by linkable sections."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fedsim.system.terminal import visible
 
 @dataclass(frozen=True)
 class Section:
-    """A part of a page below its charts: ready HTML under a title, folded away where one rarely looks."""
+    """A titled section below the charts. `body` is HTML. A `folded` section starts collapsed."""
 
     title: str
     body: str
@@ -36,11 +36,11 @@ class Section:
 
     @property
     def name(self) -> str:
-        """What a link calls it."""
+        """The section's anchor in the page."""
         return re.sub(r"\W+", "-", self.title.partition(" (")[0].lower()).strip("-")
 
     def html(self) -> str:
-        """Return it under its heading, which is a link to itself."""
+        """Return the section's HTML, with a heading that links to itself."""
         title = escape(self.title)
         if self.folded:
             return f'<details class="card" id="{self.name}"><summary>{title}</summary>{self.body}</details>'
@@ -49,7 +49,7 @@ class Section:
 
 
 def page(title: str, panels: Sequence[Panel | Forest], sections: Sequence[Section] = ()) -> str:
-    """Return a page with charts to point at, readable in the dark, on a phone and on paper; nothing is fetched."""
+    """Return a self-contained HTML page with interactive charts. It supports dark mode, small screens and printing."""
     labels = labels_of(panels)
     sample = '<svg viewBox="0 0 28 8" width="28" height="8" aria-hidden="true"><path d="M0 4h28"/></svg>'
     legend = "".join(
@@ -61,13 +61,13 @@ def page(title: str, panels: Sequence[Panel | Forest], sections: Sequence[Sectio
         chart.curves(panel, labels) if isinstance(panel, Panel) else chart.forest(panel, labels) for panel in panels
     )
     links = "".join(f'<li><a href="#{one.name}">{escape(one.title.partition(" (")[0])}</a></li>' for one in sections)
-    room = files(__package__)
-    style, script = ((room / name).read_text("utf-8") for name in ("look.css", "page.js"))
+    package = files(__package__)
+    style, script = ((package / name).read_text("utf-8") for name in ("look.css", "page.js"))
     return _PAGE.format(
         title=escape(visible(title)),
-        style=style + (room / "page.css").read_text("utf-8"),
+        style=style + (package / "page.css").read_text("utf-8"),
         script=script,
-        links=f'<nav aria-label="Parts of this page"><ul class="links">{links}</ul></nav>' if len(sections) > 2 else "",
+        links=f'<nav aria-label="Sections"><ul class="links">{links}</ul></nav>' if len(sections) > 2 else "",
         legend=f'<ul class="legend" aria-label="Curves">{legend}</ul>' if labels else "",
         charts=f'<div class="charts">{charts}</div>' if charts else "",
         sections=visible("".join(one.html() for one in sections)),
@@ -95,7 +95,7 @@ _PAGE = """<!doctype html>
 {charts}
 {sections}
 </main>
-<div id="told" role="status" hidden></div>
+<div id="tooltip" role="status" hidden></div>
 </body>
 </html>
 """

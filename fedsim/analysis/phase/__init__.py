@@ -1,1 +1,1 @@
-"""Maps of worlds: which strategy's update is nearest to that of full participation in which of them."""
+"""Phase maps: which strategy best approximates the full-participation update in each setting of a 2-D grid."""

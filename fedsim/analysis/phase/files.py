@@ -1,4 +1,4 @@
-"""The files of a map: a row for each strategy in each world, the trials at its borders, and a picture twice."""
+"""The output files of a phase map: a table of errors, a table of validation runs, and the figure as PNG and PDF."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TABLE, BORDERS, PICTURE, FIGURE = "phase.csv", "borders.csv", "phase.png", "phas
 
 
 def write(found: PhaseMap) -> None:
-    """Write the tables and the picture into the map's folder."""
+    """Write the tables and figures into the map's folder."""
     atomic_write(found.folder / TABLE, harmless_texts(found.table).to_csv(index=False).encode())
     atomic_write(found.folder / BORDERS, harmless_texts(found.borders).to_csv(index=False).encode())
     atomic_write(found.folder / PICTURE, draw(found, "png"))

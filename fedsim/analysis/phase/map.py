@@ -1,4 +1,4 @@
-"""A map of worlds with what real runs said of its borders, as tables."""
+"""The result of `fedsim phase`: the grid of cells, and the training runs that validate its borders."""
 
 from __future__ import annotations
 
@@ -23,13 +23,14 @@ LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 @dataclass(frozen=True)
 class Trial:
-    """Two strategies that were really run in one world: the one that the map calls better there, and its neighbour's.
+    """Training runs that validate one border cell. They compare the cell's winner with its neighbor's winner.
 
     Attributes
     ----------
-    distances : of each, for every seed, ||w - w_full||^2 at the end, w_full being the model that full participation
-        trains from the same start on the same batches.
-    losses : of each, for every seed, the test loss at the end.
+    better, other : the strategy that is predicted to be better in this cell, and the other one.
+    distances : for both strategies, the final ||w - w_full||^2 per seed. w_full is the model trained with full
+        participation from the same initial parameters and on the same batches.
+    losses : for both strategies, the final test loss per seed.
     """
 
     cell: Cell
@@ -40,25 +41,25 @@ class Trial:
 
     @property
     def distance(self) -> Interval:
-        """How the distances differ over seeds, as logarithms of their ratio: below 0 as predicted."""
+        """The log ratio of the distances, paired over seeds. A negative value confirms the prediction."""
         # a distance of 0 has no logarithm
         better, other = (np.log(np.maximum(one, np.finfo(float).tiny)) for one in self.distances)
         return t_interval(better - other)
 
     @property
     def loss(self) -> Interval:
-        """How the test losses differ over seeds: below 0 as predicted."""
+        """The difference in test loss, paired over seeds. A negative value confirms the prediction."""
         return t_interval(self.losses[0] - self.losses[1])
 
 
 @dataclass(frozen=True)
 class Share:
-    """How many of some trials went as predicted, with the 95 % interval of Wilson (1927)."""
+    """The number of trials that confirmed the prediction. It is printed with a 95% Wilson (1927) interval."""
 
     confirmed: int
     trials: int
     contradicted: int
-    """Those that went the other way by more than their intervals."""
+    """The number of trials with a significant difference in the opposite direction."""
 
     @classmethod
     def of(cls, differences: Sequence[Interval]) -> Share:
@@ -67,33 +68,35 @@ class Share:
         return cls(sum(one.mean < 0 for one in known), len(known), sum(one.low > 0 for one in known))
 
     def __str__(self) -> str:
-        """Say it for people.
+        """Format the counts for display.
 
         >>> str(Share(9, 10, 0)), str(Share(0, 0, 0))
-        ('9 of 10 (90 %, interval 60 % to 98 %), 0 clearly the other way', 'none was tried')
+        ('9 of 10 (90 %, interval 60 % to 98 %), 0 clearly contradicted', 'no trials')
         """
         if not self.trials:
-            return "none was tried"
+            return "no trials"
         from scipy.stats import binomtest
 
         interval = binomtest(self.confirmed, self.trials).proportion_ci(method="wilson")
         return (
             f"{self.confirmed} of {self.trials} ({self.confirmed / self.trials:.0%}, interval "
-            f"{interval.low:.0%} to {interval.high:.0%}), {self.contradicted} clearly the other way"
+            f"{interval.low:.0%} to {interval.high:.0%}), {self.contradicted} clearly contradicted"
         ).replace("%", " %")
 
 
 @dataclass(frozen=True)
 class PhaseMap:
-    """Which strategy has the least error in which world.
+    """The strategy with the lowest update error in each setting of a grid. This is the result of `fedsim.phase`.
 
     Attributes
     ----------
-    x, y : the axes: a key of the scenario, and its values.
-    cells : one for each pair of values, x fastest.
-    trials : real runs at the borders.
-    updates : K, of how many updates the mean is judged; None: of all of the run.
-    failed : runs that did not come to their end.
+    name, folder : the name of the map and the folder with its files.
+    x, y : the axes, each a scenario key with its values.
+    strategies, seeds : the labels of the compared strategies, and the seeds.
+    updates : K, the number of updates whose mean is evaluated. None means all updates of a run.
+    cells : one cell per pair of values, with x varying fastest.
+    trials : the training runs that validate the borders.
+    failed : the runs that did not finish.
     """
 
     name: str
@@ -109,27 +112,27 @@ class PhaseMap:
 
     @property
     def exit_code(self) -> int:
-        """Return 0 when all runs ended well, else the highest exit code."""
+        """0 if all runs succeeded, otherwise the highest exit code."""
         return max((one.exit_code for one in self.failed), default=0)
 
     @property
     def judged(self) -> str:
-        """What is judged, in words."""
+        """A description of the updates whose error the map shows."""
         return {None: "a run's updates", 1: "one update"}.get(self.updates, f"the mean of {self.updates} updates")
 
     @property
     def nearer(self) -> Share:
-        """In how many trials the predicted strategy ended nearer to the model of full participation."""
+        """How often the predicted strategy ended closer to the full-participation model."""
         return Share.of([trial.distance for trial in self.trials])
 
     @property
     def lower(self) -> Share:
-        """In how many trials the predicted strategy ended with the lower test loss."""
+        """How often the predicted strategy ended with the lower test loss."""
         return Share.of([trial.loss for trial in self.trials])
 
     @property
     def table(self) -> pd.DataFrame:
-        """One row for each strategy in each world, errors as shares of the squared length of the full update."""
+        """A frame with one row per cell and strategy. Errors are relative to the squared norm of the full update."""
         import pandas as pd
 
         return pd.DataFrame([_row(self, cell, label) for cell in self.cells for label in self.strategies])
@@ -149,7 +152,7 @@ class PhaseMap:
         return pd.DataFrame(rows, columns=[*columns, *names, "confirmed"])
 
     def as_table(self) -> TextTable:
-        """Return the map in letters, small ones where several may be the least; y grows upwards."""
+        """Return the map as a grid of letters, with y increasing upward. Lowercase means no significant winner."""
         letters = dict(zip(self.strategies, LETTERS, strict=False))
         rows = []
         for row in reversed(range(len(self.y.values))):
@@ -157,7 +160,7 @@ class PhaseMap:
             rows.append((str(self.y.values[row]), *(_letter(cell, letters) for cell in line)))
         rows.append((f"{self.x.key}:", *(str(value) for value in self.x.values)))
         names = ", ".join(f"{letter} {label}" for label, letter in letters.items())
-        title = f"least squared error of {self.judged}: {names}; small letters are not certain"
+        title = f"lowest squared error of {self.judged}: {names}; lowercase: not significant"
         return TextTable(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
 
 

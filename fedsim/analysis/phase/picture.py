@@ -1,6 +1,6 @@
-"""A map as a picture: a field for each world in its winner's colour, the stronger the clearer, hatched where none is.
+"""Draw a phase map. Each cell has its winner's color, and a larger margin gives a stronger color.
 
-Regions are labelled where they are. The colours stay apart for colour-blind readers.
+Cells without a significant winner are hatched. Regions are labeled in place, and the colors suit color-blind readers.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ if TYPE_CHECKING:
     from fedsim.analysis.phase.map import PhaseMap
 
 CLEAR = 3.0
-"""A winner whose next one errs so many times as much has its colour in full."""
+"""The error ratio between runner-up and winner at which a cell gets the full color."""
 FIELD = 0.62
-"""Inches of a field."""
+"""The size of a cell, in inches."""
 _STYLE: dict[Any, Any] = STYLE | {"hatch.linewidth": 0.7, "pdf.fonttype": 42}
 
 
@@ -41,13 +41,13 @@ def draw(found: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
         figure.set_layout_engine("constrained", w_pad=0.1, h_pad=0.08, rect=(0, 0.42 / height, 1, 1 - 0.42 / height))
         axes = figure.add_subplot()
         for cell in found.cells:
-            _field(axes, cell, found.strategies)
+            _draw_cell(axes, cell, found.strategies)
         for label in found.strategies:
-            _name(axes, label, found.cells)
-        _trials(axes, found)
-        _scale(axes, found.x, found.y)
+            _label_region(axes, label, found.cells)
+        _mark_trials(axes, found)
+        _label_axes(axes, found.x, found.y)
         judged = found.judged
-        axes.set_title(f"Least squared error of {judged}, {visible(found.name)}")
+        axes.set_title(f"Lowest squared error of {judged}, {visible(found.name)}")
         figure.text(0.015, 0.1 / height, _legend(found), fontsize=8, va="bottom", linespacing=1.4)
         file = io.BytesIO()
         about: dict[str, Any] = {"CreationDate": None} if kind == "pdf" else {}
@@ -56,12 +56,12 @@ def draw(found: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
 
 
 def colour(label: str, strategies: Sequence[str]) -> str:
-    """Return the colour of a strategy: that of its place."""
+    """Return a strategy's color, which depends on its index."""
     return COLOURS[strategies.index(label) % len(COLOURS)]
 
 
-def _field(axes: Axes, cell: Cell, strategies: Sequence[str]) -> None:
-    """Draw one world."""
+def _draw_cell(axes: Axes, cell: Cell, strategies: Sequence[str]) -> None:
+    """Draw one cell."""
     from matplotlib.patches import Rectangle
 
     corner = (cell.column - 0.5, cell.row - 0.5)
@@ -78,8 +78,8 @@ def _field(axes: Axes, cell: Cell, strategies: Sequence[str]) -> None:
     axes.add_patch(Rectangle(corner, 1, 1, facecolor=shade, alpha=0.45 + 0.5 * strength, edgecolor="white", lw=0.8))
 
 
-def _name(axes: Axes, label: str, cells: Sequence[Cell]) -> None:
-    """Write a strategy's name into its largest region, or where it is least without being certain."""
+def _label_region(axes: Axes, label: str, cells: Sequence[Cell]) -> None:
+    """Label a strategy's largest region. If it wins nowhere, use the cells where its lead is not significant."""
     from matplotlib.patheffects import withStroke
 
     own = [cell for cell in cells if cell.winner == label] or [cell for cell in cells if cell.ranking[:1] == [label]]
@@ -110,7 +110,7 @@ def _name(axes: Axes, label: str, cells: Sequence[Cell]) -> None:
 
 
 def _regions(cells: Sequence[Cell]) -> list[list[Cell]]:
-    """Return worlds in groups that hang together along rows and columns."""
+    """Split cells into connected regions."""
     left = {(cell.column, cell.row): cell for cell in cells}
     found = []
     while left:
@@ -126,8 +126,8 @@ def _regions(cells: Sequence[Cell]) -> list[list[Cell]]:
     return found
 
 
-def _trials(axes: Axes, found: PhaseMap) -> None:
-    """Mark what real runs said, in a corner of the world they were in."""
+def _mark_trials(axes: Axes, found: PhaseMap) -> None:
+    """Mark the outcome of each validation trial in a corner of its cell."""
     count: dict[tuple[int, int], int] = {}
     for trial in found.trials:
         if not trial.distance.count:
@@ -140,7 +140,7 @@ def _trials(axes: Axes, found: PhaseMap) -> None:
         axes.plot(place[0] + 0.36 - 0.19 * k, place[1] - 0.36, color=INK, zorder=6, **marker)
 
 
-def _scale(axes: Axes, x: Axis, y: Axis) -> None:
+def _label_axes(axes: Axes, x: Axis, y: Axis) -> None:
     axes.set_xlim(-0.5, len(x.values) - 0.5)
     axes.set_ylim(-0.5, len(y.values) - 0.5)
     axes.set_xticks(range(len(x.values)), [shown(value) for value in x.values])
@@ -160,9 +160,9 @@ def shown(value: Any) -> str:
 
 def _legend(found: PhaseMap) -> str:
     strength = (
-        f"full colour: the next one errs {CLEAR:g} times as much or more; hatched: no winner within 95 % intervals"
+        f"full color: runner-up's error is at least {CLEAR:g} times larger; hatched: no significant winner (95 %)"
     )
     if not found.trials:
         return strength
     agree = f"{found.nearer.confirmed} of {found.nearer.trials} pairs at borders"
-    return f"{strength}\n● real runs agree, × they do not: {agree}"
+    return f"{strength}\n● confirmed by training, × not confirmed: {agree}"

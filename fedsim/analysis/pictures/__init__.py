@@ -1,1 +1,1 @@
-"""Pictures of a report that are no curves: who took part when, and who was in which cluster."""
+"""Heat maps for reports: participation and cluster membership by client and round."""

@@ -1,4 +1,4 @@
-"""An empty picture, and what is drawn on it as a file."""
+"""Create an empty matplotlib figure and render it as a PNG."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 DPI = 130
-"""Dots per inch, as of `figures.draw`."""
+"""The same resolution as in `figures.draw`."""
 
 
 def blank(width: float, height: float) -> Figure:

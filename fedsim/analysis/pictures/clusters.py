@@ -1,4 +1,4 @@
-"""Who was in which cluster: the tree that put clients together, and a map of clients by rounds."""
+"""Draw cluster membership: the dendrogram of the clients, and a clients x rounds map."""
 
 from __future__ import annotations
 
@@ -18,7 +18,14 @@ from fedsim.system.plot_style import INK
 
 @dataclass(frozen=True)
 class Memberships:
-    """The cluster of each client (N, R) in rounds (R,) that were evaluated; which clients were joined how, if any."""
+    """The cluster assignments of a run.
+
+    Attributes
+    ----------
+    rounds : (R,) the evaluated rounds.
+    of : (N, R) the cluster of each client in each of these rounds.
+    leaves, joined : the client ids and the SciPy linkage matrix of the last hierarchical clustering. Empty if none.
+    """
 
     rounds: npt.NDArray[np.int64]
     of: npt.NDArray[np.int64]
@@ -27,7 +34,7 @@ class Memberships:
 
 
 def memberships(store: Store, run: str) -> Memberships | None:
-    """Read who was in which cluster of a run; None where there was one model all the time."""
+    """Read the cluster assignments of a run. Returns None if the run always had a single model."""
     found = store.vectors(run, "cluster")
     if not found or all((one == 0).all() for one in found.values()):
         return None
@@ -39,9 +46,9 @@ def memberships(store: Store, run: str) -> Memberships | None:
 
 
 def clusters(drawn: Sequence[tuple[str, Memberships]], width: float) -> bytes:
-    """Draw for each run the tree of its clients, where there is one, and beside it who was in which cluster when.
+    """Return a PNG with each run's dendrogram, if it has one, next to its cluster assignments by round.
 
-    Clients stand in the order of the tree's leaves, else of their clusters at the end.
+    Clients are ordered like the dendrogram's leaves, or otherwise by their final cluster.
     """
     from matplotlib.colors import ListedColormap
     from matplotlib.ticker import MaxNLocator
@@ -80,7 +87,7 @@ def _round(rounds: npt.NDArray[np.int64], at: float, _: int | None = None) -> st
 
 
 def _tree(axes: Any, found: Memberships, title: str) -> npt.NDArray[np.int64]:
-    """Draw a tree; return its leaves from above."""
+    """Draw the dendrogram and return its leaves from top to bottom."""
     from scipy.cluster.hierarchy import dendrogram
 
     few = len(found.leaves) <= 40
@@ -95,4 +102,4 @@ def _tree(axes: Any, found: Memberships, title: str) -> npt.NDArray[np.int64]:
     )
     axes.set_title(title, loc="left", fontsize=11, fontweight="bold", parse_math=False)
     axes.set(xlabel="distance", ylabel="client")
-    return np.array(drawn["leaves"][::-1], np.int64)  # it counts its leaves from below
+    return np.array(drawn["leaves"][::-1], np.int64)  # SciPy lists the leaves from the bottom.

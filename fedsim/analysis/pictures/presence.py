@@ -1,4 +1,4 @@
-"""Who took part when: clients by rounds."""
+"""Draw participation as a clients x rounds heat map."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from fedsim.analysis.pictures.canvas import blank, saved
 
 
 def presence(drawn: Sequence[tuple[str, dict[str, Any]]], width: float) -> bytes:
-    """Draw clients by rounds, dark where they took part."""
+    """Return a PNG with one heat map per (label, result of `attendance.blocks`). Dark cells mark participation."""
     from matplotlib.colors import LinearSegmentedColormap
     from matplotlib.ticker import MaxNLocator
 
@@ -24,7 +24,7 @@ def presence(drawn: Sequence[tuple[str, dict[str, Any]]], width: float) -> bytes
         extent = (found["rounds"][0] - 0.5, found["rounds"][-1] - 0.5, found["clients"][-1] - 0.5, -0.5)
         axes.imshow(share, aspect="auto", interpolation="nearest", cmap=ramp, vmin=0, extent=extent)
         axes.set_title(
-            "Who took part" + (f": {label}" if label else ""),
+            "Participation" + (f": {label}" if label else ""),
             loc="left",
             fontsize=11,
             fontweight="bold",
