@@ -293,7 +293,7 @@ class Comparison:
         return found
 
     def saved(self, label: str) -> Difference:
-        """Return the paired difference to the baseline in rounds to the target. It is NaN if a run missed the target."""
+        """Return the paired difference to the baseline in rounds to the target, NaN if a run missed the target."""
         return rounds_difference(self.reached[label], self.reached[self.baseline])
 
     def reached_p(self, label: str) -> float:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def tables(found: Comparison) -> list[TextTable]:
-    """Return the text tables of a comparison: the tuning results, one table per measure, and the rounds to the target."""
+    """Return the text tables of a comparison: tuning results, one table per measure, and rounds to the target."""
     result = [] if found.tuning is None else [found.tuning.as_table()]
     result += [_measure_table(found, k) for k in range(len(found.measures))]
     return [*result, _target_table(found)] if found.target is not None else result

@@ -110,7 +110,7 @@ def holding(folder: Path, summary: Mapping[str, Any]) -> str | None:
 
 
 def load_run(folder: str | Path) -> pd.DataFrame:
-    """Return one run's metrics in the format of `load`: from its store, or from rounds.csv if the store lacks the run."""
+    """Return one run's metrics in the format of `load`: from its store if possible, otherwise from rounds.csv."""
     from fedsim.metrics.summary import read_summary
 
     about = read_summary(folder)

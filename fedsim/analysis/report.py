@@ -266,7 +266,7 @@ class Report:
 
 
 def report(store: Store, rows: Sequence[RunRow], title: str | None = None) -> Report:
-    """Return the report on the runs in `rows`. The default title is their common name. Raises ScenarioError if empty."""
+    """Return the report on the runs in `rows`, which must not be empty. The default title is their common name."""
     if not rows:
         raise ScenarioError("a report needs at least one run")
     return Report(store, tuple(rows), title or common_name(row.name for row in rows) or f"{len(rows)} runs")

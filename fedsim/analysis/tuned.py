@@ -74,7 +74,7 @@ class Tuning:
         return (mean if higher_is_better(self.metric) else -mean) if isfinite(mean) else float("-inf")
 
     def edges(self, one: Tried) -> tuple[str, ...]:
-        """Return the keys for which a grid point has the smallest or largest value tried. A wider grid may do better."""
+        """Return the keys for which a grid point has the smallest or largest value tried. A wider grid may help."""
         return tuple(
             key
             for key, value in one.values.items()

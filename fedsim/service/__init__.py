@@ -1,4 +1,5 @@
-"""The service: a store over HTTP, as JSON, as a live page, for Prometheus, and for runs on other machines.
+"""The HTTP service of `fedsim serve`: a REST API, a live dashboard and Prometheus metrics for a run database.
 
-Only this package imports FastAPI. It is loaded by `fedsim serve` and by nothing else.
+It also receives events from runs on other machines. Only this package imports FastAPI, and only `fedsim serve` loads
+it.
 """

@@ -1,4 +1,4 @@
-"""The application: the page, the REST interface, health and Prometheus, behind one guard."""
+"""The FastAPI application: dashboard, REST API, health check and Prometheus metrics, behind access control."""
 
 from __future__ import annotations
 
@@ -17,22 +17,27 @@ from fedsim.store.database import Store
 
 
 def create_app(store: Store, door: Access | None = None, *, writes: bool = True, poll_s: float = 0.5) -> FastAPI:
-    """Return the service over an open store, which stays the caller's to close.
+    """Return the FastAPI application for an open store. The caller remains responsible for closing the store.
 
-    `writes` False refuses events; `poll_s` is how often a watched run is looked at.
+    Parameters
+    ----------
+    store : the run database.
+    door : the access rules. By default no token is needed and only loopback host names are served.
+    writes : if False, POST /api/events is rejected.
+    poll_s : the interval in seconds at which streams check the store for changes.
     """
     app = FastAPI(
         title="fedsim",
-        description="Runs of federated learning simulations: what they measure, live.",
+        description="Live metrics of federated learning simulations.",
         version="1",
-        docs_url=None,  # these pages would load scripts from elsewhere
+        docs_url=None,  # These pages would load scripts from a CDN.
         redoc_url=None,
         redirect_slashes=False,
     )
     app.state.desk = ServiceState(store, writes, poll_s)
     app.include_router(routes(app.state.desk))
-    _pages(app)
-    _health(app, store)
+    _add_page_routes(app)
+    _add_monitoring_routes(app, store)
 
     @app.exception_handler(RequestValidationError)
     async def malformed(_: Request, error: RequestValidationError) -> Response:
@@ -46,13 +51,13 @@ def create_app(store: Store, door: Access | None = None, *, writes: bool = True,
     @app.exception_handler(queries.Unreachable)
     async def unreachable(_: Request, error: queries.Unreachable) -> Response:
         reason = " ".join(str(getattr(error, "orig", None) or "no answer").split())[:300]
-        return JSONResponse({"detail": f"the store cannot be used just now: {reason}"}, 503, {"retry-after": "2"})
+        return JSONResponse({"detail": f"the store is temporarily unavailable: {reason}"}, 503, {"retry-after": "2"})
 
     app.add_middleware(Guard, door=door or Access())
     return app
 
 
-def _pages(app: FastAPI) -> None:
+def _add_page_routes(app: FastAPI) -> None:
     @app.get("/", include_in_schema=False)
     def index(request: Request) -> Response:
         return ASSETS["index.html"].answer(request)
@@ -64,14 +69,14 @@ def _pages(app: FastAPI) -> None:
         return ASSETS[name].answer(request)
 
 
-def _health(app: FastAPI, store: Store) -> None:
+def _add_monitoring_routes(app: FastAPI, store: Store) -> None:
     @app.get("/healthz", responses=EVERYWHERE)
     def health() -> dict[str, str]:
-        """Return `ok` when the store answers."""
+        """Return `ok` if the store responds."""
         queries.changed(store)
         return {"status": "ok"}
 
     @app.get("/metrics", response_class=PlainTextResponse, responses=beside_text({**EVERYWHERE, **LOCKED}))
     def metrics() -> Response:
-        """Return what Prometheus scrapes."""
+        """Return metrics in the Prometheus text format."""
         return Response(exposition(store), media_type=CONTENT_TYPE_PLAIN_0_0_4)

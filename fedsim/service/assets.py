@@ -1,4 +1,4 @@
-"""The files of the page: read once from this package and from plotly's; no path from a request is ever opened."""
+"""The dashboard's static files, from fedsim and plotly. A path from a request is never opened."""
 
 from __future__ import annotations
 
@@ -23,30 +23,30 @@ PAGE = (
 
 @dataclass(frozen=True)
 class Asset:
-    """One file of the page."""
+    """One static file of the dashboard."""
 
     package: str
     path: str
 
     @cached_property
     def content(self) -> bytes:
-        """The file, read when it is first asked for."""
+        """The file's bytes, read on first use."""
         return files(self.package).joinpath(self.path).read_bytes()
 
     @cached_property
     def packed(self) -> bytes:
-        """The file compressed."""
-        return gzip.compress(self.content, 6, mtime=0)  # without the time, the same file gives the same bytes
+        """The content compressed with gzip."""
+        return gzip.compress(self.content, 6, mtime=0)  # no timestamp, so the output is reproducible
 
     @cached_property
     def tag(self) -> str:
-        """What changes with the content."""
+        """The ETag, a hash of the content."""
         return f'"{sha256(self.content).hexdigest()[:20]}"'
 
     def answer(self, request: Request) -> Response:
-        """Return the file, compressed for who takes that, or 304 for who has it already."""
+        """Return the file, compressed if the client accepts gzip, or 304 if the client's copy is current."""
         kind = f"{TYPES[self.path.rpartition('.')[2]]}; charset=utf-8"
-        # `no-cache` keeps it, and asks each time: after an update the page is new at once
+        # With `no-cache` the browser revalidates its copy each time, so an upgrade takes effect immediately.
         headers = {"etag": self.tag, "cache-control": "no-cache", "vary": "accept-encoding"}
         if self.tag in request.headers.get("if-none-match", ""):
             return Response(status_code=304, headers=headers)
@@ -57,11 +57,11 @@ class Asset:
 
 @dataclass(frozen=True)
 class Words(Asset):
-    """What metrics are called, out of their registrations, as a module of the page."""
+    """A generated JavaScript module with the display names of the registered metrics."""
 
     @cached_property
     def content(self) -> bytes:
-        """The module: `TITLES` by metric."""
+        """The module's source, which exports `TITLES`."""
         titles = {name: metric.words for name, metric in METRICS.items()}
         return f"export const TITLES = {json.dumps(titles)};\n".encode()
 
@@ -71,4 +71,4 @@ ASSETS = {name: Asset("fedsim.service", f"static/{name}") for name in PAGE} | {
     "look.css": Asset("fedsim.analysis", "page/look.css"),
     "plotly.min.js": Asset("plotly", "package_data/plotly.min.js"),
 }
-"""Every file there is, by the name under /static/."""
+"""All files that are served, by their name under /static/."""

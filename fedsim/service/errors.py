@@ -1,4 +1,4 @@
-"""What is answered to what cannot be: the shapes that the OpenAPI document declares, status by status."""
+"""The error responses of the service, by status code, as declared in the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from pydantic import BaseModel, Field
 
 
 class Refusal(BaseModel):
-    """Why a request was refused, in one line."""
+    """The reason why a request was rejected, in one line."""
 
     detail: str
 
 
 class RefusalDetail(BaseModel):
-    """What is wrong, and where."""
+    """One validation error and its location in the request."""
 
-    at: Annotated[str, Field(max_length=200, description="Names and numbers with dots between them")]
+    at: Annotated[str, Field(max_length=200, description="Dotted path of the invalid value")]
     problem: Annotated[str, Field(max_length=500)]
 
 
 class Malformed(BaseModel):
-    """What is wrong with what was asked or told; the first few problems."""
+    """The first validation errors of a malformed request."""
 
     detail: Annotated[list[RefusalDetail], Field(max_length=20)]
 
@@ -29,33 +29,34 @@ class Malformed(BaseModel):
 Answers = dict[int | str, dict[str, Any]]
 
 
-def _said(what: str, model: Any = Refusal, header: str | None = None) -> dict[str, Any]:
-    told = {} if header is None else {"headers": {header: {"required": True, "schema": {"type": "string"}}}}
-    return {"description": what, "model": model, **told}
+def _declare(what: str, model: Any = Refusal, header: str | None = None) -> dict[str, Any]:
+    declared = {} if header is None else {"headers": {header: {"required": True, "schema": {"type": "string"}}}}
+    return {"description": what, "model": model, **declared}
 
 
 EVERYWHERE: Answers = {
-    400: _said("This is not how it is asked", Refusal | Malformed),
-    405: _said("There is no such method here; HEAD is none", header="allow"),
-    413: _said("The body is too large"),
-    414: _said("The query is too long"),
-    503: _said("The store cannot be used just now; ask again", header="retry-after"),
+    400: _declare("The request is invalid", Refusal | Malformed),
+    405: _declare("The method is not allowed; HEAD is not supported", header="allow"),
+    413: _declare("The body is too large"),
+    414: _declare("The query is too long"),
+    503: _declare("The store is temporarily unavailable; retry later", header="retry-after"),
 }
-"""What every address may answer."""
-LOCKED: Answers = {401: _said("A token is needed", header="www-authenticate")}
-ASKED: Answers = {**EVERYWHERE, **LOCKED, 422: _said("What is asked or told is malformed, and where", Malformed)}
-MISSING: Answers = {404: _said("There is no such run")}
-FOREIGN: Answers = {403: _said("The run was begun by another sender; nothing was recorded")}
+"""The errors that any route may return."""
+LOCKED: Answers = {401: _declare("A token is needed", header="www-authenticate")}
+ASKED: Answers = {**EVERYWHERE, **LOCKED, 422: _declare("A parameter or the body failed validation", Malformed)}
+MISSING: Answers = {404: _declare("There is no such run")}
+FOREIGN: Answers = {403: _declare("The run was started by another sender; nothing was recorded")}
 
 
 def beside_text(answers: Answers) -> Answers:
-    """Return refusals of an address that answers with text: they are JSON even there."""
-    return {status: _in_json(told) for status, told in answers.items()}
+    """Declare errors as JSON for a route whose successful response is text."""
+    return {status: _in_json(declared) for status, declared in answers.items()}
 
 
-def _in_json(told: dict[str, Any]) -> dict[str, Any]:
+def _in_json(declared: dict[str, Any]) -> dict[str, Any]:
     models = [
-        {"$ref": f"#/components/schemas/{model.__name__}"} for model in get_args(told["model"]) or [told["model"]]
+        {"$ref": f"#/components/schemas/{model.__name__}"}
+        for model in get_args(declared["model"]) or [declared["model"]]
     ]
-    rest = {name: value for name, value in told.items() if name != "model"}
+    rest = {name: value for name, value in declared.items() if name != "model"}
     return {**rest, "content": {"application/json": {"schema": {"anyOf": models}}}}

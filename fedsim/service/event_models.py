@@ -1,4 +1,4 @@
-"""Events as they come over the wire: checked field by field, so that nothing a stranger sends reaches the store raw."""
+"""Pydantic models for incoming events. Every field is validated before it reaches the store."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDon
 from fedsim.service.tally import MOST_EVENTS
 
 LATEST_S = 253_370_764_800
-"""The first day of the year 9999: calendars go no further."""
+"""The start of the year 9999, the last year that date libraries support."""
 MOST_CELLS = 2**40
-"""Cells of an array, dimensions of length 0 left out: numpy overflows even where others are huge."""
+"""The maximum product of an array's nonzero dimensions. NumPy overflows on huge shapes even if the array is empty."""
 
-RunId = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]{1,64}$", description="16 hexadecimal digits, as a rule")]
+RunId = Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]{1,64}$", description="Usually 16 hexadecimal digits")]
 Round = Annotated[int, Field(ge=0, le=10**9)]
 Count = Annotated[int, Field(ge=0, le=2**53)]
 Seconds = Annotated[float, Field(allow_inf_nan=False, ge=0, le=LATEST_S, description="Unix time")]
 Word = Annotated[str, Field(max_length=64)]
 Line = Annotated[str, Field(max_length=10_000)]
 LONGEST_NAME = 600
-"""Letters of a metric's name, which is part of a key: PostgreSQL has room for 2,704 bytes in one."""
+"""The maximum length of a metric name. It is part of an index key, which PostgreSQL limits to 2,704 bytes."""
 MetricName = Annotated[str, Field(pattern=r"^[a-z][a-z0-9_]*(\.[^\x00-\x1f\x7f]+)?$", max_length=LONGEST_NAME)]
 VectorName = Annotated[str, Field(pattern=r"^[^\x00-\x1f\x7f]+$", max_length=LONGEST_NAME)]
 
 DEEPEST = 20
-"""Levels of nesting in a summary."""
+"""The maximum nesting depth of a summary."""
 
 _NOT_FINITE = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
 
@@ -56,7 +56,7 @@ Number = Annotated[
     PlainSerializer(lambda value: value if math.isfinite(value) else str(value)),
     WithJsonSchema({"anyOf": [{"type": "number"}, {"enum": list(_NOT_FINITE)}]}),
 ]
-"""A float; JSON has no name for those that are not finite, so that they come as text."""
+"""A float. Non-finite values are sent as strings, because JSON cannot represent them."""
 
 Values = Annotated[dict[MetricName, Number], Field(max_length=2_000)]
 
@@ -73,7 +73,7 @@ class Array(_Strict):
     data: str
 
     @model_validator(mode="after")
-    def _whole(self) -> Array:
+    def _check_size(self) -> Array:
         if math.prod(max(1, length) for length in self.shape) > MOST_CELLS:
             raise ValueError(f"shape {self.shape} is too large")
         try:
@@ -81,7 +81,9 @@ class Array(_Strict):
         except (binascii.Error, ValueError) as error:
             raise ValueError(f"data is not base64: {error}") from error
         if len(content) != math.prod(self.shape) * int(self.dtype[2:]):
-            raise ValueError(f"data holds {len(content)} bytes, which is not shape {self.shape} of {self.dtype}")
+            raise ValueError(
+                f"data holds {len(content)} bytes, which does not match shape {self.shape} of {self.dtype}"
+            )
         return self
 
     def read(self) -> Any:
@@ -98,7 +100,7 @@ class _Event(_Strict):
 
 
 class Started(_Event):
-    """A run begins, or goes on after a resume."""
+    """A run has started or resumed."""
 
     event: Literal["RunStarted"]
     name: Line
@@ -119,7 +121,7 @@ class Started(_Event):
 
 
 class Done(_Event):
-    """A training round is over."""
+    """A training round has finished."""
 
     event: Literal["RoundDone"]
     round: Round
@@ -147,7 +149,7 @@ class Judged(_Event):
 
 
 class Noticed(_Event):
-    """Something beyond the plan."""
+    """Something unexpected happened, such as a crash or a retry."""
 
     event: Literal["Notice"]
     round: Round
@@ -163,7 +165,7 @@ class Noticed(_Event):
 
 
 class Voided(_Event):
-    """Everything told of rounds beyond this one is void."""
+    """The run was rolled back. Events of later rounds are discarded."""
 
     event: Literal["RolledBack"]
     round: Round
@@ -174,14 +176,14 @@ class Voided(_Event):
 
 
 class Ended(_Event):
-    """A run is over."""
+    """A run has ended."""
 
     event: Literal["RunEnded"]
     status: Literal["completed", "stopped", "diverged", "interrupted", "failed"]
     summary: dict[str, Any] = Field(default_factory=dict)
 
     @model_validator(mode="after")
-    def _shallow(self) -> Ended:
+    def _check_depth(self) -> Ended:
         level: list[Any] = [self.summary]
         for _ in range(DEEPEST):
             level = [inner for item in level for inner in _inner(item)]
@@ -199,8 +201,8 @@ def _inner(value: Any) -> list[Any]:
 
 
 AnyEvent = Annotated[Started | Done | Judged | Noticed | Voided | Ended, Field(discriminator="event")]
-"""What POST /api/events takes, one by one; the key `event` says which."""
+"""One element of the body of POST /api/events. The key `event` selects the type."""
 
 
 class Told(RootModel[Annotated[list[AnyEvent], FailFast(), Field(max_length=MOST_EVENTS)]]):
-    """Events in their order; the first that is malformed ends the reading."""
+    """A list of events, in order. Validation stops at the first malformed event."""

@@ -1,4 +1,4 @@
-"""The door of the service: which hosts, whose token, how much, and what a browser may do with the answer."""
+"""Access control for the service: allowed host names, tokens, request size limits, and browser security headers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from fedsim.store.senders import NOBODY, named
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 COOKIE = "fedsim_session"
 OPEN_PATHS = ("/healthz", "/login", "/static/style.css")
-"""What is answered without a token; nothing of it tells anything about a run."""
+"""The paths that need no token. They reveal nothing about runs."""
 
 HEADERS = {
     "content-security-policy": (
@@ -38,7 +38,7 @@ HEADERS = {
 
 @dataclass(frozen=True)
 class Limits:
-    """How much one request may bring."""
+    """Size and time limits for one request."""
 
     body_bytes: int = 32_000_000
     query_bytes: int = 8_000
@@ -48,12 +48,13 @@ class Limits:
 
 @dataclass(frozen=True)
 class Access:
-    """Who may come in. Without a token only names of this machine are answered, whatever page a browser has open.
+    """The access rules. Without a token, the check of the host name protects against DNS rebinding.
 
     Attributes
     ----------
-    token : the secret, or several with commas between them; None lets everybody on this machine in.
-    hosts : names under which the service is called; empty allows any, which needs a token.
+    token : the secret, or several separated by commas. None disables authentication.
+    hosts : the accepted names in the Host header. Empty accepts any name and requires a token.
+    limits : size and time limits for requests.
     """
 
     token: str | None = None
@@ -61,23 +62,23 @@ class Access:
     limits: Limits = field(default_factory=Limits)
 
     def __post_init__(self) -> None:
-        assert self.token is None or self.token, "an empty token is none"
+        assert self.token is None or self.token, "the token must not be empty"
         assert self.token is not None or self.hosts, "without a token the hosts must be named"
 
     @property
     def tokens(self) -> list[str]:
-        """Every token that opens; the whole text too, so that who is given the same variable may send it as it is."""
+        """All valid tokens. The unsplit text is valid too, so a client can send the same variable unchanged."""
         parts = [part.strip() for part in (self.token or "").split(",")]
         return list(dict.fromkeys(part for part in (self.token or "", *parts) if part))
 
     def knows(self, given: str) -> bool:
-        """Return whether this is a token, in a time that does not depend on what is wrong with it."""
-        # a list: `any` by itself would stop at the first that fits
+        """Return whether `given` is a valid token, using a constant-time comparison."""
+        # Build the whole list, because `any` on a generator would stop at the first match.
         fits = [hmac.compare_digest(_digest(given), _digest(token)) for token in self.tokens]
         return any(fits)
 
     def sender(self, headers: Headers) -> str | None:
-        """Return who asks, by the token that a request brings or the cookie that stands for it; None for a stranger."""
+        """Return the sender's identity from the bearer token or session cookie, or None if it is not authenticated."""
         if self.token is None:
             return NOBODY
         kind, _, given = headers.get("authorization", "").partition(" ")
@@ -89,7 +90,7 @@ class Access:
 
 
 def session(token: str) -> str:
-    """Return what the cookie of a browser that knows a token holds: of no use to find the token."""
+    """Return the session cookie for a token. The token cannot be recovered from it."""
     return hmac.new(token.encode("utf-8", "surrogatepass"), b"fedsim session", sha256).hexdigest()
 
 
@@ -106,19 +107,19 @@ def _cookie(headers: Headers) -> str:
 
 
 class _RefusedError(Exception):
-    """The body is not read to its end."""
+    """Raised to stop reading the body of a rejected request."""
 
 
 class Guard:
-    """ASGI middleware that stands before everything else."""
+    """ASGI middleware that applies the access rules to every request."""
 
     def __init__(self, app: ASGIApp, door: Access) -> None:
         self._app = app
-        self._door = door
+        self._access = door
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer what may not pass; let the rest through with safe headers and a limited body."""
-        if scope["type"] != "http":  # the start and end of the application: there are no web sockets here
+        """Reject requests that break the rules. Pass on the others with a body limit, and add security headers."""
+        if scope["type"] != "http":  # Lifespan events. The service has no WebSockets.
             await self._app(scope, receive, send)
             return
         begun = False
@@ -127,7 +128,7 @@ class Guard:
         async def safely(message: Message) -> None:
             nonlocal begun
             if refusal is not None and not begun:
-                return  # whatever the application makes of half a body
+                return  # Discard the application's response to a truncated body.
             if message["type"] == "http.response.start":
                 begun = True
                 headers = MutableHeaders(scope=message)
@@ -138,19 +139,19 @@ class Guard:
             await send(message)
 
         headers = Headers(scope=scope)
-        sender = self._door.sender(headers)
+        sender = self._access.sender(headers)
         scope.setdefault("state", {})["sender"] = sender
-        refused = self._refused(scope, headers, sender)
+        refused = self._check_request(scope, headers, sender)
         if refused is not None:
             await refused(scope, receive, safely)
             return
-        limit = self._door.limits.body_bytes
-        if scope["path"] == "/login" and scope["method"] == "POST" and self._door.token is not None:
+        limit = self._access.limits.body_bytes
+        if scope["path"] == "/login" and scope["method"] == "POST" and self._access.token is not None:
             try:
-                async with asyncio.timeout(self._door.limits.login_s):
+                async with asyncio.timeout(self._access.limits.login_s):
                     response = await self._login(receive)
             except TimeoutError:
-                response = _plain(408, "the token did not come in time")
+                response = _error_response(408, "the login request timed out")
             await response(scope, receive, safely)
             return
         counted, tally = 0, Tally()
@@ -168,45 +169,45 @@ class Guard:
         with suppress(_RefusedError):
             await self._app(scope, measured, safely)
         if refusal is not None and not begun:
-            answer, refusal = refusal, None  # taken away first, or `safely` would hold back this answer, too
+            answer, refusal = refusal, None  # Clear it first, or `safely` would discard this response too.
             await answer(scope, receive, safely)
 
-    def _refused(self, scope: Scope, headers: Headers, sender: str | None) -> Response | None:
-        door = self._door
-        if door.hosts and _name(headers.get("host", "")) not in door.hosts:
-            return _plain(400, "this host name is not served; see `fedsim serve --host`")
-        if len(scope.get("query_string", b"")) > door.limits.query_bytes:
-            return _plain(414, f"the query is longer than {door.limits.query_bytes} bytes")
+    def _check_request(self, scope: Scope, headers: Headers, sender: str | None) -> Response | None:
+        access = self._access
+        if access.hosts and _name(headers.get("host", "")) not in access.hosts:
+            return _error_response(400, "this host name is not served; see `fedsim serve --host`")
+        if len(scope.get("query_string", b"")) > access.limits.query_bytes:
+            return _error_response(414, f"the query is longer than {access.limits.query_bytes} bytes")
         if scope["path"] not in OPEN_PATHS and sender is None:
             if "text/html" in headers.get("accept", "") and scope["method"] == "GET":
                 return HTMLResponse(_LOGIN.format(note=""), 401, {"www-authenticate": "Bearer"})
-            refusal = _plain(401, "a token is needed: Authorization: Bearer TOKEN")
+            refusal = _error_response(401, "a token is needed: Authorization: Bearer TOKEN")
             refusal.headers["www-authenticate"] = "Bearer"
             return refusal
         length = headers.get("content-length", "0")
         if not length.isascii() or not length.isdigit():
-            return _plain(400, "content-length is no number")
-        return _too_large(door.limits.body_bytes) if int(length) > door.limits.body_bytes else None
+            return _error_response(400, "content-length is not a number")
+        return _too_large(access.limits.body_bytes) if int(length) > access.limits.body_bytes else None
 
     async def _login(self, receive: Receive) -> Response:
         body = b""
         while True:
             message = await receive()
             body += message.get("body", b"")
-            if len(body) > self._door.limits.login_bytes:
-                return _too_large(self._door.limits.login_bytes)
+            if len(body) > self._access.limits.login_bytes:
+                return _too_large(self._access.limits.login_bytes)
             if not message.get("more_body"):
                 break
         given = parse_qs(body.decode("utf-8", "replace")).get("token", [""])[0].strip()
-        if not self._door.knows(given):
-            return HTMLResponse(_LOGIN.format(note="<p role=alert>That is not the token.</p>"), 401)
+        if not self._access.knows(given):
+            return HTMLResponse(_LOGIN.format(note="<p role=alert>The token is not valid.</p>"), 401)
         answer = RedirectResponse("/", 303)
         answer.set_cookie(COOKIE, session(given), httponly=True, samesite="strict", max_age=30 * 24 * 3600)
         return answer
 
 
 def is_near(host: str) -> bool:
-    """Return whether an address is of this machine only.
+    """Return whether an address is a loopback address.
 
     >>> [is_near(host) for host in ("127.0.0.2", "::1", "localhost", "127.evil.example", "127.1", "0.0.0.0")]
     [True, True, True, False, False, False]
@@ -228,23 +229,23 @@ def _name(host: str) -> str:
     return host.partition(":")[0].lower()
 
 
-def _plain(status: int, text: str) -> Response:
+def _error_response(status: int, text: str) -> Response:
     return JSONResponse({"detail": text}, status)
 
 
 def _unparsable(tally: Tally, piece: bytes) -> Response | None:
-    """Return the answer to a body that is too much to parse, as soon as that is seen."""
+    """Count the next piece of the body. Returns an error response if the JSON is too large or invalid."""
     try:
         tally.take(piece)
     except TooManyError as error:
-        return _plain(413, str(error))
+        return _error_response(413, str(error))
     except ValueError as error:
-        return _plain(400, str(error))
+        return _error_response(400, str(error))
     return None
 
 
 def _too_large(limit: int) -> Response:
-    return _plain(413, f"the body is larger than {limit} bytes; send fewer events at once")
+    return _error_response(413, f"the body is larger than {limit} bytes; send fewer events at once")
 
 
 _LOGIN = """<!doctype html>
@@ -259,7 +260,7 @@ _LOGIN = """<!doctype html>
 <body class="login">
 <main>
 <h1>fedsim</h1>
-<p>This service is open to other machines and asks for its token.</p>
+<p>This service requires an access token.</p>
 {note}
 <form method="post" action="/login">
 <label for="token">Token</label>

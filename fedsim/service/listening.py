@@ -1,4 +1,4 @@
-"""The application on a socket, until a signal; pages that watch are let go first."""
+"""Serve the application on a socket with uvicorn, until a signal arrives."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ BACKLOG = 2048
 
 
 class Server(uvicorn.Server):
-    """Ends the streams of an application before it waits for its connections, which would never end otherwise."""
+    """A uvicorn server that ends the event streams on shutdown. Otherwise it would wait for them forever."""
 
     def __init__(self, app: FastAPI) -> None:
         config = uvicorn.Config(
@@ -32,13 +32,13 @@ class Server(uvicorn.Server):
         self._app = app
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """Let go of everybody."""
+        """End the streams, then shut down."""
         self._app.state.desk.closing.set()
         await super().shutdown(sockets)
 
 
 def listener(host: str, port: int) -> socket.socket:
-    """Return an open port, from this moment on: who connects early waits. Raises OSError."""
+    """Return a listening socket. Clients that connect before the server starts are queued. Raises OSError."""
     opened = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     try:
         opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -1,4 +1,4 @@
-"""Server-sent events: a snapshot first, then what is new; nothing told twice, nothing missed."""
+"""Server-sent events for the dashboard: a snapshot, followed by each new value exactly once."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SHOWN = (
     "node_accuracy_mean", "node_accuracy_min", "node_accuracy_q10", "node_accuracy_median", "node_accuracy_q90",
     "node_accuracy_max", "node_loss_mean", "spectral_gap", "num_clusters",
 )  # fmt: skip
-"""The series of the run page, beside those of the task and of the families below."""
+"""The metrics on a run's page, in addition to the task metrics and the tagged metrics below."""
 OF_TASKS = ("test_", "client_", "personal_")
 FAMILIES = (
     "cluster_accuracy",
@@ -59,7 +59,7 @@ def shown(store: Store, run: str) -> list[str]:
 
 
 def snapshot(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:
-    """Return the thinned series of a run's page with mean phase times, and the last round of each series."""
+    """Return a run's downsampled series and mean phase times, and the last round of each series."""
     parts = queries.series(store, {(run, name): -1 for name in shown(store, run)})
     lasts = {name: int(rounds[-1]) for (_, name), (rounds, _) in parts.items()}
     phases = queries.averages(store, run, PHASES)
@@ -67,7 +67,7 @@ def snapshot(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[
 
 
 def thinned(found: queries.Series, points: int) -> dict[str, Any]:
-    """Return a series for a chart: at most so many points, the last one among them."""
+    """Downsample a series to at most `points` points, including the last one."""
     rounds, measured = found
     places = kept(measured, points)
     return {"round": rounds[places].tolist(), "value": numbers(measured[places])}
@@ -76,37 +76,37 @@ def thinned(found: queries.Series, points: int) -> dict[str, Any]:
 async def run_changes(
     store: Store, run: str, points: int, poll_s: float, closing: Callable[[], bool]
 ) -> AsyncIterator[ServerSentEvent]:
-    """Yield `snapshot`, then `rounds` whenever there is more; `end` when the run is over and all is told.
+    """Yield `snapshot`, then `rounds` whenever there are new values, and `end` after the last values of a run.
 
-    A run that went back to a checkpoint gets a new snapshot. A store that cannot be asked just now is asked again.
+    A rollback triggers a new snapshot. If the store is unavailable, the query is retried.
     """
     lasts: dict[str, int] = {}
     before: tuple[str, int, float] | None = None
     while not closing():
         try:
-            # in a thread: while the database is asked, other pages go on
+            # Query in a thread, so that other requests are not blocked.
             now = await run_sync(queries.standing, store, run)
             if now is None:
                 return
             if before is None or now[1] < before[1]:
                 content, lasts = await run_sync(snapshot, store, run, points)
-                yield _event("snapshot", {**_standing(now), **content})
+                yield _event("snapshot", {**_progress(now), **content})
             elif now != before:
-                content, fresh = await run_sync(_news, store, run, lasts)
+                content, fresh = await run_sync(_new_values, store, run, lasts)
                 lasts = lasts | fresh
-                yield _event("rounds", {**_standing(now), **content})
+                yield _event("rounds", {**_progress(now), **content})
             elif now[0] != "running":
-                yield _event("end", _standing(now))
+                yield _event("end", _progress(now))
                 return
             before = now
         except queries.Unreachable as error:
-            # a comment is no event: the page waits, and the connection stays open
+            # The browser ignores a comment, and the connection stays open.
             yield ServerSentEvent(comment=" ".join(str(error).split())[:200])
         await anyio.sleep(poll_s)
 
 
 async def list_changes(store: Store, poll_s: float, closing: Callable[[], bool]) -> AsyncIterator[ServerSentEvent]:
-    """Yield `changed` at once and whenever any run begins, goes on or ends."""
+    """Yield `changed` immediately, and whenever any run starts, advances or ends."""
     before: tuple[int, float, int] | None = None
     while not closing():
         try:
@@ -119,14 +119,14 @@ async def list_changes(store: Store, poll_s: float, closing: Callable[[], bool])
         await anyio.sleep(poll_s)
 
 
-def _news(store: Store, run: str, lasts: dict[str, int]) -> tuple[dict[str, Any], dict[str, int]]:
+def _new_values(store: Store, run: str, lasts: dict[str, int]) -> tuple[dict[str, Any], dict[str, int]]:
     wanted = {(run, name): lasts.get(name, -1) for name in shown(store, run)}
     parts = queries.series(store, wanted)
     news = {name: {"round": rounds.tolist(), "value": numbers(values)} for (_, name), (rounds, values) in parts.items()}
     return {"series": news}, {name: int(rounds[-1]) for (_, name), (rounds, _) in parts.items()}
 
 
-def _standing(now: tuple[str, int, float]) -> dict[str, Any]:
+def _progress(now: tuple[str, int, float]) -> dict[str, Any]:
     return {"status": now[0], "round": now[1], "updated": now[2]}
 
 
@@ -135,7 +135,7 @@ def _event(name: str, content: dict[str, Any]) -> ServerSentEvent:
 
 
 async def limited(source: AsyncIterator[ServerSentEvent], free: Callable[[], None]) -> AsyncIterator[ServerSentEvent]:
-    """Pass events on, and say `free` however it ends."""
+    """Yield the events of `source`, and call `free` when the stream ends for any reason."""
     try:
         async for event in source:
             yield event

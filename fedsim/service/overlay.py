@@ -1,4 +1,4 @@
-"""Runs laid over each other: thinned curves, bands over seeds, and paired differences of their last values."""
+"""Data for the dashboard's comparison page: downsampled curves, bands over seeds, and paired differences."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ AXES: dict[str, tuple[str, ...]] = {
     "up": ("bytes_up",),
     "wall": ("round_s",),
 }
-"""What each axis is made of: simulated seconds; bytes so far; bytes sent up so far; seconds of training so far."""
+"""The metrics behind each x axis: simulated time, and cumulative total bytes, uploaded bytes and training time."""
 
 Vector = npt.NDArray[np.float64]
 
 
 def overlaid(store: Store, runs: Sequence[About], metric: str, axis: Axis, points: int) -> dict[str, Any]:
-    """Return the curves of one metric for many runs, and how they compare.
+    """Return the curves of one metric for several runs, with bands and a table of differences.
 
-    Every curve has at most `points` points, the last one among them. `x` of a band is the mean over its seeds of x at
-    the same round. The table compares the last value of each run with the first group's, paired by seed. Runs that have
-    not ended well are no results: they are in no band or table, and `not_counted` says how many.
+    Every curve has at most `points` points, including the last one. A band's `x` is the mean over its seeds in the same
+    round. The table compares each group's final values with those of the first group, paired by seed. Unsuccessful runs
+    are excluded from the bands and the table, and are counted in `not_counted`.
     """
     asked = [metric, *AXES[axis]]
     parts = series(store, {(about.run, name): -1 for about in runs for name in asked})
@@ -96,14 +96,14 @@ def _mean_x(everyone: Sequence[tuple[npt.NDArray[np.int64], Vector]], rounds: np
 
 
 def _x(parts: Mapping[Pair, Series], run: str, axis: Axis, rounds: npt.NDArray[np.int64]) -> Vector:
-    """Return where rounds are on an axis; NaN for a run that does not report what it is made of."""
+    """Return the x values of rounds on an axis, or NaN if the run does not report the axis's metrics."""
     if axis == "round":
         return rounds.astype(np.float64)
     found = [parts[run, name] for name in AXES[axis] if (run, name) in parts]
     if not found:
         return np.full(len(rounds), np.nan)
     every, values = aligned(found if axis == "virtual" else [(at, np.nancumsum(spent)) for at, spent in found])
-    # one more than `every`: nothing is spent before its first round
+    # Prepend 0 for the rounds before the first measurement.
     so_far = np.concatenate([[0.0], np.nansum(values, axis=0)])
     at: Vector = so_far[np.searchsorted(every, rounds, side="right")]
     return at
@@ -144,5 +144,5 @@ def _interval(found: Interval) -> dict[str, Any]:
 
 
 def numbers(values: Vector) -> list[float | None]:
-    """Return values for a chart, None where there is nothing to draw."""
+    """Convert values to a list for JSON, with None for non-finite values."""
     return [finite(value) for value in values.tolist()]

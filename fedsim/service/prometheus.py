@@ -1,4 +1,4 @@
-"""The store as Prometheus reads it: gauges of the runs that moved last, and how many runs there are."""
+"""Prometheus metrics: the number of runs by status, and gauges for the most recently updated runs."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from fedsim.store.database import Store
 from fedsim.store.queries import RUNS, latest, series
 
 MOST_RUNS = 20
-"""Runs that are shown one by one: those that changed last. Every other label is bounded too."""
+"""How many of the most recently updated runs are exported. This bounds the number of time series."""
 NAMED = 60
-"""Characters of a name that become a label."""
+"""Names are cut to this many characters in labels."""
 GAUGES = (
     "test_accuracy", "test_loss", "train_loss", "update_variance", "cohort_size", "memory_age_mean",
     "consensus_distance", "node_accuracy_mean",
@@ -32,7 +32,7 @@ WINDOW = 20
 
 
 def exposition(store: Store) -> bytes:
-    """Return the text that Prometheus scrapes."""
+    """Return the metrics in the Prometheus text format."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Runs(store))
     return generate_latest(registry)
@@ -43,7 +43,7 @@ class _Runs(Collector):
         self._store = store
 
     def describe(self) -> list[Metric]:
-        """Describe nothing ahead: names do not depend on what is in the store."""
+        """Return no descriptions, so that registering the collector does not query the store."""
         return []
 
     def collect(self) -> Iterator[Metric]:
@@ -58,8 +58,8 @@ class _Runs(Collector):
             counts.add_metric([status], count)
         yield counts
         named = {row.run: [row.run, row.name[:NAMED], row.strategy[:NAMED], row.seed] for row in runs}
-        round = GaugeMetricFamily("fedsim_round", "Last round done", labels=LABELS)
-        age = GaugeMetricFamily("fedsim_seconds_since_update", "Seconds since a run was last heard of", labels=LABELS)
+        round = GaugeMetricFamily("fedsim_round", "Last completed round", labels=LABELS)
+        age = GaugeMetricFamily("fedsim_seconds_since_update", "Seconds since the run's last event", labels=LABELS)
         for row in runs:
             round.add_metric(named[row.run], row.round)
             age.add_metric(named[row.run], max(0.0, time.time() - row.updated))  # clocks of two machines may differ

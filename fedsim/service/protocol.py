@@ -1,4 +1,4 @@
-"""Connections of the service: each brings its request in time, and nobody holds them all."""
+"""HTTP connection limits, so that slow or greedy clients cannot occupy all connections."""
 
 from __future__ import annotations
 
@@ -10,33 +10,34 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from fedsim.system.portable import most_files
 
 REQUEST_S = 10.0
-"""Time for the headers of a request, from the connection or from their first byte."""
+"""The time allowed for a request's headers, counted from the connection or from the request's first byte."""
 HEADER_BYTES = 32_768
-"""Of a request line with its headers."""
+"""The maximum size of a request line with its headers."""
 
 
 def room() -> int:
-    """Return how many connections fit into the descriptors of this process, half of which are left for the store."""
+    """Return the connection limit. Half of the process's file descriptors are reserved for the store."""
     return max(8, min(1_000, most_files(2_000) // 2))
 
 
 class Protocol(H11Protocol):
-    """A connection. One that has brought no request is closed after a while, or sooner to make room for another.
+    """An HTTP connection that is closed if it sends no request in time, or earlier if the server is full.
 
-    At most half of the room is for connections without a request, at most three quarters for one peer: the oldest
-    without a request goes first; where all are being answered a new one is turned away.
+    Connections that have not sent a request may use half of the limit, and one peer may use three quarters. Beyond
+    that,
+    the oldest connection without a request is closed. If all others are being served, this is the new connection.
     """
 
     request_s = REQUEST_S
     _deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Find room for the connection."""
+        """Start the deadline, and close another connection if a limit is exceeded."""
         super().connection_made(transport)
         self._await_request()
         every = [one for one in self.connections if isinstance(one, Protocol)]
         peer = [one for one in every if one._peer == self._peer]
-        # never empty: the new one is among them
+        # Never empty, because the new connection is waiting.
         waiting = sorted((one for one in every if one._waits), key=Protocol._since)
         most = room()
         if len(waiting) > most // 2:
@@ -47,17 +48,17 @@ class Protocol(H11Protocol):
             waiting[0]._hang_up()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Forget the deadline."""
-        self._forget()
+        """Cancel the deadline."""
+        self._cancel_deadline()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Read; a request that begins has its time."""
+        """Process data. The deadline runs while a request's headers are incomplete."""
         super().data_received(data)
         if self.cycle is None or self.cycle.response_complete:
             self._await_request()
         else:
-            self._forget()
+            self._cancel_deadline()
 
     @property
     def _peer(self) -> Any:
@@ -74,12 +75,12 @@ class Protocol(H11Protocol):
         if self._deadline is None and not self.transport.is_closing():
             self._deadline = self.loop.call_later(self.request_s, self._hang_up)
 
-    def _forget(self) -> None:
+    def _cancel_deadline(self) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
 
     def _hang_up(self) -> None:
-        self._forget()
+        self._cancel_deadline()
         self.connections.discard(self)
         self.transport.abort()

@@ -1,4 +1,4 @@
-"""How much JSON a body holds, counted as its bytes come in and before anything is parsed."""
+"""Limit the complexity of a JSON body by counting its tokens as they arrive, before it is parsed."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ import re
 
 MOST_EVENTS = 5_000
 MOST_PER_EVENT = 40_000
-"""Brackets, commas and strings of one event; a round with 2 000 metrics has some 5 000."""
+"""The limit on brackets, commas and strings in one event. A round with 2,000 metrics has about 5,000."""
 MOST_IN_ALL = 1_000_000
 DEEPEST = 40
-"""Levels of nesting; a round with vectors has five."""
+"""The maximum nesting depth. A round with vectors has depth five."""
 
 _TOKEN = re.compile(rb'["\[\]{},]')
 _INSIDE = re.compile(rb'(?:[^"\\]++|\\.)*+', re.DOTALL)
 
 
 class TooManyError(Exception):
-    """The body holds more than a service takes at once. Its text says what."""
+    """The body exceeds a limit of the service. The message says which."""
 
 
 class Tally:
-    """Counts the tokens of a JSON text that comes in pieces; a string is one token, however long.
+    """Counts the tokens of a JSON text that arrives in pieces. A string of any length is one token.
 
     >>> tally = Tally()
     >>> tally.take(b'[{"a": "x,[')
@@ -38,11 +38,11 @@ class Tally:
         self._escaped = False
 
     def take(self, piece: bytes) -> None:
-        """Count a piece. Raises TooManyError as soon as it is too much, ValueError for what is no JSON of ours."""
+        """Count a piece. Raises TooManyError if a count is exceeded, and ValueError for a NUL or too deep nesting."""
         if b"\0" in piece:
-            raise ValueError("the body is no JSON in UTF-8: it holds a NUL")
+            raise ValueError("the body is not UTF-8 JSON: it contains a NUL byte")
         at = 0
-        if self._escaped and piece:  # the piece begins after a backslash: whatever comes first there ends no string
+        if self._escaped and piece:  # The first byte is escaped, so it cannot end the string.
             piece = b"_" + piece[1:]
         if self._in_string and piece:
             at = self._string(piece, 0)
@@ -53,9 +53,9 @@ class Tally:
                 at = self._string(piece, at)
 
     def _string(self, piece: bytes, at: int) -> int:
-        """Return where a string ends that goes on at `at`; it may go on in the next piece, even after a backslash."""
+        """Return the end of the string that continues at `at`. It may extend into the next piece, even mid-escape."""
         found = _INSIDE.match(piece, at)
-        assert found is not None, "it matches the empty text too"
+        assert found is not None, "the pattern also matches an empty string"
         end = found.end()
         self._in_string = not piece.startswith(b'"', end)
         self._escaped = self._in_string and end < len(piece)

@@ -1,4 +1,4 @@
-"""Fewer points of a curve, honestly: what is left are points of the curve, among them its extremes and its ends."""
+"""Min-max downsampling of curves: select original points, including the extremes and both ends."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ Indices = npt.NDArray[np.int64]
 
 
 def kept(values: npt.NDArray[np.float64], points: int) -> Indices:
-    """Return the places of at most `points` values (at least 4): the first, the last, and extremes in between.
+    """Return the indices of at most `points` values (at least 4): the first, the last, and extremes in between.
 
-    The values between the ends are cut into stretches of equal length, and the lowest and the highest of each stay,
-    so that no spike is lost. A stretch without a finite value keeps its first.
+    The interior is split into equal bins, and each bin keeps its minimum and maximum, so that no spike is lost. A bin
+    without a finite value keeps its first point.
 
     >>> kept(np.array([0.0, 1.0, 9.0, 1.0, 0.0, -7.0, 0.0, 5.0]), 4).tolist()
     [0, 2, 5, 7]
@@ -23,7 +23,7 @@ def kept(values: npt.NDArray[np.float64], points: int) -> Indices:
     stretches = max(1, (points - 2) // 2)
     edges = np.linspace(1, count - 1, stretches + 1).astype(np.int64)
     width = int(np.diff(edges).max())
-    places = np.minimum(edges[:-1, None] + np.arange(width), edges[1:, None] - 1)  # short rows repeat their last
+    places = np.minimum(edges[:-1, None] + np.arange(width), edges[1:, None] - 1)  # Short bins repeat their last index.
     rows = values[places]
     lost = ~np.isfinite(rows)
     low = np.where(lost, np.inf, rows).argmin(axis=1)

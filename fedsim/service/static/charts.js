@@ -1,7 +1,7 @@
-// Charts: plotly, loaded when the first one is drawn, with colours of this page's theme.
+// Plotly charts in the colors of the current theme. Plotly is loaded when the first chart is drawn.
 import { h, save } from "./dom.js";
 
-const COLOURS = 8; // in look.css, for light and dark ground; dashes tell curves apart once more
+const COLOURS = 8; // defined in look.css for both themes; curves also differ in their dash pattern
 const DASHES = ["solid", "dash", "dot", "dashdot", "longdash", "longdashdot", "solid", "dash"];
 const drawn = new Set();
 let loading = null;
@@ -10,7 +10,7 @@ export const isDark = () => document.documentElement.dataset.theme === "dark";
 export const colour = (k) => token(`--c${k % COLOURS}`);
 export const dash = (k) => DASHES[(k + 3 * Math.floor(k / DASHES.length)) % DASHES.length];
 export const token = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
-export const safe = (text) => String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;"); // plotly reads tags in labels
+export const safe = (text) => String(text).replaceAll("&", "&amp;").replaceAll("<", "&lt;"); // Plotly interprets HTML tags in labels
 
 export function faint(hex, opacity) {
   const parts = [1, 3, 5].map((k) => parseInt(hex.slice(k, k + 2), 16));
@@ -36,7 +36,7 @@ export function forgetAll() {
   drawn.clear();
 }
 
-// A card with one chart. `make()` returns {traces, layout} and is called anew whenever data or theme changed.
+// A card with one chart. `make()` returns {traces, layout} and is called again when the data or the theme changes.
 export class Chart {
   constructor({ title, hint, className = "", log = null, file, rows }, make) {
     this.make = make;
@@ -44,8 +44,8 @@ export class Chart {
     this.busy = false;
     this.plot = h("div", { className: "plot", role: "img", "aria-label": `Chart: ${title}` });
     const scale = log !== null && h("button", { type: "button", "aria-pressed": String(this.log), title: "Logarithmic axis", onclick: () => this.toggle(scale) }, "log");
-    const table = rows && h("button", { type: "button", title: "The numbers as a file", onclick: () => save(`${file}.csv`, csv(rows())) }, "CSV");
-    const picture = h("button", { type: "button", title: "The chart as a picture", onclick: () => this.download(file) }, "PNG");
+    const table = rows && h("button", { type: "button", title: "Download the data as CSV", onclick: () => save(`${file}.csv`, csv(rows())) }, "CSV");
+    const picture = h("button", { type: "button", title: "Download the chart as PNG", onclick: () => this.download(file) }, "PNG");
     this.heading = h("h2", {}, title);
     this.hint = h("p", { className: "hint" }, hint ?? "");
     this.node = h("section", { className: `card panel ${className}`, "aria-label": title }, h("header", {}, this.heading, h("div", { className: "tools" }, scale, table, picture)), this.hint, this.plot);
@@ -112,7 +112,7 @@ function legendRows(traces, width) {
   return Math.ceil(names.length / Math.max(1, Math.floor((width - 56) / entry)));
 }
 
-// A logarithmic axis has no place for zero: a gap in a line, the lowest value there is for a band.
+// A log axis cannot show values <= 0. Lines get a gap there, and bands are clipped at their smallest positive value.
 function positive(trace) {
   if (!trace.y || trace.type === "bar") return;
   const least = Math.min(...trace.y.filter((value) => value > 0));
@@ -124,7 +124,7 @@ function logAxis(traces) {
   const decades = values.length ? Math.log10(Math.max(...values) / Math.min(...values)) : 3;
   if (decades > 2) return { type: "log", dtick: Math.ceil(decades / 6), tickformat: "" };
   if (decades < 0.7) return { type: "log" };
-  // whole numbers between powers: plotly itself would write 2 and 5 and leave the power to be guessed
+  // Label the ticks between powers of ten in full. Plotly would write only 2 and 5.
   const first = Math.floor(Math.log10(Math.min(...values)));
   const ticks = [0, 1, 2, 3].flatMap((power) => [1, 2, 5].map((digit) => Number(`${digit}e${first + power}`)));
   return { type: "log", tickvals: ticks, ticktext: ticks.map(String) };

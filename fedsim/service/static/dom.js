@@ -1,4 +1,4 @@
-// Elements without a framework. Text only ever becomes text nodes: nothing a run is called can become markup.
+// DOM helpers. Strings always become text nodes, so a run's name cannot inject markup.
 
 export function h(tag, attributes = {}, ...children) {
   const node = fill(document.createElement(tag), attributes);
@@ -32,7 +32,7 @@ export function linkState(text, lost = false) {
   node.classList.toggle("lost", lost);
 }
 
-// A JSON answer, or an Error whose message can be shown.
+// Fetch JSON. On failure, throw an Error with a message for the user.
 export async function ask(path) {
   let answer;
   try {
@@ -40,7 +40,7 @@ export async function ask(path) {
   } catch {
     throw new Error("The service does not answer. Is `fedsim serve` still running?");
   }
-  if (answer.status === 401) throw new Error("The service asks for its token. Load this page again to give it.");
+  if (answer.status === 401) throw new Error("The service requires a token. Reload this page to enter it.");
   const content = await answer.json().catch(() => ({}));
   if (!answer.ok) {
     const detail = Array.isArray(content.detail) ? content.detail.map((one) => `${one.at}: ${one.problem}`).join("; ") : content.detail;

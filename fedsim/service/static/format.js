@@ -1,6 +1,6 @@
-// Numbers, times and states for people.
+// Format numbers, times and run statuses for display.
 import { h, svg } from "./dom.js";
-import { TITLES } from "./words.js"; // from the metrics' registrations
+import { TITLES } from "./words.js"; // generated from the metrics registry
 
 export function number(value, digits = 4) {
   if (value === null || value === undefined || Number.isNaN(value)) return "–";
@@ -26,7 +26,7 @@ export function seconds(value) {
   return `${(value / 3600).toFixed(1)} h`;
 }
 
-const LATEST = 253_370_764_800; // no calendar goes on after the year 9999
+const LATEST = 253_370_764_800; // the start of the year 9999
 
 function known(time) {
   return Number.isFinite(time) && time >= 0 && time <= LATEST;
@@ -49,7 +49,7 @@ export function moment(time) {
 
 export function metricName(metric) {
   const [name, ...tag] = metric.split(".");
-  const words = TITLES[name] ?? name.replaceAll("_", " "); // a metric of a user's own task
+  const words = TITLES[name] ?? name.replaceAll("_", " "); // custom metrics have no title
   return tag.length && tag[0] !== "this" ? `${words}, ${tag.join(".")}` : words;
 }
 
@@ -65,7 +65,7 @@ const SHAPES = {
   silent: "M8 3.500v5M8 11.500v1",
 };
 
-// A word and a shape beside the colour: colour alone tells nothing to some.
+// Show the status as text and an icon, so that it does not depend on color alone.
 export function state(status, updated) {
   const silent = status === "running" && Date.now() / 1000 - updated > SILENT_S;
   const kind = silent ? "silent" : status;
@@ -74,7 +74,7 @@ export function state(status, updated) {
     kind === "running"
       ? svg("svg", box, svg("circle", { class: "halo", cx: "8", cy: "8", r: "7", fill: "currentColor", opacity: ".3" }), svg("circle", { cx: "8", cy: "8", r: "3.6", fill: "currentColor" }))
       : svg("svg", box, svg("path", { d: SHAPES[kind] ?? SHAPES.silent, fill: "none", stroke: "currentColor", "stroke-width": "2", "stroke-linecap": "round", "stroke-linejoin": "round" }));
-  const title = silent ? `It has not been heard of since ${moment(updated)}: killed, or it cannot reach the store.` : null;
+  const title = silent ? `No update since ${moment(updated)}. The run was killed or cannot reach the store.` : null;
   return h("span", { className: `state ${kind}`, title }, mark, silent ? "silent" : status);
 }
 

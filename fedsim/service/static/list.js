@@ -1,11 +1,11 @@
-// All runs: state, how far, and a small curve of each.
+// The list of runs, with the status, progress and a sparkline of each.
 import { announce, ask, failure, h, linkState, query, svg } from "./dom.js";
 import { ago, headline, metricName, progress, state, whole } from "./format.js";
 
 const PAGE = 50;
 const STATES = ["running", "completed", "stopped", "diverged", "interrupted", "failed"];
-const ARCHIVED = "archived"; // a tag, which hides a run until it is asked for
-const MOST_COMPARED = 60; // as the service says
+const ARCHIVED = "archived"; // this tag hides a run unless the filter selects it
+const MOST_COMPARED = 60; // the same limit as in api.py
 const kept = { text: "", status: "", offset: 0 };
 
 export const chosen = {
@@ -17,7 +17,7 @@ export function showList(main) {
   document.title = "Runs · fedsim";
   let seen = 0;
   let wanted = 0;
-  const search = h("input", { type: "search", placeholder: "Find by name, group, tag or id", "aria-label": "Filter runs", value: kept.text, id: "filter", title: "/ jumps here" });
+  const search = h("input", { type: "search", placeholder: "Find by name, group, tag or id", "aria-label": "Filter runs", value: kept.text, id: "filter", title: "Press / to search" });
   const status = h("select", { "aria-label": "State" }, h("option", { value: "" }, "Any state"), [...STATES, ARCHIVED].map((one) => h("option", { value: one, selected: one === kept.status }, one)));
   const compare = h("button", { type: "button", className: "primary", id: "compare-chosen", onclick: () => (location.hash = `#/compare?${query({ run: chosen.get() })}`) });
   const clear = h("button", { type: "button", onclick: () => { chosen.set([]); load(); } }, "Clear");
@@ -33,7 +33,7 @@ export function showList(main) {
       if (turn !== wanted) return;
       place.replaceChildren(content.length ? table(content, load) : empty(filter));
       pager.replaceChildren(...pages(total, load));
-      if (seen !== 0 && total > seen) announce("A new run has begun");
+      if (seen !== 0 && total > seen) announce("A new run has started");
       seen = total;
     } catch (error) {
       if (turn === wanted) place.replaceChildren(failure(error, load));
@@ -59,7 +59,7 @@ export function showList(main) {
   return () => { source.close(); clearTimeout(waiting); wanted++; linkState(""); };
 }
 
-// Choose all runs of a comparison or sweep, or let go of them when all are chosen.
+// Select all runs of a comparison or sweep, or deselect them if all are already selected.
 async function chooseGroup(run, changed) {
   const { content, total } = await ask(`/api/runs?${query({ beside: run.id, limit: MOST_COMPARED })}`);
   const ids = content.map((one) => one.id);
@@ -72,7 +72,7 @@ async function chooseGroup(run, changed) {
 
 function table(runs, changed) {
   const grouped = runs.some((run) => run.group);
-  const heads = [["", "pick-cell"], ["Run", "name"], ...(grouped ? [["Group", "group"]] : []), ["State", "status"], ["Strategy", "strategy"], ["Seed", "seed num"], ["Rounds", "round"], ["Progress of", "spark"], ["Heard of", "when"]];
+  const heads = [["", "pick-cell"], ["Run", "name"], ...(grouped ? [["Group", "group"]] : []), ["State", "status"], ["Strategy", "strategy"], ["Seed", "seed num"], ["Rounds", "round"], ["Metric", "spark"], ["Updated", "when"]];
   return h("table", { className: "runs" },
     h("thead", {}, h("tr", {}, heads.map(([text, className]) => h("th", { className, scope: "col" }, text || h("span", { className: "unseen" }, "Compare"))))),
     h("tbody", {}, runs.map((run) => row(run, grouped, changed))));
@@ -113,11 +113,11 @@ function spark(values) {
 }
 
 function empty(filter) {
-  if (filter.text || filter.status) return h("div", { className: "empty" }, h("h2", {}, "No run matches"), h("p", {}, "Take something out of the filter."));
+  if (filter.text || filter.status) return h("div", { className: "empty" }, h("h2", {}, "No run matches"), h("p", {}, "Change or clear the filter."));
   return h("div", { className: "empty" }, h("h2", {}, "No runs yet"),
-    h("p", {}, "Runs appear here while they train, as soon as one writes into this store:"), h("pre", {}, "fedsim new mine\nfedsim run mine.yaml"),
-    h("p", {}, "or, with nothing of your own,"), h("pre", {}, "fedsim demo"),
-    h("p", {}, "A run on another machine sends its numbers here with"), h("pre", {}, `metrics: {service: ${location.origin}, token_env: FEDSIM_TOKEN}`));
+    h("p", {}, "Runs appear here while they train, as soon as they write to this store. Start one with"), h("pre", {}, "fedsim new mine\nfedsim run mine.yaml"),
+    h("p", {}, "or try the demo:"), h("pre", {}, "fedsim demo"),
+    h("p", {}, "A run on another machine sends its metrics here with"), h("pre", {}, `metrics: {service: ${location.origin}, token_env: FEDSIM_TOKEN}`));
 }
 
 function pages(total, load) {

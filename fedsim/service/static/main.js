@@ -1,4 +1,4 @@
-// Which page is shown, the theme, and the keys.
+// Routing, the theme switch, and keyboard shortcuts.
 import { forgetAll, redrawAll } from "./charts.js";
 import { showCompare } from "./compare.js";
 import { h } from "./dom.js";
@@ -7,7 +7,7 @@ import { showRun } from "./run.js";
 
 const main = document.getElementById("main");
 const button = document.getElementById("theme");
-const wish = window.matchMedia("(prefers-color-scheme: dark)");
+const prefersDark = window.matchMedia("(prefers-color-scheme: dark)");
 let leave = () => {};
 
 function setTheme(dark) {
@@ -22,7 +22,7 @@ function flip() {
   setTheme(dark);
 }
 
-const themed = () => localStorage.getItem("theme") ?? (wish.matches ? "dark" : "light");
+const themed = () => localStorage.getItem("theme") ?? (prefersDark.matches ? "dark" : "light");
 
 function route() {
   const [path, search = ""] = location.hash.replace(/^#/, "").split("?");
@@ -49,7 +49,7 @@ function route() {
 
 setTheme(themed() === "dark");
 button.addEventListener("click", flip);
-wish.addEventListener("change", () => setTheme(themed() === "dark"));
+prefersDark.addEventListener("change", () => setTheme(themed() === "dark"));
 window.addEventListener("hashchange", () => { route(); window.scrollTo(0, 0); });
 document.getElementById("skip").addEventListener("click", (event) => { event.preventDefault(); main.focus(); });
 document.addEventListener("keydown", (event) => {

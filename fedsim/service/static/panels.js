@@ -1,47 +1,47 @@
-// What a run's page draws, and out of which series. A panel is called as the first metric in it is.
+// The charts on a run's page and their metrics. A panel is titled after its first metric.
 import { Chart, band, colour, faint, line, token } from "./charts.js";
 import { metricName, seconds, titled } from "./format.js";
 
-const ofClients = (metric) => ({ hint: "on their own examples: mean, worst tenth, after local epochs; the band from the tenth to the ninetieth percentile", metrics: [`client_${metric}_mean`, `client_${metric}_worst_decile`, `personal_${metric}_mean`], band: [`client_${metric}_q10`, `client_${metric}_q90`] });
+const ofClients = (metric) => ({ hint: "on each client's data: mean, worst 10 %, after fine-tuning; band: 10th to 90th percentile", metrics: [`client_${metric}_mean`, `client_${metric}_worst_decile`, `personal_${metric}_mean`], band: [`client_${metric}_q10`, `client_${metric}_q90`] });
 
 const PANELS = [
-  { hint: "of the global model on the held-out split", metrics: ["test_accuracy"], yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
-  { hint: "with the lowest and highest, and the band from the tenth to the ninetieth percentile", metrics: ["node_accuracy_mean", "node_accuracy_min", "node_accuracy_max"], band: ["node_accuracy_q10", "node_accuracy_q90"], yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
+  { hint: "global model on the test set", metrics: ["test_accuracy"], yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
+  { hint: "with minimum and maximum; band: 10th to 90th percentile", metrics: ["node_accuracy_mean", "node_accuracy_min", "node_accuracy_max"], band: ["node_accuracy_q10", "node_accuracy_q90"], yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
   { ...ofClients("accuracy"), yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
-  { hint: "on the held-out split", family: "cluster_accuracy", yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
-  { hint: "mean over its clients, on their own examples", family: "cluster_client_accuracy", yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
-  { hint: "on the held-out split, and of the cohort's own steps", metrics: ["test_loss", "train_loss", "node_loss_mean"], faint: ["train_loss"], log: false },
+  { hint: "on the test set", family: "cluster_accuracy", yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
+  { hint: "mean over each cluster's clients, on their own data", family: "cluster_client_accuracy", yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
+  { hint: "test loss, and the cohort's local training loss", metrics: ["test_loss", "train_loss", "node_loss_mean"], faint: ["train_loss"], log: false },
   { family: "cluster_loss", log: false },
   { metrics: ["distance"], log: true },
-  { hint: "mean squared distance of the cohort's deltas to their mean", metrics: ["update_variance"], log: true },
-  { hint: "probe: what each strategy would apply, redrawn over cohorts", family: "probe_variance", log: true },
-  { hint: "probe: distance of the expected update to the full one", family: "probe_bias2", log: true },
-  { hint: "clients asked, and clients whose update entered the round", metrics: ["cohort_size", "num_invited"], faint: ["num_invited"], yaxis: { rangemode: "tozero" } },
+  { hint: "mean squared distance of the client updates from their mean", metrics: ["update_variance"], log: true },
+  { hint: "probe: variance of each strategy's update over resampled cohorts", family: "probe_variance", log: true },
+  { hint: "probe: expected update versus the full-participation update", family: "probe_bias2", log: true },
+  { hint: "clients invited, and clients whose update was aggregated", metrics: ["cohort_size", "num_invited"], faint: ["num_invited"], yaxis: { rangemode: "tozero" } },
   { hint: "rounds since clients last took part", metrics: ["memory_age_mean", "memory_age_max"], yaxis: { rangemode: "tozero" } },
-  { hint: "total variation of effective and target weights", metrics: ["objective_tv"], log: false },
-  { hint: "of the nodes' models to their mean", metrics: ["consensus_distance"], log: true },
-  { hint: "weights shrink where models are averaged that point apart", family: "variance_merged", log: true },
+  { hint: "total variation distance between effective and target client weights", metrics: ["objective_tv"], log: false },
+  { hint: "mean squared distance of the nodes' models from their mean", metrics: ["consensus_distance"], log: true },
+  { hint: "averaging dissimilar models shrinks the weights", family: "variance_merged", log: true },
   { family: "variance_trained", log: true },
   { metrics: ["round_s"], log: false, yaxis: { rangemode: "tozero" } },
 ];
 
 export function linePanels(run, series) {
-  const made = PANELS.map((panel) => ({ panel, chart: null }));
+  const entries = PANELS.map((panel) => ({ panel, chart: null }));
   return (place) => {
     let added = false;
-    // a metric of the task has a panel of its own, before the loss
+    // Each task metric gets its own panel, placed before the loss.
     for (const name of series.keys()) {
       const own = name.match(/^client_(.+)_mean$/);
-      if (!(own || name.startsWith("test_")) || made.some((one) => one.panel.metrics?.includes(name))) continue;
-      const loss = made.findIndex((one) => one.panel.metrics?.includes("test_loss"));
-      made.splice(loss, 0, { panel: { log: false, ...(own ? ofClients(own[1]) : { hint: "of the global model on the held-out split", metrics: [name] }) }, chart: null });
+      if (!(own || name.startsWith("test_")) || entries.some((one) => one.panel.metrics?.includes(name))) continue;
+      const loss = entries.findIndex((one) => one.panel.metrics?.includes("test_loss"));
+      entries.splice(loss, 0, { panel: { log: false, ...(own ? ofClients(own[1]) : { hint: "global model on the test set", metrics: [name] }) }, chart: null });
     }
-    for (const one of made) {
+    for (const one of entries) {
       const names = there(one.panel, series);
       if (!names.length) continue;
       if (!one.chart) {
         one.chart = linePanel(run, one.panel, series);
-        const after = made.slice(made.indexOf(one) + 1).find((other) => other.chart);
+        const after = entries.slice(entries.indexOf(one) + 1).find((other) => other.chart);
         place.insertBefore(one.chart.node, after ? after.chart.node : place.querySelector(".full"));
         added = true;
       }
@@ -68,7 +68,7 @@ function linePanel(run, panel, series) {
       const soft = panel.faint?.includes(name);
       return line(round, value, label(name), k, { showlegend: names.length > 1, ...(soft && { line: { color: faint(colour(k), 0.75), width: 1.2 } }) });
     });
-    if (panel.faint) traces.sort((one, other) => (one.line.width ?? 0) - (other.line.width ?? 0)); // the faint below the others
+    if (panel.faint) traces.sort((one, other) => (one.line.width ?? 0) - (other.line.width ?? 0)); // draw faint lines first
     const [low, high] = (panel.band ?? []).map((name) => series.get(name));
     if (low && high) traces.unshift(band(low.round, low.value, high.value, 0));
     return { traces, layout: { xaxis: { title: { text: "round", standoff: 4 } }, yaxis: panel.yaxis } };
@@ -84,10 +84,10 @@ export function heatPanel(run, held) {
   });
 }
 
-const PHASES = { choose_s: "choose the cohort", send_s: "send tasks", train_s: "train (slowest host)", ship_s: "ship and wait", step_s: "add up and step", record_s: "record", evaluate_s: "evaluate", save_s: "save", probe_s: "probe" };
+const PHASES = { choose_s: "choose the cohort", send_s: "send tasks", train_s: "train (slowest host)", ship_s: "transfer and wait", step_s: "aggregate and step", record_s: "record", evaluate_s: "evaluate", save_s: "save", probe_s: "probe" };
 
 export function phasePanel(run, held) {
-  return new Chart({ title: "Where the time of a round goes", hint: "means over all rounds but the first", file: `${run}-phases`, rows: () => [["phase", "seconds"], ...Object.entries(held.phases)] }, () => {
+  return new Chart({ title: "Time per phase of a round", hint: "mean over all rounds except the first", file: `${run}-phases`, rows: () => [["phase", "seconds"], ...Object.entries(held.phases)] }, () => {
     const names = Object.keys(PHASES).filter((name) => held.phases[name] !== undefined).toReversed();
     const values = names.map((name) => held.phases[name]);
     const trace = { type: "bar", orientation: "h", x: values, y: names.map((name) => PHASES[name]), marker: { color: colour(0) }, text: values.map(seconds), textposition: "auto", textangle: 0, cliponaxis: false, hovertemplate: "%{y}: %{text}<extra></extra>" };

@@ -1,4 +1,4 @@
-// One run, live: a snapshot first, then rounds as they come.
+// The page of one run. It receives a snapshot and then new rounds as they finish.
 import { announce, ask, failure, h, linkState } from "./dom.js";
 import { ago, headline, moment, number, progress, seconds, state, titled, whole } from "./format.js";
 import { heatPanel, linePanels, phasePanel } from "./panels.js";
@@ -51,23 +51,23 @@ export function showRun(main, id) {
       source.addEventListener("open", () => linkState("live"));
       source.addEventListener("error", () => linkState("reconnecting", true));
       source.addEventListener("snapshot", (event) => {
-        const told = JSON.parse(event.data);
+        const message = JSON.parse(event.data);
         series.clear();
-        held.phases = told.phases;
-        take(told);
-        if (Object.keys(told.phases).length && !phases.node.isConnected) panels.append(phases.node);
+        held.phases = message.phases;
+        take(message);
+        if (Object.keys(message.phases).length && !phases.node.isConnected) panels.append(phases.node);
         if (phases.node.isConnected) phases.refresh();
-        people();
+        loadParticipation();
       });
       source.addEventListener("rounds", (event) => {
         take(JSON.parse(event.data));
         announce(`Round ${run.round}`);
-        later(people, 4000);
+        later(loadParticipation, 4000);
         if (Math.max(0, ...[...series.values()].map((one) => one.round.length)) > MOST_POINTS) again();
       });
       source.addEventListener("end", (event) => {
         take(JSON.parse(event.data));
-        people();
+        loadParticipation();
         source.close();
         linkState("");
         const resumed = setInterval(async () => {
@@ -77,13 +77,13 @@ export function showRun(main, id) {
         closers.push(() => clearInterval(resumed));
       });
     }
-    function again() { source.close(); listen(); } // the service thins what has grown long
+    function again() { source.close(); listen(); } // reconnect to get a downsampled snapshot
     listen();
     closers.push(() => source.close());
 
-    function take(told) {
-      Object.assign(run, { status: told.status, round: told.round, updated: told.updated });
-      for (const [name, { round, value }] of Object.entries(told.series ?? {})) {
+    function take(message) {
+      Object.assign(run, { status: message.status, round: message.round, updated: message.updated });
+      for (const [name, { round, value }] of Object.entries(message.series ?? {})) {
         const known = series.get(name);
         if (!known) { series.set(name, { round, value }); continue; }
         const from = known.round.at(-1) ?? -1;
@@ -100,18 +100,18 @@ export function showRun(main, id) {
     function later(call, delay) { waiting ??= setTimeout(() => { waiting = null; if (!closed) call(); }, delay); }
     closers.push(() => clearTimeout(waiting));
 
-    async function people() {
-      const [blocks, told] = await Promise.all([ask(`${address}/participation?rows=100&columns=200`), ask(`${address}/notices?limit=200`)]).catch(() => [null, null]);
+    async function loadParticipation() {
+      const [blocks, message] = await Promise.all([ask(`${address}/participation?rows=100&columns=200`), ask(`${address}/notices?limit=200`)]).catch(() => [null, null]);
       if (closed || !blocks) return;
       held.blocks = blocks.content;
       if (held.blocks.share.length) {
         if (!heat.node.isConnected) panels.append(heat.node);
         const [high, wide] = [held.blocks.clients.length - 1, held.blocks.rounds.length - 1];
-        heat.hint.textContent = `share of a block's clients and rounds that took part; ${whole(run.num_clients)} clients in ${high} rows, ${wide} columns`;
+        heat.hint.textContent = `participation rate per cell; ${whole(run.num_clients)} clients in ${high} rows, ${wide} columns`;
         heat.refresh();
       }
-      if (told.content.length) notices.replaceChildren(...noticesOf(told.content));
-      notices.hidden = told.content.length === 0;
+      if (message.content.length) notices.replaceChildren(...noticesOf(message.content));
+      notices.hidden = message.content.length === 0;
     }
   }
 }
@@ -133,21 +133,21 @@ function tilesOf(run, series) {
   }
   if (series.has("cohort_size")) found.push(tile(titled("cohort_size"), whole(last("cohort_size") ?? 0), h("small", {}, ` of ${whole(run.num_clients)}`)));
   if (speed) found.push(tile("Speed", number(speed, 3), h("small", {}, left ? ` rounds/s, ${left} left` : " rounds/s")));
-  else found.push(tile("Heard of", ago(run.updated)));
+  else found.push(tile("Updated", ago(run.updated)));
   return found;
 }
 
-function noticesOf(told) {
-  const rows = told.toReversed().map((one) => h("tr", {}, h("td", { className: "num" }, String(one.round)), h("td", {}, one.kind), h("td", { className: "num" }, one.client === null ? "" : String(one.client)), h("td", {}, one.text)));
+function noticesOf(message) {
+  const rows = message.toReversed().map((one) => h("tr", {}, h("td", { className: "num" }, String(one.round)), h("td", {}, one.kind), h("td", { className: "num" }, one.client === null ? "" : String(one.client)), h("td", {}, one.text)));
   const heads = ["Round", "Kind", "Client", "What happened"].map((text) => h("th", { scope: "col" }, text));
-  return [h("summary", {}, `Notices (${told.length}${told.length === 200 ? " latest" : ""})`), h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Notices" }, h("table", {}, h("thead", {}, h("tr", {}, heads)), h("tbody", {}, rows)))];
+  return [h("summary", {}, `Notices (${message.length}${message.length === 200 ? " latest" : ""})`), h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Notices" }, h("table", {}, h("thead", {}, h("tr", {}, heads)), h("tbody", {}, rows)))];
 }
 
 function about(run) {
   const facts = { "scenario hash": run.scenario_hash, "schedule hash": run.summary.schedule_hash || run.schedule_hash, "parameters (sha256)": run.summary.params_sha256, store: run.summary.store, ...run.versions };
   const rows = Object.entries(facts).filter(([, value]) => value).map(([name, value]) => h("tr", {}, h("th", { scope: "row" }, name), h("td", { className: "mono" }, String(value))));
   return [
-    h("details", { className: "card" }, h("summary", {}, "Resolved scenario"), h("pre", { tabindex: "0" }, run.scenario || "The run did not say.")),
+    h("details", { className: "card" }, h("summary", {}, "Resolved scenario"), h("pre", { tabindex: "0" }, run.scenario || "The run recorded no scenario.")),
     h("details", { className: "card" }, h("summary", {}, "Versions and hashes"), h("div", { className: "wide", tabindex: "0", role: "region", "aria-label": "Versions and hashes" }, h("table", {}, h("tbody", {}, rows)))),
   ];
 }
