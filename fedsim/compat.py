@@ -28,10 +28,12 @@ MOVED = {
     "fedsim.clients.kernels.sequential:SequentialKernel.train(velocity)": "kept",
     "fedsim.analysis.cards.card": "fedsim.scenario.card",
     "fedsim.analysis.comparison:Comparison.write": "fedsim.analysis.comparison_files:write",
+    "fedsim.analysis.comparison_tables": "fedsim.analysis.comparison",
     "fedsim.analysis.curves.drawn": "fedsim.analysis.curves.plot",
     "fedsim.analysis.curves.figure": "fedsim.scenario.figure",
     "fedsim.analysis.curves.over": "fedsim.analysis.curves.x_axis",
-    "fedsim.analysis.notebook.shown": "fedsim.analysis.notebook.display",
+    "fedsim.analysis.notebook.shown": "fedsim.analysis.notebook",
+    "fedsim.analysis.notebook:html_of_comparison": "fedsim.analysis.comparison:html_of_comparison",
     "fedsim.cli.study.telling": "fedsim.cli.study.progress",
     "fedsim.clients.clipping": "fedsim.privacy.clipping",
     "fedsim.clients.foreign": "fedsim.clients.custom",
@@ -280,6 +282,7 @@ def _add_old_names(module: ModuleType) -> None:
         elif dot:
             setattr(space[owner], member, _OldMember(target))
         elif ":" not in target:
+            space.setdefault("__path__", [])  # A package that became a module must still be a parent for imports.
             if name in space and not isinstance(space[name], ModuleType):
                 # Importing the old module later would replace a function of the same name in its package.
                 sys.modules[f"{module.__name__}.{name}"] = import_module(target)

@@ -5,8 +5,7 @@ from __future__ import annotations
 import json
 
 from fedsim.analysis import paper_figure, paper_table
-from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.comparison_tables import remarks, tables
+from fedsim.analysis.comparison import Comparison, remarks, tables
 from fedsim.analysis.figures import draw
 from fedsim.analysis.page.page import Section, page
 from fedsim.analysis.tuned import CSV as TUNING

@@ -36,6 +36,11 @@ class TextTable:
         return f"<table><caption>{escape(self.title)}</caption><tr>{head}</tr>{body}</table>"
 
 
+def scrollable(html: str) -> str:
+    """Wrap HTML so that wide tables scroll inside a notebook cell."""
+    return f"<div style='overflow-x:auto'>{html}</div>"
+
+
 def number(value: float, form: str) -> str:
     """Format a number, or return a dash if it is not finite."""
     return f"{value:{form}}" if isfinite(value) else "–"

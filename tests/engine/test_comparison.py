@@ -11,8 +11,7 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.analysis.comparison import ComparedRun, Comparison, Target
-from fedsim.analysis.comparison_tables import tables
+from fedsim.analysis.comparison import ComparedRun, Comparison, Target, tables
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import Reached
 from fedsim.backends.ray import session as ray_session

@@ -14,8 +14,7 @@ import pandas as pd
 import pytest
 
 from fedsim.analysis.bands import band
-from fedsim.analysis.comparison import ComparedRun, Comparison
-from fedsim.analysis.comparison_tables import tables
+from fedsim.analysis.comparison import ComparedRun, Comparison, tables
 from fedsim.analysis.figures import Forest, Panel
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import paired_difference

@@ -9,8 +9,7 @@ from math import isfinite
 from typing import Any
 
 from fedsim.analysis.cards.claims import Judged, judge, judge_rounds
-from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.comparison_tables import difference_words, tables
+from fedsim.analysis.comparison import Comparison, difference_words, tables
 from fedsim.analysis.tables import TextTable, with_interval
 from fedsim.scenario.card import Card
 from fedsim.scenario.claim import ROUNDS, Claim

@@ -99,8 +99,8 @@ def compare(
     if forking.processes(parallel, loaded.rounds * len(loaded.compare or ()) * len(numbers), own=own) > 1:
         forking.start()  # The fork server starts up while this process imports the remaining modules.
 
+    from fedsim.analysis.comparison import tables
     from fedsim.analysis.comparison_files import FIGURE, PAGE, PICTURE, RESULT, TABLE
-    from fedsim.analysis.comparison_tables import tables
     from fedsim.analysis.paper_table import CSV, MARKDOWN, TEX
     from fedsim.analysis.tuned import CSV as TUNING
     from fedsim.study.compare import compare as run_all

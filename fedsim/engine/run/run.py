@@ -90,7 +90,7 @@ class Run:
 
     def plot(self) -> Figure:
         """Return a figure of the run's main metrics over the rounds, each with its unit along its axis."""
-        from fedsim.analysis.notebook.display import plot_run
+        from fedsim.analysis.notebook import plot_run
 
         return plot_run(self.summary, self.rounds)
 
@@ -101,7 +101,7 @@ class Run:
         )
 
     def _repr_html_(self) -> str:
-        from fedsim.analysis.notebook.display import html_of_run
+        from fedsim.analysis.notebook import html_of_run
 
         return html_of_run(self.id, str(self.folder), self.summary)
 

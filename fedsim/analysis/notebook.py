@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 from collections.abc import Mapping, Sequence
-from html import escape
 from typing import TYPE_CHECKING, Any
 
 from matplotlib import rc_context
@@ -12,17 +11,14 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from fedsim.analysis.bands import band
-from fedsim.analysis.comparison_tables import tables
 from fedsim.analysis.figures import Forest, Panel, compose
-from fedsim.analysis.tables import TextTable
+from fedsim.analysis.tables import TextTable, scrollable
 from fedsim.metrics.registry import HEADLINES, bounds, called, of_tasks, unit_words
 from fedsim.system.plot_style import STYLE
 from fedsim.system.terminal import visible
 
 if TYPE_CHECKING:
     import pandas as pd
-
-    from fedsim.analysis.comparison import Comparison
 
 
 class NotebookFigure(Figure):
@@ -67,16 +63,4 @@ def html_of_run(run: str, folder: str, summary: Mapping[str, Any]) -> str:
     for name, value in summary.get("final", {}).items():
         if name != "round":
             rows.append((called(name), f"{float(value):.5g} {unit_words(name)}".rstrip()))
-    return _html(visible(TextTable(str(summary.get("name", "")), ("", ""), tuple(rows)).as_html()))
-
-
-def html_of_comparison(found: Comparison) -> str:
-    """Return a comparison as its tables, and which of its runs failed."""
-    made = "".join(table.as_html() for table in tables(found))
-    lost = [f"{entry.label}, seed {entry.seed}: {entry.outcome.error}" for entry in found.failed]
-    title = f"<p><b>{escape(found.name)}</b>, {len(found.seeds)} seeds, in <code>{escape(str(found.folder))}</code></p>"
-    return _html(visible(title + made + "".join(f"<p>{escape(line)}</p>" for line in lost)))
-
-
-def _html(inner: str) -> str:
-    return f"<div style='overflow-x:auto'>{inner}</div>"
+    return scrollable(visible(TextTable(str(summary.get("name", "")), ("", ""), tuple(rows)).as_html()))
