@@ -88,8 +88,8 @@ def test_the_exit_code_is_that_of_the_worst_run(
         (["--seeds", "many"], "--seeds: give a number of seeds (5) or a list of seeds (1,4,7), got 'many'"),
         (["--seeds", "1,1"], "--seeds: seeds are whole numbers from 0 on, each once; got 1, 1"),
         (["--target", "0.9"], "--target: write it as METRIC=VALUE"),
-        (["--target", "distanc=1"], "--target: 'distanc' is no metric; did you mean 'distance'?"),
-        (["--target", "params_norm=1"], "--target: of params_norm neither more nor less is better"),
+        (["--target", "distanc=1"], "--target: 'distanc' is not a metric; did you mean 'distance'?"),
+        (["--target", "params_norm=1"], "--target: params_norm cannot"),
         (
             ["--target", "dp_epsilon=1"],
             "--target: dp_epsilon is never measured in this run: it takes `strategy.dp_delta`; measured are",

@@ -57,9 +57,9 @@ def test_a_run_folder_finds_its_store(home: Path, monkeypatch: pytest.MonkeyPatc
     ("args", "words"),
     [
         (["a1", "--out", "r.jpg"], "--out r.jpg: "),
-        (["zzz", "--out", "r.html"], "no run of this id, name or folder"),
+        (["zzz", "--out", "r.html"], "zzz: no run"),
         (["a1", "--out", "r.html", "--store", "none.db"], "there is no store here"),
-        (["a", "--out", "r.html"], "several runs begin so"),
+        (["a", "--out", "r.html"], "a: several run ids"),
     ],
 )
 def test_a_wrong_report_is_refused_and_writes_nothing(

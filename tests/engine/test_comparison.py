@@ -233,7 +233,7 @@ def test_runs_that_are_gone_from_their_store_are_told_and_make_up_no_target(tmp_
     assert again.table.loc["mifa", "distance"] == first.table.loc["mifa", "distance"]
     assert (first.lost, [entry.label for entry in again.lost]) == ([], ["fedavg", "mifa"])
     assert again.target is None
-    assert "is not in its store" in (tmp_path / "all" / "comparison.html").read_text()
+    assert "missing from its store" in (tmp_path / "all" / "comparison.html").read_text()
 
 
 def test_strategies_that_do_not_fit_are_refused_all_at_once_and_nothing_runs(tmp_path: Path) -> None:

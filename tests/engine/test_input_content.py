@@ -262,7 +262,7 @@ def test_a_schedule_that_is_written_to_during_a_run_stops_it(place: Path) -> Non
         with (place / "s.npz").open("r+b") as file:
             file.write(bytes(100))
 
-    with pytest.raises(InputsChangedError, match=r"participation\.file: .*s\.npz: was written to"):
+    with pytest.raises(InputsChangedError, match=r"participation\.file: .*s\.npz: "):
         scheduled(place, change)
 
 

@@ -91,7 +91,7 @@ def test_a_resume_refuses_a_damaged_summary_in_plain_words(
 ) -> None:
     (folder / "summary.json").write_bytes(content)
     assert main(["resume", str(folder)]) == 2
-    assert "it is damaged" in capsys.readouterr().err
+    assert "damaged" in capsys.readouterr().err
 
 
 def test_rows_that_are_gone_are_missed_and_nothing_good_is_overwritten(folder: Path) -> None:

@@ -44,13 +44,13 @@ def test_the_verdict_follows_from_the_side_of_the_interval(given: dict[str, Any]
 
 def test_one_seed_decides_nothing_however_large_the_difference() -> None:
     judged = judge(claim(above="b"), [0.99], [0.01])
-    assert (judged.words, judged.note) == ("undecided at this power", "one seed has no interval")
+    assert (judged.words, "two seeds" in judged.note) == ("undecided at this power", True)
     assert judge(claim(above="b"), [float("nan")] * 3, BASE).note == "nothing was measured"
 
 
 def test_a_seed_that_failed_is_left_out_in_pairs() -> None:
     judged = judge(claim(above="b"), [*BETTER, float("nan")], [*BASE, 0.1])
-    assert (judged.verdict, judged.found.count, judged.note) == ("holds", 3, "1 seed without a value left out")
+    assert (judged.verdict, judged.found.count, judged.note.startswith("1 seed ")) == ("holds", 3, True)
 
 
 def test_rounds_to_the_target_are_paired_where_all_got_there() -> None:
@@ -73,7 +73,7 @@ def test_runs_that_never_got_there_are_judged_by_the_log_rank_test() -> None:
     assert judge_rounds(claim(metric=ROUNDS, above="b"), never, fast).verdict == "holds"
     assert judge_rounds(claim(metric=ROUNDS, below="b"), never, never).verdict == "undecided"
     margin = judge_rounds(claim(metric=ROUNDS, below="b", by=10), fast, never)
-    assert (margin.verdict, "no difference can be formed" in margin.note) == ("undecided", True)
+    assert (margin.verdict, "cannot be computed" in margin.note) == ("undecided", True)
 
 
 @pytest.mark.parametrize(

@@ -67,7 +67,7 @@ def test_export_takes_a_run_folder_and_finds_its_store(home: Path, monkeypatch: 
     ("args", "words"),
     [
         (["a1", "--out", "x.txt"], "--format: "),
-        (["zzz", "--out", "x.csv"], "zzz: no run of this id, name or folder"),
+        (["zzz", "--out", "x.csv"], "zzz: no run"),
         (["a1", "--out", "x.csv", "--store", "none.db"], "there is no store here"),
     ],
 )

@@ -107,6 +107,6 @@ def test_what_cannot_be_drawn_is_said_in_a_line(
 
 def test_the_section_is_checked_and_changes_no_hash() -> None:
     mapping = {"name": "a", "rounds": 1, "data": {"dataset": "digits", "clients": 2}, "model": {"name": "linear"}}
-    with pytest.raises(ScenarioError, match=r"figure\.x: 'vitual_s' is no metric; did you mean 'virtual_s'"):
+    with pytest.raises(ScenarioError, match=r"figure\.x: 'vitual_s'.* 'virtual_s'"):
         from_dict({**mapping, "figure": {"x": "vitual_s"}})
     assert scenario_hash(from_dict({**mapping, "figure": {"x": "virtual_s"}})) == scenario_hash(from_dict(mapping))

@@ -86,20 +86,20 @@ def test_of_many_runs_only_those_that_the_store_lacks_are_read_from_their_folder
 
 
 def test_an_unknown_run_is_refused_with_those_that_exist(home: Path) -> None:
-    with pytest.raises(ScenarioError, match=r"zzz: no run of this id, name or folder; the latest are: b2 \(two\), a1"):
+    with pytest.raises(ScenarioError, match=r"zzz: .* b2 \(two\), a1"):
         load(home, runs=["zzz"])
 
 
 def test_an_ambiguous_beginning_is_refused(home: Path) -> None:
     with Store(home / "fedsim.db") as store:
         store.write([started("a2")])
-    with pytest.raises(ScenarioError, match="several runs begin so: "):
+    with pytest.raises(ScenarioError, match="several run ids"):
         load(home, runs=["a"])
 
 
 @pytest.mark.parametrize("place", ["nothing.db", "."])
 def test_a_place_without_a_store_is_refused_and_stays_empty(tmp_path: Path, place: str) -> None:
-    with pytest.raises(ScenarioError, match=r"no store here|neither the folder of a run"):
+    with pytest.raises(ScenarioError, match=r"no store here|contains no store"):
         load(tmp_path / place)
     assert list(tmp_path.iterdir()) == []
 

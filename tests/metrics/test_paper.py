@@ -90,7 +90,7 @@ def test_a_mean_says_of_how_many_seeds_it_is_where_some_have_none(tmp_path: Path
 def test_the_untrained_model_is_in_no_mean_of_the_last_evaluations(tmp_path: Path) -> None:
     found = replace(compared(tmp_path, CLEAR), last=3)
     assert found.table.loc["fed_avg", "test_accuracy"] == pytest.approx(0.62)
-    assert "mean of the last 1 evaluations, where 3 were asked for" in tables(found)[0].title
+    assert "mean of the last 1 evaluations, although 3 were requested" in tables(found)[0].title
 
 
 @pytest.mark.parametrize("metric", ["update_variance", "probe_variance.fedvarp", "probe_bias2.mifa"])
@@ -109,7 +109,7 @@ def test_a_strategy_whose_runs_all_failed_has_a_dash_and_is_not_compared_with(tm
     found = compared(tmp_path, CLOSE, failed=["mifa"])
     assert best(found, found.measures[0]) == "b&c"
     assert re.search(r"^mifa & -- &", as_tex(found), re.MULTILINE)
-    assert "3 runs that failed are left out" in as_markdown(found)
+    assert "3 failed runs" in as_markdown(found)
 
 
 def test_the_latex_table_is_booktabs_with_as_many_cells_in_every_row_as_columns(tmp_path: Path) -> None:

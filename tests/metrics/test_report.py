@@ -83,8 +83,8 @@ def test_what_diverged_is_no_result_and_of_repeated_runs_the_latest_is(tmp_path:
     store.write([end, replace(again[0], wall_time=9.0), *again[1:]])  # type: ignore[call-arg]
     made = report(store, store.runs())
     assert made.values("test_accuracy") == [{1: 0.9, 2: 0.6, 3: 0.6}, {1: 0.7, 2: 0.7}]
-    assert made.not_counted == "fedavg: 1 repeated since; fedstale: 1 diverged"
-    assert made.setup.rows[1] == ("not counted", "1 repeated since", "1 diverged")
+    assert made.not_counted == "fedavg: 1 superseded; fedstale: 1 diverged"
+    assert made.setup.rows[1] == ("not counted", "1 superseded", "1 diverged")
     (panel,) = Drawn(store, tuple(store.runs()), Figure(y=("test_accuracy",))).panels
     assert [curve.count.tolist()[-1] for curve in panel.curves.values()] == [3, 2]
     assert panel.curves["fedavg"].mean[-1] == pytest.approx(0.7)
@@ -118,7 +118,14 @@ def test_the_page_is_self_contained(made: Report) -> None:
     assert not re.search(r"(src|href)=[\"'](?!data:|#)", body)
     assert len(page) < 200_000
     assert all(f'id="{name}"' in body for name in re.findall(r'href="#([^"]+)"', body))
-    for word in ("hash-fedavg-0.5-1", "schedule-1", "bits-fedstale-0", "Set-up", "Versions", "data:image/png;base64,"):
+    for word in (
+        "hash-fedavg-0.5-1",
+        "schedule-1",
+        "bits-fedstale-0",
+        "Settings",
+        "Versions",
+        "data:image/png;base64,",
+    ):
         assert word[:16] in body
 
 
@@ -173,5 +180,5 @@ def test_participation_is_drawn_once_where_all_saw_the_same(made: Report) -> Non
 def test_a_figure_of_runs_that_measured_nothing_is_refused(tmp_path: Path) -> None:
     with Store(tmp_path / "fedsim.db") as store:
         store.write([started("a")])
-        with pytest.raises(ScenarioError, match="measured nothing that a figure could show"):
+        with pytest.raises(ScenarioError, match="no metrics"):
             report(store, store.runs()).figure("pdf")

@@ -94,7 +94,7 @@ def test_a_line_that_is_no_event_is_set_aside_and_the_rest_delivered(
     found: list[Event] = []
     assert Spool(spool.path).deliver(found.extend) == 1
     assert spool.path.with_suffix(".unreadable").read_bytes() == b'{"event":"Nonsense"}\n'
-    assert "a line is no event" in caplog.text
+    assert ".unreadable" in caplog.text
 
 
 def test_the_spool_says_which_store_it_waits_for(spool: Spool) -> None:

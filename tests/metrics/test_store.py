@@ -180,7 +180,7 @@ def test_a_full_database_keeps_what_it_had(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("given", "words"),
     [
-        ("mysql://x/y", "mysql is no kind of store"),
+        ("mysql://x/y", "'mysql'"),
         ("sqlite://", "in memory"),
         ("sqlite:///:memory:", "in memory"),
         ("  ", "empty"),

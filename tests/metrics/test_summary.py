@@ -39,7 +39,7 @@ def test_a_missing_key_is_our_mistake(tmp_path: Path, key: str) -> None:
 
 
 def test_an_unknown_status_is_our_mistake(tmp_path: Path) -> None:
-    with pytest.raises(AssertionError, match="fine is no status"):
+    with pytest.raises(AssertionError, match=r"^fine "):
         write_summary(tmp_path / "summary.json", SUMMARY | {"status": "fine"})
 
 

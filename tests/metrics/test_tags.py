@@ -108,13 +108,13 @@ def test_an_archived_run_is_hidden_until_it_is_asked_for(home: Path, capsys: pyt
 @pytest.mark.parametrize(
     ("args", "words"),
     [
-        (["tag", "zzz", "best"], "zzz: no run of this id"),
+        (["tag", "zzz", "best"], "zzz: no run"),
         (["tag", "a1", "two words"], "a tag is one word"),
         (["tag", "a1", "best", "--remove"], "a1: has no tag best"),
         (["tag", "a1", "x", "--store", "none.db"], "there is no store here"),
-        (["delete", "zzz", "--yes"], "zzz: no run of this id"),
-        (["delete", "", "--yes"], "an empty word names no run"),
-        (["tag", "", "best"], "an empty word names no run"),
+        (["delete", "zzz", "--yes"], "zzz: no run"),
+        (["delete", "", "--yes"], "argument is empty"),
+        (["tag", "", "best"], "argument is empty"),
     ],
 )
 def test_a_mistake_is_told_and_changes_nothing(

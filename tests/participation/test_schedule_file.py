@@ -155,7 +155,7 @@ def test_no_flipped_byte_anywhere_is_read_as_another_schedule(tmp_path: Path) ->
         ({"matrix": PACKED.astype(np.int64)}, "of int64, expected"),
         ({"clients": 30}, "matrix has shape (8, 3) of uint8, expected 8 x 4"),
         ({"rounds": 0}, "must be at least 1, got 0"),
-        ({"hash": "0" * 64}, "corrupted: the matrix does not have the hash"),
+        ({"hash": "0" * 64}, "does not match the hash"),
         ({"hash": 5}, "hash is not a single text"),
         ({"rounds": np.arange(8)}, "rounds is not a single whole number"),
         ({"clients": 21.0}, "clients is not a single whole number"),

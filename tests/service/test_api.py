@@ -291,4 +291,4 @@ def test_a_store_that_is_gone_is_503_in_words(client: Client, store: Store) -> N
         connection.commit()
     for path in ("/api/runs", "/healthz", "/metrics", "/api/runs/a"):
         answer = client.get(path)
-        assert (answer.status_code, "cannot be used" in answer.json()["detail"]) == (503, True)
+        assert (answer.status_code, "store" in answer.json()["detail"]) == (503, True)

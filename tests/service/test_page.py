@@ -217,7 +217,7 @@ def test_seeds_become_a_band_and_differences_are_paired(
     page.locator("#choose-seeds").uncheck()
     expect(plot.locator(".scatterlayer .trace")).to_have_count(6)
     page.locator("#choose-seeds").check()
-    page.get_by_label("Leave out digits fedavg").click()
+    page.get_by_label("Remove digits fedavg").click()
     expect(page.locator("#differences tbody tr")).to_have_count(1)
 
 
@@ -298,7 +298,7 @@ def test_a_token_is_asked_for_once(browser: Browser, filled: Store) -> None:
         page.goto(address)
         page.get_by_label("Token").fill("wrong")
         page.get_by_role("button", name="Open").click()
-        expect(page.get_by_role("alert")).to_have_text("That is not the token.")
+        expect(page.get_by_role("alert")).to_contain_text("not valid")
         page.get_by_label("Token").fill(TOKEN)
         page.get_by_role("button", name="Open").click()
         expect(page.locator("tr[data-run]")).to_have_count(7)

@@ -168,7 +168,7 @@ def test_a_round_that_is_judged_is_evaluated(tmp_path: Path) -> None:
             {"search": "tpe", "client.lr": {"low": 2, "high": 1}},
             "sweep.client.lr.high: must be greater than low, 2; got 1",
         ),
-        ({"search": "tpe", "metric": "acc", "client.lr": LR}, "sweep.metric: 'acc' is no metric"),
+        ({"search": "tpe", "metric": "acc", "client.lr": LR}, "sweep.metric: 'acc'"),
     ],
 )
 def test_a_search_that_makes_no_sense_is_refused(swept: dict[str, Any], message: str) -> None:

@@ -119,7 +119,7 @@ def test_a_value_with_a_diverged_run_is_the_worst_and_of_equal_ones_the_first_is
     assert found.picked["a"].values == {"x": 2}
     assert found.mark(found.picked["a"]) == "picked"
     lost = Tuning("test_loss", 0.2, {"x": (1,)}, (7, 8), cells[:1])
-    assert lost.sentences == ["picked for a: x=1 (though no run came to its end)"]
+    assert lost.sentences == ["picked for a: x=1 (although every setting had an unfinished run)"]
 
 
 @pytest.mark.slow
@@ -129,7 +129,7 @@ def test_the_untrained_model_says_nothing_of_a_value(tmp_path: Path) -> None:
     found = fedsim.compare(TOY, ["fedavg"], seeds=1, last=9, tune=tune, tune_seeds=1, out=tmp_path / "all")
     assert found.tuning is not None
     assert found.tuning.tried[0].results == (found.entries[0].outcome.final["test_loss"],)
-    assert "(mean of the last 1 evaluations, where 9 were asked for; lower" in found.tuning.as_table().title
+    assert "(mean of the last 1 evaluations, although 9 were requested; lower" in found.tuning.as_table().title
 
 
 def test_values_are_not_judged_by_how_far_they_overshoot_a_target() -> None:
