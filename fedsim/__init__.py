@@ -13,7 +13,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from fedsim.compat import install_aliases
-from fedsim.supported import why_not
+from fedsim.supported import unsupported_reason
 from fedsim.variables import set_early
 
 if TYPE_CHECKING:
@@ -47,7 +47,7 @@ __all__ = ["LinearSum", "Rule", "Run", "Work", "__version__", "compare", "load",
 def __getattr__(name: str) -> Any:
     """Import a public name on first use, so that `import fedsim` loads neither PyTorch nor Ray."""
     if name in _WHERE:
-        why = why_not()
+        why = unsupported_reason()
         if why is not None:
             raise ImportError(why)
         return getattr(import_module(_WHERE[name]), name)

@@ -5,12 +5,12 @@ from __future__ import annotations
 import signal
 import sys
 
-from fedsim.supported import why_not
+from fedsim.supported import unsupported_reason
 
 
 def main() -> int:
     """Run the command line and return its exit code. Ctrl-C is handled during the imports too."""
-    why = why_not()
+    why = unsupported_reason()
     if why is not None:
         sys.stderr.write(f"{why}\n")
         return 2

@@ -8,7 +8,7 @@ FIRST, BEYOND = (3, 11), (3, 14)
 """The first supported and the first unsupported Python version. Keep them equal to those in `pyproject.toml`."""
 
 
-def why_not() -> str | None:
+def unsupported_reason() -> str | None:
     """Return the reason why fedsim cannot run on this platform, or None if it can."""
     if sys.platform == "win32":
         return "fedsim does not run on Windows; it does inside WSL, the Windows Subsystem for Linux"

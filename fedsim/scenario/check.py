@@ -1,4 +1,4 @@
-"""A tree and a config class -> the frozen config, and every problem in the user's words."""
+"""Validate a tree against a config class: build the immutable config, and report every problem with its location."""
 
 from __future__ import annotations
 
@@ -17,19 +17,20 @@ from pydantic_core import ErrorDetails
 from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.accepted import is_accepted
 from fedsim.core.config.annotations import arms, inside
+from fedsim.core.config.spelling import field_name
 from fedsim.plugins.errors import ForeignError, RefusedError, blamed
 from fedsim.plugins.extension_point import Door, Foreign
 from fedsim.plugins.reference import Object
 from fedsim.plugins.suggestions import closest
 from fedsim.scenario.messages import describe, did_you_mean, either, show
-from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, is_broken, nearest, opened, plain
+from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, expand_shorthand, is_broken, nearest, plain
 from fedsim.scenario.types import Key, Shape, keys_of, shape
 
 INVALID: Final = object()
-"""Stands for a value that could not be read."""
+"""The result for a value that failed validation."""
 
 ANY_NUMBER: Final = "also infinities, and nan"
-"""Marks a type that takes them."""
+"""An annotation that allows infinity and NaN."""
 
 MAX_UNKNOWN = 10
 MAX_PROBLEMS = 200
@@ -39,9 +40,13 @@ Path = tuple[str, ...]
 
 @dataclass
 class Findings:
-    """The problems found so far; where keys stand that are given in a wrong section; where relative paths start.
+    """The problems found so far, and the context that validation needs.
 
-    `places` are those that the items under `compare:` had in the file, where some were taken out since.
+    Attributes
+    ----------
+    homes : for each key, its usual dotted location, to suggest when the key appears in the wrong section.
+    folder : the folder that relative paths are resolved against.
+    places : the original indices of the strategies under `compare:`, before the variants were removed.
     """
 
     problems: list[Problem] = field(default_factory=list)
@@ -49,55 +54,57 @@ class Findings:
     folder: str = "."
     places: Sequence[int] = ()
     words: bool = False
-    """Whether a word or an object alone stood somewhere for a mapping."""
+    """Whether a bare name or a Python object was expanded into a mapping."""
 
     def written(self, path: Path) -> Path:
-        """Return a path as it is in the file."""
+        """Return a key path with the `compare:` index that it has in the file."""
         if path[:1] != ("compare",) or len(path) == 1 or not self.places:
             return path
         return ("compare", str(self.places[int(path[1])]), *path[2:])
 
     def add(self, place: Place, path: Path, message: str) -> None:
-        """Note one problem; beyond a number that anybody reads they are not kept, which is said."""
+        """Record a problem. At most `MAX_PROBLEMS` are kept, and the last one says so."""
         path = self.written(path)
         if len(self.problems) == MAX_PROBLEMS - 1:
-            message += " (and more is wrong than is listed here)"
+            message += " (further problems are not listed)"
         if len(self.problems) < MAX_PROBLEMS:
             self.problems.append(Problem(place.file, place.line, place.column, ".".join(path), message))
 
 
 def read(node: Node, annotation: Any, path: Path, key: Place, report: Findings) -> Any:
-    """Return the value of a place, or INVALID. `key` is the place of its key, where missing keys are reported."""
+    """Return the validated value of a node, or INVALID. Missing keys are reported at `key`, the location of its key."""
     if is_broken(node):
         return INVALID
     allowed = shape(annotation)
     chosen = allowed.members is not None or allowed.door is not None
-    if chosen and isinstance(node, Scalar) and isinstance(whole := opened(node, allowed), Keys):
+    if chosen and isinstance(node, Scalar) and isinstance(whole := expand_shorthand(node, allowed), Keys):
         node, key, report.words = whole, node.place, True
     if isinstance(node, Keys) and allowed.members is not None:
         cls = _choose(node, allowed, path, key, report)
-        if cls is None and (meant := _with_meant(node, allowed)) is not None:  # what else is wrong is told at once
+        # Assume the likely choice, to report the other problems in the same pass.
+        if cls is None and (meant := _with_closest_tag(node, allowed)) is not None:
             return read(meant, annotation, path, key, report)
         return INVALID if cls is None else read_config(node, cls, path, key, report, allowed.members)
     if isinstance(node, Items) and allowed.item is not None:
         return _read_items(node, allowed, path, report)
-    if allowed.leaf is not None and not (allowed.structured and _meant_as_mapping(node, allowed)):
+    if allowed.leaf is not None and not (allowed.structured and _expects_mapping(node, allowed)):
         value, wrong = read_leaf(plain(node), allowed.leaf)
         for below, message in wrong:
             found = nearest(node, below)
             if not is_broken(found):
                 report.add(found.place, (*path, *below), message if below else _with_mapping(message, allowed))
         return INVALID if wrong else value
-    report.add(node.place, path, f"must be {_mapping_words(allowed, plain(node))}, got {show(plain(node))}")
+    report.add(node.place, path, f"must be {_describe_mapping(allowed, plain(node))}, got {show(plain(node))}")
     return INVALID
 
 
 def read_config(node: Keys, cls: type, path: Path, key: Place, report: Findings, others: Mapping[str, type]) -> Any:
-    """Return the config object, or INVALID when any of its keys is wrong; its own `problems()` are reported too."""
+    """Return a config object, or INVALID if a key is invalid or the config's own `problems()` yields anything."""
     known = keys_of(cls)
-    if issubclass(cls, Foreign) or not cls.__module__.startswith("fedsim."):  # only options of ours must be finite
+    # Only the options of built-in components must be finite.
+    if issubclass(cls, Foreign) or not cls.__module__.startswith("fedsim."):
         known = {name: replace(key, annotation=Annotated[key.annotation, ANY_NUMBER]) for name, key in known.items()}
-    if issubclass(cls, Foreign):  # the class knows what it is called, and of which object it is made
+    if issubclass(cls, Foreign):  # A plugin's config class already holds its reference.
         known = {name: key for name, key in known.items() if name != cls.key}
         node = Keys({name: entry for name, entry in node.entries.items() if name != cls.key}, node.place)
     values, sound = read_keys(node, known, path, key, report, others=others)
@@ -106,10 +113,10 @@ def read_config(node: Keys, cls: type, path: Path, key: Place, report: Findings,
     ):
         return INVALID
     try:
-        with _told_of(cls):
+        with _blame_plugin(cls):
             config = cls(**values)
-            tell = getattr(cls, "problems", None)  # a strategy need not have any of its own
-            found = [] if tell in (None, Strategy.problems) else list(config.problems())
+            own_check = getattr(cls, "problems", None)  # Defining `problems` is optional.
+            found = [] if own_check in (None, Strategy.problems) else list(config.problems())
             found = [] if found and is_accepted() else found
     except (ScenarioError, ForeignError, ValueError) as error:
         found, sound = [("", str(error))], False
@@ -119,7 +126,7 @@ def read_config(node: Keys, cls: type, path: Path, key: Place, report: Findings,
     return config if sound and not found else INVALID
 
 
-def _told_of(cls: type) -> AbstractContextManager[None]:
+def _blame_plugin(cls: type) -> AbstractContextManager[None]:
     return blamed(str(cls.thing.text)) if issubclass(cls, Foreign) else nullcontext()
 
 
@@ -133,13 +140,14 @@ def read_keys(
     complete: bool = True,
     others: Mapping[str, type] | None = None,
 ) -> tuple[dict[str, Any], bool]:
-    """Return the values of the known keys (some INVALID), and whether no key is unknown or missing.
+    """Return the values of the known keys (possibly INVALID), and whether no key is unknown or missing.
 
-    Of a text that is not `complete` no key is called missing. `others` are the choices beside this one, by tag.
+    Missing keys are reported only if the text is `complete`. `others` are the other members of the tagged union, by
+    tag.
     """
     unknown = [(name, entry.key) for name, entry in node.entries.items() if name not in known]
     for name, place in unknown[:MAX_UNKNOWN]:
-        report.add(place, (*path, name), f"unknown key{_what_instead(name, known, path, report, others or {})}")
+        report.add(place, (*path, name), f"unknown key{_unknown_key_hint(name, known, path, report, others or {})}")
     if len(unknown) > MAX_UNKNOWN:
         report.add(unknown[MAX_UNKNOWN][1], path, f"{len(unknown) - MAX_UNKNOWN} more keys here are unknown")
     sound = not unknown
@@ -150,12 +158,16 @@ def read_keys(
             values[name] = read(entry.node, spec.annotation, (*path, name), entry.key, report)
         elif spec.required and complete:
             sound = False
-            report.add(key, (*path, name), f"is missing; {expected_words(spec.annotation)}")
+            report.add(key, (*path, name), f"is missing; {describe_expected(spec.annotation)}")
     return values, sound
 
 
-def _what_instead(name: str, known: Mapping[str, Key], path: Path, report: Findings, others: Mapping[str, type]) -> str:
-    """Return a hint for an unknown key: an option of another choice, a slip, a key of another section."""
+def _unknown_key_hint(
+    name: str, known: Mapping[str, Key], path: Path, report: Findings, others: Mapping[str, type]
+) -> str:
+    """Return a hint for an unknown key: an option of another choice, a typo, or a key of another section."""
+    if (spelling := field_name(name, known)) != name:
+        return f"; it is another spelling of {spelling!r}, which is also given"
     choices = [tag for tag, cls in others.items() if name in keys_of(cls)]
     if choices:
         return f"; it is an option of {either(choices)}"
@@ -168,15 +180,15 @@ def _what_instead(name: str, known: Mapping[str, Key], path: Path, report: Findi
     return f" (allowed here: {', '.join(known)})" if known else "; there are none here"
 
 
-def expected_words(annotation: Any) -> str:
-    """Return what a missing key should hold."""
+def describe_expected(annotation: Any) -> str:
+    """Describe the value that a missing key needs."""
     allowed = shape(annotation)
     words = [describe(allowed.leaf)] if allowed.leaf is not None else []
-    return f"give {either([*words, *([_mapping_words(allowed)] if allowed.structured else [])])}"
+    return f"give {either([*words, *([_describe_mapping(allowed)] if allowed.structured else [])])}"
 
 
 def _choose(node: Keys, allowed: Shape, path: Path, key: Place, report: Findings) -> type | None:
-    """Return the member that the mapping's tag names, or report that there is none."""
+    """Return the config class that the mapping's tag selects. If there is none, report it and return None."""
     assert allowed.members is not None
     if allowed.key is None:
         return allowed.members[""]
@@ -206,8 +218,8 @@ def _suggestion(name: str, allowed: Shape) -> str:
     return next((f"; {hint}" for hint in hints if hint), "")
 
 
-def _with_meant(node: Keys, allowed: Shape) -> Keys | None:
-    """Return a mapping whose tag is none of the choices with the one that was probably meant."""
+def _with_closest_tag(node: Keys, allowed: Shape) -> Keys | None:
+    """Return the mapping with its misspelled tag replaced by the closest choice, or None if no choice is close."""
     tag = node.entries.get(str(allowed.key))
     given = plain(tag.node) if tag is not None else None
     if tag is None or not isinstance(given, str) or (allowed.door is not None and allowed.door.opens(given)):
@@ -249,20 +261,20 @@ def _read_items(node: Items, allowed: Shape, path: Path, report: Findings) -> An
     return allowed.sequence(values)
 
 
-def _meant_as_mapping(node: Node, allowed: Shape) -> bool:
-    """Whether words about the mapping help more than words about the leaf: only null is allowed beside it."""
+def _expects_mapping(node: Node, allowed: Shape) -> bool:
+    """Return whether the error should describe the mapping, because the only other allowed value is null."""
     return allowed.leaf is type(None) and not (isinstance(node, Scalar) and node.value is None)
 
 
 def _with_mapping(message: str, allowed: Shape) -> str:
-    """Mention the mapping that is allowed besides the leaf."""
+    """Add the allowed mapping to a message that describes only the allowed leaf values."""
     if not allowed.structured or ", got " not in message:
         return message
     start, end = message.split(", got ", 1)
-    return f"{start} or {_mapping_words(allowed)}, got {end}"
+    return f"{start} or {_describe_mapping(allowed)}, got {end}"
 
 
-def _mapping_words(allowed: Shape, got: Any = None) -> str:
+def _describe_mapping(allowed: Shape, got: Any = None) -> str:
     if allowed.members is None:
         return "a list of mappings"
     if allowed.key is None:
@@ -278,7 +290,7 @@ MAX_REPORTED = 10
 
 @lru_cache(maxsize=1024)
 def adapter(annotation: Any) -> TypeAdapter[Any]:
-    """Return pydantic's validator of a leaf type: strict; what it does not know takes anything."""
+    """Return a strict pydantic validator for a leaf type. A type that pydantic does not support accepts anything."""
     try:
         return TypeAdapter(annotation, config=ConfigDict(strict=True, allow_inf_nan=ANY_NUMBER in get_args(annotation)))
     except PydanticUserError:
@@ -286,14 +298,14 @@ def adapter(annotation: Any) -> TypeAdapter[Any]:
 
 
 def read_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, ...], str]]]:
-    """Return the validated value, and what is wrong as (keys below this place, message).
+    """Return the validated value and a list of (relative key path, message) for its errors.
 
     >>> read_leaf(3, float)
     (3.0, [])
     >>> read_leaf([1, "x"], list[int])
     (None, [(('1',), "must be a whole number, got 'x'")])
     """
-    # strict mode reads a list into a tuple, and no text into a number, only when the input is JSON
+    # Only for JSON input does strict mode convert a list to a tuple. It still rejects a string as a number.
     try:
         text = json.dumps(value)
     except TypeError:
@@ -306,14 +318,14 @@ def read_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, .
     if isinstance(value, (list, dict)):
         for arm in arms(annotation):
             found = _errors(text, arm)
-            # until an alternative is chosen, whichever gets into the value at all wins
+            # Report the errors of the union member that validated deepest into the value.
             if found and _depth(value, found) > _depth(value, errors if chosen is not annotation else []):
                 errors, chosen = found, arm
-    return None, _worded(value, chosen, errors)
+    return None, _format_errors(value, chosen, errors)
 
 
 def _objects(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield a message for every Python object in a value that a file could not hold."""
+    """Yield a message for each Python object in a value that cannot be written to a file."""
     if isinstance(value, Object):
         kinds = "text, numbers, lists, mappings and the configs of its own sections"
         yield path, f"a scenario holds {kinds}; got {value}"
@@ -334,12 +346,12 @@ def _errors(text: str, annotation: Any) -> list[ErrorDetails]:
 
 
 def _depth(value: Any, errors: Sequence[ErrorDetails]) -> int:
-    """Return how deep an alternative got into the value before it refused: the deeper, the likelier it was meant."""
+    """Return the depth in the value at which a union member first failed. The deepest is probably the intended one."""
     return min((len(_keys(value, error["loc"])) for error in errors), default=0)
 
 
 def _keys(value: Any, location: Sequence[int | str]) -> tuple[str, ...]:
-    """Return the part of pydantic's location that exists in the value; the rest names branches of unions."""
+    """Return the part of pydantic's error location that exists in the value. The rest names members of unions."""
     keys = []
     for part in location:
         if not (_is_place(value, part) or _is_key(value, part)):
@@ -357,7 +369,7 @@ def _is_key(value: Any, part: int | str) -> bool:
     return isinstance(value, dict) and part in value
 
 
-def _worded(value: Any, annotation: Any, errors: Sequence[ErrorDetails]) -> list[tuple[tuple[str, ...], str]]:
+def _format_errors(value: Any, annotation: Any, errors: Sequence[ErrorDetails]) -> list[tuple[tuple[str, ...], str]]:
     found: dict[tuple[str, ...], str] = {}
     for error in errors:
         keys = _keys(value, error["loc"])
@@ -373,7 +385,7 @@ def _worded(value: Any, annotation: Any, errors: Sequence[ErrorDetails]) -> list
 
 
 def message(given: Any, annotation: Any) -> str:
-    """Return what is allowed and what was given.
+    """Return a message with the allowed values and the given value.
 
     >>> from typing import Literal
     >>> message("dorp", Literal["fail", "drop"])

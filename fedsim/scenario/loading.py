@@ -1,4 +1,4 @@
-"""From a file, its base, `--set` options and sweep values to one validated scenario, or to every problem at once."""
+"""Build a validated scenario from a file, its base, `--set` options and sweep values, or report all problems."""
 
 from __future__ import annotations
 
@@ -19,10 +19,30 @@ from fedsim.scenario.check import INVALID, Findings, read_keys
 from fedsim.scenario.checks import searches, variants
 from fedsim.scenario.checks.consistency import cross_problems
 from fedsim.scenario.messages import did_you_mean, printable, show
-from fedsim.scenario.raw import Overrides, Raw, laid_over, problem_at, read_mapping, read_scenario, reread, starts_at
+from fedsim.scenario.raw import (
+    Overrides,
+    Raw,
+    apply_values,
+    input_folder,
+    problem_at,
+    read_mapping,
+    read_scenario,
+    reread,
+)
 from fedsim.scenario.scenario import OF_A_STUDY, Origin, Scenario, Variant
 from fedsim.scenario.sections import Processes, Ray, requested_device
-from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, exactly, nearest, spelled_out, unfolded
+from fedsim.scenario.tree import (
+    Entry,
+    Items,
+    Keys,
+    Node,
+    Place,
+    Scalar,
+    exactly,
+    expand_all_shorthands,
+    expand_object,
+    nearest,
+)
 from fedsim.scenario.types import homes, keys_of
 
 MAX_RUNS = 10_000
@@ -30,47 +50,53 @@ MAX_KEY = 200
 
 
 def load(path: str | os.PathLike[str], overrides: Overrides = ()) -> Scenario:
-    """Return the scenario in a YAML file, with overrides applied: `a.b=c` as text, or (dotted key, value).
+    """Load and validate the scenario in a YAML file.
+
+    Parameters
+    ----------
+    path : the scenario file.
+    overrides : values that replace the file's, as text (`a.b=c`) or as (dotted key, value) pairs.
 
     Raises
     ------
-    ScenarioError : with every problem of the file, its base and the overrides.
+    ScenarioError : the file, its base or an override is invalid. The error lists all problems.
     """
-    return _finish(_with_objects(read_scenario(path, overrides)))
+    return _validate(_with_objects(read_scenario(path, overrides)))
 
 
 def from_dict(mapping: Mapping[str, Any], overrides: Overrides = (), *, folder: str | None = None) -> Scenario:
-    """Return the scenario in a plain mapping (numpy numbers, tuples and paths are understood); see `load`.
+    """Build and validate a scenario from a mapping. Overrides and errors are as in `load`.
 
-    Relative input paths start at `folder`, the working folder by default.
+    The mapping may contain NumPy numbers, tuples and paths. Relative input paths are resolved against `folder`, by
+    default the working directory.
     """
-    return _finish(_with_objects(read_mapping(mapping, overrides, folder)))
+    return _validate(_with_objects(read_mapping(mapping, overrides, folder)))
 
 
 def override(scenario: Scenario, overrides: Overrides) -> Scenario:
-    """Return a scenario with overrides applied to what it was read from, so that defaults follow them."""
-    return _finish(_reread(scenario, overrides))
+    """Return a new scenario with the overrides applied to the original input, so that defaults are computed again."""
+    return _validate(_reread(scenario, overrides))
 
 
 def quick_form(scenario: Scenario) -> Scenario:
-    """Return the quick form of a card: what `card.quick` holds, laid over what the scenario was read from.
+    """Return the scenario with the overrides in `card.quick` applied.
 
     Raises
     ------
-    ScenarioError : with every problem of the quick form, at its place in the file.
+    ScenarioError : the quick form is invalid. The error lists all problems with their locations.
     """
-    assert scenario.origin is not None, "a card is read from something"
+    assert scenario.origin is not None, "a card always has an origin"
     origin = scenario.origin
     raw, written = Raw(origin.file, origin.folder, origin.tree), exactly(origin.tree, ("card", "quick"))
     if scenario.card is None or not isinstance(written, Keys):
         return scenario if scenario.card is None else override(scenario, list(scenario.card.quick.items()))
-    return _finish(laid_over(raw, [(key, entry.node) for key, entry in written.entries.items()]))
+    return _validate(apply_values(raw, [(key, entry.node) for key, entry in written.entries.items()]))
 
 
 def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides = ()) -> list[Scenario]:
-    """Return one scenario for each combination of the `sweep:` values, the last key varying fastest.
+    """Return one scenario for each combination of the `sweep:` values, with the last key varying fastest.
 
-    A scenario without a sweep gives a list of one. Every run is validated; they carry no sweep themselves.
+    Each scenario is validated and has no sweep itself. Without a sweep, the list has one scenario.
     """
     if isinstance(source, Scenario):
         raw = _reread(source, overrides)
@@ -78,7 +104,7 @@ def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overri
         raw = read_mapping(source, overrides, None)
     else:
         raw = read_scenario(source, overrides)
-    whole = _finish(raw)
+    whole = _validate(raw)
     sweep = None if raw.tree is None else raw.tree.entries.get("sweep")
     if raw.tree is None or whole.sweep is None or sweep is None or not isinstance(sweep.node, Keys):
         return [whole]
@@ -91,50 +117,53 @@ def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overri
     problems: dict[Problem, None] = {}
     for values in product(*axes.values()):
         try:
-            runs.append(_finish(laid_over(single, [(key, value) for key, value in zip(axes, values, strict=True)])))
+            runs.append(
+                _validate(apply_values(single, [(key, value) for key, value in zip(axes, values, strict=True)]))
+            )
         except ScenarioError as error:
             problems.update(dict.fromkeys(error.problems))
-    problems |= {} if problems else dict.fromkeys(_twice(runs, axes, whole.sweep))
+    problems |= {} if problems else dict.fromkeys(_duplicate_values(runs, axes, whole.sweep))
     if problems:
         raise ScenarioError(list(problems))
     return runs
 
 
-def _twice(runs: Sequence[Scenario], axes: Mapping[str, Any], sweep: Mapping[str, Any]) -> Iterator[Problem]:
-    """Yield a problem for each whole section on an axis that says what one before it says in other words."""
+def _duplicate_values(runs: Sequence[Scenario], axes: Mapping[str, Any], sweep: Mapping[str, Any]) -> Iterator[Problem]:
+    """Yield a problem for each mapping in a sweep that gives the same scenario as an earlier value of its key."""
     apart = len(runs)
     for key, items in axes.items():
-        apart //= len(items)  # the last key varies fastest: along this one, runs are so many places apart
+        apart //= len(items)  # The stride of this key in `runs`; the last key varies fastest.
         if any(isinstance(value, Mapping) for value in sweep[key]):
             along = runs[: apart * len(items) : apart]
             for place, run in enumerate(along):
                 if run in along[:place]:
-                    text = f"{show(sweep[key][place])} is there twice, in other words; each value is run once"
+                    text = f"{show(sweep[key][place])} is there twice, written differently; remove one"
                     yield problem_at(items[place].place, f"sweep.{key}.{place}", text)
 
 
 def _reread(scenario: Scenario, overrides: Overrides) -> Raw:
-    """Return what a scenario was read from; a scenario that was changed since, or made by hand, is written out."""
-    if scenario.origin is not None and _finish(reread(scenario.origin, ())) == scenario:
+    """Return a scenario's original input with overrides. If it was modified or has no origin, use its fields instead."""
+    if scenario.origin is not None and _validate(reread(scenario.origin, ())) == scenario:
         return reread(scenario.origin, overrides)
     return read_mapping({key: getattr(scenario, key) for key in keys_of(Scenario)}, overrides, scenario.folder)
 
 
-def _finish(raw: Raw) -> Scenario:
-    """Validate a tree: structure, each section's own problems, then what sections say about each other."""
+def _validate(raw: Raw) -> Scenario:
+    """Validate a tree: first the structure, then each section's own checks, then the checks across sections."""
     if raw.tree is None:
-        raise ScenarioError(_in_order(raw.problems, raw.file))
-    report = Findings(list(raw.problems), homes(Scenario), starts_at(raw.tree, raw.folder))
+        raise ScenarioError(_sort_problems(raw.problems, raw.file))
+    report = Findings(list(raw.problems), homes(Scenario), input_folder(raw.tree, raw.folder))
     whole = raw.tree
-    if {"compare", "sweep"} & whole.entries.keys():  # whose values are laid over the others
-        whole = spelled_out(whole, Scenario, report.folder)
+    # These sections override the others, so bare names must be expanded first.
+    if {"compare", "sweep"} & whole.entries.keys():
+        whole = expand_all_shorthands(whole, Scenario, report.folder)
     known = keys_of(Scenario)
     top = whole.place if whole.place.file else Place(raw.file)
     tree: Keys = whole
     written: tuple[variants.Written, ...] = ()
     if "compare" in whole.entries:
-        tree, written, report.places = variants.taken_out(whole, known, report)
-    tree, search = searches.taken_out(tree, report) if "sweep" in tree.entries else (tree, None)
+        tree, written, report.places = variants.extract_variants(whole, known, report)
+    tree, search = searches.extract_search(tree, report) if "sweep" in tree.entries else (tree, None)
     values, _ = read_keys(tree, known, (), top, report, complete=raw.complete)
     sound = {key: value for key, value in values.items() if value is not INVALID}
     if raw.complete:
@@ -148,54 +177,55 @@ def _finish(raw: Raw) -> Scenario:
     for path, message in _sweep_problems(sound.get("sweep") or {}, search):
         report.add(nearest(whole, path).place, path, message)
     lines: list[Variant] = []
-    if all(problem.key.startswith("compare.") for problem in report.problems):  # else all of them would repeat it
+    # Otherwise, every variant would repeat the scenario's problems.
+    if all(problem.key.startswith("compare.") for problem in report.problems):
         try:
             lines = _variants(replace(raw, problems=()), tree, str(sound["name"]), written)
         except ScenarioError as error:
             report.problems.extend(error.problems)
-    problems = _in_order(report.problems, raw.file)
+    problems = _sort_problems(report.problems, raw.file)
     if problems:
         raise ScenarioError(problems)
     if search is not None:
-        _refuse_ends(raw, tree, search)
-        sound["sweep"] = None  # its lists are among what is drawn from
+        _check_search_bounds(raw, tree, search)
+        sound["sweep"] = None  # Its lists are now part of the search space.
     if report.words:
-        whole = spelled_out(whole, Scenario, report.folder)
+        whole = expand_all_shorthands(whole, Scenario, report.folder)
     origin = Origin(file=raw.file, folder=raw.folder, tree=whole, variants=tuple(lines), search=search)
     return _resolved(Scenario(**sound, origin=origin))
 
 
 def _variants(raw: Raw, tree: Keys, name: str, written: Sequence[variants.Written]) -> list[Variant]:
-    """Return the variants under `compare:` as scenarios of their own.
+    """Return each variant under `compare:` as a complete scenario.
 
-    Raises ScenarioError with every problem of every variant.
+    Raises ScenarioError with all problems of all variants.
     """
     found: list[Variant] = []
     problems: dict[Problem, None] = {}
     for one in written:
         values = [*one.values.items(), ("name", variants.named(name, one))]
         try:
-            whole = _finish(laid_over(replace(raw, tree=variants.without(tree, *OF_A_STUDY)), values))
+            whole = _validate(apply_values(replace(raw, tree=variants.without(tree, *OF_A_STUDY)), values))
         except ScenarioError as error:
             problems.update(dict.fromkeys(replace(p, key=one.told(p.key)) for p in error.problems))
         else:
             found.append(Variant(position=one.position, name=one.name, says=one.says, scenario=whole))
     if problems:
-        raise ScenarioError(_in_order(list(problems), raw.file))
+        raise ScenarioError(_sort_problems(list(problems), raw.file))
     return found
 
 
-def _refuse_ends(raw: Raw, tree: Keys, search: searches.Searched) -> None:
-    """Raise ScenarioError with every problem of a value that a search may come to."""
+def _check_search_bounds(raw: Raw, tree: Keys, search: searches.Searched) -> None:
+    """Raise ScenarioError if a range's bound or a list's value in a search gives an invalid scenario."""
     problems: dict[Problem, None] = {}
     base = replace(raw, tree=variants.without(tree, *OF_A_STUDY))
     for key, node in search.ends:
         try:
-            _finish(laid_over(base, [(key, node)]))
+            _validate(apply_values(base, [(key, node)]))
         except ScenarioError as error:
             problems.update(dict.fromkeys(error.problems))
     if problems:
-        raise ScenarioError(_in_order(list(problems), raw.file))
+        raise ScenarioError(_sort_problems(list(problems), raw.file))
 
 
 def _resolved(scenario: Scenario) -> Scenario:
@@ -222,7 +252,7 @@ def _sweep_problems(
         first = key.split(".")[0]
         known = [name for name in keys_of(Scenario) if name not in OF_A_STUDY | {"folder"}]
         if first not in known:
-            yield ("sweep", key), f"{show(key)} starts with no section of a scenario{did_you_mean(first, known)}"
+            yield ("sweep", key), f"{show(key)} does not start with a scenario key{did_you_mean(first, known)}"
     for key, values in sweep.items():
         for place, value in enumerate(values):
             if any(_equal(value, before) for before in values[:place]):
@@ -230,12 +260,12 @@ def _sweep_problems(
 
 
 def _equal(a: Any, b: Any) -> bool:
-    """Return whether two values of an axis are the same: 1 and 1.0 are, 1 and true are not."""
+    """Return whether two sweep values are the same. 1 equals 1.0, but 1 does not equal true."""
     return bool(a == b) and isinstance(a, bool) == isinstance(b, bool)
 
 
-def _in_order(problems: Sequence[Problem], file: str) -> list[Problem]:
-    """Return the problems once each, fit for a terminal: the file's own by line, then its base's, then the options'."""
+def _sort_problems(problems: Sequence[Problem], file: str) -> list[Problem]:
+    """Deduplicate, escape and sort the problems: the file's by line, then the base's, then the overrides'."""
 
     def rank(problem: Problem) -> int:
         return 2 if problem.column == 0 else 0 if problem.file == file else 1
@@ -249,7 +279,7 @@ _given: ContextVar[Overrides] = ContextVar("objects", default=())
 
 @contextmanager
 def given(values: Overrides) -> Iterator[None]:
-    """Let texts such as `object:Net` in what is read for a while mean the objects among these values by dotted key."""
+    """Within this context, resolve references such as `object:Net` to the matching objects in `values`."""
     token = _given.set(values)
     try:
         yield
@@ -258,7 +288,7 @@ def given(values: Overrides) -> Iterator[None]:
 
 
 def _with_objects(raw: Raw) -> Raw:
-    """Return what was read with the objects that are given at the places of their texts."""
+    """Replace the `object:` references in a tree with the objects that were passed to `given`."""
     if raw.tree is None or not _given.get():
         return raw
     tree = _placed(raw.tree, ())
@@ -279,13 +309,14 @@ def _placed(node: Node, path: tuple[str, ...]) -> Node:
         if above and path[: len(above)] == above:
             found = _below(option[1], path[len(above) :], node.place)
             hashing: Hashing = "sample" if node.value.startswith(SAMPLED) else "all"
-            if found is not None and str(of_object(found, None, hashing).text) == node.value:  # else it is another one
+            # The reference must match, or this is a different object.
+            if found is not None and str(of_object(found, None, hashing).text) == node.value:
                 return Scalar(ObjectText.of(node.value, found), node.place)
     return node
 
 
 def _below(value: Any, path: Sequence[str], place: Place) -> Any:
-    """Return what a value says of a place below its own, None for nothing; a last key alone is that of its word."""
+    """Return the part of a Python value at a relative key path, or None. A final tag key gives the object itself."""
     if not path:
         return value
     name = path[0]
@@ -294,6 +325,6 @@ def _below(value: Any, path: Sequence[str], place: Place) -> Any:
     if isinstance(value, list | tuple) and name.isdecimal() and int(name) < len(value):
         return _below(value[int(name)], path[1:], place)
     if len(path) == 1:
-        word = unfolded(Object(value), place, name).entries[name].node
+        word = expand_object(Object(value), place, name).entries[name].node
         return word.value.target if isinstance(word, Scalar) and isinstance(word.value, Object) else None
     return _below(getattr(value, name), path[1:], place) if hasattr(value, name) else None

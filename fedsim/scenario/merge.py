@@ -8,7 +8,7 @@ from typing import Any
 from fedsim.plugins.reference import Object
 from fedsim.scenario.check import Findings
 from fedsim.scenario.messages import show
-from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, exactly, opened, plain, respell_keys
+from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, exactly, expand_shorthand, plain, respell_keys
 from fedsim.scenario.types import Shape, below, keys_of, shape
 
 
@@ -26,9 +26,9 @@ def overlay(base: Node, over: Node, annotation: Any, report: Findings, path: tup
     if isinstance(base, Items) and isinstance(over, Keys) and over.entries and all(k.isdecimal() for k in over.entries):
         return _overlay_items(base, over, annotation, report, path)
     allowed = shape(annotation) if annotation is not None else Shape()
-    base = opened(base, allowed)
+    base = expand_shorthand(base, allowed)
     if not (isinstance(over, Scalar) and isinstance(over.value, Object)):
-        over = opened(over, allowed)
+        over = expand_shorthand(over, allowed)
     if not isinstance(base, Keys) or not isinstance(over, Keys):
         return over
     base = respell_keys(base, allowed, report.folder)
@@ -86,7 +86,7 @@ def _overlay_items(base: Items, over: Keys, annotation: Any, report: Findings, p
     return Items(tuple(items), base.place)
 
 
-def in_turn(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tuple[str, Node]]]:
+def group_by_depth(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tuple[str, Node]]]:
     """Yield overrides in groups to apply in order, so that `a.b` is applied after `a` whatever their given order."""
     given = {dotted for dotted, _ in values}
     depths = [sum(dotted.startswith(f"{above}.") for above in given) for dotted, _ in values]
@@ -94,13 +94,13 @@ def in_turn(values: Sequence[tuple[str, Node]]) -> Iterator[Sequence[tuple[str, 
         yield [value for value, found in zip(values, depths, strict=True) if found == depth]
 
 
-def last_said(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
+def drop_superseded(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
     """Drop each override that a later override of a parent key sets again or sets to null."""
 
     def says(value: tuple[str, Node], dotted: str) -> bool:
         above, node = value
         gone = isinstance(node, Scalar) and node.value is None
-        below = names_of(dotted)[len(names_of(above)) :]
+        below = split_key(dotted)[len(split_key(above)) :]
         return dotted.startswith(f"{above}.") and (gone or exactly(node, below) is not None)
 
     return [
@@ -108,37 +108,37 @@ def last_said(values: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
     ]
 
 
-def choosing(dotted: str, node: Node, kind: Callable[[str], Any]) -> Iterator[str]:
+def find_tagged_keys(dotted: str, node: Node, kind: Callable[[str], Any]) -> Iterator[str]:
     """Yield the dotted keys at which a value selects a member of a tagged union. `kind` returns a key's type."""
     annotation = kind(dotted)
     allowed = shape(annotation) if annotation is not None else Shape()
-    whole = opened(node, allowed)
+    whole = expand_shorthand(node, allowed)
     if isinstance(whole, Keys) and allowed.key in whole.entries:
         yield dotted
     elif isinstance(node, Keys):
         for name, entry in node.entries.items():
-            yield from choosing(f"{dotted}.{name}", entry.node, kind)
+            yield from find_tagged_keys(f"{dotted}.{name}", entry.node, kind)
 
 
-def cleared(node: Node, path: Sequence[str]) -> Node:
+def set_null(node: Node, path: Sequence[str]) -> Node:
     """Return the tree with the value at `path` set to null. If there is no such value, the tree is unchanged."""
     if not path:
         return Scalar(None, node.place)
     name, *inside = path
     if isinstance(node, Keys) and name in node.entries:
         entry = node.entries[name]
-        return Keys({**node.entries, name: Entry(entry.key, cleared(entry.node, inside))}, node.place)
+        return Keys({**node.entries, name: Entry(entry.key, set_null(entry.node, inside))}, node.place)
     if isinstance(node, Items) and name.isdecimal() and int(name) < len(node.items):
-        items = [cleared(item, inside) if k == int(name) else item for k, item in enumerate(node.items)]
+        items = [set_null(item, inside) if k == int(name) else item for k, item in enumerate(node.items)]
         return Items(tuple(items), node.place)
     return node
 
 
-def spread(values: Sequence[tuple[str, Node]], report: Findings) -> Keys:
+def build_tree(values: Sequence[tuple[str, Node]], report: Findings) -> Keys:
     """Build a tree from dotted keys: a.b=1, a.c=2 -> {a: {b: 1, c: 2}}. For a repeated key, the last value wins."""
     root: dict[str, Any] = {}
     for dotted, node in values:
-        names = names_of(dotted)
+        names = split_key(dotted)
         if not all(name.strip() for name in names):
             report.add(node.place, (), f"{show(dotted)} is not a valid key; write it like strategy.beta")
             continue
@@ -149,10 +149,10 @@ def spread(values: Sequence[tuple[str, Node]], report: Findings) -> Keys:
     return _tree(root)
 
 
-def names_of(dotted: str) -> list[str]:
+def split_key(dotted: str) -> list[str]:
     """Split a dotted key into a path. The keys under `sweep:` contain dots and are not split.
 
-    >>> names_of("client.lr"), names_of("sweep.client.lr"), names_of("sweep.client.lr.0")
+    >>> split_key("client.lr"), split_key("sweep.client.lr"), split_key("sweep.client.lr.0")
     (['client', 'lr'], ['sweep', 'client.lr'], ['sweep', 'client.lr', '0'])
     """
     first, *below = dotted.split(".")

@@ -23,7 +23,7 @@ from fedsim.plugins.reference import Object, ObjectText
 from fedsim.scenario import yaml_reader as document
 from fedsim.scenario.check import Findings
 from fedsim.scenario.checks.variants import without
-from fedsim.scenario.merge import choosing, cleared, in_turn, last_said, overlay, spread
+from fedsim.scenario.merge import build_tree, drop_superseded, find_tagged_keys, group_by_depth, overlay, set_null
 from fedsim.scenario.messages import printable, show
 from fedsim.scenario.scenario import OF_A_STUDY, Origin, Scenario
 from fedsim.scenario.tree import (
@@ -36,15 +36,15 @@ from fedsim.scenario.tree import (
     Scalar,
     Source,
     exactly,
+    expand_all_shorthands,
     is_broken,
     plain,
     plain_python,
     respell_tree,
-    spelled_out,
 )
 from fedsim.scenario.types import Shape, configs, keys_of, shape
 
-ANYWHERE = "<dict>"
+NO_FILE = "<dict>"
 """The file name shown in errors for a scenario that was given as a mapping."""
 
 PLAIN = frozenset({str, int, float, bool, type(None)})
@@ -75,7 +75,7 @@ def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> Raw:
     file = os.fspath(path)
     folder = os.path.dirname(os.path.abspath(file))
     found = _read_file(file, "file")
-    raw = _rooted(found, file, folder)
+    raw = _require_mapping(found, file, folder)
     return _with_overrides(_with_base(raw), overrides)
 
 
@@ -83,7 +83,7 @@ def read_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str |
     """Read a mapping, merge it with its base, and apply the overrides."""
     report = Findings()
     found = document.Document(_node(mapping, (), report, Scenario), tuple(report.problems))
-    raw = _rooted(found, ANYWHERE, os.path.abspath(folder if folder is not None else os.getcwd()))
+    raw = _require_mapping(found, NO_FILE, os.path.abspath(folder if folder is not None else os.getcwd()))
     return _with_overrides(_with_base(raw), overrides)
 
 
@@ -115,7 +115,7 @@ def _unreadable(file: str, error: Exception) -> str:
     return f"cannot be read: {getattr(error, 'strerror', None) or error}"
 
 
-def _rooted(found: document.Document, file: str, folder: str) -> Raw:
+def _require_mapping(found: document.Document, file: str, folder: str) -> Raw:
     problems = list(found.problems)
     root = found.root
     if root is None or (isinstance(root, Scalar) and root.value is None):
@@ -146,7 +146,7 @@ def _with_base(raw: Raw) -> Raw:
         return refuse(f"must be the name of a scenario file, got {show(name)}")
     if not name.isprintable():
         return refuse(f"there is no such file: {show(name)}")
-    beside = os.path.dirname(raw.file) if raw.file != ANYWHERE else raw.folder
+    beside = os.path.dirname(raw.file) if raw.file != NO_FILE else raw.folder
     file = os.path.normpath(place_of(name, beside))
     if os.path.realpath(file) == os.path.realpath(raw.file):
         return refuse("a scenario cannot extend itself")
@@ -154,22 +154,22 @@ def _with_base(raw: Raw) -> Raw:
         why = IsADirectoryError() if os.path.isdir(file) else FileNotFoundError()
         return refuse(f"{file}: {_unreadable(file, why)}")
     folder = os.path.dirname(os.path.abspath(file))
-    base = _rooted(_read_file(file, "base"), file, folder)
+    base = _require_mapping(_read_file(file, "base"), file, folder)
     if base.tree is None:
         return replace(raw, tree=tree, problems=(*raw.problems, *base.problems), complete=False)
     if "extends" in base.tree.entries:
         return refuse(f"{file} extends another file; only one level is allowed")
-    own, theirs = starts_at(raw.tree, raw.folder), starts_at(base.tree, folder)
-    below = base.tree if own == theirs else _anchored(base.tree, theirs)
+    own, theirs = input_folder(raw.tree, raw.folder), input_folder(base.tree, folder)
+    below = base.tree if own == theirs else _resolve_paths(base.tree, theirs)
     report = Findings([*raw.problems, *base.problems], folder=own)
     merged = overlay(without(below, "folder"), tree, Scenario, report)
     assert isinstance(merged, Keys)
     return Raw(raw.file, raw.folder, merged, tuple(report.problems), raw.complete and base.complete)
 
 
-def _anchored(tree: Keys, folder: str) -> Keys:
+def _resolve_paths(tree: Keys, folder: str) -> Keys:
     """Return a base file's tree with its relative input paths resolved against `folder`."""
-    tree = spelled_out(tree, Scenario, folder)
+    tree = expand_all_shorthands(tree, Scenario, folder)
 
     def moved(node: Node, annotation: Any, below: Node | None = None, *, study: bool = False) -> Node:
         """Resolve the paths in `node`, which overrides `below`. In a `study` section, keys can be scenario keys."""
@@ -208,7 +208,7 @@ def _anchored(tree: Keys, folder: str) -> Keys:
     return Keys(sections, tree.place)
 
 
-def starts_at(tree: Keys, folder: str) -> str:
+def input_folder(tree: Keys, folder: str) -> str:
     """Return the folder for a tree's relative paths: its `folder` key if given, else the folder of its file."""
     given = tree.entries.get("folder")
     value = plain(given.node) if given is not None else None
@@ -227,11 +227,11 @@ def _at(tree: Node, folder: str, dotted: str) -> Any:
 
 def _below(annotation: Any, node: Node, name: str, folder: str) -> Any:
     """Return the type of the value under a key, or None if unknown. Among several types, prefer an input path."""
-    found = _meant_below(annotation, node, name, folder) if isinstance(node, Keys) else []
+    found = _candidate_types(annotation, node, name, folder) if isinstance(node, Keys) else []
     return next(filter(reads, found), found[0] if found else None)
 
 
-def _meant_below(annotation: Any, keys: Keys, name: str, folder: str) -> list[Any]:
+def _candidate_types(annotation: Any, keys: Keys, name: str, folder: str) -> list[Any]:
     """Return a key's type in the selected config class or, if that class lacks the key, in all other candidates."""
     if annotation is None:
         return []
@@ -252,9 +252,11 @@ def _with_overrides(raw: Raw, overrides: Overrides) -> Raw:
         place = Place(f"--set {_option(option)}", number, 0, "--set")
         if not isinstance(option, str):
             report = Findings()
-            node = _placed(_node(option[1], tuple(option[0].split(".")), report, *_meant(raw, option[0])), place)
+            node = _placed(
+                _node(option[1], tuple(option[0].split(".")), report, *_expected_type(raw, option[0])), place
+            )
             problems.extend(replace(p, file=place.file, line=number, column=0) for p in report.problems)
-            values.append((option[0], _kept_beside(raw, option[0], node)))
+            values.append((option[0], _keep_section_keys(raw, option[0], node)))
             continue
         dotted, equals, text = option.partition("=")
         if not equals or not dotted.strip():
@@ -266,19 +268,19 @@ def _with_overrides(raw: Raw, overrides: Overrides) -> Raw:
             continue
         values.append((dotted.strip(), _placed(found.root or Scalar(None, place), place)))
     raw = replace(raw, problems=tuple(problems))
-    return laid_over(raw, last_said(values)) if values else _respelled(raw)
+    return apply_values(raw, drop_superseded(values)) if values else _respelled(raw)
 
 
 def _respelled(raw: Raw) -> Raw:
     """Replace alternative spellings of keys. This comes after merging, when every section's config class is known."""
     if raw.tree is None:
         return raw
-    tree = respell_tree(raw.tree, Scenario, starts_at(raw.tree, raw.folder))
+    tree = respell_tree(raw.tree, Scenario, input_folder(raw.tree, raw.folder))
     assert isinstance(tree, Keys)
     return replace(raw, tree=tree)
 
 
-def _kept_beside(raw: Raw, key: str, node: Node) -> Node:
+def _keep_section_keys(raw: Raw, key: str, node: Node) -> Node:
     """Combine an object that replaces a section with the keys of that section that still apply to it."""
     known = keys_of(Scenario).get(key)
     allowed = shape(known.annotation) if known is not None else Shape()
@@ -292,7 +294,7 @@ def _kept_beside(raw: Raw, key: str, node: Node) -> Node:
     return Keys({str(allowed.key): Entry(node.place, node), **entries}, node.place)
 
 
-def _meant(raw: Raw, dotted: str) -> tuple[Any, Door | None]:
+def _expected_type(raw: Raw, dotted: str) -> tuple[Any, Door | None]:
     """Return the type at a dotted key, and the extension point if the key is the tag that selects a plugin."""
     tree, (above, _, last) = raw.tree or Keys({}, Place(raw.file)), dotted.rpartition(".")
     over = shape(_at(tree, raw.folder, above) if above else Scenario)
@@ -322,20 +324,20 @@ def _placed(node: Node, place: Place) -> Node:
     return Scalar(node.value, place)
 
 
-def laid_over(raw: Raw, values: Sequence[tuple[str, Node]]) -> Raw:
+def apply_values(raw: Raw, values: Sequence[tuple[str, Node]]) -> Raw:
     """Return the tree with (dotted key, value) overrides applied.
 
     A mapping that includes its tag, such as `{kind: ray}`, replaces the old value. Other mappings merge with it.
     """
     if raw.tree is None:
         return raw
-    report = Findings(list(raw.problems), folder=starts_at(raw.tree, raw.folder))
+    report = Findings(list(raw.problems), folder=input_folder(raw.tree, raw.folder))
     merged: Node = raw.tree
-    for part in in_turn(values):
+    for part in group_by_depth(values):
         for dotted, node in part:
-            for place in [*choosing(dotted, node, partial(_at, merged, report.folder))]:
-                merged = cleared(merged, place.split("."))
-        merged = overlay(merged, spread(part, report), Scenario, report)
+            for place in [*find_tagged_keys(dotted, node, partial(_at, merged, report.folder))]:
+                merged = set_null(merged, place.split("."))
+        merged = overlay(merged, build_tree(part, report), Scenario, report)
     assert isinstance(merged, Keys)
     return _respelled(replace(raw, tree=merged, problems=tuple(report.problems)))
 
@@ -364,7 +366,7 @@ def _node(
     value: Any, path: tuple[str, ...], report: Findings, annotation: Any = None, door: Door | None = None
 ) -> Node:
     """Convert a Python value to a tree. `annotation` is the expected type; `door` decides which objects are plugins."""
-    place = Place(ANYWHERE)
+    place = Place(NO_FILE)
     if type(value) in PLAIN:
         return Scalar(value, place)
     allowed = shape(annotation) if annotation is not None else Shape()
@@ -385,7 +387,9 @@ def _node(
         entries: dict[str, Entry] = {}
         for key, inner in value.items():
             if isinstance(key, str):
-                known = type(inner) not in PLAIN and _meant_below(annotation, Keys(entries, place), key, report.folder)
+                known = type(inner) not in PLAIN and _candidate_types(
+                    annotation, Keys(entries, place), key, report.folder
+                )
                 word = allowed.door if key == allowed.key else None
                 kind = known[0] if known else None
                 entries[str(key)] = Entry(place, _node(inner, (*path, key), report, kind, word))

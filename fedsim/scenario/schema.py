@@ -15,7 +15,7 @@ from fedsim.core.config.spelling import ALIASES, field_name
 from fedsim.plugins.extension_point import Door, Foreign
 from fedsim.scenario.check import adapter
 from fedsim.scenario.checks.searches import Range, Search
-from fedsim.scenario.checks.variants import MAX_NAME, NOT_HERE
+from fedsim.scenario.checks.variants import FIXED_IN_VARIANTS, MAX_NAME
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.types import Key, Shape, field_texts, first_line, keys_of, shape
 
@@ -39,7 +39,7 @@ def json_schema(things: Things = ()) -> Schema:
     lines["items"] = {"anyOf": [lines["items"], _variant(whole["properties"])]}
     whole["properties"]["sweep"]["anyOf"].insert(1, _search())
     text = "A base scenario file. Keys that this file does not set are taken from the base."
-    part = {key: _laid_over(key, value) for key, value in whole["properties"].items()}
+    part = {key: _partial_section(key, value) for key, value in whole["properties"].items()}
     return {
         "$schema": "http://json-schema.org/draft-07/schema#",
         "title": "fedsim scenario",
@@ -54,8 +54,8 @@ def json_schema(things: Things = ()) -> Schema:
 
 def _variant(sections: Mapping[str, Schema]) -> Schema:
     """Return the schema of a variant under `compare:`. Its sections contain only the keys that it overrides."""
-    own = {key: value for key, value in sections.items() if key not in (*NOT_HERE, "name")}
-    shown = {key: _laid_over(key, value) for key, value in own.items()}
+    own = {key: value for key, value in sections.items() if key not in (*FIXED_IN_VARIANTS, "name")}
+    shown = {key: _partial_section(key, value) for key, value in own.items()}
     strategies = (shape(keys_of(Scenario)["strategy"].annotation).members or {}).values()
     options = sorted({name for cls in strategies for name in (*keys_of(cls), *_aliases(cls))})
     dotted = rf"^({'|'.join(own)})\."
@@ -77,7 +77,7 @@ def _search() -> Schema:
     return found | {"additionalProperties": {"anyOf": [_object(Range, {}) | {"title": "range"}, listed]}}
 
 
-def _laid_over(key: str, whole: Schema) -> Schema:
+def _partial_section(key: str, whole: Schema) -> Schema:
     """Return the schema of a section that overrides another one and may therefore omit any key."""
     allowed = shape(keys_of(Scenario)[key].annotation)
     if not allowed.structured:

@@ -107,13 +107,13 @@ def exactly(node: Node, path: Sequence[str]) -> Node | None:
     return found if not path or found is not nearest(node, path[:-1]) else None
 
 
-def opened(node: Node, allowed: Shape) -> Node:
+def expand_shorthand(node: Node, allowed: Shape) -> Node:
     """Expand a bare name or a Python object into the mapping that it abbreviates. Other nodes are unchanged."""
     if not isinstance(node, Scalar) or is_broken(node):
         return node
     if isinstance(node.value, Object):
         if allowed.door is not None:
-            return unfolded(node.value, node.place, str(allowed.key))
+            return expand_object(node.value, node.place, str(allowed.key))
         target = node.value.target
         if type(target) not in (allowed.members or {}).values():
             return node
@@ -126,12 +126,12 @@ def opened(node: Node, allowed: Shape) -> Node:
 def respell_keys(node: Keys, allowed: Shape, folder: str, tags: Mapping[str, Any] | None = None) -> Keys:
     """Replace the alternative spellings among a mapping's own keys with the field names of its config class.
 
-    `tags` are the values that select the class, by default those in the mapping. A key that is given in both spellings
-    is left unchanged, so that validation reports it.
+    `tags` supplies the tag that selects the class if the mapping lacks it. A key that is given in both spellings is
+    left unchanged, so that validation reports it.
     """
     if not ALIASES.keys() & node.entries.keys():
         return node
-    cls = allowed.choose(_scalars(node) if tags is None else tags, folder)
+    cls = allowed.choose({**_scalars(node), **(tags or {})}, folder)
     known = keys_of(cls) if cls is not None else {}
     names = {key: field_name(key, known) for key in node.entries}
     return Keys({key if names[key] in node.entries else names[key]: e for key, e in node.entries.items()}, node.place)
@@ -164,19 +164,19 @@ def _scalars(node: Keys) -> dict[str, Any]:
     return {key: getattr(entry.node, "value", None) for key, entry in node.entries.items()}
 
 
-def spelled_out(tree: Keys, annotation: Any, folder: str) -> Keys:
+def expand_all_shorthands(tree: Keys, annotation: Any, folder: str) -> Keys:
     """Return the tree with every bare name expanded into its mapping, so that every option has a location."""
-    found = _spelled(tree, annotation, folder)
+    found = _expand_recursively(tree, annotation, folder)
     assert isinstance(found, Keys), "a mapping stays a mapping"
     return found
 
 
-def _spelled(node: Node, annotation: Any, folder: str) -> Node:
+def _expand_recursively(node: Node, annotation: Any, folder: str) -> Node:
     allowed = shape(annotation)
     if isinstance(node, Items) and allowed.item is not None:
-        return Items(tuple(_spelled(item, allowed.item, folder) for item in node.items), node.place)
+        return Items(tuple(_expand_recursively(item, allowed.item, folder) for item in node.items), node.place)
     if isinstance(node, Scalar) and isinstance(node.value, str):
-        node = opened(node, allowed)
+        node = expand_shorthand(node, allowed)
     if not isinstance(node, Keys) or allowed.members is None:
         return node
     cls = allowed.choose(_scalars(node), folder)
@@ -186,11 +186,11 @@ def _spelled(node: Node, annotation: Any, folder: str) -> Node:
         below = shape(known[name].annotation) if name in known else None
         # Other keys hold leaves, which need no expansion.
         if below is not None and (below.members is not None or below.item is not None):
-            inside[name] = Entry(entry.key, _spelled(entry.node, known[name].annotation, folder))
+            inside[name] = Entry(entry.key, _expand_recursively(entry.node, known[name].annotation, folder))
     return Keys(inside, node.place)
 
 
-def unfolded(given: Object, place: Place, key: str) -> Keys:
+def expand_object(given: Object, place: Place, key: str) -> Keys:
     """Return the mapping for a Python object: the object under `key`, plus its fields if it is a dataclass."""
     target = given.target
     entries = {}

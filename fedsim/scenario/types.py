@@ -1,8 +1,8 @@
-"""What may stand in a place of the file, read from the type of a config's field.
+"""Derive what a key may contain from the type annotation of its config field.
 
-A type such as `float | list[float] | Annotated[A | B, Tagged("law")]` allows a mapping (one of A and B, chosen by the
-key `law`) or a leaf (a number or a list of numbers). Leaves are validated by pydantic; mappings are walked here, so
-that every error has its key, its line and a list of what is allowed.
+A type such as `float | list[float] | Annotated[A | B, Tagged("law")]` allows a mapping (A or B, selected by the tag key
+`law`) or a leaf (a number or a list of numbers). pydantic validates the leaves. fedsim walks the mappings itself, so
+that every error has its key, its line and the allowed values.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from fedsim.plugins.extension_point import Door
 
 @dataclass(frozen=True)
 class Shape:
-    """What a place allows; several of the parts may be given.
+    """The values that a key allows. A union type sets several of these attributes.
 
     Attributes
     ----------
-    key, members : the tag key and the config classes by tag; key None with a single class under "" when untagged.
-    item, sequence : type of a list's items when these are mappings, and the list's own type.
-    leaf : type of everything else, or None.
-    marks : constraints on the length of a list of mappings.
-    door : how foreign code may stand here, where it may.
-    spelled : what a word alone means as a mapping, where there are choices.
-    otherwise : the tag of a mapping that has none: that of the key's default.
-    structured : whether mappings are walked here.
+    key, members : the tag key, and the config classes by tag. An untagged class has key None and is stored under "".
+    item, sequence : for a list of mappings, the type of the items and the type of the list.
+    leaf : the type of all other allowed values, or None.
+    marks : the constraints on the length of a list of mappings.
+    door : the extension point, if the key accepts plugins.
+    spelled : a function that expands a bare name into its mapping.
+    otherwise : the tag to assume if a mapping has none. It is the tag of the key's default.
+    structured : whether the key allows a config mapping or a list of them.
     """
 
     key: str | None = None
@@ -57,7 +57,7 @@ class Shape:
         object.__setattr__(self, "structured", self.members is not None or self.item is not None)
 
     def choose(self, mapping: Mapping[str, Any], folder: str) -> type | None:
-        """Return the class that a plain mapping chooses by its tag, if any; references start at `folder`."""
+        """Return the class that a mapping's tag selects, or None. Plugin paths are resolved against `folder`."""
         if self.members is None:
             return None
         if self.key is None:
@@ -70,11 +70,11 @@ class Shape:
         try:
             # Callers only look at the class's keys, so a dataset need not be read for its hash.
             return self.door.choose(tag, folder, [key for key in mapping if key != self.key], "none")
-        except RefusedError:  # told where the mapping is read
+        except RefusedError:  # Validation reports this error.
             return None
 
     def meant(self, word: Any) -> Mapping[str, Any] | None:
-        """Return the mapping that a word alone stands for; where numbers may stand too, only a known word does."""
+        """Return the mapping for a bare name, or None. If the key also takes leaves, the name must be known."""
         if self.spelled is None or not isinstance(word, str):
             return None
         known = self.leaf in (None, NoneType) or word in (self.members or {})
@@ -83,14 +83,14 @@ class Shape:
 
 @dataclass(frozen=True)
 class Otherwise:
-    """Marks a place where a mapping that chooses nothing is of the kind of the key's default."""
+    """An annotation with the tag to assume for a mapping that has none."""
 
     tag: str
 
 
 @dataclass(frozen=True)
 class Key:
-    """One key of a config; `required` says that it must be given."""
+    """The type and default of one config key. It is `required` if it has no default."""
 
     annotation: Any
     default: Any = MISSING
@@ -114,14 +114,14 @@ def keys_of(cls: type) -> dict[str, Key]:
 
 
 def _marked(annotation: Any, default: Any) -> Any:
-    """Return the type of a key, which knows the tag of the key's default where that is one of its choices."""
+    """Return a key's type, annotated with `Otherwise` if its default is a member of a tagged union."""
     tag = getattr(default, shape(annotation).key or "", None) if is_dataclass(default) else None
     return Annotated[annotation, Otherwise(tag)] if isinstance(tag, str) else annotation
 
 
 @lru_cache(maxsize=1024)
 def shape(annotation: Any) -> Shape:
-    """Return what a type allows.
+    """Return the `Shape` of a type annotation.
 
     >>> from fedsim.optimizers.server import ServerOptimizer
     >>> sorted(shape(ServerOptimizer | None).members), shape(ServerOptimizer | None).leaf
@@ -174,7 +174,7 @@ def _both(a: Shape, b: Shape) -> Shape:
 
 
 def below(annotation: Any, mapping: Mapping[str, Any], name: str, folder: str) -> Any:
-    """Return the type of the value under a key of a plain mapping, or None when nothing is known about it."""
+    """Return the type of the value under a mapping's key, or None if it is unknown."""
     cls = shape(annotation).choose(mapping, folder) if annotation is not None else None
     key = keys_of(cls).get(name) if cls is not None else None
     return key.annotation if key else None
@@ -182,7 +182,7 @@ def below(annotation: Any, mapping: Mapping[str, Any], name: str, folder: str) -
 
 @lru_cache(maxsize=8)
 def homes(root: type) -> dict[str, str]:
-    """Return, for keys inside the sections of a config, the dotted key where each stands first.
+    """Map each key inside the sections of a config to the first dotted key at which it can appear.
 
     >>> from fedsim.scenario import Scenario
     >>> homes(Scenario)["lr"], homes(Scenario)["cutoff"]
@@ -190,7 +190,7 @@ def homes(root: type) -> dict[str, str]:
     """
     found: dict[str, str] = {}
     places = {section: shape(key.annotation) for section, key in keys_of(root).items()}
-    # sections of one kind first: their keys are there whatever is chosen elsewhere
+    # Untagged sections come first, because their keys exist whatever else is selected.
     for section, allowed in sorted(places.items(), key=lambda item: item[1].key is not None):
         for cls in (allowed.members or {}).values():
             for name in keys_of(cls):
@@ -223,7 +223,7 @@ def _members(annotation: Any) -> list[type]:
 
 
 def first_line(cls: type) -> str:
-    """Return the one line that says what a class is.
+    """Return the first line of a class's docstring.
 
     >>> from fedsim.core import LocalWork
     >>> first_line(LocalWork)
@@ -233,7 +233,7 @@ def first_line(cls: type) -> str:
 
 
 _TEXTS = WeakKeyDictionary[type, dict[str, str]]()
-"""What was read from the source of each class, as long as that lives."""
+"""A cache of the field docstrings parsed from each class's source."""
 
 
 def field_texts(cls: type) -> dict[str, str]:
@@ -255,7 +255,7 @@ def field_texts(cls: type) -> dict[str, str]:
 def _texts(cls: type) -> dict[str, str]:
     try:
         tree = ast.parse(dedent(inspect.getsource(cls)))
-    except (OSError, TypeError):  # a program without its source still runs, it only explains less
+    except (OSError, TypeError):  # Without source files, fedsim still runs but has no field descriptions.
         return {}
     body = tree.body[0].body if isinstance(tree.body[0], ast.ClassDef) else []
     found: dict[str, str] = {}

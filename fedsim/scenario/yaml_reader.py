@@ -256,10 +256,10 @@ class _Composer:
             self._report(place, f"values are nested more than {MAX_DEPTH} deep")
             return
         opened = f"; it starts in line {start.line + 1}" if start and mark and start.line != mark.line else ""
-        self._report(place, f"not valid YAML: {_in_words(problem, error.context)}{opened}")
+        self._report(place, f"not valid YAML: {_explain_syntax_error(problem, error.context)}{opened}")
 
 
-def _in_words(problem: str, context: Any) -> str:
+def _explain_syntax_error(problem: str, context: Any) -> str:
     for start, words in _SYNTAX.items():
         if problem.startswith(start):
             return words

@@ -14,7 +14,7 @@ import numpy.typing as npt
 from fedsim import optimizers
 from fedsim.core import LocalWork, ScenarioError, Strategy, World
 from fedsim.core.clusters import ClusterRule
-from fedsim.scenario.checks.strategy.clusters import rules_inside
+from fedsim.scenario.checks.strategy.clusters import check_inner_rules
 from fedsim.scenario.checks.triggers import Found, about, checks, defaults
 from fedsim.scenario.messages import did_you_mean
 
@@ -33,15 +33,15 @@ def cross_problems(sections: Mapping[str, Any]) -> Found:
     if data is not None and (data.num_clients or 0) > MAX_CLIENTS:
         yield ("data", "clients"), f"must be at most {MAX_CLIENTS:,}, got {data.num_clients:,}"
         return
-    yield from _found(sections, each=False)
+    yield from _run_checks(sections, each=False)
     for number, strategy in enumerate(sections.get("compare") or ()):
-        for path, message in _found({**sections, "strategy": strategy}, each=True):
+        for path, message in _run_checks({**sections, "strategy": strategy}, each=True):
             yield (("compare", str(number), *path[1:]) if path[0] == "strategy" else path), message
     if any(isinstance(one, ClusterRule) for one in (sections.get("strategy"), *(sections.get("compare") or ()))):
-        yield from rules_inside(sections, partial(_found, each=False))
+        yield from check_inner_rules(sections, partial(_run_checks, each=False))
 
 
-def _found(sections: Mapping[str, Any], *, each: bool) -> Found:
+def _run_checks(sections: Mapping[str, Any], *, each: bool) -> Found:
     """Run the checks that apply. With `each`, run only those that also cover the strategies under `compare:`."""
     for check in checks():
         if (each and not check.each) or any(name not in sections for name in check.needs):
@@ -69,7 +69,7 @@ def _keys(section: str, key: str) -> tuple[str, ...]:
     return (section, *(part for part in key.split(".") if part))
 
 
-def asked(section: str, config: Any, surroundings: Any, ask: Callable[[Any], Any] | None = None) -> Found:
+def ask_config(section: str, config: Any, surroundings: Any, ask: Callable[[Any], Any] | None = None) -> Found:
     """Yield the problems that `config.problems_in` (or `ask`) finds in its surroundings. It may read files."""
     try:
         found = list((ask or config.problems_in)(surroundings))
@@ -83,7 +83,7 @@ def check_participation_fits_population(data: Any, participation: Any, folder: s
     """Check client ids, list lengths and cohort sizes against the number of clients."""
     if data.num_clients is not None:
         world = World(0, data.num_clients, folder=folder)
-        yield from asked("participation", participation, world, participation.misfits)
+        yield from ask_config("participation", participation, world, participation.misfits)
 
 
 @about("strategy.needs_probabilities()", each=True)
@@ -91,7 +91,7 @@ def check_probabilities_are_known(data: Any, participation: Any, devices: Any, s
     """Reject a rule that needs the true participation probabilities p_i if they are unknown."""
     if devices is not None and (devices.deadline_s is not None or devices.invite > 1):
         whose = "the probability of replying in time also depends on the devices"
-    elif _cannot_tell(data, participation, folder):
+    elif _probabilities_unknown(data, participation, folder):
         whose = f"participation of kind {participation.kind} does not provide it here"
     else:
         return
@@ -100,7 +100,7 @@ def check_probabilities_are_known(data: Any, participation: Any, devices: Any, s
     yield ("strategy", "probabilities"), text
 
 
-def _cannot_tell(data: Any, participation: Any, folder: str) -> bool:
+def _probabilities_unknown(data: Any, participation: Any, folder: str) -> bool:
     count = data.num_clients
     if count is None or participation.kind in ("schedule", "trace"):
         return participation.kind in ("schedule", "trace")
@@ -108,7 +108,7 @@ def _cannot_tell(data: Any, participation: Any, folder: str) -> bool:
     # size if the config lists individual clients.
     for size in (min(count, 1000), count):
         world = World(0, size, partial(_any_labels, size), folder)
-        if not any(True for _ in asked("participation", participation, world, participation.misfits)):
+        if not any(True for _ in ask_config("participation", participation, world, participation.misfits)):
             return _process(participation, world) is None
     return False
 
@@ -148,19 +148,19 @@ def _optimizer(client: LocalWork) -> tuple[tuple[str, str], ...]:
 @about("client")
 def check_client_fits_float32(client: Any) -> Found:
     """Reject client settings that would become zero or infinite in float32, the precision of training."""
-    yield from unfit(client, ("client",))
+    yield from float32_problems(client, ("client",))
 
 
 @about("strategy", each=True)
 def check_strategy_fits_float32(strategy: Any) -> Found:
     """Reject strategy settings that would become zero or infinite in float32."""
-    yield from unfit(strategy, ("strategy",))
+    yield from float32_problems(strategy, ("strategy",))
 
 
-def unfit(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
+def float32_problems(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, message) for every number in a config that is outside the range of float32.
 
-    >>> list(unfit(LocalWork(lr=1e39)))
+    >>> list(float32_problems(LocalWork(lr=1e39)))
     [(('lr',), 'float32 holds numbers from 1.4e-45 to 3.4e+38, got 1e+39')]
     """
     if isinstance(config, float) and config and isfinite(config) and not SMALLEST / 2 < abs(config) <= LARGEST:
@@ -169,7 +169,7 @@ def unfit(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, 
         for field in fields(config):
             value = getattr(config, field.name)
             if field.name not in _FLOAT64_KEYS and not isinstance(value, int | str | None):
-                yield from unfit(value, (*path, field.name))
+                yield from float32_problems(value, (*path, field.name))
     elif isinstance(config, tuple | list):
         for place, value in enumerate(config):
-            yield from unfit(value, (*path, str(place)))
+            yield from float32_problems(value, (*path, str(place)))

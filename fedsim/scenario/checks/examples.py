@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from fedsim.scenario.checks.consistency import asked, unfit
-from fedsim.scenario.checks.goals import parts
+from fedsim.scenario.checks.consistency import ask_config, float32_problems
+from fedsim.scenario.checks.goals import walk_processes
 from fedsim.scenario.checks.triggers import Found, about
 
 IMAGE_SIDES = {"digits": 8, "cifar": 32}
@@ -16,7 +16,7 @@ IMAGE_SIDES = {"digits": 8, "cifar": 32}
 @about("data.problems_in")
 def check_data_files(data: Any, folder: str) -> Found:
     """Run the dataset's own checks, for example that its files exist."""
-    yield from asked("data", data, folder)
+    yield from ask_config("data", data, folder)
 
 
 @about("data.dataset=quadratic")
@@ -44,7 +44,7 @@ def check_point_dimension(data: Any, model: Any) -> Found:
 @about("data.dataset=quadratic")
 def check_participation_labels(data: Any, participation: Any) -> Found:
     """Reject label-dependent participation for a dataset without labels."""
-    laws = (getattr(getattr(part, "probabilities", None), "law", None) for part in parts(participation))
+    laws = (getattr(getattr(part, "probabilities", None), "law", None) for part in walk_processes(participation))
     if "label_dirichlet" in laws:
         yield ("participation", "probabilities"), "label_dirichlet needs a dataset with labels, and quadratic has none"
 
@@ -64,21 +64,25 @@ def check_image_size(data: Any, model: Any) -> Found:
 def check_channels_first(data: Any, model: Any, client: Any, folder: str) -> Found:
     """Reject images that appear to be channels-last, which would be read as thin images with many channels."""
     if hasattr(data, "image_problems_in"):
-        yield from asked("data", data, folder, data.image_problems_in)
+        yield from ask_config("data", data, folder, data.image_problems_in)
 
 
 @about("data.scale_problems_in")
 def check_feature_scale(data: Any, model: Any, folder: str) -> Found:
     """Reject unscaled features, such as pixels from 0 to 255, which give huge losses."""
-    yield from asked("data", data, folder, partial(data.scale_problems_in, tokens=model.tokens or model.brought))
+    yield from ask_config("data", data, folder, partial(data.scale_problems_in, tokens=model.tokens or model.brought))
 
 
 @about("data.divide_by", "data.centers", "model.init")
 def check_data_fits_float32(data: Any, model: Any) -> Found:
     """Check that starting points, quadratic centers and `data.divide_by` are within the range of float32."""
     for name in ("divide_by", "centers"):
-        yield from ((("data", *keys), message) for keys, message in unfit(getattr(data, name, None), (name,)))
-    yield from ((("model", *keys), message) for keys, message in unfit(getattr(model, "init", None), ("init",)))
+        yield from (
+            (("data", *keys), message) for keys, message in float32_problems(getattr(data, name, None), (name,))
+        )
+    yield from (
+        (("model", *keys), message) for keys, message in float32_problems(getattr(model, "init", None), ("init",))
+    )
 
 
 @about("data.normalise")

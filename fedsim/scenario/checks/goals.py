@@ -64,7 +64,7 @@ def check_probe_has_rule(probe: Any, strategy: Any) -> Found:
 @about("probe")
 def check_probe_participation(probe: Any, participation: Any) -> Found:
     """Require random participation, because the probe resamples the cohort of a round."""
-    fixed = [part.kind for part in parts(participation) if part.kind in ("schedule", "trace")]
+    fixed = [part.kind for part in walk_processes(participation) if part.kind in ("schedule", "trace")]
     if fixed:
         yield ("probe",), f"resamples cohorts, but a {fixed[0]} is fixed; use a random kind of participation"
 
@@ -77,10 +77,10 @@ def check_probe_devices(probe: Any, devices: Any) -> Found:
         yield ("probe",), text
 
 
-def parts(config: Any) -> Iterator[Participation]:
+def walk_processes(config: Any) -> Iterator[Participation]:
     """Yield a participation config and all participation configs nested in it."""
     if isinstance(config, Participation):
         yield config
     inner = config if isinstance(config, list | tuple) else vars(config).values() if is_dataclass(config) else ()
     for value in inner:
-        yield from parts(value)
+        yield from walk_processes(value)

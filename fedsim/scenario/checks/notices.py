@@ -27,12 +27,12 @@ def why_nobody(scenario: Scenario, num_clients: int | None = None) -> tuple[str,
         why = scenario.participation.nobody_comes(world, scenario.rounds)
         if why is not None:
             return "participation", why
-        return _nobody_in_time(scenario, world)
+        return _deadline_unreachable(scenario, world)
     except ScenarioError:  # This separate error is reported when the run is assembled.
         return None
 
 
-def _nobody_in_time(scenario: Scenario, world: World) -> tuple[str, str] | None:
+def _deadline_unreachable(scenario: Scenario, world: World) -> tuple[str, str] | None:
     devices, steps = scenario.devices, scenario.client.local_steps
     # With jitter, a client can meet the deadline by chance.
     if devices is None or devices.deadline_s is None or devices.jitter or steps is None:
@@ -44,7 +44,7 @@ def _nobody_in_time(scenario: Scenario, world: World) -> tuple[str, str] | None:
     return "devices", f"{text}: raise deadline_s, or steps_per_s"
 
 
-def _idle(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+def _ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, reason) for each option that has no effect in this scenario."""
     probe, uplink, rule, stop = scenario.probe, scenario.uplink, scenario.strategy, scenario.stop
     if probe is not None and probe.every > scenario.rounds:
@@ -67,30 +67,30 @@ def _idle(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
                 ("stop", "patience"),
                 f"has no effect, because there are only {between} evaluations between the first and the last",
             )
-    yield from ((("strategy", key), text) for key, text in _idle_in(rule))
+    yield from ((("strategy", key), text) for key, text in _ineffective_strategy_options(rule))
 
 
-def _idle_in(rule: Strategy) -> Iterator[tuple[str, str]]:
+def _ineffective_strategy_options(rule: Strategy) -> Iterator[tuple[str, str]]:
     """Yield (key, reason) for each option of a strategy that has no effect with its other options."""
     divides_by = getattr(rule, "normalise", "inverse_probability")
     if divides_by != "inverse_probability" and getattr(rule, "probabilities", "known") != "known":
         yield "probabilities", f"is for `normalise: inverse_probability` and has no effect with {divides_by}"
 
 
-def _idle_lines(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+def _ineffective_compare_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (key path, reason) for each option without effect in the entries of `compare:`."""
     variants = scenario.origin.variants if scenario.origin is not None else ()
     for one in variants:
-        for path, text in _idle(one.scenario):
+        for path, text in _ineffective_options(one.scenario):
             if ".".join(path) in one.says:
                 yield ("compare", str(one.position), *path), text
     rules, taken = scenario.compare or (), {one.position for one in variants}
     places = (place for place in range(len(rules) + len(taken)) if place not in taken)
     for place, rule in zip(places, rules, strict=False):
-        yield from ((("compare", str(place), key), text) for key, text in _idle_in(rule))
+        yield from ((("compare", str(place), key), text) for key, text in _ineffective_strategy_options(rule))
 
 
-def _left_out(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
+def _ignored_sweep(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield a warning if the scenario has a sweep, which a single run ignores."""
     search = scenario.origin.search if scenario.origin is not None else None
     if scenario.sweep or search is not None:
@@ -103,7 +103,10 @@ def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
     """Yield a warning, with its location, for each probably unintended setting. Set `alone` for a single run."""
     if scenario.origin is None:
         return
-    found, told = why_nobody(scenario), [*_idle(scenario), *(_left_out if alone else _idle_lines)(scenario)]
+    found, told = (
+        why_nobody(scenario),
+        [*_ineffective_options(scenario), *(_ignored_sweep if alone else _ineffective_compare_options)(scenario)],
+    )
     if isinstance(scenario.data, Table):
         in_table = scenario.data.warnings_in(scenario.folder, scenario.seed, scenario.expected_targets)
         told += [(("data", key), text) for key, text in in_table]

@@ -8,7 +8,7 @@ from fedsim.core import World
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.redraw import coins
 from fedsim.participation.select import Select
-from fedsim.scenario.checks.consistency import asked
+from fedsim.scenario.checks.consistency import ask_config
 from fedsim.scenario.checks.triggers import Found, about
 
 
@@ -24,7 +24,7 @@ def check_listed_probabilities_fit(data: Any, strategy: Any) -> Found:
 def check_strategy_fits_population(data: Any, strategy: Any, folder: str) -> Found:
     """Run a strategy's own checks against the number of clients, such as the size of a gossip graph."""
     if data.num_clients is not None:
-        yield from asked("strategy", strategy, World(0, data.num_clients, folder=folder))
+        yield from ask_config("strategy", strategy, World(0, data.num_clients, folder=folder))
 
 
 @about("devices")
@@ -32,7 +32,7 @@ def check_devices_fit_population(data: Any, participation: Any, devices: Any, fo
     """Check that every client has a device speed and that there are enough clients to invite."""
     if data.num_clients is None:
         return
-    yield from asked("devices", devices, World(0, data.num_clients, folder=folder))
+    yield from ask_config("devices", devices, World(0, data.num_clients, folder=folder))
     picked = participation.select if isinstance(participation.select, Select) else participation
     size = picked.size if isinstance(picked, Select | Uniform) else 0
     if devices.invited(size) > data.num_clients:

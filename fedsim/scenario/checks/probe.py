@@ -8,7 +8,7 @@ import numpy as np
 
 from fedsim.core import Cohort, FedsimError, Population, Rule
 from fedsim.core.sums import DELTA, LOST
-from fedsim.scenario.checks.triggers import Found, about, crowd
+from fedsim.scenario.checks.triggers import Found, about, trial_population_size
 
 
 def ungathered(rule: Any, population: Population) -> str | None:
@@ -29,7 +29,7 @@ def check_probed_strategy(probe: Any, strategy: Any) -> Found:
     """Check that the probe can analyze the scenario's own strategy."""
     if not isinstance(strategy, Rule):
         return
-    ones = np.ones(crowd(strategy))
+    ones = np.ones(trial_population_size(strategy))
     try:
         text = ungathered(strategy, Population(ones.astype(np.int64), ones / len(ones), ones))
     except FedsimError:  # This separate error is reported when the run is assembled.

@@ -75,7 +75,7 @@ class Searched:
         return {key: () for key, axis in self.axes.items() if isinstance(axis, Range)}
 
 
-def taken_out(tree: Keys, report: Findings) -> tuple[Keys, Searched | None]:
+def extract_search(tree: Keys, report: Findings) -> tuple[Keys, Searched | None]:
     """Return the tree with only the lists left under `sweep:`, and the search (None if absent or invalid)."""
     swept = tree.entries.get("sweep")
     if swept is None or not isinstance(swept.node, Keys):

@@ -69,7 +69,7 @@ def _topic(text: str) -> Topic:
     return Topic(section, inner.removesuffix("()"), word, inner.endswith("()"))
 
 
-def crowd(rule: Any) -> int:
+def trial_population_size(rule: Any) -> int:
     """Return the number of clients for a trial run of a rule: the length of its list of probabilities, or two."""
     listed = getattr(rule, "probabilities", None)
     return len(listed) if isinstance(listed, tuple) else 2

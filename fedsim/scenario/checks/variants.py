@@ -18,7 +18,7 @@ from fedsim.scenario.messages import did_you_mean, show
 from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, exactly, plain
 from fedsim.scenario.types import Key, Shape, keys_of, shape
 
-NOT_HERE = {
+FIXED_IN_VARIANTS = {
     "seed": "all entries of a comparison use the same seeds; use --seeds",
     "compare": "a variant is a single entry of a comparison",
     "sweep": "a variant is a single entry of a comparison",
@@ -26,7 +26,7 @@ NOT_HERE = {
     "figure": "a figure shows the whole comparison",
     "folder": "relative paths are resolved against the scenario's folder",
 }
-NAMES_ONE = frozenset({"strategy", "strategy.name"})
+STRATEGY_KEYS = frozenset({"strategy", "strategy.name"})
 """The keys that select a variant's strategy explicitly, regardless of the variant's name."""
 MAX_NAME = 200
 
@@ -48,7 +48,7 @@ class Written:
     def says(self) -> tuple[str, ...]:
         """The dotted keys that the variant sets, except the name of its strategy."""
         said = (key for key, _ in _leaves(self.values))
-        return tuple(key for key in said if key not in NAMES_ONE)
+        return tuple(key for key in said if key not in STRATEGY_KEYS)
 
     def told(self, key: str) -> str:
         """Convert a key of the variant's scenario to the corresponding key under `compare:`, for error messages."""
@@ -56,7 +56,7 @@ class Written:
         return f"compare.{self.position}{'.' if own else ''}{own}"
 
 
-def taken_out(
+def extract_variants(
     tree: Keys, sections: Mapping[str, Key], report: Findings
 ) -> tuple[Keys, tuple[Written, ...], tuple[int, ...]]:
     """Separate the variants from the strategies under `compare:`.
@@ -77,8 +77,8 @@ def taken_out(
             kept[position] = node
             continue
         one = _read(position, node, options, sections, report)
-        if one is not None and options is None and not NAMES_ONE & {*node.entries}:
-            _refuse_other_spelling(one, str(own), strategies, report)
+        if one is not None and options is None and not STRATEGY_KEYS & {*node.entries}:
+            _reject_misleading_name(one, str(own), strategies, report)
         found += [] if one is None else [one]
     if len(kept) == len(listed.node.items):
         return tree, (), tuple(kept)
@@ -122,12 +122,12 @@ def _read(
 ) -> Written | None:
     """Return a variant, or report its problems and return None if its name or keys are invalid."""
     path, sound = ("compare", str(position)), True
-    method = options is not None and not NAMES_ONE & {*node.entries}
+    method = options is not None and not STRATEGY_KEYS & {*node.entries}
     own = options if options is not None and method else {}
     values = {key: entry for key, entry in node.entries.items() if key != "name" and key not in own}
     for key, entry in values.items():
-        if _section(key) in NOT_HERE:
-            report.add(entry.key, (*path, key), f"cannot be changed by a variant: {NOT_HERE[_section(key)]}")
+        if _section(key) in FIXED_IN_VARIANTS:
+            report.add(entry.key, (*path, key), f"cannot be changed by a variant: {FIXED_IN_VARIANTS[_section(key)]}")
             sound = False
         elif _section(key) not in sections:
             whose = f", and not an option of {plain(node)['name']}" if method else ""
@@ -151,7 +151,7 @@ def _read(
     return Written(position, name, node.place, nodes, method) if sound else None
 
 
-def _refuse_other_spelling(one: Written, own: str, strategies: Shape, report: Findings) -> None:
+def _reject_misleading_name(one: Written, own: str, strategies: Shape, report: Findings) -> None:
     """Reject a name that resembles a strategy other than the one that the variant would run."""
     words = {word.replace("_", ""): word for word in strategies.members or {}}
     close = get_close_matches(one.name.lower().replace("-", "").replace("_", ""), words, n=1, cutoff=0.85)

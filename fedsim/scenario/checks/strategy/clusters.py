@@ -9,7 +9,7 @@ from fedsim.core.clusters import ClusterRule
 from fedsim.scenario.checks.triggers import Found, about
 
 
-def rules_inside(sections: Mapping[str, Any], check: Callable[[Mapping[str, Any]], Found]) -> Found:
+def check_inner_rules(sections: Mapping[str, Any], check: Callable[[Mapping[str, Any]], Found]) -> Found:
     """Check the inner rule of each clustered strategy as if it were the strategy, and yield problems under `inner`.
 
     Checks that need the model or the probe are skipped, because they apply to the outer strategy.
@@ -22,14 +22,14 @@ def rules_inside(sections: Mapping[str, Any], check: Callable[[Mapping[str, Any]
                 yield (*place, "inner", *path[1:]) if path[0] == "strategy" else path, message
 
 
-def _several(strategy: Any) -> bool:
+def _is_clustered(strategy: Any) -> bool:
     return isinstance(strategy, ClusterRule)
 
 
 @about("engine.kind=flower")
 def check_clusters_engine(engine: Any, strategy: Any) -> Found:
     """Reject a clustered strategy on Flower's engine, which cannot query the clients before a round."""
-    if _several(strategy):
+    if _is_clustered(strategy):
         text = f"{strategy.name} sends nodes requests that Flower's engine does not support"
         yield ("engine", "kind"), f"{text}; use serial, processes or ray, which give the same results"
 
@@ -37,7 +37,7 @@ def check_clusters_engine(engine: Any, strategy: Any) -> Found:
 @about("client.app")
 def check_clusters_app(client: Any, strategy: Any) -> Found:
     """Reject a Flower app if cluster assignment needs the losses on each client's training data."""
-    if _several(strategy) and strategy.starts > 1:
+    if _is_clustered(strategy) and strategy.starts > 1:
         yield (
             ("client", "app"),
             f"an app reads its own examples, but {strategy.name} needs access to each client's data",
@@ -47,9 +47,9 @@ def check_clusters_app(client: Any, strategy: Any) -> Found:
 @about("model.per_node")
 def check_starting_points(data: Any, model: Any, strategy: Any) -> Found:
     """Check a list of starting points: gossip needs one per client, and a clustered strategy one per model."""
-    if strategy.name != "gossip" and not _several(strategy):
+    if strategy.name != "gossip" and not _is_clustered(strategy):
         yield ("model", "init"), f"one start per node is for gossip; {strategy.name} takes one list of numbers"
-    elif _several(strategy) and len(model.starts) != strategy.starts:
+    elif _is_clustered(strategy) and len(model.starts) != strategy.starts:
         text = f"one start for each of its models ({strategy.starts}), got {len(model.starts)}"
         yield ("model", "init"), f"{strategy.name} takes {text}"
     elif strategy.name == "gossip" and data.num_clients is not None and len(model.starts) != data.num_clients:

@@ -10,7 +10,7 @@ import numpy as np
 from fedsim.conformance.play import Problem, play
 from fedsim.core import Correction, FedsimError, Rule
 from fedsim.core.correction import Setting
-from fedsim.scenario.checks.triggers import Found, about, crowd
+from fedsim.scenario.checks.triggers import Found, about, trial_population_size
 from fedsim.strategies.fedavg import FedAvg
 
 
@@ -30,7 +30,7 @@ def check_correction_fits(strategy: Any, client: Any, participation: Any, memory
 @about("strategy.correction", "strategy.corrected_by()", each=True)
 def check_full_participation(strategy: Any, participation: Any, devices: Any, on_client_error: Any) -> Found:
     """Require full participation for a correction that needs every client in every round."""
-    correction = _whole(strategy)
+    correction = _full_participation_correction(strategy)
     if correction is None:
         return
     text = f"{correction.name} needs every client in every round"
@@ -50,7 +50,7 @@ def check_full_participation(strategy: Any, participation: Any, devices: Any, on
 @about("strategy.correction", "strategy.corrected_by()", each=True)
 def check_plain_average(strategy: Any) -> Found:
     """Reject server options that change the plain average, if the correction depends on that average."""
-    correction = _whole(strategy)
+    correction = _full_participation_correction(strategy)
     if correction is None:
         return
     text = f"cannot be used with {correction.name}: {correction.everybody}; remove this key"
@@ -62,7 +62,7 @@ def check_plain_average(strategy: Any) -> Found:
         yield ("strategy", "correction"), f"{text}; use fedavg"
 
 
-def _whole(strategy: Any) -> Any:
+def _full_participation_correction(strategy: Any) -> Any:
     """Return the strategy's correction if it needs full participation, else None."""
     correction = strategy.corrected_by() if isinstance(strategy, Rule) else None
     return None if correction is None or correction.everybody is None else correction
@@ -70,7 +70,7 @@ def _whole(strategy: Any) -> Any:
 
 def _averages(rule: Rule, correction: Correction) -> bool:
     """Return whether the rule equals FedAvg under full participation, when both use the correction."""
-    count = crowd(rule)
+    count = trial_population_size(rule)
     # The centers are far apart, so that a rule's small epsilon terms are negligible.
     centers = 1e6 * np.arange(count, dtype=np.float64)[:, None]
     ones = np.ones(count)
