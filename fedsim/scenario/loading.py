@@ -142,7 +142,7 @@ def _duplicate_values(runs: Sequence[Scenario], axes: Mapping[str, Any], sweep: 
 
 
 def _reread(scenario: Scenario, overrides: Overrides) -> Raw:
-    """Return a scenario's original input with overrides. If it was modified or has no origin, use its fields instead."""
+    """Return a scenario's original input with overrides, or its fields if it was modified or has no origin."""
     if scenario.origin is not None and _validate(reread(scenario.origin, ())) == scenario:
         return reread(scenario.origin, overrides)
     return read_mapping({key: getattr(scenario, key) for key in keys_of(Scenario)}, overrides, scenario.folder)

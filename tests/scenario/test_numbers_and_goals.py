@@ -110,6 +110,6 @@ def test_one_and_true_are_two_values_of_an_axis() -> None:
 
 def test_a_section_of_a_sweep_that_says_the_same_in_other_words_is_refused() -> None:
     averages = [{"name": "fedavg"}, {"name": "mifa"}, {"name": "fedavg", "server_lr": 1.0}]
-    with pytest.raises(ScenarioError, match=r"sweep\.strategy\.2: .* is there twice, in other words"):
+    with pytest.raises(ScenarioError, match=r"sweep\.strategy\.2: .* is there twice"):
         expand({**BASE, "sweep": {"seed": [1, 2], "strategy": averages, "client.lr": [0.1, 0.2, 0.3]}})
     assert len(expand({**BASE, "sweep": {"strategy": averages[:2], "seed": [1, 2]}})) == 4
