@@ -225,9 +225,8 @@ def _members(annotation: Any) -> list[type]:
 def first_line(cls: type) -> str:
     """Return the first line of a class's docstring.
 
-    >>> from fedsim.core import LocalWork
-    >>> first_line(LocalWork)
-    "Local training: SGD, or another optimiser, on the client's own examples, starting from the global parameters."
+    >>> first_line(Otherwise)
+    'An annotation with the tag to assume for a mapping that has none.'
     """
     return (inspect.getdoc(cls) or "").split("\n", 1)[0]
 
@@ -239,9 +238,9 @@ _TEXTS = WeakKeyDictionary[type, dict[str, str]]()
 def field_texts(cls: type) -> dict[str, str]:
     """Return the docstring under each field of a config class, inherited ones included.
 
-    >>> from fedsim.core import LocalWork
-    >>> field_texts(LocalWork)["local_steps"]
-    'SGD steps per round.'
+    >>> from fedsim.scenario import Checkpoint
+    >>> field_texts(Checkpoint)["every"]
+    'The number of rounds between checkpoints.'
     """
     texts: dict[str, str] = {}
     for base in reversed(cls.__mro__):
