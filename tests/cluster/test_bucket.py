@@ -185,7 +185,7 @@ def test_a_host_that_cannot_use_the_url_stops_the_run_before_training(
     cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from fsspec.implementations.memory import MemoryFileSystem
-    from fsspec.registry import _registry
+    from fsspec.registry import _registry, known_implementations
 
     class DriverOnly(MemoryFileSystem):  # type: ignore[misc]
         protocol = "driveronly"
@@ -195,6 +195,7 @@ def test_a_host_that_cannot_use_the_url_stops_the_run_before_training(
             return "/" + path.removeprefix("driveronly://").strip("/")
 
     monkeypatch.setitem(_registry, "driveronly", DriverOnly)
+    monkeypatch.setitem(known_implementations, "driveronly", {})
     engine = {"kind": "ray", "address": cluster, "hosts": 1}
     with pytest.raises(ScenarioError, match=r"checkpoint\.path: driveronly://"):
         fedsim.run(SCENARIO, out=tmp_path / "run", engine=engine, checkpoint={"every": 2, "path": "driveronly://a"})
