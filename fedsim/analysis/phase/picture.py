@@ -159,9 +159,7 @@ def shown(value: Any) -> str:
 
 
 def _legend(found: PhaseMap) -> str:
-    strength = (
-        f"full color: runner-up's error is at least {CLEAR:g} times larger; hatched: no significant winner (95 %)"
-    )
+    strength = f"full color: runner-up has at least {CLEAR:g} times the error; hatched: no significant winner (95 %)"
     if not found.trials:
         return strength
     agree = f"{found.nearer.confirmed} of {found.nearer.trials} pairs at borders"
