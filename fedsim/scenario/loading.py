@@ -207,7 +207,7 @@ def _variants(raw: Raw, tree: Keys, name: str, written: Sequence[variants.Writte
         try:
             whole = _validate(apply_values(replace(raw, tree=variants.without(tree, *OF_A_STUDY)), values))
         except ScenarioError as error:
-            problems.update(dict.fromkeys(replace(p, key=one.told(p.key)) for p in error.problems))
+            problems.update(dict.fromkeys(replace(p, key=one.key_in_compare(p.key)) for p in error.problems))
         else:
             found.append(Variant(position=one.position, name=one.name, says=one.says, scenario=whole))
     if problems:

@@ -136,29 +136,29 @@ def _with_base(raw: Raw) -> Raw:
     entry = raw.tree.entries["extends"]
     tree = Keys({key: e for key, e in raw.tree.entries.items() if key != "extends"}, raw.tree.place)
 
-    def refuse(message: str) -> Raw:
+    def reject(message: str) -> Raw:
         return replace(
             raw, tree=tree, problems=(*raw.problems, problem_at(entry.node.place, "extends", message)), complete=False
         )
 
     name = plain(entry.node)
     if not isinstance(name, str) or not name:
-        return refuse(f"must be the name of a scenario file, got {show(name)}")
+        return reject(f"must be the name of a scenario file, got {show(name)}")
     if not name.isprintable():
-        return refuse(f"there is no such file: {show(name)}")
+        return reject(f"there is no such file: {show(name)}")
     beside = os.path.dirname(raw.file) if raw.file != NO_FILE else raw.folder
     file = os.path.normpath(place_of(name, beside))
     if os.path.realpath(file) == os.path.realpath(raw.file):
-        return refuse("a scenario cannot extend itself")
+        return reject("a scenario cannot extend itself")
     if not os.path.isfile(file):
         why = IsADirectoryError() if os.path.isdir(file) else FileNotFoundError()
-        return refuse(f"{file}: {_unreadable(file, why)}")
+        return reject(f"{file}: {_unreadable(file, why)}")
     folder = os.path.dirname(os.path.abspath(file))
     base = _require_mapping(_read_file(file, "base"), file, folder)
     if base.tree is None:
         return replace(raw, tree=tree, problems=(*raw.problems, *base.problems), complete=False)
     if "extends" in base.tree.entries:
-        return refuse(f"{file} extends another file; only one level is allowed")
+        return reject(f"{file} extends another file; only one level is allowed")
     own, theirs = input_folder(raw.tree, raw.folder), input_folder(base.tree, folder)
     below = base.tree if own == theirs else _resolve_paths(base.tree, theirs)
     report = Findings([*raw.problems, *base.problems], folder=own)

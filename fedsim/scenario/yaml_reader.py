@@ -41,21 +41,21 @@ class Document:
 def read(data: bytes, file: str, source: Source = "file") -> Document:
     """Parse one YAML document. Invalid input is reported in `Document.problems` and never raises an exception."""
 
-    def refuse(message: str, line: int = 1, column: int = 1) -> Document:
+    def reject(message: str, line: int = 1, column: int = 1) -> Document:
         return Document(None, (Problem(file, line, column, "", message),), complete=False)
 
     if len(data) > MAX_BYTES:
-        return refuse(f"the file is too large; a scenario may have up to {MAX_BYTES:,} bytes")
+        return reject(f"the file is too large; a scenario may have up to {MAX_BYTES:,} bytes")
     if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
-        return refuse("the file is UTF-16 text; save it as UTF-8")
+        return reject("the file is UTF-16 text; save it as UTF-8")
     data = data.removeprefix(BOM_UTF8)
     if b"\0" in data:
-        return refuse("this is not a text file (it has zero bytes)", *_place_of(data, data.index(b"\0")))
+        return reject("this is not a text file (it has zero bytes)", *_place_of(data, data.index(b"\0")))
     try:
         text = data.decode("utf-8")
     except UnicodeDecodeError as error:
         place = _place_of(data, error.start)
-        return refuse(f"this is not UTF-8 text (byte 0x{data[error.start]:02x}); save the file as UTF-8", *place)
+        return reject(f"this is not UTF-8 text (byte 0x{data[error.start]:02x}); save the file as UTF-8", *place)
     problems = [_forbidden_character(text, found, file) for found in list(_FORBIDDEN.finditer(text))[:20]]
     # Remove the forbidden characters, so that the parser can continue and find further errors.
     return _Composer(file, source, problems).compose(_FORBIDDEN.sub("", text) if problems else text)

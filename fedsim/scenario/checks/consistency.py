@@ -49,7 +49,7 @@ def _run_checks(sections: Mapping[str, Any], *, each: bool) -> Found:
         for topic in check.topics:
             config: Any = sections.get(topic.section)
             value = getattr(config, topic.key, None) if topic.key else config
-            if topic.told and value is not None:
+            if topic.is_method and value is not None:
                 # Call the method only on a concrete strategy. Skipping the base classes is faster.
                 value = None if value.__module__ == Strategy.__module__ else value()
             if topic.word:

@@ -103,16 +103,16 @@ def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
     """Yield a warning, with its location, for each probably unintended setting. Set `alone` for a single run."""
     if scenario.origin is None:
         return
-    found, told = (
+    found, notices = (
         why_nobody(scenario),
         [*_ineffective_options(scenario), *(_ignored_sweep if alone else _ineffective_compare_options)(scenario)],
     )
     if isinstance(scenario.data, Table):
         in_table = scenario.data.warnings_in(scenario.folder, scenario.seed, scenario.expected_targets)
-        told += [(("data", key), text) for key, text in in_table]
+        notices += [(("data", key), text) for key, text in in_table]
     if found is not None:
         section, why = found
-        told.append(((section,), f"nobody takes part in any of {scenario.rounds:,} rounds; {why}"))
-    for path, text in told:
+        notices.append(((section,), f"nobody takes part in any of {scenario.rounds:,} rounds; {why}"))
+    for path, text in notices:
         place, origin = nearest(scenario.origin.tree, path).place, scenario.origin
         yield Problem(place.file or origin.file, place.line, place.column, ".".join(path), f"warning: {text}")

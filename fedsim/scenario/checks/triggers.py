@@ -32,7 +32,7 @@ class Topic:
     section: str
     key: str = ""
     word: str = ""
-    told: bool = False
+    is_method: bool = False
     """Whether the key is a method, whose return value is tested."""
 
 

@@ -50,7 +50,7 @@ class Written:
         said = (key for key, _ in _leaves(self.values))
         return tuple(key for key in said if key not in STRATEGY_KEYS)
 
-    def told(self, key: str) -> str:
+    def key_in_compare(self, key: str) -> str:
         """Convert a key of the variant's scenario to the corresponding key under `compare:`, for error messages."""
         own = key.removeprefix("strategy").removeprefix(".") if self.method else key
         return f"compare.{self.position}{'.' if own else ''}{own}"
