@@ -16,7 +16,8 @@ from fedsim.tabular.records import ANY_DELIMITER, Record, is_blank
 
 HEADERS = (("source", "target"), ("from", "to"), ("src", "dst"), ("u", "v"))
 """The column names by which the two ends of an edge are found among other columns."""
-_ID = re.compile(r"([0-9]{1,18})(?:[.,]00?)?")
+_ID = re.compile(r"[0-9]{1,18}(?![.,]000$)(?:[.,]0+)?|[0-9](?:\.[0-9]+)?[eE]\+?0?[0-9]")
+"""A client id, perhaps written as a float, as NumPy does. 1.000 is not accepted, because it may mean a thousand."""
 _WEIGHT = re.compile(r"[-+]?\.?[0-9]|\{")
 
 
@@ -37,7 +38,8 @@ def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDAr
     for line, fields in _rows(path):
         if not strict and len(fields) < 2:
             continue
-        ids = [int(match[1]) for field in fields[:2] if (match := _ID.fullmatch(field))]
+        numbers = [float(field.replace(",", ".")) for field in fields[:2] if _ID.fullmatch(field)]
+        ids = [int(number) for number in numbers if number.is_integer()]
         wrong = _problem(fields if strict else fields[:2], ids, num_clients)
         if wrong is None:
             edges.append(ids)

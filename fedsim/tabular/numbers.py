@@ -7,6 +7,7 @@ import unicodedata
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache, partial
 from typing import Literal
 
 import numpy as np
@@ -123,11 +124,9 @@ class NumberParser:
 def _readings(cells: Sequence[str]) -> list[Numbers]:
     """Return the reading in which most cells are numbers, or both readings (point, comma) if they tie and differ."""
     joined = "".join(cells)
-    if joined.isascii() and "_" not in joined:  # Python would read 1_000 as a number.
+    if joined.isascii() and "_" not in joined and not ("," in joined and "." in joined):  # Python accepts 1_000.
         with suppress(ValueError):
-            plain = Numbers(np.array(cells, np.float64), np.zeros(len(cells), bool))
-            if "." not in joined or any("." in cell and not _AMBIGUOUS.fullmatch(cell) for cell in cells):
-                return [plain]
+            return [_read_simple(cells, "comma" if "," in joined else "point", joined)]
     point = _read(cells, "point")
     if "," not in joined and "." not in joined:
         return [point]
@@ -143,9 +142,19 @@ def _differ(one: Vector, other: Vector) -> Mask:
     return different
 
 
+def _read_simple(cells: Sequence[str], mark: DecimalMark, joined: str) -> Numbers:
+    """The fast path for numbers without thousands separators. Raise ValueError for any other column."""
+    character = _MARKS[mark][0]
+    plain = ["nan" if cell in ("", "?", "NA") else cell.replace(character, ".") for cell in cells]
+    values = np.array(plain, np.float64)
+    if character in joined and all(_AMBIGUOUS.fullmatch(cell) for cell in cells if character in cell):
+        raise ValueError("the mark may be a thousands separator")
+    return Numbers(values, np.zeros(len(cells), bool), mark)
+
+
 def _read(cells: Sequence[str], mark: DecimalMark) -> Numbers:
-    distinct = {cell: plain_number(cell, mark) for cell in set(cells)}
-    plain = [distinct[cell] for cell in cells]
+    parse = lru_cache(maxsize=4096)(partial(plain_number, mark=mark))  # Text columns repeat their values.
+    plain = list(map(parse, cells))
     values = np.array([one or "nan" for one in plain], np.float64)
     return Numbers(values, np.array([one is None for one in plain], bool), mark)
 

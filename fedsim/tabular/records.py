@@ -68,7 +68,7 @@ def json_records(text: str, path: Path) -> Iterator[Record]:
 
 def _json_rows(text: str, path: Path) -> Iterator[tuple[int, dict[str, Any] | list[Any]]]:
     for number, match in enumerate(_LINE.finditer(text), start=1):
-        if not match[0].strip():
+        if not match[0].strip() or match[0].startswith(("#", "//", "```")):
             continue
         try:
             row = json.loads(match[0])

@@ -69,6 +69,12 @@ def test_validate_and_run_name_the_dropped_columns(capsys: pytest.CaptureFixture
     assert not warnings_of(table(features=("x",)), "features")
 
 
+def test_a_run_names_the_dropped_columns_of_a_frame(caplog: pytest.LogCaptureFixture) -> None:
+    frame = pd.DataFrame({"x": X, "habit": pd.Categorical(["yes", "no"] * 10), "y": [0, 1] * 10})
+    fedsim.run(SCENARIO | {"data": {"dataset": [frame, frame]}}, out="run")
+    assert caplog.text.count("habit") == 1
+
+
 @pytest.mark.parametrize("features", ["all", ("x", "color")])
 def test_text_columns_are_one_hot_encoded(features: Any) -> None:
     write(x=X, color=["red", " None", "red ", "NA"] * 5, y=[0, 1] * 10)

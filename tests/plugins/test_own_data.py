@@ -27,7 +27,11 @@ HEAD = "name: page\nrounds: 1\nmodel: {name: linear}\nclient: {local_steps: 1, b
 @pytest.mark.slow
 def test_every_form_of_the_page_runs(tmp_path: Path) -> None:
     first, *others = re.findall(r"^```python\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
-    (yaml,) = re.findall(r"^```yml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+    table_yaml, yaml = re.findall(r"^```yml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+    (table,) = re.findall(r"^```text\n(clinic.*?)^```", PAGE, re.DOTALL | re.MULTILINE)
+    (tmp_path / "patients.csv").write_text(table)
+    (tmp_path / "table.yaml").write_text(table_yaml)
+    assert fedsim.run(tmp_path / "table.yaml", out=tmp_path / "table").final["test_accuracy"] == 1
     (tmp_path / "scenario.yaml").write_text(yaml)
     (tmp_path / "data.py").write_text(first)
     found = fedsim.run(tmp_path / "scenario.yaml", out=tmp_path / "run")

@@ -298,6 +298,12 @@ def test_layouts_of_other_programs(text: str, tmp_path: Path) -> None:
     assert [cells.column(matching_columns(cells.names, name)[0]) for name in "ay"] == [["1", "2"], ["b", "c"]]
 
 
+@pytest.mark.parametrize("form", ["%.18e", "%f", "%d"])
+def test_an_edge_list_that_numpy_saved(form: str, tmp_path: Path) -> None:
+    np.savetxt(tmp_path / "edges.txt", [[0, 1], [1, 123]], form)
+    assert read_edges(tmp_path / "edges.txt", 124).tolist() == [[0, 1], [1, 123]]
+
+
 @st.composite
 def dialects(draw: st.DrawFn) -> Saved:
     def one_of(*values: Any) -> Any:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -16,6 +18,8 @@ from fedsim.data.reading.arrays import BLURRED, blurred
 
 if TYPE_CHECKING:
     import pandas as pd
+
+log = logging.getLogger(__name__)
 
 CLIENT = "client"
 """The name of the array of client ids."""
@@ -96,7 +100,17 @@ def _features(frame: pd.DataFrame, columns: Columns, source: str, where: Callabl
         _reject_missing(frame[name], source, where, key)
         if blurred(frame[name].to_numpy(np.float64)) and not is_accepted():
             raise ScenarioError(f"data.{key}: the column {name!r} of {source} holds {BLURRED}")
+    if columns.features is None and (dropped := tuple(name for name in others if name not in names)):
+        _warn_dropped(source, dropped)
     return names
+
+
+@lru_cache(maxsize=1)  # A list of frames, one per client, gives one warning.
+def _warn_dropped(source: str, names: tuple[str, ...]) -> None:
+    advice = "encode them with pandas.get_dummies, or list `features`"
+    log.warning(
+        "warning: these columns of %s are not numeric and are not used: %s; %s", source, ", ".join(names), advice
+    )
 
 
 def _label(column: pd.Series[Any], source: str, where: Callable[[int], str]) -> tuple[Any, bool]:

@@ -197,7 +197,8 @@ class TableParser:
             raise ColumnError("features", f"{main.path} has no column of numbers besides {self.label}; {advice}")
         if dropped:
             names = ", ".join(f"{name} ({reason})" for name, reason in dropped.items())
-            self._warnings.append(("features", f"columns not used: {names}" + ("" if self.features else f"; {advice}")))
+            has_text = any(reason.startswith("text") for reason in dropped.values())
+            self._warnings.append(("features", f"columns not used: {names}" + (f"; {advice}" if has_text else "")))
         return features, dropped
 
     def _number_problem(self, column: Column) -> str | None:
