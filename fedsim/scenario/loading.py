@@ -254,14 +254,24 @@ def _sweep_problems(
         if first not in known:
             yield ("sweep", key), f"{show(key)} does not start with a scenario key{did_you_mean(first, known)}"
     for key, values in sweep.items():
-        for place, value in enumerate(values):
-            if any(_equal(value, before) for before in values[:place]):
-                yield ("sweep", key, str(place)), f"{show(value)} is there twice; each value is run once"
+        for place in _repeated(values):
+            yield ("sweep", key, str(place)), f"{show(values[place])} is there twice; each value is run once"
 
 
-def _equal(a: Any, b: Any) -> bool:
-    """Return whether two sweep values are the same. 1 equals 1.0, but 1 does not equal true."""
-    return bool(a == b) and isinstance(a, bool) == isinstance(b, bool)
+def _repeated(values: Sequence[Any]) -> Iterator[int]:
+    """Yield the positions of the values that equal an earlier one. 1 equals 1.0, but 1 does not equal true."""
+    scalars: set[tuple[bool, Any]] = set()  # A set keeps a long list of seeds from taking quadratic time.
+    others: list[Any] = []
+    for place, value in enumerate(values):
+        if isinstance(value, int | float | str | None):
+            key = (isinstance(value, bool), value)
+            if key in scalars:
+                yield place
+            scalars.add(key)
+        else:
+            if value in others:
+                yield place
+            others.append(value)
 
 
 def _sort_problems(problems: Sequence[Problem], file: str) -> list[Problem]:

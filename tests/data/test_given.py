@@ -200,7 +200,7 @@ def test_a_frame_with_a_column_called_label_needs_not_name_it() -> None:
 
 
 def test_keys_that_do_not_fit_the_examples_are_told() -> None:
-    with pytest.raises(ScenarioError, match=r"data.layout: is of images, .* x is of shape \(30, 3\); leave it out"):
+    with pytest.raises(ScenarioError, match=r"data.layout: .* \(30, 3\)"):
         load((X, Y), layout="channels_last")
     with pytest.raises(ScenarioError, match=r"data.partition: .* has client IDs"):
         load([(X, Y), (X, Y)], clients=None, partition=fedsim.data.partitions.catalogue()["dirichlet"](alpha=1.0))

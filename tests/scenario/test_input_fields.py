@@ -42,9 +42,8 @@ NO_INPUTS = {
     ("Idx", "train"),
     ("Idx", "test"),
     ("Natural", "column"),
-    ("Table", "client"),
-    ("Table", "features"),
-    ("Table", "label"),
+    *(("Table", name) for name in ("client", "features", "label", "rename_labels")),
+    *(("Table", name) for name in ("columns", "delimiter", "encoding", "sheet")),
     ("Text", "client"),  # what separates clients
     ("Stop", "metric"),
     ("LocalWork", "optimizer"),  # a word of a catalogue
@@ -205,6 +204,8 @@ IMAGES = {"dataset": "image_folder", "clients": 3, "size": 4}
 TRAINING_IMAGES = Path(__file__).parent / "images"
 Write = Callable[[Path, int], None]
 Example = tuple[str, str, Write, str, str, dict[str, Any]]
+TABLE = {"dataset": "table", "clients": 3, "label": "label"}
+TRAINING_TABLE = Path(__file__).parent / "training_table.csv"
 EXAMPLES: list[Example] = [
     ("Npz", "path", npz, "in.npz", "data.path", {"data": {"dataset": "npz", "clients": 3}}),
     ("Idx", "path", idx, "in", "data.path", {"data": {"dataset": "idx", "clients": 3}}),
@@ -222,7 +223,8 @@ EXAMPLES: list[Example] = [
         "strategy.topology.path",
         {"strategy": {"name": "gossip", "topology": {"kind": "edges"}}},
     ),
-    ("Table", "path", table, "in.csv", "data.path", {"data": {"dataset": "table", "clients": 3, "label": "label"}}),
+    ("Table", "test_path", table, "in.csv", "data.test_path", {"data": {**TABLE, "path": str(TRAINING_TABLE)}}),
+    ("Table", "path", table, "in.csv", "data.path", {"data": TABLE}),
     ("Text", "path", text, "in.txt", "data.path", {"data": {"dataset": "text", "clients": 3, "window": 4}}),
     ("Weights", "file", weights, "in.safetensors", "model.init.file", {"model": {"name": "linear", "init": {}}}),
     ("Cifar10", "path", cifar, "in", "data.path", {"data": {"dataset": "cifar10", "clients": 3}}),
