@@ -1,4 +1,4 @@
-"""For users of Flower: a whole run as a Flower app, and any rule as a strategy for a ServerApp of one's own."""
+"""Use fedsim from Flower: run a scenario as a Flower app, or use an aggregation rule in your own ServerApp."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ __all__ = ["strategy"]
 
 
 def __getattr__(name: str) -> Any:
-    """Load what is asked for when it is asked for."""
+    """Import `strategy` on first use, because it loads Flower."""
     if name == "strategy":
         from fedsim.flower.server_side import strategy
 

@@ -1,8 +1,8 @@
-"""fedsim as a Flower app: any scenario by `flwr run`, in Flower's simulation or on SuperNodes over a network.
+"""Run any scenario as a Flower app with `flwr run`, in Flower's simulation or on SuperNodes over a network.
 
-The ServerApp is a whole run (folder, store, checkpoints) whose nodes are behind Flower's grid. The ClientApp is one of
-the scenario's nodes: SuperNode K, started with `partition-id=K`, holds the clients of node K and builds its data from
-the scenario by itself, so that no data travel.
+The ServerApp executes a complete fedsim run, with its folder, database and checkpoints, and reaches its nodes through
+Flower's grid. Each ClientApp is one node: the SuperNode with `partition-id=K` holds the clients of node K. It builds
+its data from the scenario, so no training data is transferred.
 """
 
 from __future__ import annotations
@@ -26,23 +26,24 @@ from fedsim.scenario import Scenario, load
 
 
 def apps(folder: Path) -> tuple[ServerApp, ClientApp]:
-    """Return both halves of the app; a scenario's path may be relative to `folder`, where the app is installed.
+    """Return the ServerApp and the ClientApp.
 
-    `--run-config 'scenario="FILE" set="strategy.beta=0.3 seed=2" out="DIR"'` chooses what is run.
+    Select the run with `--run-config 'scenario="FILE" set="strategy.beta=0.3 seed=2" out="DIR"'`. A relative scenario
+    path is looked up in the working directory, and then in `folder`, where the app is installed.
     """
     server_app = ServerApp()
 
     @server_app.main()
     def main(grid: Grid, context: Context) -> None:
-        _run(_scenario(folder, *_asked(context)), grid, context)
+        _run(_scenario(folder, *_read_run_config(context)), grid, context)
 
     return server_app, NodeApp(
-        lambda context: _host(folder, *_asked(context)),
-        lambda context: _experiment(folder, *_asked(context)).inputs,
+        lambda context: _host(folder, *_read_run_config(context)),
+        lambda context: _experiment(folder, *_read_run_config(context)).inputs,
     )
 
 
-def _asked(context: Context) -> tuple[str, str]:
+def _read_run_config(context: Context) -> tuple[str, str]:
     return str(context.run_config["scenario"]), str(context.run_config.get("set", ""))
 
 
@@ -50,7 +51,7 @@ def _asked(context: Context) -> tuple[str, str]:
 def _scenario(folder: Path, name: str, overrides: str) -> Scenario:
     path = next((place for place in (Path(name), folder / name) if place.is_file()), None)
     if path is None:
-        raise ScenarioError(f"scenario: there is no file {name}, neither in {Path.cwd()} nor in {folder}")
+        raise ScenarioError(f"scenario: the file {name} was not found in {Path.cwd()} or in {folder}")
     options = shlex.split(overrides)
     nodes = load(path, options).engine.nodes
     return load(path, [*options, "engine={kind: flower, nodes: " + ("null" if nodes is None else str(nodes)) + "}"])

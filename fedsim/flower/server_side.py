@@ -1,12 +1,12 @@
-"""Any rule of fedsim as a Flower `Strategy` for a ServerApp of one's own, with ClientApps that know nothing of it.
+"""Use a fedsim aggregation rule as a Flower `Strategy` in your own ServerApp, with unchanged ClientApps.
 
     strategy = fedsim.flower.strategy("fedstale", beta=0.5, probabilities=[0.5] * 10, num_clients=10, seed=1)
     result = strategy.start(grid=grid, initial_arrays=ArrayRecord(model.state_dict()), num_rounds=20)
 
-Clients get and send what they do under Flower's FedAvg: `arrays` and `config` down, `arrays` and `metrics` with
-`num-examples` up. What a rule remembers of each client lies here, at the server: one vector of the model's length for
-each client that has been seen. Running statistics and counts of batches (`running_mean`, `running_var`,
-`num_batches_tracked`) are averaged over who came and are no part of what the rule sees.
+The messages are those of Flower's FedAvg: clients receive `arrays` and `config`, and return `arrays` and `metrics` with
+`num-examples`. If the rule uses stored updates, the server keeps them: one model-sized vector per client seen so far.
+Batch norm buffers (`running_mean`, `running_var`, `num_batches_tracked`) are averaged over the participants and are not
+passed to the rule.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.shorthands.fedprox import FedProx
 
 STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
-"""Last names of arrays that are averaged over who came."""
+"""The name suffixes of arrays that are averaged over the participants instead of being passed to the rule."""
 EXAMPLES = "num-examples"
 SETTLED_S, PAUSE_S = 3.0, 0.1
-"""Nodes that connect are waited for until nobody has come for so long; seconds between two looks."""
+"""Stop waiting for nodes after this many seconds without a new connection; and the polling interval."""
 
 
 def strategy(
@@ -55,27 +55,32 @@ def strategy(
     fraction_evaluate: float = 1.0,
     **options: Any,
 ) -> ServerSide:
-    """Return a strategy for Flower's message API that carries out one of fedsim's rules.
+    """Return a strategy for Flower's message API that runs one of fedsim's aggregation rules.
 
-    In each round the clients take part that the process draws for (seed, round), as in a run of fedsim's own, of those
-    that are connected. Clients are numbered by ascending node id when they are first seen: under `fedsim flower-app`
-    that is their `partition-id`.
+    Each round's participants are drawn from the participation process, as in a fedsim run with the same seed. Those
+    that are not connected are skipped. Clients are numbered by ascending node id when they are first seen. Under
+    `fedsim flower-app`, this number is their `partition-id`.
 
     Parameters
     ----------
-    name : a rule's word, a reference to one's own (`./rule.py:Name`), or a rule.
-    num_clients : N, how many there are, connected or not.
-    probabilities : p_i, one number for all or N of them: who takes part is drawn with these, and the rule knows them;
-        or `estimated`. With `participation` they are the rule's own list.
-    participation : a process as in a scenario, such as {"kind": "markov", "probabilities": 0.5, "activation": 0.2};
-        the default is `bernoulli` with the probabilities, without these everybody.
-    num_examples : of each client, where the rule's weights are `examples`.
-    fraction_evaluate : the share of connected nodes that Flower's FedAvg would evaluate on.
-    options : the rule's own; beside a rule they take the place of what it has.
+    name : the name of a built-in rule, a plugin reference (`./rule.py:Name`), or a `Rule` object.
+    num_clients : the total number of clients N, connected or not.
+    probabilities : the participation probabilities p_i, as one number or N numbers, or `estimated`. Numbers are used
+        both to sample the participants and by the rule. If `participation` is given, only the rule uses them.
+    participation : a participation process as in a scenario, such as {"kind": "markov", "probabilities": 0.5,
+        "activation": 0.2}. The default is `bernoulli` if `probabilities` are numbers, and otherwise full participation.
+    seed : the seed for client sampling and for the rule's random draws.
+    num_examples : each client's number of examples. Required with `weights="examples"`.
+    fraction_evaluate : the fraction of connected nodes to evaluate on, as in Flower's FedAvg.
+    options : the rule's options. If `name` is a `Rule` object, they override its fields.
+
+    Returns
+    -------
+    A Flower strategy. Call its `start` method in your ServerApp.
 
     Raises
     ------
-    ScenarioError : an option that the rule has not, or that does not fit, in the words of a scenario.
+    ScenarioError : an option is unknown or invalid, or the rule needs more from the clients than ordinary training.
     """
     drawn = isinstance(probabilities, float | int) or not (probabilities is None or isinstance(probabilities, str))
     given = list(map(float, probabilities)) if isinstance(probabilities, Sequence) and drawn else probabilities
@@ -86,20 +91,21 @@ def strategy(
     if probabilities is not None and not drawn:
         options["probabilities"] = probabilities
     if options.get("server_noise", getattr(name, "server_noise", 0.0)):
-        raise ScenarioError("strategy.server_noise: is measured by a bound on updates, and a ClientApp's have none")
+        text = "the noise needs a bound on the updates, but a ClientApp's updates are not clipped; remove this option"
+        raise ScenarioError(f"strategy.server_noise: {text}")
     found = _scenario(name, num_clients, participation, seed, options)
     rule = found.strategy
     called = rule.name
     if not isinstance(rule, Rule):
-        raise ScenarioError(f"strategy: {called} is no rule with a server model")
+        raise ScenarioError(f"strategy: {called} is not an aggregation rule for one server model; use one like fedavg")
     if rule.corrected_by() is not None or not rule.idle:
-        raise ScenarioError(f"strategy: {called} has clients do more than train, which a ClientApp does not know of")
+        raise ScenarioError(f"strategy: {called} needs client-side hooks, which a ClientApp lacks; use `fedsim run`")
     if isinstance(rule, FedProx):
         text = "add the proximal term in the ClientApp and use fedavg"
         raise ScenarioError(f"strategy: {called} changes the clients' objective, which the ClientApp controls; {text}")
     if rule.needs_steps:
         raise ScenarioError(
-            f"strategy: {called} divides by the steps that clients take, which a ClientApp does not tell"
+            f"strategy: {called} needs the number of local steps, which a ClientApp does not report; use `fedsim run`"
         )
     if rule.weights == "examples" and (num_examples is None or len(num_examples) != num_clients):
         raise ScenarioError("strategy.weights: examples: give num_examples, one number for each client")
@@ -113,7 +119,7 @@ def strategy(
 def _scenario(
     name: str | Rule, num_clients: int, participation: Mapping[str, Any], seed: int, options: Mapping[str, Any]
 ) -> Scenario:
-    """Return a scenario with this rule and world: reading it is what checks them."""
+    """Build a minimal scenario with this rule and participation process, in order to validate them."""
     return from_dict(
         {
             "name": "flower",
@@ -129,7 +135,7 @@ def _scenario(
 
 
 class ServerSide(RuleStrategy):
-    """A rule as a strategy whose clients send whole models; see `strategy`. Client i is the i-th node."""
+    """A Flower strategy that applies a rule to the full models that clients return. See `strategy`."""
 
     def __init__(self, rule: Rule, population: Population, choose: Callable[[int], Ids], evaluation: FedAvg) -> None:
         super().__init__(rule, population, self._connected, 1, variance=False)
@@ -144,23 +150,22 @@ class ServerSide(RuleStrategy):
         log(INFO, "\t└──> fedsim's %s over %d clients", self.rule, self.population.num_clients)
 
     def _connected(self, round: int) -> Ids:
-        """Return who takes part in a round: who was drawn, of those who are connected."""
+        """Return a round's participants: the sampled clients that are connected."""
         return np.array([client for client in self._choose(round).tolist() if client in self._present], np.int64)
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Ask the clients that take part to train, as FedAvg would."""
-        self._number(grid, wait=self._model is None)
+        self._update_connected(grid, wait=self._model is None)
         if self._model is None or server_round == 1:  # `start` may be called again, with other arrays
             self._model = _Model.of(arrays)
             self.layout, self.buffers = self._model.layout, self._model.layout.buffers.size
             self.begin(self._model.flat(arrays))
             names = (DELTA,) if self.remember else ()
             size = self.layout.size
-            # a node asks no more of its trainer than `_Arrived` has, as nothing is trained here
-            # `_Arrived` is no Trainer, but has all that a node asks of one
-            self._node = Node(0, _Arrived(self.layout), {name: Memory(size, name=name) for name in names})  # type: ignore[arg-type]
+            # No training happens here, and `_ReceivedUpdates` has the only parts of a Trainer that a node uses.
+            self._node = Node(0, _ReceivedUpdates(self.layout), {name: Memory(size, name=name) for name in names})  # type: ignore[arg-type]
         assert self.state is not None, "begun above"
         self._task = self.tasks(server_round).get(0)
         config["server-round"] = server_round
@@ -172,7 +177,7 @@ class ServerSide(RuleStrategy):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Form what the rule asks for of the replies, and step; a client without a good reply was not there."""
+        """Compute the rule's sums from the replies, and update the model. An invalid reply counts as an absence."""
         model, state, came = self._model, self.state, list(replies)
         assert model is not None, "configure comes first"
         assert state is not None, "configure comes first"
@@ -182,7 +187,7 @@ class ServerSide(RuleStrategy):
             deltas, lost = {}, dict.fromkeys(self._task.clients.tolist(), "did not answer")
             for reply in came:
                 client = self._numbers[reply.metadata.src_node_id]
-                moved, problem = (None, reply.error.reason) if reply.has_error() else model.moved(reply.content)
+                moved, problem = (None, reply.error.reason) if reply.has_error() else model.read_reply(reply.content)
                 if moved is None:
                     lost[client] = str(problem)
                 else:
@@ -190,7 +195,7 @@ class ServerSide(RuleStrategy):
                     deltas[client] = moved, moved[: model.layout.size] - state.params[: model.layout.size]
                     good.append(reply.content)
             for client, problem in sorted(lost.items()):
-                log(WARNING, "client %d takes no part in round %d: %s", client, server_round, problem)
+                log(WARNING, "client %d is skipped in round %d: %s", client, server_round, problem)
             struck = tuple(Failure(client, "raised", problem) for client, problem in sorted(lost.items()))
             arrived: Any = self._node.trainer
             arrived.deltas = deltas
@@ -206,21 +211,21 @@ class ServerSide(RuleStrategy):
         return self._evaluation.configure_evaluate(server_round, arrays, config, grid)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """Average what was evaluated as FedAvg does."""
+        """Average the evaluation metrics as FedAvg does."""
         return self._evaluation.aggregate_evaluate(server_round, replies)
 
-    def _number(self, grid: Grid, *, wait: bool) -> None:
-        """Look who is connected; number those who are new."""
+    def _update_connected(self, grid: Grid, *, wait: bool) -> None:
+        """Update the set of connected clients, and assign numbers to new nodes."""
         there, count = sorted(grid.get_node_ids()), self.population.num_clients
         quiet = time.monotonic()
-        wait = wait and not isinstance(grid, FixedGrid)  # there nobody has to connect: who is away is away by intent
+        wait = wait and not isinstance(grid, FixedGrid)  # on fedsim's own grids, a missing node is absent on purpose
         while wait and len(there) < count and (not there or time.monotonic() - quiet < SETTLED_S):
             time.sleep(PAUSE_S)
             now = sorted(grid.get_node_ids())
             quiet = quiet if now == there else time.monotonic()
             there = now
         if self._model is None and len(there) > count:
-            log(WARNING, "%d nodes are connected, and num_clients is %d: the others take no part", len(there), count)
+            log(WARNING, "%d nodes are connected, but num_clients is %d; the others are ignored", len(there), count)
         for node in there:
             if node not in self._numbers and len(self._numbers) < count:
                 self._numbers[node] = _number_of(grid, node, self._numbers, count)
@@ -228,7 +233,7 @@ class ServerSide(RuleStrategy):
 
 
 def _number_of(grid: Grid, node: int, taken: Mapping[int, int], count: int) -> int:
-    """Return the number of a node: on fedsim's own grids its place, elsewhere the first that is free."""
+    """Return a node's client number: its index on fedsim's own grids, and otherwise the lowest unused number."""
     if isinstance(grid, FixedGrid):
         return node - FIRST_NODE_ID
     return next(number for number in range(count) if number not in taken.values())
@@ -236,7 +241,7 @@ def _number_of(grid: Grid, node: int, taken: Mapping[int, int], count: int) -> i
 
 @dataclass(frozen=True)
 class _Model:
-    """How a model's arrays lie in one vector: what trains, then the statistics."""
+    """The layout of a model's arrays in one vector: trainable parameters first, then buffers."""
 
     layout: Layout
     dtypes: Mapping[str, np.dtype[Any]]
@@ -263,21 +268,21 @@ class _Model:
         joined: Parameters = np.concatenate(parts)
         return joined
 
-    def moved(self, content: RecordDict) -> tuple[Parameters | None, str]:
-        """Return the model of a reply, or what is wrong with it."""
+    def read_reply(self, content: RecordDict) -> tuple[Parameters | None, str]:
+        """Return (model, "") for a valid reply, and (None, reason) for an invalid one."""
         found = list(content.array_records.values())
         if len(found) != 1:
             return None, f"the reply holds {len(found)} ArrayRecords"
         for name, shape in self._shapes.items():
             if name not in found[0] or tuple(found[0][name].shape) != shape:
-                return None, f"the reply's array {name} is missing, or has another shape than {shape}"
+                return None, f"the reply's array {name} is missing or does not have the shape {shape}"
         if not any(EXAMPLES in record for record in content.metric_records.values()):
             return None, f"the reply's metrics do not hold {EXAMPLES!r}"
         flat = self.flat(found[0])
         return (flat, "") if np.isfinite(flat).all() else (None, "the reply's arrays are not finite")
 
     def record(self, params: Parameters) -> ArrayRecord:
-        """Return a vector as the arrays of a model, in the order and types that they came in."""
+        """Convert a flat vector to the model's arrays, in their original order and dtypes."""
         starts = np.cumsum([0, *(int(np.prod(shape)) for shape in self._shapes.values())]).tolist()
         cut = {name: params[starts[k] : starts[k + 1]] for k, name in enumerate(self._shapes)}
         made = ArrayRecord()
@@ -287,8 +292,8 @@ class _Model:
         return made
 
 
-class _Arrived:
-    """A trainer that has trained already: what clients sent, one a lane."""
+class _ReceivedUpdates:
+    """A stand-in for a trainer, which yields the updates that the clients have already sent."""
 
     carries = False
 
@@ -297,7 +302,7 @@ class _Arrived:
         self.deltas: Mapping[int, tuple[Parameters, Parameters]] = {}
 
     def lanes(self, params: Any, clients: Ids, round: int, **beside: Any) -> Iterator[LaneResult]:
-        """Yield each client's delta, and its statistics."""
+        """Yield each client's delta and buffers."""
         one = np.ones(1, np.int64)
         for client in clients.tolist():
             whole, delta = self.deltas[client]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 import subprocess
 import sys
 import threading
@@ -93,7 +94,7 @@ def test_lines_of_two_hosts_do_not_cut_each_other(monkeypatch: pytest.MonkeyPatc
     out = Slow()
     monkeypatch.setattr(sys, "stdout", out)
     heard = [[("stdout", text) for text in ("printed by", " ", str(host), "\n")] for host in range(2)]
-    threads = [threading.Thread(target=app_run._say, args=(one,)) for one in heard for _ in range(3)]
+    threads = [threading.Thread(target=app_run._print_output, args=(one,)) for one in heard for _ in range(3)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -181,4 +182,4 @@ def test_seeding_gives_the_draws_of_a_plain_seed_at_a_fraction_of_its_cost() -> 
 def test_an_app_of_the_older_kind_is_refused_in_a_world(tmp_path: Path) -> None:
     done = ours(write(tmp_path, LEGACY), "--participation", "{kind: bernoulli, probabilities: 0.5}")
     assert done.returncode == 2
-    assert "--participation: a ServerApp of the older kind" in done.stderr
+    assert re.search(r"--participation: .*server_fn", done.stderr)

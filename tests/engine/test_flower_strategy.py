@@ -139,13 +139,13 @@ def test_options_that_do_not_fit_are_refused_in_the_words_of_a_scenario() -> Non
         fedsim.flower.strategy("fedstal", num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"has 2 entries|2 .* 3 clients"):
         fedsim.flower.strategy("fedavg", probabilities=[0.5, 0.5], num_clients=3)  # type: ignore[attr-defined]
-    with pytest.raises(ScenarioError, match=r"scaffold has clients do more than train"):
+    with pytest.raises(ScenarioError, match=r"strategy: scaffold .*hooks"):
         fedsim.flower.strategy("scaffold", num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"strategy: fedprox "):
         fedsim.flower.strategy("fedprox", num_clients=3)  # type: ignore[attr-defined]
-    with pytest.raises(ScenarioError, match=r"gossip is no rule with a server model"):
+    with pytest.raises(ScenarioError, match=r"strategy: gossip .*server model"):
         fedsim.flower.strategy("gossip", num_clients=3)  # type: ignore[attr-defined]
-    with pytest.raises(ScenarioError, match=r"fednova divides by the steps"):
+    with pytest.raises(ScenarioError, match=r"strategy: fednova .*steps"):
         fedsim.flower.strategy("fednova", num_clients=3)  # type: ignore[attr-defined]
-    with pytest.raises(ScenarioError, match=r"server_noise: is measured by a bound on updates"):
+    with pytest.raises(ScenarioError, match=r"strategy\.server_noise: "):
         fedsim.flower.strategy("fedavg", num_clients=3, server_noise=1.0)  # type: ignore[attr-defined]

@@ -1,1 +1,1 @@
-"""Flower, both ways: our nodes behind its engine, and its apps on ours."""
+"""The Flower backend: run fedsim's nodes on Flower's engine, and run existing Flower apps on fedsim's engine."""

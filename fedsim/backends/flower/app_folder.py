@@ -1,4 +1,4 @@
-"""Somebody else's Flower app in a folder: its configuration, and how its two halves are loaded."""
+"""Read a Flower app's configuration from its folder, and load its ServerApp and ClientApp."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from fedsim.plugins.stale_modules import edited
 from fedsim.scenario.messages import did_you_mean
 
 PAIR = re.compile(r"(\S+?)=('[^']*'|\"[^\"]*\"|\S+)")
-"""One `key=value` of a `--run-config`, as Flower reads it."""
+"""One `key=value` pair of `--run-config`, in Flower's syntax."""
 
 
 @dataclass(frozen=True)
 class App:
-    """A Flower app in a folder: where its two halves are, and its configuration."""
+    """A Flower app: its folder, the references to its ServerApp and ClientApp, and its run configuration."""
 
     folder: Path
     server: str
@@ -33,11 +33,11 @@ class App:
 
 
 def read_app(folder: Path, overrides: Sequence[str] = ()) -> App:
-    """Return the app of a folder with a `pyproject.toml`; `overrides` are as of `flwr run --run-config`.
+    """Read the Flower app in a folder. `overrides` have the syntax of `flwr run --run-config`.
 
     Raises
     ------
-    ScenarioError : there is none, it does not say where its halves are, or an override is not one of its options.
+    ScenarioError : `pyproject.toml` is missing or names no ServerApp or ClientApp, or an override is unknown.
     """
     project = folder / "pyproject.toml"
     if not project.is_file():
@@ -62,7 +62,7 @@ def _options(key: str, config: Mapping[str, Any]) -> str:
 
 
 def read_overrides(given: Sequence[str]) -> dict[str, Any]:
-    """Return what `--run-config` says: `key=value` pairs, or TOML files; what Flower would pass over is refused.
+    """Parse `--run-config` values: `key=value` pairs or TOML files. Text that Flower would silently ignore is an error.
 
     >>> read_overrides(["rounds=5 lr=0.1", 'train.name="a b"'])
     {'rounds': 5, 'lr': 0.1, 'train.name': 'a b'}
@@ -74,7 +74,7 @@ def read_overrides(given: Sequence[str]) -> dict[str, Any]:
     """
     found: dict[str, Any] = {}
     problems = []
-    for piece, toml in (pair for text in given for pair in _pieces(text)):
+    for piece, toml in (pair for text in given for pair in _split_overrides(text)):
         try:
             found.update(flatten_dict(tomllib.loads(toml)))
         except ValueError:
@@ -84,8 +84,8 @@ def read_overrides(given: Sequence[str]) -> dict[str, Any]:
     return found
 
 
-def _pieces(text: str) -> Iterator[tuple[str, str]]:
-    """Yield what stands in one `--run-config`, each piece as given and as TOML."""
+def _split_overrides(text: str) -> Iterator[tuple[str, str]]:
+    """Split one `--run-config` value into pieces. Yield each as (original text, TOML)."""
     if text.endswith(".toml"):
         try:
             yield text, Path(text).expanduser().read_text(encoding="utf-8")
@@ -97,42 +97,42 @@ def _pieces(text: str) -> Iterator[tuple[str, str]]:
 
 
 def load(app: App, half: str) -> Any:
-    """Import one half of an app, and return it; the app's own modules come before any others of their names.
+    """Import and return the app's `serverapp` or `clientapp`. The app's modules shadow others with the same names.
 
     Raises
     ------
-    ScenarioError : the reference names nothing.
+    ScenarioError : the module or attribute does not exist.
     """
     reference = {"serverapp": app.server, "clientapp": app.client}[half]
     module = reference.partition(":")[0]
-    _make_way(app.folder, module.partition(".")[0])
+    _prepare_import(app.folder, module.partition(".")[0])
     try:
         found = load_app(reference, ScenarioError, app.folder)
-        edited(_loaded(app.folder).values())  # notes what the files hold now
+        edited(_loaded_modules(app.folder).values())  # record the files' contents, to detect later edits
         return found
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
-            raise  # a dependency of the app that is not installed: its traceback says who wants it
+            raise  # a missing dependency of the app; the traceback shows what imports it
         raise ScenarioError(f"{app.folder / 'pyproject.toml'}: {half}: there is no module {error.name}") from error
 
 
-def _loaded(folder: Path) -> dict[str, str]:
-    """Return the files of the app's own modules that were imported from its folder, by the modules' names."""
+def _loaded_modules(folder: Path) -> dict[str, str]:
+    """Return the files of the imported modules that lie in the app's folder, by module name."""
     files = {name: getattr(module, "__file__", None) for name, module in list(sys.modules.items())}
     return {
         name: file
         for name, file in files.items()
-        if name != "__main__" and file and folder.name in file  # quick, for thousands of modules
+        if name != "__main__" and file and folder.name in file  # a cheap filter, as there are thousands of modules
         if Path(file).is_relative_to(folder) and not is_library(file)
     }
 
 
-def _make_way(folder: Path, wanted: str) -> None:
-    """Put an app's folder first on the path; forget what is loaded from elsewhere by the name of its package.
+def _prepare_import(folder: Path, wanted: str) -> None:
+    """Put the app's folder first on `sys.path`, and unload other modules that have the package name `wanted`.
 
-    Who has imported that keeps it. An app that was edited since it was imported is imported anew, too.
+    Existing references to those modules stay valid. The app's own modules are unloaded too if their files were edited.
     """
-    mine = _loaded(folder)
+    mine = _loaded_modules(folder)
     for name in mine if edited(mine.values()) else ():
         del sys.modules[name]
     sys.path[:] = [str(folder), *(place for place in sys.path if place != str(folder))]

@@ -1,9 +1,11 @@
-"""The grid of somebody else's Flower app: what its ServerApp sends goes to the nodes' ClientApp as copies.
+"""The Flower grid for running an existing app: it delivers copies of the ServerApp's messages to the ClientApp.
 
-Node ids are fixed and replies come in the order of the messages. `push_messages` returns at once and `pull_messages`
-never waits; limits of time count from when a message was sent. A node does one thing at a time, in the order in which
-it was asked. Nodes are dealt to hosts, so that what an app keeps in its modules repeats too; only what the ServerApp
-does not wait for in full, a pushed message or one whose limit draws near, may go to any host that is free.
+Node ids are fixed, and replies are returned in message order. `push_messages` and `pull_messages` never block. Timeouts
+count from when a message was sent. Each node handles one message at a time, in the order received.
+
+Each node is assigned to one host, so that results are reproducible even if the app keeps state in its modules. A
+message
+may go to any free host only if the ServerApp might not wait for it: it was pushed, or its timeout is approaching.
 """
 
 from __future__ import annotations
@@ -26,13 +28,13 @@ from fedsim.backends.flower.app_participation import AppWorld
 from fedsim.backends.grid import FIRST_NODE_ID, FixedGrid
 from fedsim.core import ClusterLostError
 
-HURRY = 0.25
-"""The share of its limit that a message waits for its own host."""
+OWN_HOST_WAIT = 0.25
+"""The fraction of its timeout for which a message waits for its assigned host."""
 
 
 @dataclass(frozen=True)
-class Asked:
-    """A message on its way: for which node, its place among that node's messages, and from when any host may do it."""
+class PendingMessage:
+    """A queued message, its node, its sequence number at that node, and the time from which any host may take it."""
 
     message: Message
     node: int
@@ -46,9 +48,9 @@ class Asked:
 
 
 class AppGrid(FixedGrid):
-    """What a ServerApp sends and gets, and what hosts take from it and bring back; they are different threads.
+    """A thread-safe message queue between the ServerApp and the hosts that run the ClientApp.
 
-    `settled` is called whenever nothing is under way any more, before the last reply is handed over.
+    `settled` is called whenever no work remains, before the last reply is delivered.
     """
 
     def __init__(
@@ -76,17 +78,17 @@ class AppGrid(FixedGrid):
         self._changed = threading.Condition()
         self._count = 0
         self._places = [0] * num_nodes
-        self._waiting: list[Asked] = []
+        self._waiting: list[PendingMessage] = []
         self._busy: set[int] = set()
         self._sent: dict[str, Message] = {}
         self._replies: dict[str, Message] = {}
         self._failure: BaseException | None = None
         self.closed = False
 
-    # What the ServerApp calls
+    # Called by the ServerApp
 
     def get_node_ids(self) -> Iterable[int]:
-        """Return the nodes: all of them, or in a world those that are there."""
+        """Return the available nodes. Without a participation process, these are all nodes."""
         with self._changed:
             self._check()
         if self.world is not None:
@@ -94,12 +96,12 @@ class AppGrid(FixedGrid):
         return super().get_node_ids()
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Send messages off and return their ids at once; what Flower drops with a word in its log is dropped."""
+        """Send messages and return their ids immediately. As in Flower, invalid messages are logged and dropped."""
         return self._push(messages, time.monotonic())
 
     def _push(self, messages: Iterable[Message], free_at: float) -> list[str]:
         ids, messages = [], list(messages)
-        # settled once for the whole batch
+        # Availability is decided once for the whole batch.
         there = None if self.world is None else set(self.world.present(look=False).tolist())
         if self.world is not None:
             self.world.sent(messages)
@@ -109,7 +111,7 @@ class AppGrid(FixedGrid):
                 self._count += 1
                 message.metadata.__dict__["_message_id"] = f"{self._count:x}"
                 told = message.metadata
-                # what Flower's own grid refuses, in its words
+                # The same check and error as in Flower's own grid.
                 if told.reply_to_message_id or told.ttl <= 0 or told.delivered_at:
                     raise ValueError(f"Invalid message: {message}")
                 wrong = validate_message(message, is_reply_message=False)
@@ -127,9 +129,9 @@ class AppGrid(FixedGrid):
                         self._replies[key] = flower.create_message_error_unavailable_res_message(message.metadata, away)
                         ids.append(key)
                         continue
-                # by node, as random draws depend on it: which host does the work must not matter
+                # Count per node, because this number seeds the random draws, which must not depend on the host.
                 self._places[node] += 1
-                asked = Asked(copy_message(message), node, self._places[node], free_at)
+                asked = PendingMessage(copy_message(message), node, self._places[node], free_at)
                 self._sent[asked.key] = asked.message
                 self._waiting.append(asked)
                 self._changed.notify_all()
@@ -137,8 +139,7 @@ class AppGrid(FixedGrid):
         return ids
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        # an id that is given twice is answered once
-        """Return the replies that are there, in the order of the ids; what is lost is an error, as under Flower."""
+        """Return the available replies in id order, once per id. As in Flower, a lost message gets an error reply."""
         with self._changed:
             self._check()
             return list(self._pull(dict.fromkeys(message_ids)).values())
@@ -160,29 +161,29 @@ class AppGrid(FixedGrid):
         return found
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        """Push, and wait for the replies, not longer than `timeout`; return them in the order of the messages."""
+        """Send messages and wait up to `timeout` seconds. Return the replies in message order."""
         began = time.monotonic()
         limit = inf if timeout is None else began + timeout
-        keys = self._push(messages, inf if timeout is None else began + HURRY * timeout)
+        keys = self._push(messages, inf if timeout is None else began + OWN_HOST_WAIT * timeout)
         found: dict[str, Message] = {}
         with self._changed:
             while True:
                 self._check()
                 found.update(self._pull(key for key in keys if key not in found))
-                # now and then without a reason: a message may expire while nothing happens
+                # Wake up every second, because a message can expire without any notification.
                 left = min(limit - time.monotonic(), 1.0)
                 if len(found) == len(keys) or left <= 0:
                     break
                 self._changed.wait(left)
             for key in keys:
-                if key not in found:  # the answer will not be asked for: the node still does what it was told
+                if key not in found:  # the reply will be discarded, but the node still handles the message
                     self._sent.pop(key)
         return [found[key] for key in keys if key in found]
 
-    # What hosts call
+    # Called by the hosts
 
-    def take(self, host: int, patience_s: float = 1.0) -> tuple[Asked, Context] | None:
-        """Wait for a message that a host may work on, for so long; return it with the node's context."""
+    def take(self, host: int, patience_s: float = 1.0) -> tuple[PendingMessage, Context] | None:
+        """Wait up to `patience_s` seconds for a message for this host, and return it with its node's context."""
         until = time.monotonic() + patience_s
         with self._changed:
             while not self.closed:
@@ -197,21 +198,21 @@ class AppGrid(FixedGrid):
                 self._changed.wait(min([until, *(a.free_at for a in self._waiting if a.free_at > now)]) - now)
         return None
 
-    def _next(self, host: int, now: float) -> Asked | None:
-        """Return the first message that a host may do; of a node's messages only the first."""
+    def _next(self, host: int, now: float) -> PendingMessage | None:
+        """Return the first message that this host may handle. Each node's messages are handled in order."""
         engaged = set(self._busy)
-        for asked in list(self._waiting):  # a copy: what has expired is taken out on the way
+        for asked in list(self._waiting):  # iterate over a copy, because expired messages are removed
             if flower.message_ttl_has_expired(asked.message.metadata, time.time()):
                 self._waiting.remove(asked)
                 continue
             mine = asked.node % self.num_hosts == host or asked.free_at <= now
             if mine and asked.node not in engaged:
                 return asked
-            engaged.add(asked.node)  # it is another host's: the node's later messages wait for it
+            engaged.add(asked.node)  # the node's later messages must wait for this one
         return None
 
-    def bring(self, asked: Asked, reply: Message, context: Context | None) -> None:
-        """Hand over a reply, and the node's context where it is another one now."""
+    def bring(self, asked: PendingMessage, reply: Message, context: Context | None) -> None:
+        """Deliver a reply, and store the node's new context if there is one."""
         reply.metadata.__dict__.update(_message_id=f"r{asked.key}", _reply_to_message_id=asked.key)
         with self._changed:
             if context is not None:
@@ -219,19 +220,19 @@ class AppGrid(FixedGrid):
             self._busy.discard(asked.node)
             if self.world is not None:
                 self.world.brought(asked.node, reply)
-            if asked.key in self._sent:  # else nobody waits for it any more
+            if asked.key in self._sent:  # otherwise the ServerApp has stopped waiting for it
                 self._replies[asked.key] = reply
             if self._settled is not None and not self._busy and not self._waiting:
                 self._settled()
             self._changed.notify_all()
 
     def fail(self, error: BaseException) -> None:
-        """Let everybody know that a host cannot go on."""
+        """Record a host's failure and wake up all waiting threads."""
         with self._changed:
             self._failure = self._failure or error
             self._changed.notify_all()
 
-    # What the run calls
+    # Called by the main thread
 
     def check(self) -> None:
         """Raise when a host has failed."""
@@ -244,7 +245,7 @@ class AppGrid(FixedGrid):
             raise ClusterLostError("the run of this app has ended")
 
     def close(self) -> None:
-        """End it: hosts get nothing more, and a ServerApp that goes on is told so."""
+        """Stop handing out messages. Further calls from the ServerApp raise ClusterLostError."""
         with self._changed:
             self.closed = True
             self._changed.notify_all()

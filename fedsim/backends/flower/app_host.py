@@ -1,6 +1,6 @@
-"""Where a Flower app's ClientApp runs: one message at a time, on copies, with seeded generators.
+"""Run a Flower app's ClientApp: one message at a time, on copied data, with seeded random generators.
 
-The same class does it in this process and in a Ray actor, so that an app gives the same result in both.
+The same class is used in this process and in Ray actors, so an app gives the same results in both.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from fedsim.clients.custom.generators import seed_generators
 from fedsim.core import ScenarioError
 
 RUN_ID, SERVER_ID = 1, 1
-"""The number of the run, and the server's node id as Flower has it."""
+"""Flower's run id and the server's node id."""
 
-Heard = list[tuple[str, str]]
-"""What was printed: stdout or stderr, and text, in order."""
+CapturedOutput = list[tuple[str, str]]
+"""Captured output in order, as (`stdout` or `stderr`, text)."""
 
 
 class AppHost:
@@ -41,25 +41,25 @@ class AppHost:
         self.app: ClientApp = load(app, "clientapp")
 
     def handle(self, message: Message, context: Context, key: tuple[int, ...]) -> tuple[Message, Context | None]:
-        """Return the reply to a message and the node's context after it; without one the node stays as it was.
+        """Return the reply to a message and the node's new context, which is None if the app failed.
 
-        What the app raises becomes an error reply and leaves no trace in the context, as under Flower. `key` is what
-        the app's random draws depend on.
+        As in Flower, an exception in the app becomes an error reply and leaves the context unchanged. `key` seeds the
+        app's random draws.
         """
         mine = Context(**{**vars(context), "state": copied(context.state), "run_config": dict(context.run_config)})
         seed_generators(self.seed, *key)
         try:
             reply: Any = self.app(message, mine)
-        except SystemExit as end:  # no Exception: it would end the host
-            return self._failed(message, f"the ClientApp called sys.exit({end.code!r})", end), None
-        except Exception as error:  # whatever somebody else's code raises
-            return self._failed(message, "", error), None
+        except SystemExit as end:  # not a subclass of Exception, and would otherwise end the host
+            return self._error_reply(message, f"the ClientApp called sys.exit({end.code!r})", end), None
+        except Exception as error:  # user code can raise anything
+            return self._error_reply(message, "", error), None
         if not isinstance(reply, Message):
-            return self._failed(message, f"the ClientApp returned a {type(reply).__name__}, not a Message"), None
+            return self._error_reply(message, f"the ClientApp returned a {type(reply).__name__}, not a Message"), None
         return copy_message(reply), mine
 
-    def _failed(self, message: Message, text: str, error: BaseException | None = None) -> Message:
-        """Return the error reply to a message: what is known, from the app's own first frame on."""
+    def _error_reply(self, message: Message, text: str, error: BaseException | None = None) -> Message:
+        """Return an error reply whose traceback starts at the first frame in the app's own code."""
         if error is not None:
             frames = traceback.extract_tb(error.__traceback__)
             own = [k for k, frame in enumerate(frames) if Path(frame.filename).is_relative_to(self.folder)]
@@ -70,58 +70,60 @@ class AppHost:
 
 
 class RemoteAppHost:
-    """An `AppHost` in a process of its own: what the app prints and logs there is handed over with the replies."""
+    """An `AppHost` in a separate process. The app's printed and logged output is returned with each reply."""
 
     def __init__(self, app: App, seed: int) -> None:
-        self._heard: Heard = []
-        sys.stdout, sys.stderr = _Ear("stdout", self._heard), _Ear("stderr", self._heard)
+        self._output: CapturedOutput = []
+        sys.stdout, sys.stderr = _CapturingStream("stdout", self._output), _CapturingStream("stderr", self._output)
         for handler in logging.getLogger("flwr").handlers:
-            if isinstance(handler, logging.StreamHandler):  # it keeps the stream that it was made with
+            if isinstance(handler, logging.StreamHandler):  # a handler keeps the stream that it was created with
                 handler.setStream(sys.stdout)
         self._problem: ScenarioError | None = None
         try:
             self._host = AppHost(app, seed)
-        # told by `ready`: an actor that raises here is gone, with all that it has printed
+        # Reported by `ready`. Raising here would kill the actor and lose its output.
         except ScenarioError as problem:
             self._problem = problem
 
-    def ready(self) -> tuple[str | None, Heard]:
-        """Return why the app could not be loaded, if so, and what it printed on the way."""
+    def ready(self) -> tuple[str | None, CapturedOutput]:
+        """Return the error from loading the app, or None, and the output so far."""
         return None if self._problem is None else str(self._problem), self._take()
 
-    def handle(self, message: Message, context: Context, key: tuple[int, ...]) -> tuple[Message, Context | None, Heard]:
+    def handle(
+        self, message: Message, context: Context, key: tuple[int, ...]
+    ) -> tuple[Message, Context | None, CapturedOutput]:
         """Answer a message."""
         return *self._host.handle(message, context, key), self._take()
 
-    def _take(self) -> Heard:
-        heard = list(self._heard)
-        self._heard.clear()
-        return heard
+    def _take(self) -> CapturedOutput:
+        output = list(self._output)
+        self._output.clear()
+        return output
 
 
-class _Ear(TextIOBase):
-    """A stream that remembers what is written to it."""
+class _CapturingStream(TextIOBase):
+    """A text stream that captures everything written to it."""
 
     encoding = "utf-8"
 
-    def __init__(self, name: str, heard: Heard) -> None:
-        self.stream, self.heard = name, heard
+    def __init__(self, name: str, output: CapturedOutput) -> None:
+        self.stream, self.output = name, output
 
     def writable(self) -> bool:
         return True
 
     def write(self, text: str, /) -> int:
-        self.heard.append((self.stream, text))
+        self.output.append((self.stream, text))
         return len(text)
 
 
 def identify() -> None:
-    """Say who this process is: a Message cannot be made outside a Flower task, and this engine is one."""
+    """Set Flower's task identity for this process. Flower cannot create a Message without one."""
     TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, RUN_ID, SERVER_ID
 
 
 def copied(content: RecordDict) -> RecordDict:
-    """Return records that share nothing that can be changed: what one side edits, the other does not see.
+    """Copy records, so that changes by the receiver do not affect the sender.
 
     >>> sent = RecordDict({"config": ConfigRecord({"lr": 1.0, "steps": [1, 2]})})
     >>> got = copied(sent)
@@ -133,7 +135,7 @@ def copied(content: RecordDict) -> RecordDict:
     records: dict[str, ArrayRecord | MetricRecord | ConfigRecord] = {}
     for name, record in content.items():
         if isinstance(record, ArrayRecord):
-            # `data` is bytes, which cannot be changed: both sides may have the same
+            # `data` is immutable bytes, so it can be shared.
             arrays = {
                 key: Array(array.dtype, tuple(array.shape), array.stype, array.data) for key, array in record.items()
             }
@@ -145,10 +147,10 @@ def copied(content: RecordDict) -> RecordDict:
 
 
 def copy_message(message: Message) -> Message:
-    """Return a message as the other side gets it: equal, and with nothing in common."""
+    """Return a copy of a message that shares no mutable data with the original."""
     metadata = copy.copy(message.metadata)
     delivered = metadata.delivered_at
-    # `metadata` is how Flower itself makes a message that arrives; its declared signatures leave it out
+    # Flower builds received messages with `metadata=`, although its type signatures omit that argument.
     if message.has_error():
         made = Message(error=copy.copy(message.error), metadata=metadata)  # type: ignore[call-overload]
     else:

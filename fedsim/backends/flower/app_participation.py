@@ -1,8 +1,8 @@
-"""What a Flower app meets of a world in which nodes come and go, and what is heard of its rounds.
+"""Apply a participation process to an existing Flower app, and record what happens in its rounds.
 
-A round of the world is a round of the ServerApp: the one that Flower's own loop has its strategy configure; in a loop
-of its own each batch of training messages is one. A strategy that waits for more nodes than there are lets time pass:
-every further look while it configures a round is a round of the world later, and later rounds follow on that.
+If the ServerApp uses `Strategy.start`, its rounds are those of Flower's loop. In a custom loop, each batch of training
+messages counts as one round. A strategy may wait for more nodes than are available. Each extra poll then advances the
+participation process by one round, and later rounds continue from there.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from flwr.serverapp.strategy import Strategy
 from fedsim.core import Process
 from fedsim.core.contracts import Ids
 
-LOOKS = 2
-"""So often a strategy of Flower looks who is there while it configures a round; more is waiting."""
+USUAL_POLLS = 2
+"""How often a Flower strategy polls the nodes to configure a round. Any further poll means that it is waiting."""
 CONFIGURE = ("configure_train", "configure_evaluate")
 AGGREGATE = {"aggregate_train": "client", "aggregate_evaluate": "evaluate"}
-"""What a strategy makes of replies, and what its numbers are about."""
+"""The strategy's aggregation methods, each with the group under which its metrics are logged."""
 
 
 @dataclass
 class Heard:
-    """One round of an app: who was there and who was asked, how many answered or failed, and numbers by what they are.
+    """The record of one round of an app: the nodes that were available, were asked, replied and failed.
 
-    Round 0 is before the first. `told` are the numbers by name that the strategy made of the training, of the clients'
-    evaluation, and of its own.
+    Round 0 is the evaluation before training. `told` holds the strategy's metrics by group: `client` for training,
+    `evaluate` for evaluation on the clients, and `server` for evaluation on the server.
     """
 
     round: int
@@ -46,7 +46,7 @@ class Heard:
 
 
 class AppWorld:
-    """Who is there, in which round; and what was heard of each. `over` is told of a round when the next one begins."""
+    """Decides which nodes are available, and records each round. `over` receives a round's record when it ends."""
 
     def __init__(self, process: Process, over: Callable[[Heard], None] | None = None) -> None:
         self.process = process
@@ -55,48 +55,48 @@ class AppWorld:
         self._late = 0
         self._batches = 0
         self._round: int | None = None
-        self._looks: int | None = None
+        self._polls: int | None = None
         self._now: Heard | None = None
-        self._lock = threading.RLock()  # `present` calls `close` while it holds it
+        self._lock = threading.RLock()  # reentrant, because `present` calls `close` with the lock held
 
     @contextmanager
     def turn(self, round: int) -> Iterator[None]:
-        """A strategy configures a round in this block; it is the ServerApp's round until the next one."""
+        """Mark the block in which the strategy configures a round. That round stays current until the next call."""
         with self._lock:
-            self._round, self._looks = round, 0
+            self._round, self._polls = round, 0
         try:
             yield
         finally:
-            self._looks = None
+            self._polls = None
 
     def present(self, *, look: bool) -> Ids:
-        """Return who is there now; `look` says that the ServerApp asks for it, perhaps waiting."""
+        """Return the available nodes. `look` means that the ServerApp is polling, which may advance the process."""
         with self._lock:
             round = self._batches + 1 if self._round is None else self._round
-            if look and self._looks is not None:
-                self._late += self._looks >= LOOKS
-                self._looks += 1
+            if look and self._polls is not None:
+                self._late += self._polls >= USUAL_POLLS
+                self._polls += 1
             there = self.process.cohort(round + self._late)
             if round and (self._now is None or self._now.round < round):
                 self.close()
                 self._now = Heard(round, there)
-            # nobody is asked yet: the strategy looked again, and the world has moved on
+            # No node has been asked yet, so use the availability from the strategy's latest poll.
             elif self._now is not None and not self._now.asked:
                 self._now.present = there
             return there
 
     def asked(self, message: Message, node: int) -> None:
-        """Hear that a node is asked to train."""
+        """Record that a node was asked to train."""
         if message.metadata.message_type.startswith(MessageType.TRAIN) and self._now is not None:
             with self._lock:
                 self._now.asked.add(node)
 
     def sent(self, messages: Iterable[Message]) -> None:
-        """Hear that a batch was sent."""
+        """Count a batch of messages if it contains a training message."""
         self._batches += any(message.metadata.message_type.startswith(MessageType.TRAIN) for message in messages)
 
     def brought(self, node: int, reply: Message) -> None:
-        """Hear what a node brings."""
+        """Record a node's reply to a training message."""
         with self._lock:
             if self._now is None or not reply.metadata.message_type.startswith(MessageType.TRAIN):
                 return
@@ -106,7 +106,7 @@ class AppWorld:
                 self._now.answered.add(node)
 
     def told(self, kind: str, numbers: Mapping[str, Any] | None, round: int) -> None:
-        """Hear what the strategy makes of a round, under `client`, `evaluate` or `server`."""
+        """Record the strategy's metrics for a round under `client`, `evaluate` or `server`."""
         plain = {name: float(value) for name, value in (numbers or {}).items() if not isinstance(value, list)}
         with self._lock:
             if round == 0 and self._over is not None:
@@ -115,34 +115,34 @@ class AppWorld:
                 self._now.told.setdefault(kind, {}).update(plain)
 
     def close(self) -> None:
-        """End the round that is under way."""
+        """End the current round and report its record."""
         with self._lock:
             if self._now is not None and self._over is not None:
                 self._over(self._now)
             self._now = None
 
     @contextmanager
-    def overhearing(self) -> Iterator[None]:
-        """Hear, while the block runs, what a strategy returns that Flower's own loop drives."""
+    def recording(self) -> Iterator[None]:
+        """Patch Flower's `Strategy.start` within the block, to record its rounds, metrics and final model."""
         world, start = self, Strategy.start
 
         @wraps(start)
         def starting(strategy: Strategy, grid: Any, initial_arrays: Any, *given: Any, **named: Any) -> Any:
-            # in the order in which Flower's `start` takes them
+            # The positional parameters of Flower's `start`, in order.
             names = ("num_rounds", "timeout", "train_config", "evaluate_config", "evaluate_fn")
             options = {**dict(zip(names, given, strict=False)), **named}
-            judge = options.get("evaluate_fn")
-            if judge is not None:
-                options["evaluate_fn"] = lambda round, arrays: world._judged(judge, round, arrays)
+            evaluate = options.get("evaluate_fn")
+            if evaluate is not None:
+                options["evaluate_fn"] = lambda round, arrays: world._evaluate(evaluate, round, arrays)
             for method in CONFIGURE:
-                setattr(strategy, method, world._turning(getattr(strategy, method)))
+                setattr(strategy, method, world._wrap_configure(getattr(strategy, method)))
             for method, kind in AGGREGATE.items():
-                setattr(strategy, method, world._heard(getattr(strategy, method), kind))
+                setattr(strategy, method, world._wrap_aggregate(getattr(strategy, method), kind))
             try:
                 result = start(strategy, grid, initial_arrays, **options)
             finally:
                 for method in (*CONFIGURE, *AGGREGATE):
-                    # they were set on this one object: its class still has what was there before
+                    # The wrappers were set on the instance, so removing them restores the class's methods.
                     vars(strategy).pop(method, None)
                 world._round = None
             world._keep(result.arrays)
@@ -151,27 +151,27 @@ class AppWorld:
         with patch.object(Strategy, "start", starting):
             yield
 
-    def _turning(self, configure: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap_configure(self, configure: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(configure)
-        def turning(server_round: int, *given: Any, **named: Any) -> Any:
+        def configure_round(server_round: int, *given: Any, **named: Any) -> Any:
             with self.turn(server_round):
-                # a generator would configure only after the turn has ended
+                # Consume a generator here, or it would run after the block has ended.
                 return list(configure(server_round, *given, **named))
 
-        return turning
+        return configure_round
 
-    def _heard(self, aggregate: Callable[..., Any], kind: str) -> Callable[..., Any]:
+    def _wrap_aggregate(self, aggregate: Callable[..., Any], kind: str) -> Callable[..., Any]:
         @wraps(aggregate)
-        def heard(server_round: int, replies: Any) -> Any:
+        def aggregate_round(server_round: int, replies: Any) -> Any:
             found = aggregate(server_round, replies)
-            # of training it returns arrays and numbers, of evaluation numbers alone
+            # `aggregate_train` returns (arrays, metrics), and `aggregate_evaluate` only metrics.
             self.told(kind, found[1] if isinstance(found, tuple) else found, server_round)
             return found
 
-        return heard
+        return aggregate_round
 
-    def _judged(self, judge: Callable[..., Any], round: int, arrays: ArrayRecord) -> Any:
-        found = judge(round, arrays)
+    def _evaluate(self, evaluate: Callable[..., Any], round: int, arrays: ArrayRecord) -> Any:
+        found = evaluate(round, arrays)
         self.told("server", found, round)
         return found
 

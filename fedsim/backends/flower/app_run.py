@@ -1,4 +1,4 @@
-"""A run of somebody else's Flower app: the ServerApp in a thread of its own, the ClientApps here or on Ray hosts."""
+"""Run an existing Flower app: the ServerApp in its own thread, and the ClientApp in this process or in Ray actors."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from flwr.supercore import log
 
 from fedsim.backends.flower.app_folder import App, load
 from fedsim.backends.flower.app_grid import AppGrid
-from fedsim.backends.flower.app_host import RUN_ID, AppHost, Heard, RemoteAppHost
+from fedsim.backends.flower.app_host import RUN_ID, AppHost, CapturedOutput, RemoteAppHost
 from fedsim.backends.flower.app_participation import AppWorld
 from fedsim.backends.ray.session import session
 from fedsim.backends.ray.version_check import check_versions
@@ -27,24 +27,30 @@ from fedsim.clients.custom.generators import generators, put_back, seeded
 from fedsim.core import ClusterLostError, ScenarioError
 
 WAITS = {"sample_nodes": ("min_available_nodes", "sample_size"), "wait_for": ("num_clients",)}
-"""Functions of Flower in which a ServerApp waits for nodes, and the local names of how many."""
-LONG_S = 3600.0
-"""A wait with a shorter limit than this is left to run out."""
-_SAYING = threading.Lock()
+"""Flower's functions that wait for nodes, each with the local variables that hold the required number."""
+MAX_TIMEOUT_S = 3600.0
+"""A wait with a timeout of at most this many seconds is allowed to time out."""
+_PRINT_LOCK = threading.Lock()
 
 
 def run_app(
     app: App, num_nodes: int, *, hosts: int = 0, address: str = "local", seed: int = 0, world: AppWorld | None = None
 ) -> float:
-    """Run an app's ServerApp over `num_nodes` nodes to its end; return the seconds that it took.
+    """Run a Flower app to completion, and return the ServerApp's duration in seconds.
 
-    In a `world` nodes come and go; it hears what happens. With `hosts` 0 this thread does the nodes' work; otherwise so
-    many Ray actors do.
+    Parameters
+    ----------
+    app : the app, from `read_app`.
+    num_nodes : the number of simulated nodes.
+    hosts : the number of Ray actors that run the ClientApp. With 0, it runs in this thread.
+    address : the Ray cluster's address, or `local`.
+    seed : the seed for the app's random generators.
+    world : controls which nodes are available, and records the rounds. By default, all are always available.
 
     Raises
     ------
-    ScenarioError : the app cannot be loaded, or waits for more nodes than there are.
-    ClusterLostError : a host is gone.
+    ScenarioError : the app cannot be loaded, or it waits for more nodes than exist.
+    ClusterLostError : a host died.
     """
     if hosts == 0:
         return _run_here(app, num_nodes, seed, world)
@@ -61,17 +67,17 @@ def _run_here(app: App, num_nodes: int, seed: int, world: AppWorld | None) -> fl
         put_back(before.pop())
 
     grid = AppGrid(app, num_nodes, 1, settled, world)
-    with _served(app, grid, seed) as server:
+    with _run_server(app, grid, seed) as server:
         while server.is_alive():
             server.check()
             taken = grid.take(0)
             if taken is None:
                 continue
             asked, context = taken
-            if not before:  # the ServerApp's own draws go on from here when no client is at work
+            if not before:  # save the ServerApp's random state, which is restored once no client work remains
                 before.append(generators())
             reply, after = host.handle(asked.message, context, (asked.node + 1, asked.place))
-            _tell(asked.node, reply.error.reason if after is None else None)
+            _log_failure(asked.node, reply.error.reason if after is None else None)
             grid.bring(asked, reply, after)
     return server.seconds
 
@@ -79,19 +85,19 @@ def _run_here(app: App, num_nodes: int, seed: int, world: AppWorld | None) -> fl
 def _run_on_ray(app: App, num_nodes: int, num_hosts: int, seed: int, world: AppWorld | None) -> float:
     import ray
 
-    # a new one would lack what the app keeps in its modules
+    # No restarts, because a new actor would lack the state that the app keeps in its modules.
     actor: Any = ray.remote(num_cpus=1, max_restarts=0)(RemoteAppHost)
     actors: list[Any] = [actor.remote(app, seed) for _ in range(num_hosts)]
     try:
         for made in actors:
-            problem, heard = _get(made.ready.remote())
-            _say(heard)
+            problem, output = _get(made.ready.remote())
+            _print_output(output)
             if problem is not None:
                 raise ScenarioError(problem)
         grid = AppGrid(app, num_nodes, num_hosts, world=world)
         for number, made in enumerate(actors):
             threading.Thread(target=_drive, args=(grid, number, made), name=f"app-host-{number}", daemon=True).start()
-        with _served(app, grid, seed) as server:
+        with _run_server(app, grid, seed) as server:
             while server.is_alive():
                 server.check()
                 server.wait(1.0)
@@ -102,23 +108,23 @@ def _run_on_ray(app: App, num_nodes: int, num_hosts: int, seed: int, world: AppW
 
 
 def _drive(grid: AppGrid, number: int, actor: Any) -> None:
-    """Take messages to one Ray host and bring its replies back, one at a time, until the grid is closed."""
+    """Forward messages to one Ray host and return its replies, one at a time, until the grid is closed."""
     try:
         while not grid.closed:
             taken = grid.take(number)
             if taken is not None:
                 asked, context = taken
                 place = (asked.node + 1, asked.place)
-                reply, after, heard = _get(actor.handle.remote(asked.message, context, place))
-                _say(heard)
-                _tell(asked.node, reply.error.reason if after is None else None)
+                reply, after, output = _get(actor.handle.remote(asked.message, context, place))
+                _print_output(output)
+                _log_failure(asked.node, reply.error.reason if after is None else None)
                 grid.bring(asked, reply, after)
     except ClusterLostError as error:
         grid.fail(error)
 
 
 def _get(reference: Any) -> Any:
-    """Wait for what a host returns."""
+    """Wait for the result of a call to a host."""
     import ray
     from ray.exceptions import RayError
 
@@ -128,23 +134,23 @@ def _get(reference: Any) -> Any:
         raise ClusterLostError(f"a host of the app was lost: {' '.join(str(error).split())[:300]}") from error
 
 
-def _say(heard: Heard) -> None:
-    """Print here what was printed on a host; hosts are heard in threads, and a line of one is not cut by another's."""
-    with _SAYING:
-        for name, texts in groupby(heard, key=itemgetter(0)):
+def _print_output(output: CapturedOutput) -> None:
+    """Print a host's captured output. The lock keeps the output of different hosts from interleaving."""
+    with _PRINT_LOCK:
+        for name, texts in groupby(output, key=itemgetter(0)):
             stream = sys.stdout if name == "stdout" else sys.stderr
             stream.write("".join(text for _, text in texts))
             stream.flush()
 
 
-def _tell(node: int, reason: str | None) -> None:
-    """Say in Flower's log that a node failed, as Flower's own engine does."""
+def _log_failure(node: int, reason: str | None) -> None:
+    """Write a node's failure to Flower's log, as Flower's own engine does."""
     if reason is not None:
         log(ERROR, "node %d: %s", node, reason)
 
 
 class _Server:
-    """The ServerApp at work in its thread."""
+    """Runs the ServerApp in a thread."""
 
     def __init__(self, app: App, grid: AppGrid) -> None:
         self.grid = grid
@@ -152,48 +158,48 @@ class _Server:
         self.failure: BaseException | None = None
         self._app: ServerApp = load(app, "serverapp")
         if grid.world is not None and self._app._main is None:
-            # there a thread of Flower's looks every few seconds who is connected, and each message goes alone
-            text = "a ServerApp of the older kind (server_fn) samples among clients of another moment than it asks"
-            raise ScenarioError(f"--participation: {text}; give it a function under @app.main(), or leave this out")
+            # A legacy ServerApp polls the nodes from a background thread, and sends each message separately.
+            text = "a legacy ServerApp (server_fn) samples clients from an outdated list of available nodes"
+            raise ScenarioError(f"--participation: {text}; use a function with @app.main(), or remove this option")
         self._context = Context(
             run_id=RUN_ID, node_id=0, node_config={}, state=RecordDict(), run_config=dict(app.config)
         )
-        # a ServerApp that never returns must not keep the process alive
+        # A daemon thread, so that a ServerApp that never returns does not keep the process alive.
         self._thread = threading.Thread(target=self._work, name="server-app", daemon=True)
 
     def start(self) -> None:
-        """Begin."""
+        """Start the ServerApp."""
         self._thread.start()
 
     def _work(self) -> None:
         began = time.perf_counter()
         try:
             self._app(self.grid, self._context)
-        except BaseException as error:  # carried over to the run's own thread
+        except BaseException as error:  # raised again in the main thread
             self.failure = error
         self.seconds = time.perf_counter() - began
         self.grid.close()
 
     def is_alive(self) -> bool:
-        """Return whether it goes on."""
+        """Return whether the ServerApp is still running."""
         return self._thread.is_alive()
 
     def wait(self, seconds: float) -> None:
-        """Wait for its end, for so long."""
+        """Wait up to `seconds` for the ServerApp to finish."""
         self._thread.join(seconds)
 
     def check(self) -> None:
-        """Raise when it waits for what will never come: a host that is lost, or more nodes than there are.
+        """Raise an error if a host has died, or if the ServerApp waits for more nodes than exist.
 
-        Flower would wait for ever; here nodes neither come nor go.
+        Flower would wait forever, but no further nodes can connect to a simulation.
         """
         self.grid.check()
-        frame = sys._current_frames().get(self._thread.ident or 0)  # its stack is all that tells what it waits for
+        frame = sys._current_frames().get(self._thread.ident or 0)  # only the stack shows what it is waiting for
         while frame is not None:
             names = WAITS.get(frame.f_code.co_name, ())
             limit_s = frame.f_locals.get("timeout", inf)
-            # an app may have functions of the same names
-            if names and limit_s > LONG_S and str(frame.f_globals.get("__name__", "")).startswith("flwr."):
+            # Check the module too, because an app may define functions with the same names.
+            if names and limit_s > MAX_TIMEOUT_S and str(frame.f_globals.get("__name__", "")).startswith("flwr."):
                 wanted = max(int(frame.f_locals.get(name, 0)) for name in names)
                 if wanted > self.grid.num_nodes:
                     raise ScenarioError(
@@ -205,10 +211,10 @@ class _Server:
 
 
 @contextmanager
-def _served(app: App, grid: AppGrid, seed: int) -> Iterator[_Server]:
-    """Run the ServerApp while the block works for it; raise what it raised."""
+def _run_server(app: App, grid: AppGrid, seed: int) -> Iterator[_Server]:
+    """Run the ServerApp during the block, and raise its exception, if any, afterward."""
     server = _Server(app, grid)
-    with seeded(seed, 0, 0), nullcontext() if grid.world is None else grid.world.overhearing():
+    with seeded(seed, 0, 0), nullcontext() if grid.world is None else grid.world.recording():
         server.start()
         try:
             yield server

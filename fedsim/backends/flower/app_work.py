@@ -1,8 +1,9 @@
-"""A Flower ClientApp as local work: what trains is somebody else's, who is asked and what is made of it is ours.
+"""Use a Flower ClientApp for local training, while fedsim selects the clients and aggregates their updates.
 
-The app gets what Flower's FedAvg would send it: the model's `state_dict()` as `arrays`, and `config` with
-`server-round` and `lr`. It answers with `arrays` and with `metrics` that hold `num-examples`. Its `Context.state` is
-the client's state, kept where the client lives.
+The app receives what Flower's FedAvg would send: the model's `state_dict()` as `arrays`, and a `config` with
+`server-round` and `lr`. It replies with `arrays`, and with `metrics` that include `num-examples`. Its `Context.state`
+is
+stored as per-client state on the client's host.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ EXAMPLES = "num-examples"
 
 @dataclass(frozen=True)
 class AppWork:
-    """An app's ClientApp, before it is at a host. The sources travel along, for machines that lack the folder."""
+    """A ClientApp that is not loaded yet. It includes its source files, for machines that lack the app's folder."""
 
     project: Project
     run_config: Mapping[str, Any]
@@ -47,42 +48,42 @@ class AppWork:
 
     @classmethod
     def of(cls, project: Project, run_config: Mapping[str, Any], train_config: Mapping[str, Any]) -> AppWork:
-        """Return the app's work, with the options and the config that a scenario gives."""
+        """Read the app's source files, and apply the scenario's `run_config` and `train_config`."""
         sources = {name: path.read_bytes() for name, path in project.sources().items()}
         return cls(project, {**project.options, **run_config}, train_config, sources)
 
-    def open(self, model: Loaded, data: ClientData, work: LocalWork, seed: int) -> _Ready:
-        """Return the app, loaded; what cannot be loaded is a ScenarioError."""
+    def open(self, model: Loaded, data: ClientData, work: LocalWork, seed: int) -> _LoadedApp:
+        """Load the ClientApp. Raises ScenarioError if that fails."""
         app = App(self.folder(), "", self.project.client, self.run_config)
-        return _Ready(AppHost(app, seed), self, model, data.num_clients, work)
+        return _LoadedApp(AppHost(app, seed), self, model, data.num_clients, work)
 
     def describe(self) -> str:
-        """Return what trains."""
+        """Describe the training method for the run's log."""
         return f"the ClientApp of {self.project.folder.name}"
 
     def folder(self) -> Path:
-        """Return the app's folder here: where it is, or, on a machine that lacks it, a copy of its sources."""
+        """Return the app's folder on this machine: the original if it matches, and otherwise a temporary copy."""
         place = self.project.folder
-        # another machine may have another app, or an older one, in the same place
+        # Another machine may have a different or older app at the same path.
         if all((place / name).is_file() and (place / name).read_bytes() == text for name, text in self.sources.items()):
             return place
         digest = sha256(b"\0".join(name.encode() + b"\0" + text for name, text in sorted(self.sources.items())))
         copy = Path(gettempdir(), f"fedsim-app-{digest.hexdigest()[:16]}")
         if not copy.is_dir():
-            with atomic_folder(copy) as folder:  # two hosts of a machine may write it at once
+            with atomic_folder(copy) as folder:  # two hosts on one machine may write it at the same time
                 for name, text in self.sources.items():
                     (folder / name).parent.mkdir(parents=True, exist_ok=True)
                     (folder / name).write_bytes(text)
         return copy
 
 
-class _Ready:
-    """An app at a host."""
+class _LoadedApp:
+    """A ClientApp that is loaded on a host."""
 
     def __init__(self, host: AppHost, plan: AppWork, model: Loaded, num_clients: int, work: LocalWork) -> None:
         self._host, self._plan, self._model, self._num_clients, self._work = host, plan, model, num_clients, work
         self._where = str(plan.project.module or plan.project.folder)
-        self._older = legacy_client.is_older(host.app)
+        self._legacy = legacy_client.is_legacy(host.app)
         rate = rate_among(plan.run_config)
         self._lr = None if rate is None else float(plan.run_config[rate])
 
@@ -95,36 +96,36 @@ class _Ready:
         for name, values in self._model.state().items():
             arrays[name] = ArrayView(values)
         content = RecordDict({"arrays": arrays, "config": ConfigRecord(config)})
-        if self._older:
-            content = legacy_client.asked(content)
+        if self._legacy:
+            content = legacy_client.to_fit_arguments(content)
         message = Message(content, dst_node_id=FIRST_NODE_ID + client, message_type=MessageType.TRAIN)
-        # no setter; an id of Flower's own would differ from run to run
+        # The id has no setter. Flower's own ids would differ between runs.
         message.metadata.__dict__["_message_id"] = f"{round:x}-{client:x}"
-        before = generators()  # the generators belong to the whole process, and others draw from them too
+        before = generators()  # the random generators are global, so restore them afterward
         try:
-            # client + 1, as when the whole app runs here: there the ServerApp has the 0
+            # The key is client + 1, as in `run_app`, where 0 is the ServerApp's.
             with gpu.hidden_on_cpu(self._model.device):
                 reply, after = self._host.handle(message, self._context(client, state), (client + 1, round))
         finally:
             put_back(before)
         if after is None:
-            raise ForeignError(self._blamed(str(reply.error.reason)))
+            raise ForeignError(self._summarize_traceback(str(reply.error.reason)))
         told = reply.content
-        if self._older:
-            told = legacy_client.answered(told, [*arrays], EXAMPLES, self._where)
-        return self._taken(told, [*arrays], start, _packed(after.state))
+        if self._legacy:
+            told = legacy_client.from_fit_result(told, [*arrays], EXAMPLES, self._where)
+        return self._read_reply(told, [*arrays], start, _serialize_state(after.state))
 
     def _context(self, client: int, state: bytes | None) -> Context:
         return Context(
             run_id=RUN_ID,
             node_id=FIRST_NODE_ID + client,
             node_config={"partition-id": client, "num-partitions": self._num_clients},
-            state=RecordDict() if state is None else _unpacked(state),
+            state=RecordDict() if state is None else _deserialize_state(state),
             run_config=dict(self._plan.run_config),
         )
 
-    def _blamed(self, reason: str) -> str:
-        """Return one line of a traceback: the app's last own line, and what was raised there."""
+    def _summarize_traceback(self, reason: str) -> str:
+        """Reduce a traceback to one line: the last location in the app's code, and the exception."""
         lines = reason.strip().splitlines()
         own = [k for k, line in enumerate(lines) if line.strip().startswith(f'File "{self._host.folder}')]
         raised = [k for k, line in enumerate(lines) if not line.startswith(" ") and k > max(own, default=0)]
@@ -134,7 +135,7 @@ class _Ready:
         file, line = lines[own[-1]].strip().removeprefix('File "').split('", line ')
         return f"{file}:{line.partition(',')[0]}: {text}"
 
-    def _taken(self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes) -> ForeignResult:
+    def _read_reply(self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes) -> ForeignResult:
         """Validate a reply and convert it to a result. `names` are the keys of the arrays that the app received."""
         found = list(content.array_records.values())
         told = list(content.metric_records.values())
@@ -156,11 +157,11 @@ class _Ready:
         return ForeignResult(delta, self._model.buffers(), 1, int(examples), numbers(metrics, self._where), state)
 
 
-def _packed(state: RecordDict) -> bytes:
-    # the order of a map is not fixed otherwise, and checkpoints are compared by their bytes
+def _serialize_state(state: RecordDict) -> bytes:
+    # Checkpoints are compared byte by byte, and protobuf does not order maps by default.
     data: bytes = recorddict_to_proto(state).SerializeToString(deterministic=True)
     return data
 
 
-def _unpacked(data: bytes) -> RecordDict:
+def _deserialize_state(data: bytes) -> RecordDict:
     return recorddict_from_proto(ProtoRecordDict.FromString(data))

@@ -1,7 +1,7 @@
-"""Nodes as a Flower `ClientApp`: they keep their clients' memories in `Context.state`, where Flower keeps them for it.
+"""A Flower `ClientApp` that runs fedsim's nodes.
 
-Flower may hand every message to another process, so that nothing may stay behind in one: before a message the memories
-are taken from the context, and afterwards they are put back.
+Flower may deliver each message to a different process, so a node cannot keep anything in memory. Its clients' stored
+updates and state are loaded from `Context.state` before each message, and saved there afterward.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ NOWHERE = -1
 
 
 class NodeApp(ClientApp):
-    """One or more of a run's nodes, wherever Flower runs them.
+    """Runs one or more nodes of a run, in whichever process Flower chooses.
 
     Parameters
     ----------
-    host : the host that holds the nodes' clients, from the context; called for every message.
-    read : the files that this process has read its data from, where it reads its own.
+    host : returns the `Host` with the nodes' clients, given the context. It is called for every message.
+    read : returns the input files that this process has read, if it loads its own data.
     """
 
     def __init__(
@@ -47,7 +47,7 @@ class NodeApp(ClientApp):
         self.read = read
 
     def __call__(self, message: Message, context: Context) -> Message:
-        """Answer one message: which part of the nodes is here, a call of one node's methods, or training."""
+        """Handle one message: a query for this SuperNode's partition, a call of a node's method, or a training task."""
         content = message.content
         if records.RECORD in content:
             action, told, given = records.unpack(content)
@@ -60,34 +60,34 @@ class NodeApp(ClientApp):
                     "parts": config.get("num-partitions", 0),
                 }
                 return Message(records.pack(WHERE, place), reply_to=message)
-        # from the grid, for this app; the node's own code does not know of it
+        # The grid adds this record for routing, so remove it before the node sees the message.
         index = int(str(content.config_records.pop(NODE)["index"]))
         host = self.host(context)
         node = host.nodes[index]
-        _recall(node, host, context)
+        _load_state(node, host, context)
         if records.RECORD in content:
             answer = _call(node, action, told, given)
         else:
             began = perf_counter()
             answer = host.handle(index, content)
             answer[TIMING] = ConfigRecord({"seconds": perf_counter() - began})
-        for part, key in _kept(node):
+        for part, key in _persistent_parts(node):
             context.state[key] = arrays.record(**part.snapshot())
         return Message(answer, reply_to=message)
 
 
-def _recall(node: Node, host: Host, context: Context) -> None:
-    """Give a node the memories that its context holds."""
+def _load_state(node: Node, host: Host, context: Context) -> None:
+    """Load a node's stored updates and client state from the context."""
     if node.states is not None:
         node.states = States()
-    for part, key in _kept(node):
+    for part, key in _persistent_parts(node):
         part.clear()
         if key in context.state:
             part.take({name: array.numpy() for name, array in context.state.array_records[key].items()})
 
 
-def _kept(node: Node) -> list[tuple[Memory | States, str]]:
-    """Return what a node's clients keep, and where in the context it is."""
+def _persistent_parts(node: Node) -> list[tuple[Memory | States, str]]:
+    """Return a node's persistent client data, each part with its key in the context."""
     kept: list[tuple[Memory | States, str]] = [(one, _key(node.index, name)) for name, one in node.memories.items()]
     return kept if node.states is None else [*kept, (node.states, f"states-{node.index}")]
 
@@ -97,7 +97,7 @@ def _key(node: int, name: str) -> str:
 
 
 def _call(node: Node, action: str, told: dict[str, Any], given: dict[str, Any]) -> RecordDict:
-    """Call what a run needs of a node besides training."""
+    """Call a node's `audit`, `save` or `restore` method."""
     if action == "audit":
         return records.pack(action, {}, result=node.audit(given["weights"], told["name"]))
     assert action in ("save", "restore"), f"nodes under Flower cannot {action}"
@@ -107,7 +107,7 @@ def _call(node: Node, action: str, told: dict[str, Any], given: dict[str, Any]) 
 
 
 class StoredHost:
-    """The host of a simulation: plan and data come from Ray's object store, once per process."""
+    """Creates the host in a Flower simulation from the plan and data in Ray's object store, once per process."""
 
     def __init__(self, plan: Any, data: Any, num_nodes: int) -> None:
         self.plan, self.data, self.num_nodes = plan, data, num_nodes
@@ -117,7 +117,7 @@ class StoredHost:
         return _stored_host(self.plan, self.data, self.num_nodes)
 
 
-@lru_cache(maxsize=1)  # a process serves one run at a time: the host of the run before is let go
+@lru_cache(maxsize=1)  # a process serves one run at a time, so the previous host is released
 def _stored_host(plan: Any, data: Any, num_nodes: int) -> Host:
     import ray
 

@@ -1,7 +1,7 @@
-"""Nodes behind a grid of Flower's own: its simulation, or SuperNodes connected to a SuperLink.
+"""Run fedsim's nodes over a Flower grid: Flower's simulation, or SuperNodes connected to a SuperLink.
 
-Flower numbers nodes at random. Each is asked once which part of the clients it holds (its `partition-id`); from then on
-it is known by that, and the round is as on every other grid: messages by node, replies in the order of the nodes.
+Flower assigns random node ids. Each SuperNode is therefore asked once for its `partition-id`, which identifies it from
+then on. As with every other backend, messages are addressed by node, and replies are returned in node order.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from fedsim.core.config.inputs import Input, changes
 from fedsim.core.errors import ClusterLostError, InputsChangedError
 
 PAUSE_S, LOOK_S, PATIENCE_S = 0.02, 1.0, 10.0
-"""Seconds between two questions for replies, between two looks at who is connected, and between two words about it."""
+"""Intervals in seconds for polling replies, for checking connections, and for logging that the run is waiting."""
 MEETING_S = 120.0
 """How long to wait for all nodes to be connected."""
 LOST = (ErrorCode.NODE_UNAVAILABLE, ErrorCode.MESSAGE_UNAVAILABLE, ErrorCode.REPLY_MESSAGE_UNAVAILABLE)
 
 
 @dataclass
-class _Asked:
+class _Request:
     key: str
     node: int
     content: RecordDict
@@ -40,14 +40,14 @@ class _Asked:
 
 
 class FlowerGrid(NodeGrid):
-    """Fixed nodes over another Flower grid.
+    """A grid with fixed node numbers on top of a Flower grid.
 
     Parameters
     ----------
     link : Flower's grid.
-    stateful : nodes hold client memories, so that a lost node cannot simply be asked again.
-    check : raises when what runs the nodes has ended.
-    inputs : the files that the server has read; nodes that read their own must have read the same.
+    stateful : whether nodes hold stored updates, so that a lost node's task cannot simply be retried.
+    check : raises an error if the process that runs the nodes has ended.
+    inputs : the server's input files. Nodes that load their own data must have identical files.
     """
 
     attempts = 3
@@ -65,31 +65,32 @@ class FlowerGrid(NodeGrid):
     ) -> None:
         identity = TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id
         super().__init__(num_nodes, notice)
-        TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = identity  # Flower's own, for its own grid
+        # restore the identity that Flower's grid needs
+        TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = identity
         self.link = link
         self.stateful = stateful
         self.training = training
         self.check = check
         self.inputs = inputs
-        self._asked: dict[str, _Asked] = {}
-        self._waiting: deque[_Asked] = deque()
+        self._asked: dict[str, _Request] = {}
+        self._waiting: deque[_Request] = deque()
         self._parts = num_nodes
         self._ids: dict[int, int] = {}
-        self._met: set[int] = set()
-        self._meet()
+        self._seen: set[int] = set()
+        self._wait_for_nodes()
 
     def _part(self, node: int) -> int:
-        """Return which SuperNode holds a node: where there are fewer of them, each holds several."""
+        """Return the partition id of the SuperNode that holds a node. One SuperNode may hold several nodes."""
         return node % self._parts
 
-    def _meet(self) -> None:
-        """Wait until every SuperNode that is needed is connected; ask new ones which part of the nodes is theirs."""
+    def _wait_for_nodes(self) -> None:
+        """Wait until all required SuperNodes are connected, and ask each new one for its partition id."""
         began = said = time.monotonic()
         questions: dict[str, int] = {}
         while len(self._ids) < self._parts:
             self.check()
-            new = [n for n in sorted(self.link.get_node_ids()) if n not in self._met]
-            self._met.update(new)
+            new = [n for n in sorted(self.link.get_node_ids()) if n not in self._seen]
+            self._seen.update(new)
             for flower_id in new:
                 question = Message(records.pack(WHERE, {}), dst_node_id=flower_id, message_type=MessageType.QUERY)
                 for message_id in self.link.push_messages([question]):
@@ -98,10 +99,10 @@ class FlowerGrid(NodeGrid):
                 flower_id = questions.pop(reply.metadata.reply_to_message_id)
                 if not reply.has_error():
                     told = records.unpack(reply.content)[1]
-                    self._welcome(flower_id, int(told["part"]), int(told["parts"]))
-                    self._same_files(int(told["part"]), told.get("files", ()))
+                    self._register(flower_id, int(told["part"]), int(told["parts"]))
+                    self._check_inputs(int(told["part"]), told.get("files", ()))
                 elif reply.error.code not in LOST:
-                    raise ClusterLostError(f"a SuperNode could not be asked: {reply.error.reason}")
+                    raise ClusterLostError(f"a SuperNode failed to report its partition-id: {reply.error.reason}")
             now = time.monotonic()
             missing = ", ".join(str(part) for part in range(self._parts) if part not in self._ids)
             if missing and now - began > MEETING_S:
@@ -113,7 +114,7 @@ class FlowerGrid(NodeGrid):
             if missing:
                 time.sleep(PAUSE_S)
 
-    def _welcome(self, flower_id: int, part: int, parts: int) -> None:
+    def _register(self, flower_id: int, part: int, parts: int) -> None:
         if part < 0:
             raise ClusterLostError(
                 "a SuperNode does not say which clients it holds; start it with "
@@ -121,27 +122,28 @@ class FlowerGrid(NodeGrid):
             )
         self._parts = min(parts or self.num_nodes, self.num_nodes)
         if part < self._parts:
-            self._ids.setdefault(part, flower_id)  # two may claim the same part: the first one stays
+            self._ids.setdefault(part, flower_id)  # if two claim the same partition, the first keeps it
 
-    def _same_files(self, part: int, files: Sequence[Sequence[Any]]) -> None:
-        """Refuse a SuperNode that has read other data than the server."""
+    def _check_inputs(self, part: int, files: Sequence[Sequence[Any]]) -> None:
+        """Reject a SuperNode whose input files differ from the server's."""
         read = [Input(tuple(key), role, path, sha256) for key, role, path, sha256 in files]
         lines = changes(self.inputs, read) if read else []
         if lines:
             where = f"SuperNode with partition-id {part}"
-            raise InputsChangedError("\n".join(f"{where}: {line} there, and the server's counts" for line in lines))
+            advice = "there; give it the same files as the server"
+            raise InputsChangedError("\n".join(f"{where}: {line} {advice}" for line in lines))
 
     def submit(self, batch: dict[str, Message]) -> None:
-        """Send messages on, in Flower's own envelopes."""
+        """Queue messages, and forward them as Flower messages."""
         for key, message in batch.items():
             kind = message.metadata.message_type
-            self._waiting.append(_Asked(key, self.node_of(message), message.content, kind))
+            self._waiting.append(_Request(key, self.node_of(message), message.content, kind))
         self._send()
 
     def _send(self) -> None:
-        """Send what waits, one message at a time to each SuperNode.
+        """Send queued messages, at most one at a time to each SuperNode.
 
-        Flower would work on two at once, and keep the memories of only one.
+        Flower would process two concurrently, and keep the state changes of only one.
         """
         busy = {self._part(asked.node) for asked in self._asked.values()}
         waiting, self._waiting = self._waiting, deque()
@@ -159,7 +161,7 @@ class FlowerGrid(NodeGrid):
             self._asked.update(zip(self.link.push_messages(envelopes), sent, strict=True))
 
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
-        """Collect the replies; ask a replacement when a node without memories is lost."""
+        """Collect the replies. If a stateless node is lost, its task is sent to a replacement."""
         wanted, contents = set(message_ids), self._collect()
         self.host_seconds = {}
         for node, content in contents.values():
@@ -168,7 +170,7 @@ class FlowerGrid(NodeGrid):
         return {key: content for key, (_, content) in contents.items() if key in wanted}
 
     def _collect(self) -> dict[str, tuple[int, RecordDict]]:
-        """Wait for everything that is under way; return contents by key, nodes ascending."""
+        """Wait for all pending replies, and return them by key in ascending node order."""
         found: dict[str, tuple[int, RecordDict]] = {}
         began = looked = said = time.monotonic()
         while self._asked or self._waiting:
@@ -179,13 +181,13 @@ class FlowerGrid(NodeGrid):
                 if not reply.has_error():
                     found[asked.key] = asked.node, reply.content
                 elif reply.error.code in LOST:
-                    self._lose(asked, reply.error.reason)
+                    self._handle_loss(asked, reply.error.reason)
                 else:
                     raise ClusterLostError(f"node {asked.node} failed: {reply.error.reason}")
             now = time.monotonic()
             if now - looked > LOOK_S:
                 looked = now
-                self._look()
+                self._check_connections()
             if now - said > PATIENCE_S:
                 said = now
                 nodes = ", ".join(str(node) for node in sorted({asked.node for asked in self._asked.values()}))
@@ -194,16 +196,16 @@ class FlowerGrid(NodeGrid):
                 time.sleep(PAUSE_S)
         return dict(sorted(found.items(), key=lambda item: item[1][0]))
 
-    def _look(self) -> None:
-        """Find out whether a node that owes an answer is still connected."""
+    def _check_connections(self) -> None:
+        """Check that every node with a pending reply is still connected."""
         connected = set(self.link.get_node_ids())
-        for message_id, asked in list(self._asked.items()):  # a copy: `_lose` writes into it
+        for message_id, asked in list(self._asked.items()):  # iterate over a copy, because entries are removed
             if self._ids.get(self._part(asked.node)) not in connected:
                 del self._asked[message_id]
-                self._lose(asked, "its SuperNode is no longer connected")
+                self._handle_loss(asked, "its SuperNode is no longer connected")
 
-    def _lose(self, asked: _Asked, reason: str | None) -> None:
-        """Take leave of a node: roll back if it held memories, else ask the one that comes in its place."""
+    def _handle_loss(self, asked: _Request, reason: str | None) -> None:
+        """Handle a lost node: raise HostLostError if it had state, and otherwise retry on a replacement."""
         part = self._part(asked.node)
         self.emptied = True
         self._ids.pop(part, None)
@@ -214,21 +216,21 @@ class FlowerGrid(NodeGrid):
             raise ClusterLostError(f"{text}, {asked.attempts} times")
         self.notice(f"{text}; its work goes to the next SuperNode with partition-id {part}", kind="retry")
         asked.attempts += 1
-        self._meet()
-        self.emptied = False  # it had kept nothing
+        self._wait_for_nodes()
+        self.emptied = False  # the node had no state to lose
         self._waiting.append(asked)
 
     def replace_lost(self) -> None:
-        """Wait for new nodes in place of lost ones, and let the others finish what they were asked."""
+        """Wait for replacements for the lost nodes, and let the other nodes finish their tasks."""
         self._waiting.clear()
         lost = [key for key, asked in self._asked.items() if self._part(asked.node) not in self._ids]
         for message_id in lost:
             del self._asked[message_id]
-        self._meet()
+        self._wait_for_nodes()
         self._collect()
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method of the nodes: save and restore (a place that all can reach, a round), or audit (weights)."""
+        """Call `save` or `restore` (shared location, round), or `audit` (weights, name), on each given node."""
         self.refuse_emptied(method)
         self._collect()
         for node, given in arguments.items():
@@ -237,14 +239,14 @@ class FlowerGrid(NodeGrid):
             else:
                 place, round = given
                 content = records.pack(method, {"place": None if place is None else str(place), "round": round})
-            self._waiting.append(_Asked(f"{method}-{node}", node, content, MessageType.QUERY))
+            self._waiting.append(_Request(f"{method}-{node}", node, content, MessageType.QUERY))
         answers = {node: records.unpack(content) for node, content in self._collect().values()}
         self.emptied = False
         return {node: arrays["result"] if arrays else told["result"] for node, (_, told, arrays) in answers.items()}
 
     def describe(self) -> dict[str, Any]:
-        """Return the nodes and the training path."""
+        """Return the backend's name, the number of nodes and the training method."""
         return {"kind": "flower", "nodes": self.num_nodes, "training": self.training}
 
     def close(self) -> None:
-        """Nothing to release: Flower ends its own."""
+        """Do nothing, because Flower releases its own resources."""

@@ -1,7 +1,7 @@
-"""ClientApps of the older kind, `ClientApp(client_fn)` around a `Client` or `NumPyClient`: what they hear and say.
+"""Support legacy ClientApps: `ClientApp(client_fn)` with a `Client` or `NumPyClient`.
 
-They get arrays in the order of the `state_dict()`, without names, and answer with as many, a number of examples, and
-metrics. Here that becomes what an app of today gets and answers, so that nobody else has to know of them.
+They receive unnamed arrays in `state_dict()` order, and return the same arrays, a number of examples, and metrics. This
+module converts between that format and Flower's message API, so that no other module has to handle both.
 """
 
 from __future__ import annotations
@@ -16,24 +16,25 @@ from flwr.compat.common.recorddict_compat import fitins_to_recorddict, recorddic
 from fedsim.plugins.errors import ForeignError
 
 
-def is_older(app: ClientApp) -> bool:
+def is_legacy(app: ClientApp) -> bool:
     """Return whether an app was made with a `client_fn`."""
-    return app._call is not None  # Flower itself tells the two kinds apart by nothing else
+    return app._call is not None  # Flower distinguishes the two kinds in the same way
 
 
-def asked(content: RecordDict) -> RecordDict:
-    """Return what `fit` is called with, from the `arrays` and the `config` of a message of today."""
+def to_fit_arguments(content: RecordDict) -> RecordDict:
+    """Convert a message's `arrays` and `config` to the arguments of `fit`."""
     arrays = [array.numpy() for array in content.array_records["arrays"].values()]
     told = {name: value for name, value in content.config_records["config"].items() if not isinstance(value, list)}
     return fitins_to_recorddict(FitIns(ndarrays_to_parameters(arrays), told), keep_input=False)
 
 
-def answered(content: RecordDict, names: Sequence[str], examples: str, where: str) -> RecordDict:
-    """Return what `fit` came to as a reply of today: arrays by their names, and metrics with the number of `examples`.
+def from_fit_result(content: RecordDict, names: Sequence[str], examples: str, where: str) -> RecordDict:
+    """Convert the result of `fit` to a reply with named arrays, and metrics with the example count under `examples`.
 
     Raises
     ------
-    ForeignError : the client refused, or returned another number of arrays; it names the app's place, `where`.
+    ForeignError : the client reported a failure or returned the wrong number of arrays. The message starts with
+        `where`.
     """
     found = recorddict_to_fitres(content, keep_input=False)
     if found.status.code is not Code.OK:
