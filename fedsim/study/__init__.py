@@ -1,1 +1,1 @@
-"""Many runs and questions about runs: compare, sweep, plan, profile, verify."""
+"""Studies, which consist of many runs (compare, sweep, phase, reproduce), and tools to plan, profile and verify."""

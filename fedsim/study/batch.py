@@ -1,4 +1,4 @@
-"""Many runs in a row: one Ray session for all, data loaded once where runs share them, finished runs recognised."""
+"""Plan and execute the runs of a study. They share a Ray session and loaded data, and finished runs are reused."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ log = logging.getLogger(__name__)
 
 STORE = "fedsim.db"
 RESULTS = ("comparison.json", "sweep.csv", "phase.csv", STORE, "tuning")
-"""What a folder of many runs holds beside their own folders."""
+"""The files and folders that a study writes next to its run folders."""
 STUDY_NOTE = ".study.json"
 STUDY_FORMAT = Format("study")
 CRASHED = 1
-"""Exit code of a run whose process died, or met a mistake of ours."""
+"""The exit code of a run whose process died or that hit an internal error."""
 GRACE_S = 30.0
 """How long a worker may take to save its runs after SIGTERM, before it is killed."""
 
@@ -89,12 +89,12 @@ class Planned:
 
     @classmethod
     def of(cls, words: str, scenario: Scenario) -> Planned:
-        """Plan a run; its files are read, and whatever they hold later is not what was planned."""
+        """Plan a run and hash its input files, so that later changes to them are detected."""
         return cls(words, scenario, read_inputs(scenario))
 
 
 def _takes_any_local_gpu(engine: Processes | Ray) -> bool:
-    """Return whether a run needs a GPU of this machine and leaves its hosts to fedsim."""
+    """Return whether a run needs a local GPU and lets fedsim choose its hosts."""
     if isinstance(engine, Ray) and (
         engine.address != "local" or engine.gpus_per_host or engine.resources or engine.classes
     ):
@@ -104,10 +104,15 @@ def _takes_any_local_gpu(engine: Processes | Ray) -> bool:
 
 @dataclass(frozen=True)
 class RunJob:
-    """A scenario to run into a folder, and what its input files held when that was planned.
+    """A run to execute.
 
-    `cluster` is the address of the cluster on whose machines it is to run. `bound_for` is where the folder will lie in
-    the end, when that is on another machine.
+    Attributes
+    ----------
+    scenario, folder : the run's settings and output folder.
+    inputs : the hashes of its input files at planning time.
+    anew : whether to start from round 1 even if the folder has a checkpoint.
+    cluster : the address of the Ray cluster to run on, if any.
+    bound_for : the folder's final path, if the results will be copied to another machine.
     """
 
     scenario: Scenario
@@ -119,17 +124,17 @@ class RunJob:
 
     @classmethod
     def of(cls, planned: Planned, folder: Path, *, anew: bool) -> RunJob:
-        """Return what runs a planned run into its folder."""
+        """Return the job that executes a planned run in `folder`."""
         return cls(planned.scenario, folder, planned.inputs, anew, planned.cluster)
 
 
 Numbered = dict[int, RunJob]
-"""Jobs by their places: those of one stream."""
+"""Jobs keyed by their index in the study."""
 Done = Callable[[int, RunResult], None]
 
 
 def summary_in(folder: Path) -> dict[str, Any]:
-    """Return the summary of a run's folder; nothing where there is none that can be read."""
+    """Return the summary in a run folder, or an empty dict if it is missing or unreadable."""
     try:
         return read_summary(folder)
     except ValueError:
@@ -207,10 +212,10 @@ def recognised(folder: Path, planned: Planned) -> RunResult | None:
         _check_frozen_weights(folder, frozen, planned)
     try:
         summary = read_summary(folder)
-    except ValueError:  # not JSON: not ours
+    except ValueError:  # not JSON, so fedsim did not write it
         return None
     status = summary.get("status")
-    # a run that was stopped is whole, however many rounds it has
+    # A run that met its stopping condition is complete, even with fewer rounds.
     whole = status == "stopped" or summary.get("rounds") == planned.scenario.rounds
     current, *by_name = known_hashes(planned.scenario, planned.inputs)
     same = summary.get("scenario_hash") in ([current] if planned.inputs else by_name)
@@ -235,7 +240,7 @@ def _check_frozen_weights(folder: Path, before: FrozenWeights, planned: Planned)
         log.warning("%s: %s", folder, line)
 
 
-def reasons(parent: Path, plan: Sequence[Planned]) -> list[str]:
+def rerun_reasons(parent: Path, plan: Sequence[Planned]) -> list[str]:
     """Return for each run why the latest stored run with the same settings cannot be reused, or an empty string."""
     if not any(one.inputs or unhashed(one.scenario) or corrected_results(one.scenario, 1) for one in plan):
         return [""] * len(plan)
@@ -246,27 +251,27 @@ def reasons(parent: Path, plan: Sequence[Planned]) -> list[str]:
         same = (one for one in stored if one.has_label(planned))
         return next((one.note for one in same if one.note.inputs is None or one.has_settings(planned)), None)
 
-    return [_reason(previous(one), one) for one in plan]
+    return [_rerun_reason(previous(one), one) for one in plan]
 
 
-def _reason(note: Note | None, planned: Planned) -> str:
+def _rerun_reason(note: Note | None, planned: Planned) -> str:
     if note is None:
         return ""
     if not same_objects(note.run, planned.scenario):
-        return f"{', '.join(unhashed(planned.scenario))}: has no source, and is not known to be the same"
+        return f"{', '.join(unhashed(planned.scenario))}: has no source file, so it may have changed"
     if note.inputs is None and planned.inputs:
-        return f"{', '.join(map(str, planned.inputs))}: not hashed when it was run before"
+        return f"{', '.join(map(str, planned.inputs))}: not hashed in the earlier run, so it may have changed"
     return "; ".join([*changes(note.inputs or (), planned.inputs), *note.corrected_results(planned.scenario)])
 
 
 @contextmanager
 def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
-    """Hold the folder of many runs: a new one, or one in which such runs have been before (then they go on).
+    """Create or reopen a study's folder, and lock it.
 
     Raises
     ------
-    ScenarioError : something else is there.
-    LockedError : another process is running a batch there.
+    ScenarioError : the path is a file, a single run's folder, or a folder with unrelated contents.
+    LockedError : another process is running a study there.
     """
     path = Path("runs") / default if out is None else possible(place_of(out), "--out")
     if path.exists() and not path.is_dir():
@@ -279,7 +284,7 @@ def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
         # A study that is killed right at its start leaves only these.
         others = [item for item in path.iterdir() if item.name not in (LOCK, STUDY_NOTE)]
         if others and not any((path / name).exists() for name in RESULTS) and not any(path.glob(f"*/{SCENARIO}")):
-            raise ScenarioError(f"--out {path}: the folder is not empty, and what is in it are no runs; choose another")
+            raise ScenarioError(f"--out {path}: the folder is not empty and contains no runs; choose another")
     with told_plainly(path):
         path.mkdir(parents=True, exist_ok=True)
     held = RunFolder(path)
@@ -294,20 +299,20 @@ def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
 
 
 def tidy(path: Path) -> None:
-    """Remove what a killed study had not finished writing, and deliver what its runs had still to tell."""
+    """Remove a killed study's temporary files, and flush its runs' spooled events to the database."""
     remove_temporaries(path)
     for spool in path.glob(f"*/{SPOOL}"):
-        # here, so that the database is loaded only where there is something to tell
+        # Imported here, so that the database libraries load only if there are events to flush.
         from fedsim.store.sink import deliver_home
 
         deliver_home(spool)
 
 
 class Batch:
-    """Runs scenarios one after the other. Use as a context manager.
+    """Run scenarios one after another. Use as a context manager.
 
-    A Ray session is opened when the first run needs it and shared by all; the data of the last run are kept, so that
-    runs of one seed that follow each other load them once.
+    All runs share one Ray session, which opens on first use. The last run's data is cached, so that consecutive runs
+    with the same seed load it only once.
     """
 
     def __init__(self, signals: Signals, max_hosts: int = 1) -> None:
@@ -324,29 +329,29 @@ class Batch:
         self._close_session()
 
     def data(self, scenario: Scenario, inputs: Sequence[Input]) -> ClientData:
-        """Return a scenario's data, loaded unless the run before had the same."""
+        """Return a scenario's data, reusing the previous run's if it is the same."""
         files = [one for one in inputs if one.key[0] == "data"]
         wanted = (scenario.data, scenario.expected_targets, scenario.validation, scenario.seed, scenario.folder, files)
         if self._data is None or self._data[0] != wanted:
-            self._data = None  # let go of the old ones first
+            self._data = None  # free the old data first
             hold(files, since="since this run was planned")
             loaded = scenario.load_data()
-            hold(files)  # nor while they were read
+            hold(files)  # check that the files did not change during loading
             self._data = (wanted, loaded)
         return self._data[1]
 
     def run(
         self, scenario: Scenario, folder: Path, *, anew: bool = False, inputs: Sequence[Input] | None = None
     ) -> RunResult:
-        """Run a scenario into a folder; with `anew` False, one that was interrupted there goes on where it was.
+        """Run a scenario in a folder. An interrupted run there is resumed, unless `anew` is set.
 
-        Every stop with a reason becomes part of the outcome; only a signal is raised. `inputs` are the run's files as
-        they were when it was planned; one that has changed since is a reason not to run.
+        A `FedsimError` is reported in the result instead of being raised; only an interrupt propagates. `inputs` are
+        the file hashes from planning time. The run fails if a file has changed since.
         """
         return alone(self.play(scenario, folder, anew=anew, inputs=inputs))
 
     def job(self, job: RunJob) -> Play[RunResult]:
-        """Run a job; a mistake of ours is told like any other failure, and its traceback goes to stderr."""
+        """Run a job. An internal error becomes a failed result, and its traceback is printed to stderr."""
         try:
             return (
                 yield from self.play(
@@ -367,13 +372,13 @@ class Batch:
         inputs: Sequence[Input] | None = None,
         bound_for: Path | None = None,
     ) -> Play[RunResult]:
-        """Run a scenario as `run` does, waiting for each round's replies."""
+        """The generator form of `run`. It yields while it waits for each round's replies."""
         try:
             held = read_inputs(scenario) if inputs is None else inputs
             run = yield from self._run(scenario, folder, anew, held, bound_for)
         except FedsimError as error:
             if isinstance(error, ClusterLostError):
-                self._close_session()  # the next run opens another
+                self._close_session()  # the next run opens a new session
             summary = read_summary(folder)
             status = "diverged" if isinstance(error, NonFiniteError) else "failed"
             return RunResult(folder, status, summary, error.exit_code, str(error))
@@ -389,10 +394,10 @@ class Batch:
         data = self.data(scenario, inputs)
         common: Any = {"signals": self._signals, "data": data, "ray": self._ray(scenario), "bound_for": bound_for}
         there = (folder / SCENARIO).exists()
-        if there and not anew and _had_the_same(folder, scenario):
+        if there and not anew and _used_same_objects(folder, scenario):
             try:
                 with ExitStack() as stack:
-                    # objects from Python are looked up while the scenario is read, and not later
+                    # Python objects are resolved only while the scenario is being read.
                     with given(objects(scenario)):
                         found = stack.enter_context(continued(folder, **common))
                     if isinstance(found, Run):
@@ -401,10 +406,10 @@ class Batch:
             except NewerFormatError:
                 raise
             except (NoCheckpointError, ScenarioError):
-                pass  # nothing there to go on from: from the start
+                pass  # nothing to resume, so start from round 1
         scenario = in_common_store(scenario, folder)
         if folder.is_dir() and not there and [item.name for item in folder.iterdir()] == [LOCK]:
-            (folder / LOCK).unlink()  # killed between its first two writes
+            (folder / LOCK).unlink()  # the run was killed right after it took the lock
         with begun(scenario, out=folder, overwrite=there, inputs=inputs, **common) as session:
             keep(session.run_id, scenario)
             return Run.of(session, (yield from session.play()))
@@ -426,8 +431,8 @@ class Batch:
         self._stack.close()
 
 
-def _had_the_same(folder: Path, scenario: Scenario) -> bool:
-    """Return whether the run in a folder was noted, and had the objects that a scenario has."""
+def _used_same_objects(folder: Path, scenario: Scenario) -> bool:
+    """Return whether the run in a folder has a readable record and used the same Python objects as `scenario`."""
     try:
         return same_objects(Note.read(folder).run, scenario)
     except NOTE_ERRORS:
@@ -435,20 +440,20 @@ def _had_the_same(folder: Path, scenario: Scenario) -> bool:
 
 
 def in_common_store(scenario: Scenario, folder: Path) -> Scenario:
-    """Return a scenario whose metrics go into the store beside the folder of its study, where single runs' go too.
+    """Send a run's metrics to the database next to its study's folder, which single runs also use.
 
-    A scenario that names a store keeps it, and so does a study that has had a store of its own.
+    The scenario is returned unchanged if it names a database, or if the study already has its own.
     """
     place = folder.absolute().parent
     if scenario.metrics.store is not None or (place / STORE).exists():
         return scenario
-    while (place / LOCK).exists():  # held by a study, which may be part of another
+    while (place / LOCK).exists():  # this folder is a study, which may be nested in another
         place = place.parent
     return replace(scenario, metrics=replace(scenario.metrics, store=str(place / STORE)))
 
 
 def max_hosts(scenarios: Sequence[Scenario]) -> int:
-    """Return the most host processes that any of the runs asks for, as far as their files tell."""
+    """Return the largest number of hosts that any run needs, judging from the scenarios alone."""
 
     def hosts(scenario: Scenario) -> int:
         clients = scenario.num_clients or scenario.engine.nodes or 1

@@ -1,4 +1,4 @@
-"""Running a comparison: every strategy on every seed, one Ray session, each seed's data loaded once."""
+"""Compare strategies: run each one on every seed, with the same data and the same available clients."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from fedsim.study.batch import (
     RunJob,
     mapping_key,
     max_hosts,
-    reasons,
     recognised,
+    rerun_reasons,
     run_folders,
     study_folder,
 )
-from fedsim.study.search.goals import refuse_unmeasured
-from fedsim.study.search.tuning import Asked, grid, tuned
+from fedsim.study.search.goals import require_metric
+from fedsim.study.search.tuning import Asked, grid, run_grid
 from fedsim.study.seeds import seed_numbers
-from fedsim.study.strategies import all_problems, lineup, said, with_strategy
-from fedsim.study.workers import fit_there, run_all
+from fedsim.study.strategies import all_problems, explicit_keys, lineup, with_strategy
+from fedsim.study.workers import build_in_worker, run_all
 from fedsim.system.signals import Signals, listener
 
 Tell = Callable[[ComparedRun], None]
@@ -57,39 +57,50 @@ def compare(
     tell: Tell | None = None,
     say: Callable[[str], None] | None = None,
 ) -> Comparison:
-    """Run the strategies under `compare:` on the same schedules and leave tables and figures in a folder.
+    """Run the strategies under `compare:` with the same client availability, and write tables and figures.
 
-    Runs advance in step where their clients can train in one stream (not without `lanes`), on all cores of this
-    machine or on `parallel` processes; `say` is told how. No way changes a bit.
+    The results are bitwise identical for all values of `parallel` and `lanes`.
 
-    `also` names metrics that are measured besides the usual ones. `tune` first finds values for each line, on training
-    examples that are held out and with other seeds; what is there of the scenario's own `validation:` is for that only.
-
-    Runs that were finished in `out` before are recognised and not repeated, unless `overwrite`.
+    Parameters
+    ----------
+    scenario : a scenario whose `compare:` section lists strategies and variants.
+    seeds : the number of seeds, counted up from the scenario's seed, or a list of seeds.
+    out : the output folder. The default is under `runs/`.
+    baseline : the label of the strategy that the others are compared with. The default is the first.
+    target : a metric value, for reporting how long each strategy takes to reach it.
+    last : the number of final evaluations to average.
+    also : metrics to report in addition to the usual ones.
+    tune : hyperparameters to tune first, on held-out training data and separate seeds. The scenario's `validation:`
+        then applies only to tuning.
+    overwrite : whether to repeat runs that already finished in `out`.
+    parallel : the number of worker processes. The default uses up to all cores.
+    lanes : whether compatible runs may train their clients in shared batches.
+    signals : the interrupt handler.
+    tell, say : callbacks for each finished run and for progress messages.
 
     Raises
     ------
-    ScenarioError : strategies that do not fit, all of them at once, before anything runs.
-    Stopped : after a signal; what was finished is recognised the next time.
+    ScenarioError : some strategies do not fit the scenario. All are reported before any run starts.
+    Stopped : the study was interrupted. The same call reuses the finished runs.
     """
     tuned_keys = [] if tune is None else [*tune.axes, *map(respell, tune.axes)]
     lines = lineup(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
-    ready = _checked(scenario, lines)
+    ready = _build_scenarios(scenario, lines)
     rules = {label: one.strategy for label, one in ready.items()}
-    chosen = _baseline(baseline, rules)
+    chosen = _find_baseline(baseline, rules)
     numbers = seed_numbers(seeds, scenario.seed)
     never = None if target is None else no_goal(target.metric) or out_of_reach(target.metric, target.value)
     if never is not None:
         raise ScenarioError(f"--target: {never}")
-    cells = None if tune is None else grid(tune, ready, said(scenario, lines), numbers)
-    if cells is not None:  # what is held out is for the grid, and no line is compared on it
+    cells = None if tune is None else grid(tune, ready, explicit_keys(scenario, lines), numbers)
+    if cells is not None:  # the validation split is only for tuning; the compared runs train on all data
         ready = {label: replace(one, validation=None) for label, one in ready.items()}
     held = {label: read_inputs(one) for label, one in ready.items()}
     if target is not None:
-        refuse_unmeasured("--target", target.metric, ready.values())
+        require_metric("--target", target.metric, ready.values())
     if cells is not None and cells.asked.metric is not None:
-        refuse_unmeasured("--tune-metric", cells.asked.metric, (cell.tried for cell in cells.cells))
-    plan = _plan(ready, held, numbers)
+        require_metric("--tune-metric", cells.asked.metric, (cell.tried for cell in cells.cells))
+    plan = _plan_runs(ready, held, numbers)
     grid_runs = None if cells is None else [one for _, one in cells.plan]
     all_runs = [*(one for _, one in plan), *(grid_runs or ())]
     home = study_folder(out, f"compare-{slug(scenario.name)}", all_runs, first=grid_runs)
@@ -98,18 +109,18 @@ def compare(
         tuning = None
         if cells is not None:
             options: Any = {"last": last, "parallel": parallel, "lanes": lanes, "overwrite": overwrite}
-            tuning, best = tuned(cells, folder, **options, signals=signals, tell=tell, say=say)
+            tuning, best = run_grid(cells, folder, **options, signals=signals, tell=tell, say=say)
             ready |= best
             rules = {label: one.strategy for label, one in ready.items()}
-            plan = _plan(ready, held, numbers)
+            plan = _plan_runs(ready, held, numbers)
         runs = [one for _, one in plan]
         folders = run_folders(folder, runs)
         known = [None if overwrite else recognised(path, one) for path, one in zip(folders, runs, strict=True)]
         left = [place for place, before in enumerate(known) if before is None]
         jobs = {place: RunJob.of(runs[place], folders[place], anew=overwrite) for place in left}
-        if jobs and not fit_there(runs[: len(ready)], jobs, parallel, signals, LIBRARIES):
+        if jobs and not build_in_worker(runs[: len(ready)], jobs, parallel, signals, LIBRARIES):
             _build_all(batch, numbers[0], ready, held)
-        why = reasons(folder, runs)
+        why = rerun_reasons(folder, runs)
         ended: dict[int, ComparedRun] = {}
         told = iter(range(len(plan)))
         waiting = next(told)
@@ -118,7 +129,7 @@ def compare(
             nonlocal waiting
             label, one = plan[place]
             ended[place] = ComparedRun(label, one.scenario.seed, outcome)
-            while waiting in ended:  # told in the order of the plan
+            while waiting in ended:  # report results in the planned order
                 if tell is not None:
                     tell(ended[waiting])
                 waiting = next(told, -1)
@@ -134,7 +145,7 @@ def compare(
         entries = [ended[place] for place in range(len(plan))]
         plain = [label for label, one in lines.items() if not isinstance(one, Variant)]
         _assert_same_schedules([entry for entry in entries if entry.label in plain])
-        marks = _marks(ready, held, entries, chosen if chosen in plain or not plain else plain[0])
+        marks = _note_differences(ready, held, entries, chosen if chosen in plain or not plain else plain[0])
         found = Comparison(
             scenario.name, folder, rules, chosen, numbers, tuple(entries), target, last, marks, tuple(also), tuning
         )
@@ -144,7 +155,7 @@ def compare(
     return found
 
 
-def _plan(
+def _plan_runs(
     ready: Mapping[str, Scenario], held: Mapping[str, tuple[Input, ...]], seeds: Sequence[int]
 ) -> list[tuple[str, Planned]]:
     """Return all runs, seed by seed."""
@@ -156,7 +167,7 @@ def _plan(
 
 
 def parse_target(text: str) -> Target:
-    """Read `--target`.
+    """Parse `--target METRIC=VALUE`.
 
     >>> parse_target("test_accuracy=0.9").value
     0.9
@@ -171,8 +182,8 @@ def parse_target(text: str) -> Target:
     return Target(metric.strip(), number)
 
 
-def _baseline(asked: str | None, rules: Mapping[str, Any]) -> str:
-    """Return the label of the baseline: by its label, or by a name that only one of the strategies has."""
+def _find_baseline(asked: str | None, rules: Mapping[str, Any]) -> str:
+    """Return the baseline's label, given a label or an unambiguous strategy name."""
     if asked is None or asked in rules:
         return asked or next(iter(rules))
     if respell(asked) in rules:
@@ -180,49 +191,50 @@ def _baseline(asked: str | None, rules: Mapping[str, Any]) -> str:
     named = [label for label, rule in rules.items() if rule.name == asked]
     if len(named) != 1:
         known = ", ".join(rules)
-        why = f"several strategies have the name {asked!r}" if named else f"{asked!r} is none of the strategies"
-        raise ScenarioError(f"--baseline: {why}{'' if named else did_you_mean(asked, rules)}; they are: {known}")
+        why = f"several strategies have the name {asked!r}" if named else f"{asked!r} is not in this comparison"
+        raise ScenarioError(f"--baseline: {why}{'' if named else did_you_mean(asked, rules)}; choose from {known}")
     return named[0]
 
 
 SHARED = {
-    "data": "other data",
-    "validation": "other data",
-    "model": "other first parameters",
-    "task": "another loss",
-    "rounds": "other rounds",
+    "data": "different data",
+    "validation": "different data",
+    "model": "different initial parameters",
+    "task": "different loss",
+    "rounds": "different number of rounds",
 }
-"""Sections that say what lines of a comparison share, and what one is marked with that does not."""
+"""The sections that compared entries normally share, each with the note shown for an entry that differs."""
 
 
-def _marks(
+def _note_differences(
     ready: Mapping[str, Scenario],
     held: Mapping[str, Sequence[Input]],
     entries: Sequence[ComparedRun],
     against: str,
 ) -> dict[str, str]:
-    """Return for each line what it does not share with the one that it is held against.
+    """Return a note for each entry that differs from the entry `against` in more than its method.
 
-    Who was there is told by who came: a line that sends more, or trains for longer, loses others to a deadline.
+    Actual participation counts too: an entry that sends more data or trains longer may lose other clients to a
+    deadline.
     """
     runs = {(entry.label, entry.seed): entry.outcome for entry in entries}
     sure = all(one.devices is None and one.faults is None and one.on_client_error == "fail" for one in ready.values())
-    shared, found = _shared(ready[against], held[against]), dict[str, str]()
+    shared, found = _hash_shared_sections(ready[against], held[against]), dict[str, str]()
     for label, one in ready.items():
-        ours = _shared(one, held[label])
+        ours = _hash_shared_sections(one, held[label])
         words = [word for key, word in SHARED.items() if ours[key] != shared[key]]
         seeds = [seed for name, seed in runs if name == label]
         if any(others_came(runs[label, seed], runs[against, seed], told=sure) for seed in seeds):
-            words.append("other absences")
+            words.append("different participants")
         if words:
             found[label] = ", ".join(dict.fromkeys(words))
     return found
 
 
-def _shared(scenario: Scenario, inputs: Sequence[Input]) -> dict[str, str]:
-    """Return a hash of each section that lines share, in which files count by what they hold."""
+def _hash_shared_sections(scenario: Scenario, inputs: Sequence[Input]) -> dict[str, str]:
+    """Return a hash of each section in `SHARED`. Input files are hashed by content."""
     whole = to_mapping(scenario)
-    whole["task"] = {"loss": (whole.get("task") or {}).get("loss")}  # by what else a line is judged is no difference
+    whole["task"] = {"loss": (whole.get("task") or {}).get("loss")}  # extra metrics do not affect training
     return {
         key: mapping_key(
             {key: whole.get(key)}, [one for one in inputs if one.key[0] == key and one.key[:2] != ("task", "metrics")]
@@ -231,7 +243,7 @@ def _shared(scenario: Scenario, inputs: Sequence[Input]) -> dict[str, str]:
     }
 
 
-def _checked(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, Scenario]:
+def _build_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, Scenario]:
     ready, errors = {}, []
     for label, rule in rules.items():
         try:
@@ -244,12 +256,12 @@ def _checked(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, Scenario
 
 
 def _build_all(batch: Batch, seed: int, ready: Mapping[str, Scenario], held: Mapping[str, Sequence[Input]]) -> None:
-    """Put every strategy's run together once, so that what only the data can tell is known before anything runs."""
+    """Build each strategy's run once, so that errors that depend on the data are found before training."""
     from fedsim.engine.experiment import build
 
     errors = []
     first = [(label, replace(one, seed=seed)) for label, one in ready.items()]
-    batch.data(first[0][1], held[first[0][0]])  # what ails the data of all lines is told once
+    batch.data(first[0][1], held[first[0][0]])  # report an error in the shared data only once
     for label, one in first:
         try:
             build(one, batch.data(one, held[label]), held[label])
@@ -260,11 +272,11 @@ def _build_all(batch: Batch, seed: int, ready: Mapping[str, Scenario], held: Map
 
 
 def _assert_same_schedules(entries: Sequence[ComparedRun]) -> None:
-    """All strategies of a seed met the same absences, as far as they ran."""
+    """Assert that all strategies saw the same client availability for the same seed and number of rounds."""
     seen: dict[tuple[int, int], str] = {}
     for entry in entries:
         summary = entry.outcome.summary
         if summary.get("schedule_hash"):
             place = (entry.seed, int(summary["rounds"]))
             first = seen.setdefault(place, summary["schedule_hash"])
-            assert first == summary["schedule_hash"], f"seed {entry.seed}: {entry.label} met another schedule"
+            assert first == summary["schedule_hash"], f"seed {entry.seed}: {entry.label} saw different availability"

@@ -26,15 +26,15 @@ class PlannedRun(Protocol):
 
     @property
     def words(self) -> str:
-        """The label with which the name of its folder starts."""
+        """The label that starts the name of the run's folder."""
 
     @property
     def scenario(self) -> Scenario:
-        """Its settings."""
+        """The run's settings."""
 
     @property
     def inputs(self) -> tuple[Input, ...]:
-        """Its input files."""
+        """The run's input files."""
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,8 @@
-"""A map of worlds: the probe tells along one trajectory a world which strategy errs least; real runs try its borders.
+"""Phase diagrams: which strategy has the smallest update error in each setting of a two-dimensional grid.
 
-Strategies are judged at the same models, with the same memories and the same clients who come, so that one run tells
-of all of them. What that is worth shows where the map has borders: there both neighbours are really trained, and so is
-a model with everybody present, which they should stay near to.
+Each setting is trained once per seed. Along that trajectory, the probe estimates every strategy's bias and variance at
+the same models, stored updates and participants. Where the best strategy changes between neighboring cells, the
+prediction is tested: both strategies are trained, and their final models are compared with that of full participation.
 """
 
 from __future__ import annotations
@@ -34,22 +34,22 @@ from fedsim.server.probe import tags
 from fedsim.store.schema import StoreError
 from fedsim.store.sink import deliver
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.study.axes import fitted
+from fedsim.study.axes import refine_axis
 from fedsim.study.batch import Planned, RunJob, recognised, run_folders, run_key, study_folder
 from fedsim.study.strategies import Blocks, lineup, read_with_strategies, with_strategy
 from fedsim.study.workers import run_all
 from fedsim.system.signals import Signals, listener
 
 FAMILY = "fedavg,fedau,fedvarp,mifa,fedstale:beta=0,0.5,1"
-"""What is compared where neither an option nor the scenario's `compare:` says it."""
+"""The strategies to compare if neither `--family` nor the scenario's `compare:` names any."""
 DRAWS = 200
 Say = Callable[[str], None]
 
 
 def read_family(source: Any, family: Blocks | None, overrides: Sequence[str | tuple[str, Any]]) -> Scenario:
-    """Return a scenario with the strategies of a map under `compare:`.
+    """Load a scenario with the diagram's strategies under `compare:`.
 
-    Raises ScenarioError with every problem of the scenario, the overrides and the strategies.
+    Raises ScenarioError with every problem in the scenario, the overrides and the strategies.
     """
     try:
         found = read_with_strategies(source, family, overrides)
@@ -57,15 +57,16 @@ def read_family(source: Any, family: Blocks | None, overrides: Sequence[str | tu
         if found.compare is None and not variants:
             found = read_with_strategies(source, FAMILY, overrides)
     except ScenarioError as error:
-        raise _told(error, {"--strategies": "--family"}) from None
+        raise _rename_options(error, {"--strategies": "--family"}) from None
     if variants:
-        raise ScenarioError(f"--family: {variants[0].name} is a variant, a world of its own; give strategies")
+        text = "which changes the setting; a phase diagram compares only strategies"
+        raise ScenarioError(f"--family: {variants[0].name} is a variant, {text}")
     return found
 
 
 @dataclass(frozen=True)
 class _Runs:
-    """Where and how the runs of a map are made."""
+    """The output folder and execution options for a phase diagram's runs."""
 
     folder: Path
     parallel: int | None
@@ -75,7 +76,7 @@ class _Runs:
     say: Say | None
 
     def all(self, plan: Sequence[Planned], what: str) -> list[RunResult]:
-        """Run what has not been finished here before, and return how all of it ended."""
+        """Execute the runs that have not finished yet, and return the results of all runs."""
         folders = run_folders(self.folder, plan)
         known = [None if self.overwrite else recognised(path, one) for path, one in zip(folders, plan, strict=True)]
         found = {place: one for place, one in enumerate(known) if one is not None}
@@ -89,7 +90,7 @@ class _Runs:
 
         def done(place: int, outcome: RunResult) -> None:
             found[place] = outcome
-            # at every tenth
+            # Report progress at every 10%.
             if self.say is not None and len(found) * 10 // len(plan) > (len(found) - 1) * 10 // len(plan):
                 self.say(f"{what}: {len(found)} of {len(plan)}")
 
@@ -117,29 +118,31 @@ def phase(
     signals: Signals | None = None,
     say: Say | None = None,
 ) -> PhaseMap:
-    """Find out which of the strategies under `compare:` errs least in which world, and try the borders by real runs.
+    """Find the strategy with the smallest update error in each cell of a grid, and test the borders by training.
 
     Parameters
     ----------
-    updates : the mean of how many updates is judged; None: of all rounds of the run. 1 is a single update.
-    probes : how often along a trajectory.
-    trials : how many pairs at borders are really run, at most; None: all.
-
-    Runs that were finished in `out` before are recognised and not repeated, unless `overwrite`.
+    scenario : the base scenario, with the strategies under `compare:`.
+    x, y : the two axes.
+    seeds : at least two seeds.
+    updates : the error is that of the mean of this many updates. None means the run's number of rounds.
+    probes : the number of probes along each trajectory.
+    trials : the maximum number of border pairs to test by training. None tests all.
+    out, parallel, lanes, overwrite, signals, say : see `fedsim.study.compare.compare`.
 
     Raises
     ------
-    ScenarioError : worlds that cannot be, or strategies that cannot be probed, before anything runs.
-    Stopped : after a signal; what was finished is recognised the next time.
+    ScenarioError : a setting is invalid, or a strategy cannot be probed. This is raised before any run starts.
+    Stopped : the study was interrupted. The same call reuses the finished runs.
     """
     if len(seeds) < 2:
-        raise ScenarioError("--seeds: a map needs at least 2, or nothing in it is certain")
+        raise ScenarioError(f"--seeds: a phase diagram needs at least 2 to estimate uncertainty, got {len(seeds)}")
     if x.key == y.key:
-        raise ScenarioError(f"--y: {x.key} is the key of --x already")
-    x, y = fitted(x, scenario), fitted(y, scenario)
-    rules = _named(lineup(scenario))
+        raise ScenarioError(f"--y: {x.key} is already used by --x; choose another key")
+    x, y = refine_axis(x, scenario), refine_axis(y, scenario)
+    rules = _relabel(lineup(scenario))
     places = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
-    worlds = _worlds(scenario, x, y, places, tuple(rules.values()), probes)
+    worlds = _build_cell_scenarios(scenario, x, y, places, tuple(rules.values()), probes)
     plan = [
         Planned.of(f"{x.values[column]}-{y.values[row]}-seed{seed}", replace(world, seed=seed))
         for (column, row), world in worlds.items()
@@ -152,22 +155,22 @@ def phase(
         cells = []
         for number, ((column, row), world) in enumerate(worlds.items()):
             mine = ended[number * len(seeds) : (number + 1) * len(seeds)]
-            errors = _errors(mine, named)
+            errors = _read_errors(mine, named)
             cells.append(Cell(column, row, x.values[column], y.values[row], errors, updates or world.rounds))
         found = PhaseMap(
             scenario.name, folder, x, y, tuple(rules), tuple(seeds), updates, tuple(cells), (), _failed(ended)
         )
-        write(found)  # a map already, should the rest be interrupted
-        pairs = _spread(borders(cells), trials)
+        write(found)  # save the diagram now, in case the border trials are interrupted
+        pairs = _select_evenly(borders(cells), trials)
         if pairs:
             plain = {place: replace(world, probe=None) for place, world in worlds.items()}
-            tried, others = _tried(runs, pairs, plain, rules, seeds)
+            tried, others = _run_border_trials(runs, pairs, plain, rules, seeds)
             found = replace(found, trials=tuple(tried), failed=(*found.failed, *_failed(others)))
             write(found)
     return found
 
 
-def _worlds(
+def _build_cell_scenarios(
     scenario: Scenario,
     x: Axis,
     y: Axis,
@@ -175,9 +178,9 @@ def _worlds(
     rules: Sequence[Any],
     probes: int,
 ) -> dict[tuple[int, int], Scenario]:
-    """Return the scenario of every world, with its probe.
+    """Return the scenario of each grid cell, with the probe enabled.
 
-    Raises ScenarioError with every problem, each key's once.
+    Raises ScenarioError with the first problem of each key.
     """
     family = [plain_value(rule) for rule in rules]
     found: dict[tuple[int, int], Scenario] = {}
@@ -189,16 +192,16 @@ def _worlds(
             world = override(scenario, [*here, ("probe", {"every": 1, "draws": DRAWS, "family": family})])
         except ScenarioError as error:
             names = {f"--set {key}=": f"{option} {key}=" for option, (key, _) in zip(("--x", "--y"), here, strict=True)}
-            told = _told(error, names | {"--set compare=": "--family", "--set probe=": "--family"})
-            # reversed, so that of each key the first problem stays
+            told = _rename_options(error, names | {"--set compare=": "--family", "--set probe=": "--family"})
+            # Reversed, so that the first problem of each key is kept.
             problems.update({(p.file.partition("=")[0], p.key): p for p in reversed(told.problems)} | problems)
             continue
-        assert world.probe is not None, "it was laid over"
+        assert world.probe is not None, "the override above enables the probe"
         found[column, row] = replace(
             world,
             name=f"{scenario.name[:120]}: {x.key}={x.values[column]}, {y.key}={y.values[row]}"[:200],
             probe=replace(world.probe, every=max(1, world.rounds // probes)),
-            evaluate=replace(world.evaluate, every=world.rounds),  # at the end alone: nobody reads the curve
+            evaluate=replace(world.evaluate, every=world.rounds),  # only the final value is used
             stop=None,  # a run that ended early would lack probes
             **apart,
         )
@@ -207,11 +210,11 @@ def _worlds(
     return found
 
 
-def _named(rules: Mapping[str, Any]) -> dict[str, Any]:
-    """Return strategies by names that say in what those of one kind differ, be it that one has the default.
+def _relabel(rules: Mapping[str, Any]) -> dict[str, Any]:
+    """Relabel strategies of the same class so that each label shows the option that differs, even at its default.
 
     >>> from fedsim.strategies.fedstale import FedStale
-    >>> list(_named({"fedstale": FedStale(), "fedstale:beta=1": FedStale(beta=1.0)}))
+    >>> list(_relabel({"fedstale": FedStale(), "fedstale:beta=1": FedStale(beta=1.0)}))
     ['fedstale:beta=0.5', 'fedstale:beta=1']
     """
     found = {}
@@ -225,8 +228,8 @@ def _named(rules: Mapping[str, Any]) -> dict[str, Any]:
     return found
 
 
-def _told(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
-    """Return an error that calls options as this command does; of a name that ends in `=` the value is kept."""
+def _rename_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
+    """Rewrite an error to use this command's option names. A name that ends in `=` keeps the value after it."""
     if not error.problems:
         return ScenarioError(str(error).replace("--strategies", "--family", 1))
 
@@ -242,13 +245,16 @@ def _told(error: ScenarioError, names: Mapping[str, str]) -> ScenarioError:
     )
 
 
-def _errors(runs: Sequence[RunResult], named: Mapping[str, str]) -> dict[str, Errors]:
-    """Return every strategy's errors in a world, closed forms where there are any, as shares of the full update's."""
+def _read_errors(runs: Sequence[RunResult], named: Mapping[str, str]) -> dict[str, Errors]:
+    """Return each strategy's squared bias and variance in one cell, relative to the full-participation update.
+
+    Closed-form values are used where they exist.
+    """
     bias2, variance = (np.full((len(named), len(runs)), np.nan) for _ in range(2))
     for seed, run in enumerate(runs):
-        if run.exit_code:  # its place stays NaN
+        if run.exit_code:  # a failed run's entries stay NaN
             continue
-        sums = _probed(run)
+        sums = _sum_probes(run)
         for place, tag in enumerate(named.values()):
             for into, name in ((bias2, "probe_bias2"), (variance, "probe_variance")):
                 total = sums.get(f"{name}_exact.{tag}", sums.get(f"{name}.{tag}", np.nan))
@@ -256,43 +262,44 @@ def _errors(runs: Sequence[RunResult], named: Mapping[str, str]) -> dict[str, Er
     return {label: Errors(bias2[place], variance[place]) for place, label in enumerate(named)}
 
 
-def _probed(run: RunResult) -> Mapping[str, float]:
-    """Return what the probes of a run measured, each metric's sum over the rounds."""
-    with suppress(OSError, SQLAlchemyError, StoreError):  # what stays in the spool is told as missing
+def _sum_probes(run: RunResult) -> Mapping[str, float]:
+    """Return each probe metric of a run, summed over the rounds."""
+    with suppress(OSError, SQLAlchemyError, StoreError):  # events that cannot be flushed are reported as missing below
         deliver(run.folder / SPOOL, store_of(run.folder, run.summary) or run.summary["store"])
     frame = load_run(run.folder)
     probed = frame[frame.metric.str.startswith("probe_")].groupby("metric").value.sum()
     sums = {str(name): float(total) for name, total in probed.items()}
     if "probe_full" not in sums:
-        raise DiskError(f"{run.folder}: what was probed is not in {run.summary['store']}; --overwrite runs it again")
+        text = f"the probe's results are missing from {run.summary['store']}; repeat the run with --overwrite"
+        raise DiskError(f"{run.folder}: {text}")
     return sums
 
 
-def _spread(pairs: Sequence[Any], most: int | None) -> list[Any]:
-    """Return at most so many of some pairs, from all over the map."""
+def _select_evenly(pairs: Sequence[Any], most: int | None) -> list[Any]:
+    """Select at most `most` pairs, evenly spread over the diagram."""
     if most is None or len(pairs) <= most:
         return list(pairs)
     return [pairs[place] for place in np.linspace(0, len(pairs) - 1, most).round().astype(int)] if most else []
 
 
 def everybody(world: Scenario) -> Scenario:
-    """Return a world with everybody there and nothing failing, trained by averaging: what others should be near to."""
+    """Return the reference scenario for a cell: FedAvg with full participation and no failures."""
     rule = FedAvg(weights=world.strategy.weights)
     return replace(world, participation=Full(), devices=None, faults=None, strategy=rule)
 
 
-def _tried(
+def _run_border_trials(
     runs: _Runs,
     pairs: Sequence[tuple[Cell, str, str]],
     worlds: Mapping[tuple[int, int], Scenario],
     rules: Mapping[str, Any],
     seeds: Sequence[int],
 ) -> tuple[list[Trial], list[RunResult]]:
-    """Train both strategies of every pair, and a model with everybody present, with all seeds."""
+    """Train both strategies of each pair, and the full-participation reference, on all seeds."""
     plan: dict[str, Planned] = {}
 
     def planned(words: str, scenario: Scenario) -> list[str]:
-        """Add runs, each once, and return their keys."""
+        """Add one run per seed, unless it is already planned, and return the runs' keys."""
         keys = []
         for seed in seeds:
             one = Planned.of(f"{words}-seed{seed}", replace(scenario, seed=seed))
@@ -311,29 +318,29 @@ def _tried(
     ended = dict(zip(plan, runs.all(list(plan.values()), "trials at the borders"), strict=True))
     found = []
     for (cell, better, other), (full_keys, both) in zip(pairs, asked, strict=True):
-        names = _moving(worlds[cell.column, cell.row])
-        targets = [_model(ended[key], names) for key in full_keys]
+        names = _trainable_names(worlds[cell.column, cell.row])
+        targets = [_load_final_model(ended[key], names) for key in full_keys]
         distances, losses = [], []
         for keys in both:
-            models = [_model(ended[key], names) for key in keys]
+            models = [_load_final_model(ended[key], names) for key in keys]
             distances.append(np.array([float(((a - b) ** 2).sum()) for a, b in zip(models, targets, strict=True)]))
             losses.append(np.array([float(ended[key].final.get("test_loss", np.nan)) for key in keys]))
         found.append(Trial(cell, better, other, (distances[0], distances[1]), (losses[0], losses[1])))
     return found, list(ended.values())
 
 
-def _moving(world: Scenario) -> frozenset[str] | None:
-    """Return the names of what training moves in a module of one's own; None where that is everything."""
+def _trainable_names(world: Scenario) -> frozenset[str] | None:
+    """Return the names of a custom model's trainable parameters and buffers. None means all arrays."""
     if not world.model.brought:
         return None
     layout = build(world).trainer.layout
     return frozenset(layout.names + layout.buffers.names)
 
 
-def _model(run: RunResult, names: frozenset[str] | None) -> Vector:
-    """Return the final parameters of a run, those with these `names`, as one vector; NaN where it has none."""
+def _load_final_model(run: RunResult, names: frozenset[str] | None) -> Vector:
+    """Return a run's final parameters with the given `names` as one vector, or NaN if the run failed."""
     if run.exit_code:
-        return np.full(1, np.nan)  # any distance from it is NaN, whatever the other's length
+        return np.full(1, np.nan)  # broadcasts to any length, so every distance from it is NaN
     with np.load(run.folder / "params.npz") as held:
         return np.concatenate([held[name].ravel() for name in sorted(names or held.files)]).astype(np.float64)
 

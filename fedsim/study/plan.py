@@ -1,4 +1,4 @@
-"""What a run would take, said before it runs: cohorts, memory, and time, from the scenario and from a few rounds."""
+"""Estimate a run's cohort sizes, memory, disk space and duration from its scenario and a few trial rounds."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ from fedsim.scenario import Evaluate, Ray, Scenario, Sourced, sources
 from fedsim.strategies.gossip import Gossip
 from fedsim.system.portable import free_ram, free_shared
 
-LOOKED_AT = 1_000
-"""Rounds of the schedule that are looked at."""
+SAMPLED_ROUNDS = 1_000
+"""The maximum number of rounds of the participation schedule to sample."""
 VALUE_BYTES, NUM_VALUES = 60, 27
-"""What one number takes in the store, about, and how many a round has."""
+"""The approximate bytes per metric value in the database, and the number of values per round."""
 
 
 @dataclass(frozen=True)
 class Cohorts:
-    """Who will come: expected size, realised range over the rounds looked at, and how often nobody comes."""
+    """The expected cohort size, its range over the sampled rounds, and the frequency of empty rounds."""
 
     expected: float
     smallest: int
@@ -39,12 +39,12 @@ class Cohorts:
     rounds: int
     empty: float
     exact: bool
-    """Whether `empty` is the process's own probability; else it is the share of the rounds looked at."""
+    """Whether `empty` is an exact probability, rather than the fraction of sampled rounds."""
 
 
 @dataclass(frozen=True)
 class Need:
-    """Bytes for one thing, where they are taken (ram, disk or object store), and how they come about."""
+    """One resource requirement: `count` bytes in `place` (ram, disk or object store), with a note on the formula."""
 
     name: str
     count: int
@@ -54,7 +54,7 @@ class Need:
 
 @dataclass(frozen=True)
 class Speed:
-    """What a short run of the same scenario took: seconds of a round (median, and extremes), and of what is rare."""
+    """Timings of a short trial run in seconds: startup, a round (median and extremes), an evaluation and a probe."""
 
     rounds: int
     startup_s: float
@@ -67,7 +67,7 @@ class Speed:
 
 @dataclass(frozen=True)
 class RunEstimate:
-    """Everything that is known of a run before it runs. `free` says what each place has left."""
+    """The estimated resources and duration of a run. `free` holds the available bytes in each place."""
 
     scenario: Scenario
     num_clients: int
@@ -84,12 +84,12 @@ class RunEstimate:
 
     @property
     def evaluations(self) -> int:
-        """How often the model is evaluated: round 0, every so many rounds, and the last."""
+        """The number of evaluations: at round 0, every `evaluate.every` rounds, and after the last round."""
         return 1 + ceil(self.scenario.rounds / self.scenario.evaluate.every)
 
     @property
     def total_s(self) -> float | None:
-        """Seconds from start to end, None without a probe."""
+        """The estimated total duration in seconds, or None if no trial rounds were run."""
         if self.speed is None:
             return None
         probes = self.scenario.rounds // self.scenario.probe.every if self.scenario.probe else 0
@@ -97,42 +97,42 @@ class RunEstimate:
         return self.speed.startup_s + self.scenario.rounds * self.speed.round_s + rare
 
     def needed(self, place: str) -> int:
-        """Return the bytes that will be taken in a place."""
+        """Return the bytes needed in a place: `ram`, `disk` or `object store`."""
         return sum(need.count for need in self.needs if need.place == place)
 
     def check(self) -> None:
-        """Refuse what cannot fit.
+        """Check that the run fits on this machine.
 
         Raises
         ------
-        CapacityError : with the numbers of every place that is too small, and what takes most of it.
+        CapacityError : it does not. The message lists each exhausted resource and its largest use.
         """
         lines = []
         for place, free in self.free.items():
             if self.needed(place) > HEADROOM * free:
                 most = max((need for need in self.needs if need.place == place), key=lambda need: need.count)
                 lines.append(
-                    f"{place}: {megabytes(self.needed(place))} needed, {megabytes(free)} free; most is for "
+                    f"{place}: {megabytes(self.needed(place))} needed, {megabytes(free)} free; the largest use is "
                     f"{most.name}: {megabytes(most.count)} ({most.note})"
                 )
         if lines:
-            help_ = "fewer clients, a smaller model, `memory: {tier: disk}` or `memory: {dtype: bfloat16}` would help"
-            raise CapacityError("\n".join(["this run cannot fit here", *lines, help_]))
+            help_ = "try fewer clients, a smaller model, `memory: {tier: disk}` or `memory: {dtype: bfloat16}`"
+            raise CapacityError("\n".join(["this run does not fit on this machine", *lines, help_]))
 
 
 def plan(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
-    """Return what a run would take. With `probe_rounds` above 0 so many rounds are run, in a folder that is removed.
+    """Estimate a run's resources, and time `probe_rounds` trial rounds in a temporary folder.
 
-    Nothing is probed when it cannot fit: `check` says why.
+    The trial is skipped if `probe_rounds` is 0 or the run does not fit. `RunEstimate.check` reports what does not fit.
 
     Raises
     ------
-    ScenarioError : what cannot work is refused as a run would refuse it.
+    ScenarioError : the scenario is invalid, as it would be for a real run.
     """
     experiment = build(scenario)
     free = {"ram": free_ram(), "disk": shutil.disk_usage(Path.cwd()).free}
     if isinstance(scenario.engine, Ray) and scenario.engine.address == "local":
-        # what Ray takes: 30 % of the memory, as far as shared memory allows
+        # Ray's object store takes 30% of RAM, limited by the available shared memory.
         free["object store"] = min(free_shared(), int(0.3 * free["ram"]))
     cohorts = expected_cohorts(experiment)
     made = RunEstimate(
@@ -143,13 +143,13 @@ def plan(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
         needs=tuple(needs(experiment, cohorts)),
         free=free,
     )
-    fits = all(made.needed(place) <= HEADROOM * room for place, room in free.items())
+    fits = all(made.needed(place) <= HEADROOM * available for place, available in free.items())
     return replace(made, speed=probe(experiment, probe_rounds)) if probe_rounds and fits else made
 
 
 def expected_cohorts(experiment: Experiment) -> Cohorts:
-    """Look at the schedule, before any deadline or crash takes clients out of a round."""
-    rounds = min(experiment.scenario.rounds, LOOKED_AT)
+    """Summarize the participation schedule, ignoring clients lost to deadlines or crashes."""
+    rounds = min(experiment.scenario.rounds, SAMPLED_ROUNDS)
     found = summarise(experiment.process, rounds)
     p = found.probabilities
     return Cohorts(
@@ -163,7 +163,7 @@ def expected_cohorts(experiment: Experiment) -> Cohorts:
 
 
 def needs(experiment: Experiment, cohorts: Cohorts) -> Iterator[Need]:
-    """Yield what will be taken beyond what planning has already loaded (the data, the model, this process)."""
+    """Yield the run's resource needs beyond what is already loaded (the data, the model and this process)."""
     scenario, population = experiment.scenario, experiment.population
     size, nodes, data = experiment.trainer.layout.size, experiment.num_nodes, experiment.data.nbytes
     rule, need = scenario.strategy, memory_need(experiment, Path.cwd())
@@ -183,21 +183,21 @@ def needs(experiment: Experiment, cohorts: Cohorts) -> Iterator[Need]:
         hosts = scenario.hosts_for(population.num_clients)
         count = hosts if isinstance(hosts, int) else nodes
         base = max(0, peak_rss_bytes() - data)
-        yield Need("host processes", count * base, "ram", f"{count} x {megabytes(base)}, as this process")
+        yield Need("host processes", count * base, "ram", f"{count} x {megabytes(base)}, the size of this process")
         yield Need("data, once for all hosts", data, "object store", "shared without a copy")
-        yield Need("parameters on their way", 2 * 4 * size, "object store", "this round's and the last one's")
+        yield Need("parameters in transit", 2 * 4 * size, "object store", "the current and the previous round")
     stored = int(scenario.rounds * (VALUE_BYTES * NUM_VALUES + 8 * cohorts.expected))
     yield Need("measurements", stored, "disk", f"{scenario.rounds:,} rounds in the store and rounds.csv")
     if scenario.checkpoint is not None:
         held = 0 if need is None else need.total
         each_bytes = 4 * size + held
-        # one more than is kept: the new one is whole before the oldest goes
+        # One extra, because the oldest checkpoint is deleted only after the new one is complete.
         note = f"{scenario.checkpoint.keep + 1} x {megabytes(each_bytes)}"
         yield Need("checkpoints", each_bytes * (scenario.checkpoint.keep + 1), "disk", note)
 
 
 def probe(experiment: Experiment, rounds: int) -> Speed:
-    """Run a few rounds of the same scenario, measured like any run; the first, which warms up, is left out."""
+    """Time a few rounds of the scenario. The first round is a warm-up and is not counted."""
     scenario = experiment.scenario
     short = replace(
         scenario,
@@ -206,28 +206,28 @@ def probe(experiment: Experiment, rounds: int) -> Speed:
         evaluate=Evaluate(every=rounds),
         checkpoint=None,
         stop=None,
-        # once, and not in the first round, which warms up
+        # Probe once, after the warm-up round.
         probe=None if scenario.probe is None else replace(scenario.probe, every=max(2, rounds)),
     )
-    heard = _Heard()
+    collected = _MetricCollector()
     with tempfile.TemporaryDirectory(prefix="fedsim-plan-") as folder:
-        run = execute(short, out=Path(folder) / "run", sinks=[heard], data=experiment.data)
-    seconds = heard.all("round_s")
+        run = execute(short, out=Path(folder) / "run", sinks=[collected], data=experiment.data)
+    seconds = collected.all("round_s")
     steady = seconds[1:] or seconds
-    beside = heard.all("record_s")
+    beside = collected.all("record_s")
     return Speed(
         rounds=len(seconds),
         startup_s=float(run.summary["timing"]["startup_s"]),
         round_s=median(steady) + median(beside or [0.0]),
         fastest_s=min(steady),
         slowest_s=max(steady),
-        evaluate_s=min(heard.all("evaluate_s"), default=0.0),
-        probe_s=max(heard.all("probe_s"), default=0.0),
+        evaluate_s=min(collected.all("evaluate_s"), default=0.0),
+        probe_s=max(collected.all("probe_s"), default=0.0),
     )
 
 
-class _Heard(Sink):
-    """Keeps what a short run measured."""
+class _MetricCollector(Sink):
+    """A sink that collects the trial run's metrics in memory."""
 
     def __init__(self) -> None:
         self._values: list[Mapping[str, float]] = []

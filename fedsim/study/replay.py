@@ -1,7 +1,8 @@
-"""Make a run again from what its clients sent, where that was a few numbers each: nobody trains.
+"""Rebuild a run's model from the scalars that its clients sent, without training.
 
-Who joins late needs no model: the first parameters and all directions follow from the seed, and scalars.csv has the
-numbers along them. The rule, its memories and the server's optimiser go through every round as they did.
+In zeroth-order training, the initial parameters and all search directions follow from the seed, and scalars.csv holds
+the steps along those directions. A client that joins late can therefore catch up without downloading the model. The
+aggregation rule, its stored updates and the server optimizer go through every round as in the original run.
 """
 
 from __future__ import annotations
@@ -22,38 +23,36 @@ from fedsim.study.verify import Known, Verified
 
 
 def replay(path: str | Path, rounds: int | None = None) -> Verified:
-    """Make all rounds of a finished run from its scalars, and compare the parameters; nothing in its folder changes.
+    """Replay a finished run from its scalars and compare the final parameters. The run folder is not modified.
 
     Raises
     ------
-    ScenarioError : no run is there, its clients send vectors, or its scalars cannot be read.
+    ScenarioError : the folder holds no run, the run's clients send vectors, or its scalars cannot be read.
     """
     folder = place_of(path)
     past, summary = read_past(folder), read_summary(folder)
     if not past.scenario.client.work.restores:
-        text = "its clients send vectors, from which nothing can be made again; leave --replay-scalars out"
+        text = "cannot be replayed, because its clients send vectors instead of scalars; remove --replay-scalars"
         raise ScenarioError(f"{folder}: {text}")
     last, digest = int(summary.get("rounds") or 0), summary.get("params_sha256")
     if not last or not digest:
         raise ScenarioError(f"{folder}: nothing to verify, the run has not finished a round")
     if rounds is not None and rounds < last:
-        raise ScenarioError(
-            f"{folder}: scalars are replayed from the start, which is {last} rounds; leave --rounds out"
-        )
+        raise ScenarioError(f"{folder}: a replay must cover all {last} rounds from the start; remove --rounds")
     try:
         recorded = read_scalars(folder / SCALARS)
     except (OSError, ValueError) as error:
         raise ScenarioError(f"{folder / SCALARS}: cannot be read ({error})") from error
     with accepted(old_release=past.is_old):
         experiment = replace(build(past.scenario, None, past.inputs), recorded=recorded)
-    now = params_sha256(made(experiment, last))
+    now = params_sha256(_replay_rounds(experiment, last))
     differences = () if now == digest else (f"params_sha256: was {digest}, is {now}",)
-    how = f"made again from {len(recorded)} lines of {SCALARS}"
+    how = f"replayed from {len(recorded)} lines of {SCALARS}"
     return Verified(Known(0), Known(last, None, digest), ("parameters",), differences, how=how)
 
 
-def made(experiment: Experiment, rounds: int) -> Parameters:
-    """Return the model after some rounds, of what was recorded."""
+def _replay_rounds(experiment: Experiment, rounds: int) -> Parameters:
+    """Return the model after replaying `rounds` rounds of recorded scalars."""
     strategy = experiment.strategy(experiment.environment())
     strategy.begin(experiment.trainer.initial())
     grid = SerialGrid(experiment.host_plan(), experiment.data, experiment.num_nodes)

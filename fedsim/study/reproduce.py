@@ -1,4 +1,4 @@
-"""Reproduce the set-up of a paper: run a card's lines on its seeds, and give a verdict on every claim."""
+"""Reproduce a paper's experiment: run the comparison in its card, and test each of its claims."""
 
 from __future__ import annotations
 
@@ -33,32 +33,32 @@ from fedsim.system.signals import Signals
 
 
 def shelf() -> dict[str, Path]:
-    """Return the cards that come with fedsim, by name."""
-    room = Path(str(files("fedsim.cards")))
-    return {path.stem: path for path in sorted(room.glob("*.yaml"))}
+    """Return the paths of the built-in cards by name."""
+    folder = Path(str(files("fedsim.cards")))
+    return {path.stem: path for path in sorted(folder.glob("*.yaml"))}
 
 
 def find_card(word: str) -> Path:
-    """Return the file of a card: one that comes with fedsim, by its name, or a file of your own."""
+    """Return the path of a card, given the name of a built-in card or a file path."""
     path = Path(word)
     if path.suffix in (".yaml", ".yml") or os.path.isfile(path):
         return path
     known = shelf()
     if word not in known:
         raise ScenarioError(
-            f"there is no card {word!r}{did_you_mean(word, known)}; `fedsim reproduce --list` names all"
+            f"there is no card {word!r}{did_you_mean(word, known)}; `fedsim reproduce --list` lists the cards"
         )
     return known[word]
 
 
 def read_card(word: str, overrides: Overrides = (), *, quick: bool = False) -> Scenario:
-    """Return the scenario of a card, or its quick form, with overrides over it. Both forms are checked.
+    """Load a card's scenario, or its quick version, and apply overrides. Both versions are validated.
 
-    Where a card comes with fedsim, relative input paths start at the working folder.
+    In a built-in card, relative input paths start at the working directory.
 
     Raises
     ------
-    ScenarioError : with every problem of the card, and of claims about lines that it has not.
+    ScenarioError : the card is invalid, or a claim refers to an entry that the comparison lacks.
     """
     path = find_card(word)
     try:
@@ -67,8 +67,8 @@ def read_card(word: str, overrides: Overrides = (), *, quick: bool = False) -> S
         about = read_about(path)[0]
         if about is None or about.files is None:
             raise
-        cure = f"; this card asks for files: {' '.join(about.files.split())}"
-        told = [replace(p, message=p.message + cure * p.key.startswith("data")) for p in error.problems]
+        hint = f"; this card asks for files: {' '.join(about.files.split())}"
+        told = [replace(p, message=p.message + hint * p.key.startswith("data")) for p in error.problems]
         raise ScenarioError(told or str(error)) from error
 
 
@@ -77,19 +77,19 @@ def _read(path: Path, overrides: Overrides, quick: bool) -> Scenario:
     here: list[str] = [f"folder={json.dumps(os.getcwd())}"] if inside else []
     whole = load(path, [*here, *overrides])
     if whole.card is None:
-        text = "is missing: title, source, claims, hours and quick make a scenario a card"
+        text = "is missing; a card needs this section, with title, source, claims, hours and quick"
         raise ScenarioError([Problem(str(path), 1, 1, "card", text)])
     small = override(quick_form(whole), overrides) if overrides else quick_form(whole)
-    problems = dict.fromkeys([*_about_lines(whole), *_about_lines(small)])
+    problems = dict.fromkeys([*_check_labels(whole), *_check_labels(small)])
     if problems:
         raise ScenarioError(list(problems))
     return small if quick else whole
 
 
 def read_about(path: Path) -> tuple[Card | None, str]:
-    """Return what a file holds under `card:`, None where that is not sound, and the word of its dataset.
+    """Return a file's `card:` section, or None if it is invalid, and the name of its dataset.
 
-    Nothing else is read: the data need not be here.
+    Nothing else is read, so the data need not be available.
     """
     tree = read_scenario(path, ()).tree or Keys({}, Place(str(path)))
     node, data = exactly(tree, ("card",)), exactly(tree, ("data", "dataset"))
@@ -97,8 +97,8 @@ def read_about(path: Path) -> tuple[Card | None, str]:
     return (found if isinstance(found, Card) else None), str(plain(data)) if data is not None else ""
 
 
-def _about_lines(scenario: Scenario) -> Iterator[Problem]:
-    """Yield a problem for every label in a card that no line of its comparison has."""
+def _check_labels(scenario: Scenario) -> Iterator[Problem]:
+    """Yield a problem for each label in the card that matches no entry of its comparison."""
     card, lines = _card(scenario), lineup(scenario)
     named: list[tuple[tuple[str, ...], Any]] = [(("baseline",), card.baseline)]
     for k, claim in enumerate(card.claims):
@@ -108,12 +108,12 @@ def _about_lines(scenario: Scenario) -> Iterator[Problem]:
         if isinstance(label, str) and label not in lines:
             assert scenario.origin is not None, "a card is read from a file"
             place = nearest(scenario.origin.tree, ("card", *path)).place
-            text = f"{label!r} is no line of this comparison{did_you_mean(label, lines)}; they are: {', '.join(lines)}"
+            text = f"{label!r} is not in this comparison{did_you_mean(label, lines)}; choose from {', '.join(lines)}"
             yield Problem(place.file, place.line, place.column, ".".join(("card", *path)), text)
 
 
 def _card(scenario: Scenario) -> Card:
-    assert scenario.card is not None, "read_card refuses a scenario without one"
+    assert scenario.card is not None, "read_card rejects a scenario without a card"
     return scenario.card
 
 
@@ -130,20 +130,29 @@ def reproduce(
     tell: Callable[[ComparedRun], None] | None = None,
     say: Callable[[str], None] | None = None,
 ) -> CardResult:
-    """Run a card and leave its verdicts, curves and report in a folder, runs/cards/NAME unless `out` names one.
+    """Run a card, and write the verdicts on its claims, its curves and its report.
 
-    Interrupted, the same call goes on where it was: finished runs are not repeated.
+    After an interruption, the same call continues and reuses the finished runs.
+
+    Parameters
+    ----------
+    word : the name of a built-in card, or the path of a card file.
+    overrides : changes to the card's scenario. The result lists them.
+    quick : whether to run the card's reduced version.
+    seeds : a number or list of seeds to use instead of the card's.
+    out : the output folder. The default is `runs/cards/NAME`.
+    overwrite, parallel, signals, tell, say : see `fedsim.study.compare.compare`.
 
     Raises
     ------
-    ScenarioError : a mistake in the card, or data that are not here.
-    Stopped : after a signal.
+    ScenarioError : the card is invalid, or its data is missing.
+    Stopped : the study was interrupted.
     """
     scenario = read_card(word, overrides, quick=quick)
     card, name = _card(scenario), find_card(word).stem
     folder = Path(out) if out is not None else Path("runs") / "cards" / (f"{name}-quick" if quick else name)
     chosen = seed_numbers(card.seeds if seeds is None else seeds, scenario.seed)
-    before, began = _spent(folder), monotonic()
+    before, began = _read_hours_spent(folder), monotonic()
     found = compare(
         scenario,
         seeds=chosen,
@@ -159,9 +168,9 @@ def reproduce(
         say=say,
     )
     trained = monotonic() - began if any(not one.outcome.recognised for one in found.entries) else 0.0
-    # runs that were recognised took their time before
+    # Include the time of earlier calls if their runs were reused.
     kept = before if any(one.outcome.recognised for one in found.entries) else 0.0
-    changed = [*map(_words, overrides), *([] if seeds is None else [f"seeds {', '.join(map(str, chosen))}"])]
+    changed = [*map(_format_override, overrides), *([] if seeds is None else [f"seeds {', '.join(map(str, chosen))}"])]
     result = CardResult(
         name=name,
         card=card,
@@ -176,19 +185,19 @@ def reproduce(
     return result
 
 
-def _words(option: str | tuple[str, Any]) -> str:
+def _format_override(option: str | tuple[str, Any]) -> str:
     return option if isinstance(option, str) else f"{option[0]}={option[1]}"
 
 
-def _spent(folder: Path) -> float:
-    """Return the hours that a card in a folder has taken before."""
+def _read_hours_spent(folder: Path) -> float:
+    """Return the hours already spent on the card in `folder`."""
     with suppress(OSError, ValueError, KeyError, TypeError):
         return float(read_result(folder)["hours"]["spent"])
     return 0.0
 
 
 def data_hashes(scenario: Scenario, found: Comparison) -> dict[str, str]:
-    """Return the sha256 of the data by seed, and of lines with data of their own by label and seed."""
+    """Return the SHA-256 of the data for each seed, and for each label and seed of variants with their own data."""
     own = {
         label: line.scenario
         for label, line in lineup(scenario).items()
@@ -203,7 +212,7 @@ def data_hashes(scenario: Scenario, found: Comparison) -> dict[str, str]:
 
 
 def data_sha256(data: Any) -> str:
-    """Return the sha256 of all arrays of a dataset, by their names: examples, targets, who holds which.
+    """Return the SHA-256 of all named arrays in a dataset: features, targets and the partition.
 
     >>> data_sha256([np.zeros(2)]) == data_sha256([np.zeros(2)]) != data_sha256([np.zeros(3)])
     True

@@ -9,11 +9,11 @@ from typing import SupportsIndex
 from fedsim.core import ScenarioError
 
 MAX_SEEDS = 100_000
-"""Seeds of one comparison at most."""
+"""The maximum number of seeds in one comparison."""
 
 
 def seed_numbers(seeds: SupportsIndex | Iterable[SupportsIndex], first: int) -> tuple[int, ...]:
-    """Return the seeds of a comparison: so many from the scenario's own one on, or a list.
+    """Return a study's seeds, given either a list or the number of consecutive seeds starting at `first`.
 
     >>> seed_numbers(3, 7), seed_numbers([1, 4], 7)
     ((7, 8, 9), (1, 4))
@@ -28,11 +28,9 @@ def seed_numbers(seeds: SupportsIndex | Iterable[SupportsIndex], first: int) -> 
     if not numbers:
         raise ScenarioError(f"--seeds: must be at least 1, got {seeds}")
     if max(numbers) >= 2**63:
-        raise ScenarioError(f"--seeds: a seed is below 2**63, got {max(numbers)}")
+        raise ScenarioError(f"--seeds: each seed must be below 2**63, got {max(numbers)}")
     if min(numbers) < 0 or len(set(numbers)) < len(numbers):
-        raise ScenarioError(
-            f"--seeds: seeds are whole numbers from 0 on, each once; got {', '.join(map(str, numbers))}"
-        )
+        raise ScenarioError(f"--seeds: seeds must be distinct and not negative, got {', '.join(map(str, numbers))}")
     return numbers
 
 

@@ -1,8 +1,8 @@
-"""Which strategies a comparison runs, and what each is called.
+"""Parse and label the entries of a comparison: strategies and variants. The code calls an entry a line.
 
-On the command line a strategy is `name` or `name:option=value`, several separated by commas; in a file it is a block
-of `compare:`, the same as under `strategy:`. Either way a strategy stands for itself: nothing is taken over from the
-scenario's own `strategy:` block.
+On the command line, strategies are comma-separated, each written as `name` or `name:option=value`. In a file, each is
+an item of `compare:` in the same form as `strategy:`. An entry inherits nothing from the scenario's `strategy:`
+section.
 """
 
 from __future__ import annotations
@@ -28,27 +28,27 @@ Blocks = Block | Iterable[Block]
 
 
 def parse(text: str) -> list[tuple[str, dict[str, str]]]:
-    """Read strategies as the command line writes them; values stay text, to be read as YAML.
+    """Parse `--strategies` into (name, options) pairs. The values remain YAML text.
 
     >>> parse("fedavg,fedstale:beta=0.3:server_lr=0.5,mifa:server_optimizer={kind: adam, tau: 0.1}")[1:]
     [('fedstale', {'beta': '0.3', 'server_lr': '0.5'}), ('mifa', {'server_optimizer': '{kind: adam, tau: 0.1}'})]
 
-    A reference has a colon of its own:
+    A plugin reference contains a colon:
 
     >>> parse("./rule.py:Fading:fade=0.05")
     [('./rule.py:Fading', {'fade': '0.05'})]
 
-    An item without a name is one more option of the strategy before it:
+    An item without a name is another option of the preceding strategy:
 
     >>> parse("fedstale:beta=0.3,server_lr=0.5")
     [('fedstale', {'beta': '0.3', 'server_lr': '0.5'})]
 
-    A number alone is one more value of the option before it, and so one more strategy:
+    A bare number repeats the preceding strategy with another value for its last option:
 
     >>> parse("fedstale:beta=0,0.5,1")
     [('fedstale', {'beta': '0'}), ('fedstale', {'beta': '0.5'}), ('fedstale', {'beta': '1'})]
 
-    Raises ScenarioError, saying what is allowed.
+    Raises ScenarioError if the syntax is invalid.
     """
     found: list[tuple[str, dict[str, str]]] = []
     for item in _split(text, ","):
@@ -106,8 +106,8 @@ def as_override(strategies: Blocks) -> str:
     for one in strategies:
         if isinstance(one, str):
             for name, options in parse(one):
-                _refuse_unknown(name, options)
-                # values are YAML already, as they were typed
+                _reject_unknown(name, options)
+                # The values are already YAML text.
                 inner = "".join(f", {json.dumps(key)}: {value}" for key, value in options.items())
                 word = json.dumps(name, ensure_ascii=False) if ":" in name else name
                 blocks.append(f'{{"name": {word}{inner}}}')
@@ -116,16 +116,16 @@ def as_override(strategies: Blocks) -> str:
     return f"compare=[{', '.join(blocks)}]"
 
 
-def _refuse_unknown(name: str, options: Iterable[str]) -> None:
-    """Raise ScenarioError for a word that is no strategy, where keys of the scenario beside it would make it a name."""
+def _reject_unknown(name: str, options: Iterable[str]) -> None:
+    """Reject an unknown strategy name whose options are scenario keys. It would otherwise be read as a variant."""
     beside = any(key.partition(".")[0] in keys_of(Scenario) for key in options)
     if beside and name not in catalogue() and not DOOR.opens(name):
         hint = f"; {stock}" if (stock := Stock.suggest(name)) else did_you_mean(name, catalogue())
-        raise ScenarioError(f"--strategies: {name!r} is no strategy{hint}")
+        raise ScenarioError(f"--strategies: unknown strategy {name!r}{hint}")
 
 
 def _override(strategies: Blocks) -> str | tuple[str, Any]:
-    """Return strategies as an override; objects that no text can hold come as they are."""
+    """Return strategies as a `compare` override. Python objects that have no text form are passed unchanged."""
     blocks = (
         [strategies] if isinstance(strategies, str | Mapping) or not isinstance(strategies, Iterable) else strategies
     )
@@ -139,12 +139,12 @@ def _override(strategies: Blocks) -> str | tuple[str, Any]:
         return "compare", found
 
 
-def blame_strategies(
+def attribute_problems(
     error: ScenarioError, number: int, lines: str | tuple[str, Any], strategies: Blocks
 ) -> ScenarioError:
-    """Return an error in which problems of the override `number` name `--strategies` or `--variant`, and which one.
+    """Attribute the problems of override `number` to `--strategies` or to the `--variant` that caused them.
 
-    `lines` is that override, made of `strategies`; those of `--variant` are the last of them.
+    `lines` is that override, built from `strategies`. The variants are its last entries.
     """
     if not error.problems:
         return error
@@ -164,16 +164,16 @@ def blame_strategies(
 
 
 class AskedVariant(dict[str, Any]):
-    """A line of a comparison as `--variant` gives it."""
+    """An entry of a comparison that was given with `--variant`."""
 
 
 def parse_variant(text: str) -> AskedVariant:
-    """Read `--variant NAME:key=value,...`: keys are dotted, values YAML.
+    """Parse `--variant NAME:key=value,...`, with dotted keys and YAML values.
 
     >>> parse_variant("all, x10:strategy={name: fedavg},client.lr=0.05,client.local_steps=2")
     {'name': 'all, x10', 'strategy': {'name': 'fedavg'}, 'client.lr': 0.05, 'client.local_steps': 2}
 
-    Raises ScenarioError, saying what is allowed.
+    Raises ScenarioError if the syntax is invalid.
     """
     name, colon, rest = text.partition(":")
     found = AskedVariant(name=name.strip())
@@ -187,9 +187,9 @@ def parse_variant(text: str) -> AskedVariant:
     known = keys_of(Scenario)
     if found["name"] not in catalogue() and not DOOR.opens(found["name"]):
         sections = [key.partition(".")[0] for key in found if key != "name"]
-        # otherwise it would be taken for a strategy, whose name is the slip
+        # Without this check, the entry would be reported as a strategy with a misspelled name.
         if not any(section in known or did_you_mean(section, known) for section in sections):
-            raise ScenarioError(f"--variant {found['name']}: {sections[0]}: is no key of a scenario")
+            raise ScenarioError(f"--variant {found['name']}: {sections[0]}: unknown scenario key")
     return found
 
 
@@ -199,7 +199,7 @@ def with_variants(
     variants: Sequence[str],
     overrides: Sequence[str | tuple[str, Any]],
 ) -> Blocks | None:
-    """Return the lines of a comparison with `--variant`s behind the strategies, those of the file, or its own one."""
+    """Append the `--variant` entries to `strategies`. These default to `compare:`, or else to `strategy:`."""
     if not variants:
         return strategies
     lines: list[Any] = []
@@ -220,9 +220,9 @@ def read_with_strategies(
     strategies: Blocks | None,
     overrides: Sequence[str | tuple[str, Any]],
 ) -> Scenario:
-    """Return a scenario with these strategies under `compare:`; None leaves what is there.
+    """Load a scenario with `strategies` under `compare:`. None keeps the scenario's own list.
 
-    Raises ScenarioError with every problem of the scenario, the overrides and the strategies.
+    Raises ScenarioError with every problem in the scenario, the overrides and the strategies.
     """
     options: list[str | tuple[str, Any]] = [*overrides] if strategies is None else [*overrides, _override(strategies)]
     try:
@@ -231,25 +231,27 @@ def read_with_strategies(
         return from_dict(source, options) if isinstance(source, Mapping) else load(source, options)
     except ScenarioError as error:
         raise (
-            error if strategies is None else blame_strategies(error, len(options), options[-1], strategies)
+            error if strategies is None else attribute_problems(error, len(options), options[-1], strategies)
         ) from None
 
 
 def label(rule: Any, without: Container[str] = ()) -> str:
-    """Return what a strategy is called: its name and the options that differ from their defaults or its preset's.
+    """Return a strategy's label: its name and the options that differ from their defaults or from its preset.
 
-    Those in `without` are left unsaid.
+    Options in `without` are omitted.
 
     >>> from fedsim.strategies.fedstale import FedStale
     >>> from fedsim.strategies.corrections.scaffold import Scaffold
     >>> label(FedStale(beta=0.3, on_empty="skip")), label(FedStale(correction=Scaffold()))
     ('fedstale:beta=0.3:on_empty=skip', 'fedstale:correction=scaffold')
     """
-    return ":".join([str(rule.name), *(f"{key}={in_short(value)}" for key, value in _own(rule) if key not in without)])
+    return ":".join(
+        [str(rule.name), *(f"{key}={in_short(value)}" for key, value in _label_options(rule) if key not in without)]
+    )
 
 
-def _own(rule: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the options of a strategy that its label says."""
+def _label_options(rule: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the options that appear in a strategy's label."""
     preset = getattr(rule, "preset_values", {})
     for field in fields(rule):
         default = field.default_factory() if field.default_factory is not MISSING else field.default
@@ -259,27 +261,28 @@ def _own(rule: Any) -> Iterator[tuple[str, Any]]:
 
 
 def lineup(scenario: Scenario, tuned: Container[str] = ()) -> dict[str, Any]:
-    """Return the lines under `compare:` by what they are called, strategies and variants; without any the scenario's
-    own strategy, whose name then does not say what is `tuned`.
+    """Return the strategies and variants under `compare:` by label.
 
-    Raises ScenarioError when two are the same.
-    """  # noqa: D205
+    If there are none, return the scenario's own strategy, with the `tuned` options omitted from its label.
+
+    Raises ScenarioError if an entry is listed twice.
+    """
     variants = {one.position: one for one in (scenario.origin.variants if scenario.origin is not None else ())}
     rules = list(scenario.compare or ())
     if scenario.compare is None and not variants:
         return {label(scenario.strategy, without=tuned): scenario.strategy}
-    # variants keep their places in the file, strategies fill the others
+    # Variants keep their positions in the file, and strategies fill the remaining ones.
     lines = [variants.get(place) or rules.pop(0) for place in range(len(rules) + len(variants))]
     found: dict[str, Any] = {}
     for rule in lines:
         if isinstance(rule, Variant):
             if rule.name in found:
-                raise ScenarioError(f"compare: two lines are called {rule.name!r}")
+                raise ScenarioError(f"compare: two entries are named {rule.name!r}; rename one")
             found[rule.name] = rule
             continue
         name = label(rule)
         if rule in found.values():
-            raise ScenarioError(f"compare: {name} is there twice; each strategy is run once for each seed")
+            raise ScenarioError(f"compare: {name} is listed twice; remove one, and use --seeds for repeated runs")
         number = 2
         while name in found:
             name, number = f"{label(rule)} #{number}", number + 1
@@ -287,10 +290,10 @@ def lineup(scenario: Scenario, tuned: Container[str] = ()) -> dict[str, Any]:
     return found
 
 
-def said(scenario: Scenario, lines: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
-    """Return for each line of a comparison the dotted keys that it says itself.
+def explicit_keys(scenario: Scenario, lines: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+    """Return the dotted keys that each entry of a comparison sets explicitly.
 
-    The scenario's own strategy is no line, and says none.
+    If the scenario has no `compare:`, its own strategy counts as setting none.
     """
     if scenario.compare is None and not any(isinstance(one, Variant) for one in lines.values()):
         return dict.fromkeys(lines, ())
@@ -299,12 +302,12 @@ def said(scenario: Scenario, lines: Mapping[str, Any]) -> dict[str, tuple[str, .
         if isinstance(one, Variant):
             found[name] = one.says
         else:
-            found[name] = tuple(f"strategy.{key}" for key, _ in _own(one))
+            found[name] = tuple(f"strategy.{key}" for key, _ in _label_options(one))
     return found
 
 
 def with_strategy(scenario: Scenario, rule: Any, name: str) -> Scenario:
-    """Return the scenario with another strategy, checked as if it had been written so.
+    """Return a validated copy of the scenario with another strategy.
 
     Raises ScenarioError with every reason why the strategy does not fit the scenario.
     """

@@ -1,4 +1,4 @@
-"""A sweep: one file, many runs, over the grid of its `sweep:` values; finished runs are recognised."""
+"""Hyperparameter sweeps: run the grid or the search in a scenario's `sweep:` section."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.csv_text import harmless_texts
 from fedsim.scenario import Scenario, expand, slug
 from fedsim.scenario.raw import Overrides
-from fedsim.study.batch import Planned, RunJob, reasons, recognised, run_folders, study_folder
+from fedsim.study.batch import Planned, RunJob, recognised, rerun_reasons, run_folders, study_folder
 from fedsim.study.search.trials import Judge, Proposed, Trials, trials
 from fedsim.study.strategies import read_with_strategies
 from fedsim.study.workers import run_all
@@ -34,7 +34,7 @@ TABLE = "sweep.csv"
 
 @dataclass(frozen=True)
 class GridPoint:
-    """One run of a sweep: the values it has on the sweep's axes, its scenario, and how it ended (None: not run)."""
+    """One run of a sweep: its values of the swept keys, its scenario, its folder, and its result (None if not run)."""
 
     values: Mapping[str, Any]
     scenario: Scenario
@@ -49,13 +49,13 @@ class GridPoint:
 
 @dataclass(frozen=True)
 class Sweep:
-    """A sweep and its runs.
+    """The results of a sweep.
 
     Attributes
     ----------
-    folder : where the runs are, a folder each.
-    points : the runs, each with its `values` on the axes, in the order of the grid, the last axis fastest.
-    judge : what judged the trials of a search; None for a grid.
+    folder : the sweep's folder, with one subfolder per run.
+    points : the runs in grid order, with the last key varying fastest. Each has its swept `values`.
+    judge : the scores of a search's trials. None for a grid.
     """
 
     folder: Path
@@ -64,14 +64,14 @@ class Sweep:
 
     @property
     def failed(self) -> list[GridPoint]:
-        """The runs that did not come to their end; in a search that a trial diverges is a result, and no failure."""
+        """The runs that failed. In a search, a diverged trial counts as a result and not as a failure."""
         passed = () if self.judge is None else ("diverged",)
         ended = ((point, point.outcome) for point in self.points if point.outcome is not None)
         return [point for point, outcome in ended if outcome.exit_code and outcome.status not in passed]
 
     @property
     def best(self) -> dict[str, Any] | None:
-        """The values of the best trial of a search; None when none came to its end, and for a grid."""
+        """The values of a search's best trial. None for a grid, or if no trial finished."""
         number = None if self.judge is None else self.judge.best
         found = next((point.values for point in self.points if point.values.get("trial") == number), None)
         return (
@@ -80,18 +80,18 @@ class Sweep:
 
     @property
     def anew(self) -> tuple[str, ...]:
-        """Why runs that had been here before were trained again: what changed in which input file."""
+        """The reasons why earlier runs were repeated instead of reused, such as a changed input file."""
         found = (point.outcome.anew for point in self.points if point.outcome is not None)
         return tuple(dict.fromkeys(reason for reason in found if reason))
 
     @property
     def exit_code(self) -> int:
-        """Return 0 when all runs ended well, else the highest exit code."""
+        """0 if no run failed, and otherwise the highest exit code."""
         return max((point.outcome.exit_code for point in self.failed if point.outcome is not None), default=0)
 
     @property
     def table(self) -> pd.DataFrame:
-        """One row for each run: its values on the axes, how it ended, and its final metrics."""
+        """A DataFrame with one row per run: its swept values, its status and its final metrics."""
         import pandas as pd
 
         rows = pd.DataFrame([_row(point) for point in self.points])
@@ -100,7 +100,10 @@ class Sweep:
         return rows
 
     def ended(self, trial: int) -> str:
-        """Return how a trial of a search ended, in a word: what one came to that was pruned is no result."""
+        """Return a search trial's status: `finished`, `pruned`, `diverged`, `failed` or `not judged`.
+
+        The metrics of a pruned trial are not comparable with those of finished trials.
+        """
         found = None if self.judge is None else self.judge.trials.get(trial)
         return "not judged" if found is None else found.how
 
@@ -112,7 +115,13 @@ class Sweep:
         return str(self.table.to_html(index=False, float_format="{:.4g}".format))
 
     def over_seeds(self) -> list[tuple[dict[str, Any], int, dict[str, Interval]]]:
-        """Return for every combination of the other values: how many seeds ended well, and their final metrics."""
+        """Average the final metrics over seeds.
+
+        Returns
+        -------
+        For each combination of the other swept values: those values, the number of successful runs, and each metric's
+        mean with its confidence interval.
+        """
         groups: dict[str, list[GridPoint]] = {}
         for point in self.points:
             others = {key: value for key, value in point.values.items() if key != "seed"}
@@ -139,35 +148,33 @@ def sweep(
     tell: Callable[[GridPoint], None] | None = None,
     say: Callable[[str], None] | None = None,
 ) -> Sweep:
-    """Run every combination of a scenario's `sweep:` values, or the trials of its search; a failure stops no other.
+    """Run every combination of a scenario's `sweep:` values, or the trials of its search.
 
-    Runs advance in step where their clients can train in one stream (not without `lanes`), on all cores of this
-    machine or on `parallel` processes; `say` is told how. No way changes a bit.
-
-    Runs that were finished in `out` before are recognised by what they are and not repeated, unless `overwrite`;
-    interrupted ones go on where they were.
+    A failed run does not stop the others. Finished runs in `out` are reused and interrupted ones are resumed, unless
+    `overwrite` is set. See `fedsim.study.compare.compare` for the other keyword arguments.
 
     Raises
     ------
-    ScenarioError : with every problem of every combination, before anything runs.
-    Stopped : after a signal, when all runs have been saved and sweep.csv written.
+    ScenarioError : some combinations are invalid. All are reported before any run starts.
+    Stopped : the sweep was interrupted. All runs and sweep.csv have been saved.
     """
     whole = read_with_strategies(source, None, overrides)
     search = whole.origin.search if whole.origin is not None else None
     judge = None if search is None else Judge(search.how.metric)
     if search is None or judge is None:
-        batches: Trials = _at_once(_grid(whole, source, overrides))
+        batches: Trials = _single_batch(_grid(whole, source, overrides))
     else:
         batches = trials(whole, search, judge)
-    naming = batch = next(batches)  # before there is a folder, which is named by it
-    if search is not None and search.how.trials < search.how.batch:  # by a whole batch, so that more trials find it
+    naming = batch = next(batches)  # the folder's name is derived from the first batch
+    # Name the folder after a full batch, so that a later call with more trials finds the same folder.
+    if search is not None and search.how.trials < search.how.batch:
         filled = replace(search, how=replace(search.how, trials=search.how.batch))
         naming = next(trials(whole, filled, Judge(search.how.metric)))
-    plan = [Planned.of(_words(values), one) for values, one in naming]
+    plan = [Planned.of(_format_values(values), one) for values, one in naming]
     first = None if search is None else plan
     points: list[GridPoint] = []
     with study_folder(out, f"sweep-{slug(whole.name)}", plan, first=first) as folder:
-        how = _How(folder, parallel, lanes, overwrite, signals or listener(), tell, say)
+        how = _RunOptions(folder, parallel, lanes, overwrite, signals or listener(), tell, say)
         try:
             with suppress(StopIteration):
                 while True:
@@ -181,8 +188,8 @@ def sweep(
 
 
 @dataclass(frozen=True)
-class _How:
-    """Where and how runs are run, and who is told."""
+class _RunOptions:
+    """The output folder, execution options and progress callbacks for a sweep's runs."""
 
     folder: Path
     parallel: int | None
@@ -193,10 +200,10 @@ class _How:
     say: Callable[[str], None] | None
 
 
-def _run(batch: Sequence[Proposed], how: _How, points: list[GridPoint]) -> list[RunResult]:
-    """Run what has not been finished before; `points` gains every run at once, and how it ended when it has."""
-    plan = [Planned.of(_words(values), one) for values, one in batch]
-    start, folders, why = len(points), run_folders(how.folder, plan), reasons(how.folder, plan)
+def _run(batch: Sequence[Proposed], how: _RunOptions, points: list[GridPoint]) -> list[RunResult]:
+    """Execute a batch's unfinished runs. All are appended to `points` first, and updated there as they finish."""
+    plan = [Planned.of(_format_values(values), one) for values, one in batch]
+    start, folders, why = len(points), run_folders(how.folder, plan), rerun_reasons(how.folder, plan)
     for (values, _), one, path in zip(batch, plan, folders, strict=True):
         points.append(GridPoint(values, one.scenario, path, None if how.overwrite else recognised(path, one)))
     if how.tell is not None:
@@ -218,16 +225,16 @@ def _run(batch: Sequence[Proposed], how: _How, points: list[GridPoint]) -> list[
     return [point.outcome for point in points[start:] if point.outcome is not None]
 
 
-def _at_once(grid: list[Proposed]) -> Trials:
+def _single_batch(grid: list[Proposed]) -> Trials:
     yield grid
 
 
 def _grid(
     whole: Scenario, source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides
 ) -> list[Proposed]:
-    """Return for each run its values on the axes and its scenario.
+    """Return each run's swept values and scenario.
 
-    The name of a run says its values, but for the seed: so that curves can be told apart, and seeds taken together.
+    A run's name includes its values except the seed, so that plots distinguish the settings and average over seeds.
     """
     if whole.sweep is None:
         raise ScenarioError("the scenario has no `sweep:`; write for instance sweep: {seed: [1, 2, 3]}")
@@ -235,12 +242,12 @@ def _grid(
     grid = []
     for one, scenario in zip(values, expand(source, overrides), strict=True):
         others = {key: value for key, value in one.items() if key not in ("seed", "name")}
-        name = f"{scenario.name}: {_words(others)}"[:200] if others else scenario.name
+        name = f"{scenario.name}: {_format_values(others)}"[:200] if others else scenario.name
         grid.append((one, replace(scenario, name=name)))
     return grid
 
 
-def _words(values: Mapping[str, Any]) -> str:
+def _format_values(values: Mapping[str, Any]) -> str:
     return ", ".join(f"{key}={value_words(value)}" for key, value in values.items())
 
 

@@ -1,4 +1,4 @@
-"""Verify a run: train some of its rounds again, somewhere else, and compare what comes out, bit by bit."""
+"""Verify a run: repeat some of its rounds in a temporary folder, and check that the results are bitwise identical."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ OLDER_RELEASE = "an earlier release began this run; Numerics in the changelog li
 
 @dataclass(frozen=True)
 class Known:
-    """A round after which it is known how the run stood: by a checkpoint, by its end, or because it is the start."""
+    """A round at which the run's state is known: the start, a checkpoint or the end."""
 
     round: int
     saved: Saved | None = None
@@ -56,9 +56,9 @@ class Known:
 
 @dataclass(frozen=True)
 class Verified:
-    """What a verification came to: from where to where, what was compared, and what differs.
+    """The result of a verification: the range of rounds, what was compared, and the differences.
 
-    Without `first` and `last` the files are too damaged to train anything again.
+    `first` and `last` are None if the run's files are too damaged to repeat any round.
     """
 
     first: Known | None
@@ -73,7 +73,7 @@ class Verified:
             return "\n".join([f"nothing trained again: {len(self.differences)} differ", *self.differences])
         rounds = self.last.round - self.first.round
         if not rounds:
-            return "\n".join(["nothing was trained again: what the run reads has changed", *self.differences])
+            return "\n".join(["nothing was trained again, because the run's input files changed", *self.differences])
         where = f"{rounds} round{'s' if rounds > 1 else ''} from {self.first} to {self.last}"
         if self.differences:
             told = [f"{where} {self.how}: {len(self.differences)} differ", *self.differences]
@@ -83,23 +83,27 @@ class Verified:
 
 
 def verify(path: str | Path, rounds: int | None = None, signals: Signals | None = None) -> Verified:
-    """Check every file of a run, train rounds of it again and compare; nothing in its folder changes.
+    """Check a run's files, repeat some of its rounds, and compare the results. The run folder is not modified.
 
-    Without `rounds` the last stretch between two known states is repeated, with it the longest one of at most so many
-    rounds. Known states are good checkpoints, the end, and the start.
+    Training is repeated between two known states: the start, a valid checkpoint or the end. If an input file has
+    changed, nothing is trained, and that file is reported as the difference.
 
-    Where a file that the run reads has changed nothing is trained, and the file is the difference.
+    Parameters
+    ----------
+    path : the run folder.
+    rounds : repeat the longest interval of at most this many rounds. The default is the last interval.
+    signals : the interrupt handler.
 
     Raises
     ------
-    ScenarioError : no run is there, its scenario was changed, or no two known states are that close.
+    ScenarioError : the folder holds no run, its scenario was edited, or every interval is longer than `rounds`.
     """
     folder = possible(place_of(path), "the run's folder")
     if not any((folder / name).is_file() for name in (SCENARIO, NOTE, SUMMARY)):
         raise ScenarioError(f"{folder}: no run is in this folder ({SCENARIO} is missing)")
     files = broken(folder)
     try:
-        found = _trained_again(folder, rounds, signals)
+        found = _repeat_rounds(folder, rounds, signals)
     except InputsChangedError as error:
         return Verified(Known(0), Known(0), (), (*files, *str(error).splitlines()))
     except FedsimError as error:
@@ -110,25 +114,25 @@ def verify(path: str | Path, rounds: int | None = None, signals: Signals | None 
     return replace(found, compared=(*looked, *found.compared), differences=(*files, *found.differences))
 
 
-def _trained_again(folder: Path, rounds: int | None, signals: Signals | None) -> Verified:
+def _repeat_rounds(folder: Path, rounds: int | None, signals: Signals | None) -> Verified:
     past = read_past(folder)
     if not is_deterministic(past.scenario.engine):
         raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")
     summary = read_summary(folder)
     passed: list[str] = []
-    known = _known(folder, past.scenario, past.run, past.hash, summary, passed)
-    first, last = _stretch(known, rounds, folder)
+    known = _find_known_states(folder, past.scenario, past.run, past.hash, summary, passed)
+    first, last = _choose_interval(known, rounds, folder)
     rows = folder / ROUNDS
     if (whole := whole_rounds(rows)) < first.round:
-        short = f"{ROUNDS}: holds {whole} whole rounds, and training again begins after round {first.round}"
+        short = f"{ROUNDS}: has only {whole} complete rounds, but verification starts after round {first.round}"
         return Verified(None, None, (), (*passed, short))
     place = Path(tempfile.mkdtemp(prefix="fs-verify-"))
     try:
-        scenario = _again(past.scenario, last.round, place)
+        scenario = _repeat_scenario(past.scenario, last.round, place)
         out = place / "run"
         out.mkdir()
         if rows.is_file():
-            shutil.copy(rows, out / ROUNDS)  # the session cuts them where it goes on, and adds to them
+            shutil.copy(rows, out / ROUNDS)  # the session truncates this file at the first round and appends to it
         held = RunFolder(out)
         with accepted(old_release=past.is_old):
             experiment = build(scenario, None, past.inputs)
@@ -154,12 +158,12 @@ def _trained_again(folder: Path, rounds: int | None, signals: Signals | None) ->
         shutil.rmtree(place, ignore_errors=True)
 
 
-def _known(
+def _find_known_states(
     folder: Path, scenario: Scenario, run: str, hash: str, summary: Mapping[str, Any], passed: list[str]
 ) -> list[Known]:
-    """Return what is known of a run, by round; of a checkpoint and the end of one round the checkpoint.
+    """Return the run's known states in order. A checkpoint of the last round is merged with the end.
 
-    A checkpoint that is not good is passed over, and told in `passed`.
+    An invalid checkpoint is skipped, and its error is appended to `passed`.
     """
     found = {0: Known(0)}
     if summary.get("params_sha256") and summary.get("rounds"):
@@ -175,7 +179,7 @@ def _known(
     return [found[round] for round in sorted(found)]
 
 
-def _stretch(known: list[Known], rounds: int | None, folder: Path) -> tuple[Known, Known]:
+def _choose_interval(known: list[Known], rounds: int | None, folder: Path) -> tuple[Known, Known]:
     pairs = [(one, other) for place, one in enumerate(known) for other in known[place + 1 :]]
     if not pairs:
         raise ScenarioError(f"{folder}: nothing to verify, the run has not finished a round")
@@ -184,12 +188,12 @@ def _stretch(known: list[Known], rounds: int | None, folder: Path) -> tuple[Know
     near = [pair for pair in pairs if pair[1].round - pair[0].round <= rounds]
     if not near:
         shortest = min(other.round - one.round for one, other in pairs)
-        raise ScenarioError(f"{folder}: the nearest known states are {shortest} rounds apart; say --rounds {shortest}")
+        raise ScenarioError(f"{folder}: the closest saved states are {shortest} rounds apart; use --rounds {shortest}")
     return max(near, key=lambda pair: (pair[1].round - pair[0].round, pair[1].round))
 
 
-def _again(scenario: Scenario, rounds: int, place: Path) -> Scenario:
-    """Return the scenario that saves after a round; it records into `place`."""
+def _repeat_scenario(scenario: Scenario, rounds: int, place: Path) -> Scenario:
+    """Return the scenario for the repeated run: it saves a checkpoint after `rounds` and logs metrics to `place`."""
     metrics = replace(scenario.metrics, store=f"sqlite:///{place}/fedsim.db", service=None, token_env=None, sinks=())
     return replace(scenario, metrics=metrics, checkpoint=Checkpoint(every=rounds, keep=1))
 
@@ -204,15 +208,15 @@ def _compare(first: Known, last: Known, done: Mapping[str, Any], folder: Path, o
         compared.append("server state and what nodes keep")
         run = done["run"]
         again = checkpoint.check(out / checkpoint.FOLDER / checkpoint.name_of(last.round), run, done["scenario_hash"])
-        differences += _checkpoints(last.saved, again, is_old=is_old)
+        differences += _diff_checkpoints(last.saved, again, is_old=is_old)
     if last.params_sha256 is not None:
-        differences += _parameters(folder / PARAMS, out / PARAMS)
-    lines = list(_rows(folder / ROUNDS, out / ROUNDS, first.round, last.round, is_old=is_old))
+        differences += _diff_parameters(folder / PARAMS, out / PARAMS)
+    lines = list(_diff_rows(folder / ROUNDS, out / ROUNDS, first.round, last.round, is_old=is_old))
     return Verified(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 
 
-def _checkpoints(before: Saved, now: Saved, *, is_old: bool) -> Iterator[str]:
-    """Yield a line for every file of the nodes and every array of the server state that differs."""
+def _diff_checkpoints(before: Saved, now: Saved, *, is_old: bool) -> Iterator[str]:
+    """Yield a line for each node file and each server state array that differs between two checkpoints."""
     for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE}):
         one, other = before.manifest.files.get(name), now.manifest.files.get(name)
         if one != other:
@@ -236,7 +240,7 @@ def _content(array: npt.NDArray[Any]) -> tuple[object, ...]:
     return array.dtype, array.shape, array.tobytes()
 
 
-def _rows(before: Path, now: Path, first: int, last: int, *, is_old: bool) -> Iterator[str]:
+def _diff_rows(before: Path, now: Path, first: int, last: int, *, is_old: bool) -> Iterator[str]:
     """Yield a line for every reproducible metric that differs in rounds after `first`."""
     one, other = _table(before), _table(now)
     for round in range(first + 1, last + 1):
@@ -257,11 +261,11 @@ def _is_looser_bound(stored: str, computed: str) -> bool:
         return False
 
 
-def _parameters(before: Path, now: Path) -> Iterator[str]:
+def _diff_parameters(before: Path, now: Path) -> Iterator[str]:
     """Yield a line for every array of params.npz that differs, or one when the file cannot be read."""
     try:
         with np.load(before, allow_pickle=False) as one, np.load(now, allow_pickle=False) as other:
-            # an array that `one` lacks is no difference: older versions left out what does not train
+            # Ignore arrays that the stored file lacks, because earlier releases omitted frozen parameters.
             for name in sorted(one):
                 if name not in other or one[name].tobytes() != other[name].tobytes():
                     yield f"{PARAMS}: {name} differs"

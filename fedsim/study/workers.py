@@ -1,8 +1,8 @@
-"""A few worker processes that each run one stream of scenarios after another; one that dies spoils no other's run.
+"""Run a study's jobs in a pool of worker processes. A worker that dies does not affect the others.
 
-Workers are children of a clean process, never of this one, so that each has its own Ray session and no thread missing.
-Ctrl-C in a terminal reaches every process there; workers leave it to their parent, which ends them by SIGTERM: a run
-under way is then saved as after any interrupt. A worker whose parent is killed does the same by itself.
+Workers are forked from a clean fork server instead of this process, so each has its own Ray session and inherits no
+threads. Ctrl-C reaches all processes in a terminal, but workers ignore it. The parent stops them with SIGTERM, and they
+save their current runs as after any interrupt. A worker does the same if its parent is killed.
 """
 
 from __future__ import annotations
@@ -57,17 +57,17 @@ def run_jobs(
             _load(load, signals)
             while any(worker.busy for worker in workers):
                 for worker in _ready(workers):
-                    with signals.shielded():  # what has ended is told
+                    with signals.shielded():  # do not lose finished results to an interrupt
                         ended, lost = worker.results()
                         for place, result in ended:
                             done(place, result)
-                        # each alone from now on, so that only who is to blame fails
+                        # Retry the lost jobs one by one, so that only the job that caused the crash fails.
                         waiting.extend({place: job} for place, job in lost.items())
                 for worker in workers:
                     if not worker.busy and waiting:
                         worker.take(waiting.popleft())
     finally:
-        for worker in workers:  # all are asked before the first is waited for: they save at the same time
+        for worker in workers:  # signal all workers before waiting for any, so that they save concurrently
             worker.ask_to_end()
         for worker in workers:
             worker.end()
@@ -84,10 +84,19 @@ def run_all(
     load: Sequence[str] = (),
     say: Callable[[str], None] | None = None,
 ) -> None:
-    """Run jobs in streams on some processes, None: as many as there are cores; see `lanes.grouping`.
+    """Group jobs for batched training (see `lanes.grouping`) and run them, locally or on their cluster.
 
-    Those that belong on a cluster are dealt to its machines. `here` says that a single process may be this one; runs
-    that hold objects without a source can be in no other. While others work, this one will `load` modules for later.
+    Parameters
+    ----------
+    jobs : the jobs by index.
+    parallel : the number of worker processes. None uses up to all cores.
+    lanes : whether compatible runs may train their clients in shared batches.
+    signals : the interrupt handler.
+    done : called with each job's index and result.
+    here : whether to use this process if only one is needed. Runs with Python objects that have no source file always
+        run in this process.
+    load : modules that this process imports for later use while the workers run.
+    say : the callback for progress messages.
     """
     for engine in (job.scenario.engine for job in jobs.values() if requested_device(job.scenario.engine) == "cuda"):
         from fedsim.engine.run.gpu_hosts import require_device  # loads torch
@@ -97,7 +106,7 @@ def run_all(
     for url in filter(is_url, dict.fromkeys(filter(None, paths))):
         CheckpointURL(url).check().check_access()  # one error for the study instead of one per run
     for address in dict.fromkeys(job.cluster for job in jobs.values() if job.cluster is not None):
-        from fedsim.study.cluster.dispatch import run_there  # loads torch, as what a machine does with its share does
+        from fedsim.study.cluster.dispatch import run_there  # loads torch, like the code that runs on the cluster
 
         there = {place: job for place, job in jobs.items() if job.cluster == address}
         run_there(address, there, parallel, lanes=lanes, signals=signals, done=done, say=say)
@@ -118,7 +127,7 @@ def run_all(
     if say is not None and len(jobs) > 1:
         say(str(found))
     if not bound and not (here and found.parallel == 1):
-        del batch  # and its data: workers load their own
+        del batch  # free its data; the workers load their own
         run_jobs(groups, found.parallel, signals, done, load, gpus)
         return
     with signals.caught(), batch:
@@ -126,13 +135,14 @@ def run_all(
             run_together({place: batch.job(job) for place, job in group.items()}, done)
 
 
-def fit_there(
+def build_in_worker(
     tried: Sequence[Planned], jobs: Numbered, parallel: int | None, signals: Signals, load: Sequence[str] = ()
 ) -> bool:
-    """Return whether jobs go to workers, and one of these has put together the runs to be `tried`.
+    """Build the runs in `tried` in a worker process, and return whether that succeeded.
 
-    This process then needs neither torch nor the data, and has time to `load` other modules. What is wrong with a run
-    is not told: the caller, who knows the lines of the scenario's file, finds it out again.
+    This process then needs neither torch nor the data, and imports the modules in `load` meanwhile. Returns False
+    without trying if the jobs will not run in workers. Errors are not reported: the caller builds the runs again,
+    because it knows the scenario file's line numbers.
     """
     scenarios = [job.scenario for job in jobs.values()]
     own = all(job.cluster is None and job.scenario.engine.kind == "serial" for job in jobs.values())
@@ -146,14 +156,14 @@ def fit_there(
             start()
             _load(load, signals)  # while the fork server does its imports
             with signals.shielded():
-                process = WorkerProcess(partial(_try, sent), "fedsim-trial", GRACE_S)
+                process = WorkerProcess(partial(_build_runs, sent), "fedsim-trial", GRACE_S)
             process.running(None)
     finally:
         code = CRASHED if process is None else process.end()
     return code == 0
 
 
-def _try(sent: Sequence[tuple[Any, str, Sequence[Input]]], connection: Connection) -> int:
+def _build_runs(sent: Sequence[tuple[Any, str, Sequence[Input]]], connection: Connection) -> int:
     """Build the runs without training them. Return 0 if all could be built."""
     from fedsim.engine.experiment import build
 
@@ -180,20 +190,20 @@ def _gpus(jobs: Sequence[RunJob]) -> list[str]:
 
 def _load(modules: Sequence[str], signals: Signals) -> None:
     for name in modules:
-        with signals.shielded():  # half a library would stay in a notebook
+        with signals.shielded():  # an interrupted import would leave a notebook with a half-loaded library
             import_module(name)
 
 
 def _few_but_heavy(jobs: Sequence[RunJob], batch: Batch, *, here: bool) -> bool:
-    """Return whether runs are worth all cores though their rounds are few.
+    """Return whether runs with few rounds are expensive enough to use all cores.
 
-    The first run of the lowest seed and its last are judged: the `batch` keeps their data, with which it will begin.
+    The estimate uses the first and last run of the lowest seed. `batch` caches the data that the study starts with.
     """
     own = all(job.scenario.engine.kind == "serial" for job in jobs)
     if not own or len(jobs) == 1 or sum(job.scenario.rounds for job in jobs) >= WORTH:
         return False
     if not here and any(job.inputs for job in jobs):
-        return True  # a user's files could bring this process down, and a second worker costs little beside the first
+        return True  # user files could crash this process, and a second worker adds little cost
     from fedsim.engine.experiment import build
     from fedsim.engine.run.auto_engine import training_s
 
@@ -202,7 +212,7 @@ def _few_but_heavy(jobs: Sequence[RunJob], batch: Batch, *, here: bool) -> bool:
     built = (build(job.scenario, batch.data(job.scenario, job.inputs), job.inputs) for job in (*others[-1:], first))
     try:
         return any(len(jobs) * training_s(one) > WORTH_S for one in built)
-    except Exception:  # the run will meet it again, and tell it as its own
+    except Exception:  # the run itself will hit this error and report it
         return False
 
 
@@ -214,7 +224,7 @@ def _ready(workers: Sequence[_Worker]) -> list[_Worker]:
 
 
 class _Worker:
-    """One process and the jobs it has; a new process when the last one died."""
+    """One worker process and its current jobs. The process is restarted if it dies."""
 
     def __init__(self, signals: Signals, hosts: int, gpu: str | None = None) -> None:
         self._signals = signals
@@ -229,11 +239,11 @@ class _Worker:
         return bool(self._jobs)
 
     def take(self, jobs: Numbered) -> None:
-        """Send jobs to the process, which is started when there is none."""
+        """Send jobs to the process, starting it if necessary."""
         self._jobs, self._many = dict(jobs), len(jobs) > 1
         if self._process is None or not self._process.running():
             self.end()
-            with self._signals.shielded():  # no process that nobody knows of
+            with self._signals.shielded():  # an interrupt here would leave an untracked process
                 self._start()
         sent = {
             place: (to_mapping(job.scenario), job.scenario.folder, job.folder, job.inputs, job.anew)
@@ -246,31 +256,32 @@ class _Worker:
         self.connection = self._process.connection
 
     def results(self) -> tuple[list[tuple[int, RunResult]], Numbered]:
-        """Return what has ended, and the jobs of a group whose process died, to be run one by one.
+        """Return the finished jobs' results, and the jobs to retry one by one because the process died.
 
-        A process that died over a single job is named by its exit code.
+        If the process died while it had a single job, that job fails with the cause of death as its error.
         """
         ended: list[tuple[int, RunResult]] = []
         try:
-            while self._jobs and (not ended or self.connection.poll()):  # waits for one, then takes what else is there
+            # wait for one result, then take all that are ready
+            while self._jobs and (not ended or self.connection.poll()):
                 place, status, exit_code, error = self.connection.recv()
                 folder = self._jobs.pop(place).folder
                 ended.append((place, RunResult(folder, status, summary_in(folder), exit_code, error)))
         except (EOFError, ConnectionResetError):
-            epitaph, left, self._jobs = self._epitaph(), self._jobs, {}
+            reason, left, self._jobs = self._describe_exit(), self._jobs, {}
             if self._many:
                 return ended, left
             for place, job in left.items():
-                ended.append((place, RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, epitaph)))
+                ended.append((place, RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, reason)))
         return ended, {}
 
-    def _epitaph(self) -> str:
+    def _describe_exit(self) -> str:
         assert self._process is not None, "a job has a process"
         code = self._process.end(GRACE_S)
         self._process, self.connection = None, None
         if code < 0:
             return f"its process was killed by {signal.Signals(-code).name}" + (
-                ", perhaps for want of memory" if -code == signal.SIGKILL else ""
+                ", possibly because it ran out of memory" if -code == signal.SIGKILL else ""
             )
         return f"its process ended with exit code {code}"
 
@@ -280,10 +291,10 @@ class _Worker:
             return
         if self.busy:
             self._process.terminate()
-        self.connection.close()  # an idle one reads the end of it, and ends
+        self.connection.close()  # an idle worker exits when it reads EOF
 
     def end(self) -> None:
-        """Wait for the process to end; kill it when it does not."""
+        """Wait for the process to exit, and kill it after the grace period."""
         if self._process is not None:
             self._process.end(GRACE_S)
         self._process = None
@@ -293,7 +304,7 @@ def _work(hosts: int, gpu: str | None, connection: Connection) -> None:
     """Run the jobs that arrive on the connection until the study closes it."""
     if gpu is not None:
         os.environ["CUDA_VISIBLE_DEVICES"] = gpu  # The fork server has not initialized CUDA, which reads this once.
-    signals = listener()  # the one that a Ray session hands signals back to
+    signals = listener()  # the handler that a Ray session restores
     signals.led = True
 
     def done(place: int, found: RunResult) -> None:
@@ -301,7 +312,8 @@ def _work(hosts: int, gpu: str | None, connection: Connection) -> None:
 
     try:
         with signals.caught(), Batch(signals, hosts) as batch:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # held back while nobody listened
+            # it was blocked until the handler was installed
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
             while True:
                 jobs = {
                     place: RunJob(from_dict(mapping, folder=origin), folder, inputs, anew)
@@ -309,4 +321,4 @@ def _work(hosts: int, gpu: str | None, connection: Connection) -> None:
                 }
                 run_together({place: batch.job(job) for place, job in jobs.items()}, done)
     except (EOFError, ConnectionError, Stopped):
-        pass  # the parent wants no more
+        pass  # the parent has closed the connection or stopped this worker

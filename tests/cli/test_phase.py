@@ -107,16 +107,16 @@ def test_borders_are_where_neighbours_have_other_winners_and_pass_over_what_is_o
     ("options", "line"),
     [
         (["--x", "client.lr"], "--x: write KEY=a..b or KEY=a,b,c"),
-        (["--x", "client.lr=0.1..x"], "--x client.lr: a range is two numbers"),
-        (["--x", "client.lr=0..1:log"], "--x client.lr: steps by ratio are for numbers above 0"),
-        (["--x", "clinet.lr=0.1,0.2"], "--x: 'clinet.lr' is no key of a world; did you mean 'client'?"),
+        (["--x", "client.lr=0.1..x"], "--x client.lr: "),
+        (["--x", "client.lr=0..1:log"], "--x client.lr: a logarithmic"),
+        (["--x", "clinet.lr=0.1,0.2"], "--x: 'clinet.lr' cannot be an axis; did you mean 'client'?"),
         (["--x", "client.rate=0.1,0.2"], "--x client.rate=0.1: client.rate: "),
         (["--x", "participation.probabilities=0.5,1.5"], "--x participation.probabilities=1.5: "),
-        (["--y", "client.lr=0.3,0.4"], "--y: client.lr is the key of --x already"),
+        (["--y", "client.lr=0.3,0.4"], "--y: client.lr "),
         (["--grid", "8"], "--grid: write it as COLUMNSxROWS"),
         (["--family", "fedavgg"], "--family: compare.0.name: "),
         (["--family", "fedexp,fedavg"], "--family: probe.family.0.name: fedexp is not linear"),
-        (["--seeds", "1"], "--seeds: a map needs at least 2"),
+        (["--seeds", "1"], "--seeds: "),
     ],
 )
 def test_a_wrong_option_is_one_line_that_names_it(

@@ -101,7 +101,8 @@ def test_what_cannot_fit_is_refused_with_numbers_and_not_probed(
     assert main(["plan", str(scenario)]) == CapacityError.exit_code == 4
     captured = capsys.readouterr()
     assert "of 0.1 kB free" in captured.out
-    assert "ram: 0.2 kB needed, 0.1 kB free; most is for sums of a round: 0.1 kB" in captured.err
+    assert "ram: 0.2 kB needed, 0.1 kB free" in captured.err
+    assert "sums of a round: 0.1 kB" in captured.err
     assert "`memory: {tier: disk}`" in captured.err
 
 

@@ -123,7 +123,7 @@ def test_a_number_that_was_altered_leads_elsewhere(tmp_path: Path) -> None:
     found = replay(run.folder)
     (difference,) = found.differences
     assert difference.startswith("params_sha256: was ")
-    assert f"made again from {len(rest) + 1} lines of scalars.csv: 1 differ" in str(found)
+    assert f"from {len(rest) + 1} lines of scalars.csv: 1 differ" in str(found)
 
 
 @pytest.mark.ray
@@ -174,5 +174,5 @@ def test_it_obeys_the_laws_of_local_work() -> None:
 
 def test_runs_whose_clients_send_vectors_have_no_replay(tmp_path: Path) -> None:
     run = fedsim.run({**WORLD, "client": {"local_steps": 1}, "rounds": 1}, out=tmp_path / "run")
-    with pytest.raises(ScenarioError, match="its clients send vectors"):
+    with pytest.raises(ScenarioError, match="--replay-scalars"):
         replay(run.folder)

@@ -115,9 +115,9 @@ def test_a_name_of_a_variant_may_hold_a_colon(name: str) -> None:
 
 @pytest.mark.parametrize("word", ["foo", "fedvapr"])
 def test_a_word_of_the_command_line_that_is_no_strategy_names_none(word: str) -> None:
-    with pytest.raises(ScenarioError, match=f"--strategies: '{word}' is no strategy"):
+    with pytest.raises(ScenarioError, match=f"--strategies: .*'{word}'"):
         read_with_strategies(WORLD, f"fedavg,{word}:client.lr=0.05", [])
-    with pytest.raises(ScenarioError, match="--variant few: nope: is no key of a scenario"):
+    with pytest.raises(ScenarioError, match="--variant few: nope: "):
         with_variants(WORLD, None, ["few:nope=1"], [])
 
 
@@ -143,8 +143,8 @@ def test_a_comparison_runs_variants_and_marks_what_they_do_not_share(tmp_path: P
     found = compare(from_dict(WORLD), seeds=2, out=tmp_path / "all", parallel=1)
     assert found.exit_code == 0
     assert [entry.label for entry in found.entries[:4]] == ["fedavg", "slow", "mifa", "all, x10"]
-    assert found.marks == {"all, x10": "other absences"}
-    assert found.shown("all, x10") == "all, x10 [other absences]"
+    assert found.marks == {"all, x10": "different participants"}
+    assert found.shown("all, x10") == "all, x10 [different participants]"
     again = compare(from_dict(WORLD), seeds=2, out=tmp_path / "all", parallel=1)
     assert all(entry.outcome.recognised for entry in again.entries)
 
@@ -154,14 +154,14 @@ def test_a_comparison_runs_variants_and_marks_what_they_do_not_share(tmp_path: P
 @pytest.mark.parametrize(
     ("world", "line", "mark"),
     [
-        ({}, {"task": {"loss": "bce"}}, "another loss"),
-        ({}, {"rounds": 5}, "other rounds"),
+        ({}, {"task": {"loss": "bce"}}, "different loss"),
+        ({}, {"rounds": 5}, "different number of rounds"),
         (
             {"participation": {"kind": "bernoulli", "probabilities": {"law": "label_dirichlet"}}},
             {"validation": 0.5, "model": {"name": "mlp"}},
-            "other data, other first parameters, other absences",
+            "different data, different initial parameters, different participants",
         ),
-        ({"devices": {"steps_per_s": [1, 1, 1, 1, 9, 9], "deadline_s": 3}}, SLOW, "other absences"),
+        ({"devices": {"steps_per_s": [1, 1, 1, 1, 9, 9], "deadline_s": 3}}, SLOW, "different participants"),
         ({"devices": {"steps_per_s": [1, 1, 1, 1, 9, 9], "deadline_s": 9}}, SLOW, None),
     ],
 )

@@ -1,7 +1,7 @@
-"""Study lanes: runs that advance in step, so that all their clients of a round train in one stream.
+"""Batch several runs of a study: they advance round by round together, and their clients train in shared batches.
 
-Each run chooses, steps, records and saves as it does alone, and ends with the same bits. What one of them meets, an
-error, a divergence, an early end, is its own: the others go on without it.
+Such a group of runs is called a stream. Each run still selects clients, aggregates, logs and saves on its own, and its
+results are bitwise identical to those of a separate run. If one fails, diverges or stops early, the others continue.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from fedsim.study.forking import processes
 from fedsim.system.garbage_collection import Litter
 
 MOST = 64
-"""Runs in one stream at most: with so many no client waits for company."""
+"""The maximum number of runs in one stream. This many are enough to fill the batches."""
 ROOM_BYTES = 512 << 20
-"""Where the runs under way in a process are predicted to hold so much, the rest of their stream waits for their end."""
+"""The memory budget for the active runs of a process. Further runs of the stream wait until these have finished."""
 PIECES = 3
-"""Streams for each process, about, where runs are of several kinds: nobody knows which kind takes longest."""
+"""The approximate number of streams per process. Having several balances the load, as their durations are unknown."""
 _ENDED = Litter()
-"""What runs that have ended in this process may still hold."""
+"""Tracks the memory that finished runs in this process may still hold."""
 Done = Callable[[int, RunResult], None]
 
 
@@ -60,13 +60,13 @@ def lane_key(scenario: Scenario) -> Hashable:
 
 @dataclass(frozen=True)
 class Grouping:
-    """How runs are put together: their places by stream, on so many processes."""
+    """An assignment of runs to streams: the run indices of each stream, and the number of processes."""
 
     groups: tuple[tuple[int, ...], ...]
     parallel: int
 
     def __str__(self) -> str:
-        """Say it for people.
+        """Describe the grouping for the progress log.
 
         >>> str(Grouping(((0, 1, 2), (3, 4)), 2)), str(Grouping(((0,), (1,)), 1))
         ('5 runs in streams of 3 and 2, on 2 processes', '2 runs, one after the other')
@@ -84,10 +84,10 @@ class Grouping:
 
 
 def grouping(scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool = True, most: int = MOST) -> Grouping:
-    """Put runs together whose clients can train in one stream: at most `most`, and so that all processes have work.
+    """Group compatible runs into streams of at most `most` runs, so that every process has work.
 
-    `parallel` None is a process for each core this one may use, where all runs train in the process that drives them;
-    other engines have processes of their own, and run one at a time.
+    If `parallel` is None, serial runs use up to one process per available core. Other engines start their own
+    processes, so their runs are executed one at a time.
     """
     keys = [lane_key(one) if lanes else None for one in scenarios]
     own = all(one.engine.kind == "serial" for one in scenarios)
@@ -97,9 +97,10 @@ def grouping(scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool
         kin.setdefault((place,) if key is None else key, []).append(place)
     groups: list[tuple[int, ...]] = []
     for places in kin.values():
-        # runs of one seed follow each other: its data are loaded once
+        # Keep runs with the same seed together, so that their data is loaded once.
         places.sort(key=lambda place: (scenarios[place].seed, place))
-        among = min(count, ceil(PIECES * count * len(places) / len(scenarios)))  # processes that share this kind
+        # the number of processes for this kind of run
+        among = min(count, ceil(PIECES * count * len(places) / len(scenarios)))
         parts = min(len(places), among * ceil(len(places) / (most * among)))
         cuts = [round(part * len(places) / parts) for part in range(parts + 1)]
         groups += [tuple(places[first:last]) for first, last in pairwise(cuts)]
@@ -108,17 +109,16 @@ def grouping(scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool
 
 
 def run_together(plays: Mapping[int, Play[RunResult]], done: Done) -> None:
-    """Drive runs to their ends, in step; call `done` with the number and the result of each as it ends.
+    """Advance runs together until all have finished, and call `done` with each run's index and result.
 
-    They begin in their order, as many at a time as there is room for, and one at least.
+    Runs start in order, as many at a time as fit in `ROOM_BYTES`, and always at least one.
 
-    Raises Stopped after a signal, when all that have begun have been saved.
+    Raises Stopped after a signal, once all started runs have been saved.
     """
-    from fedsim.study.lanes.batched_runs import (
-        Company,  # loads torch, which a process that only deals out runs does without
-    )
+    # Imported here, because it loads torch, which a process that only dispatches runs does not need.
+    from fedsim.study.lanes.batched_runs import RunGroup
 
     queue = deque(plays.items())
     while queue:
         _ENDED.clear_above(ROOM_BYTES // 4)
-        _ENDED.nbytes += Company(done).drive(queue, ROOM_BYTES)
+        _ENDED.nbytes += RunGroup(done).drive(queue, ROOM_BYTES)

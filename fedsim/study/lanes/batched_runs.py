@@ -1,4 +1,4 @@
-"""Runs that advance in step in this process: the clients of all train in one stream, all else is each run's own."""
+"""Advance several runs together in this process. They share only the batches in which their clients train."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from fedsim.system.signals import Stopped
 Step = Callable[[], Wanted]
 
 
-class Company:
-    """Runs that are driven together, and what each waits for."""
+class RunGroup:
+    """Runs that advance together, each with the training request that it is waiting for."""
 
     def __init__(self, done: Callable[[int, RunResult], None]) -> None:
         self._plays: dict[int, Play[RunResult]] = {}
@@ -30,13 +30,13 @@ class Company:
         self._streams = Streams()
 
     def drive(self, queue: deque[tuple[int, Play[RunResult]]], room_bytes: int) -> int:
-        """Take the first runs out of a queue and advance them until the last one has ended; return the bytes held."""
+        """Start queued runs up to the memory budget, and run them to completion. Return the bytes that they held."""
         held: dict[int, int] = {}
         try:
             while queue and sum(held.values()) < room_bytes:
                 number, play = queue.popleft()
                 self._plays[number] = play
-                self._go_on(number, play.__next__)
+                self._resume(number, play.__next__)
                 if number in self._waiting:
                     held |= self._waiting[number].grid.footprint
             while self._waiting:
@@ -44,13 +44,13 @@ class Company:
         except KeyboardInterrupt as stop:
             self._end(stop)
             raise
-        except BrokenPipeError:  # nobody hears of results any more
+        except BrokenPipeError:  # the parent process has stopped reading results
             self._end(Stopped(SIGTERM))
             raise
         return sum(held.values())
 
-    def _go_on(self, number: int, step: Step) -> None:
-        """Let one run go on until it waits again or ends."""
+    def _resume(self, number: int, step: Step) -> None:
+        """Resume one run until its next training request or its end."""
         self._waiting.pop(number, None)
         try:
             self._waiting[number] = step()
@@ -58,13 +58,13 @@ class Company:
             self._done(number, end.value)
 
     def _advance(self) -> None:
-        """Train what all runs wait for in one stream, and let each go on with its own."""
+        """Train the clients of all waiting runs together, and resume each run with its replies."""
         turns: dict[int, list[Turn]] = {}
         together: list[Lane] = []
         first: dict[int, int] = {}
-        for number, wanted in list(self._waiting.items()):  # a copy, as a run that fails is taken out
+        for number, wanted in list(self._waiting.items()):  # iterate over a copy, because a failed run is removed
             try:
-                # runs with hosts of their own are collected below
+                # Runs with their own hosts are collected below.
                 turns[number] = wanted.grid.begin(wanted.sent) if isinstance(wanted.grid, SerialGrid) else []
             except Exception as error:
                 self._fail(number, error)
@@ -77,7 +77,7 @@ class Company:
             try:
                 replies = list(finished(turns[number], results, place))
                 if replies:
-                    # lanes train while replies are finished: that time is everybody's, and shared out below
+                    # Training happens lazily in `finished`. That time is shared, so it is split among the runs.
                     own = perf_counter() - began - (results.seconds - waited)
                     seconds = own + results.share(range(place, place + len(lanes(turns[number]))))
                     collected[number] = Collected(replies, {"serial": seconds}, seconds)
@@ -85,17 +85,17 @@ class Company:
                     collected[number] = wanted.grid.collect(wanted.sent)
             except Exception as error:
                 self._fail(number, error)
-        # the sums of all runs first, then the steps of all: the processor's caches hold one kind of work at a time
+        # Computing all sums before all server steps makes better use of the CPU caches.
         for number in list(collected):
-            self._go_on(number, partial(self._plays[number].send, collected.pop(number)))
+            self._resume(number, partial(self._plays[number].send, collected.pop(number)))
 
     def _fail(self, number: int, error: Exception) -> None:
         play = self._plays[number]
-        self._go_on(number, lambda: play.throw(error))
+        self._resume(number, lambda: play.throw(error))
 
     def _end(self, stop: KeyboardInterrupt) -> None:
-        """Have every run that has not ended save itself and end."""
-        # all of them, not those that wait: a signal may come while one is handed its replies; who has ended ignores it
+        """Make every unfinished run save its state and stop."""
+        # Include runs that are not waiting, since a signal can arrive while one is resumed. Finished runs ignore this.
         for play in self._plays.values():
             try:
                 play.throw(Stopped(stop.signum if isinstance(stop, Stopped) else SIGINT))

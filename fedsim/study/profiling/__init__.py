@@ -1,1 +1,1 @@
-"""Where the time of a few rounds goes: measured, and drawn."""
+"""Profile a few rounds of a run, and plot their phases."""

@@ -1,4 +1,4 @@
-"""A profile as a picture: what the driver and each host do in the course of a round, as bars along time."""
+"""Plot one profiled round as a timeline, with a row for the driver and for each host."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _COLOURS = dict(
         strict=True,
     )
 )
-"""After Okabe and Ito (2008): apart for colour-blind readers; waiting is pale."""
+"""A colorblind-safe palette based on Okabe and Ito (2008). Idle time is pale."""
 _ORDER = {
     "driver": ("choose", "ship", "idle", "step", "record", "evaluate", "save"),
     "this process": ("choose", "ship", "train", "reduce", "step", "record", "evaluate", "save"),
@@ -22,14 +22,14 @@ _ORDER = {
 _HOST = ("train", "reduce", "idle")
 
 Bar = tuple[str, float, float]
-"""Phase, begin, length, in seconds from the beginning of the round."""
+"""(phase, start, duration), in seconds from the start of the round."""
 
 
 def bars(one: RoundProfile) -> dict[str, list[Bar]]:
-    """Lay out a round along time: for each actor its phases one after the other.
+    """Return the timeline bars of the driver and each host for one round.
 
-    Inside a host, training and the rest alternate lane by lane; they are drawn as two blocks. What shipping takes is
-    drawn before the hosts begin.
+    On a host, training and reduction alternate batch by batch, but they are drawn as two blocks. All transfer time is
+    drawn before the hosts start.
     """
     driver = one.phases.get("driver", {})
     begin = driver.get("choose", 0.0) + driver.get("ship", 0.0)
@@ -48,7 +48,7 @@ def bars(one: RoundProfile) -> dict[str, list[Bar]]:
 
 
 def draw(profile: Profile, path: Path) -> None:
-    """Draw the round of median length into a PNG file."""
+    """Plot the round with the median duration to a PNG file."""
     from matplotlib.figure import Figure
     from matplotlib.patches import Patch
 

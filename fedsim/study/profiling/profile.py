@@ -1,4 +1,4 @@
-"""Where a round's time goes: phases of the driver and of every host, measured in a run of a few rounds."""
+"""Measure the time that the driver and each host spend in each phase of a round."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ from fedsim.scenario import Scenario
 from fedsim.system.signals import listener
 
 PHASES = ("choose", "train", "reduce", "ship", "step", "record", "evaluate", "save", "idle")
-"""In the order in which they are shown. What each of them is says `MEANING`."""
+"""The phases of a round in display order. `MEANING` describes them."""
 MEANING = {
-    "choose": "who takes part, what the rule asks for, the messages",
+    "choose": "selecting clients and building their tasks",
     "train": "local training",
-    "reduce": "a host's work besides: reading tasks, checking deltas, sums, memories",
-    "ship": "sending and receiving beyond the slowest host's time: transport, copies, waking up",
-    "step": "adding up the nodes' sums, the rule, the new parameters",
-    "record": "metrics, totals, rounds.csv, handing the event to the recorder",
-    "evaluate": "the global model on the held-out split, where the round waits for it",
-    "save": "a checkpoint",
-    "idle": "waiting for others",
+    "reduce": "other host work: reading tasks, checking, summing and storing updates",
+    "ship": "communication time beyond the slowest host: transport, copies, wake-ups",
+    "step": "combining the nodes' sums and updating the model",
+    "record": "computing metrics, writing rounds.csv and logging",
+    "evaluate": "evaluating the global model, if the round waits for it",
+    "save": "writing a checkpoint",
+    "idle": "waiting for other processes",
 }
 
 
 @dataclass(frozen=True)
 class RoundProfile:
-    """One round: its wall time, and for each actor (the driver, each host) seconds by phase; they add up to it."""
+    """One round's wall time, and its split into phases for each actor (the driver and each host)."""
 
     round: int
     wall_s: float
@@ -44,7 +44,7 @@ class RoundProfile:
 
 @dataclass(frozen=True)
 class Profile:
-    """What a profiled run came to; `rounds` without the first, which warms up."""
+    """The result of profiling a run. `rounds` excludes the first round, which is a warm-up."""
 
     name: str
     training: str
@@ -52,7 +52,7 @@ class Profile:
 
     @property
     def actors(self) -> list[str]:
-        """The driver first, then the hosts; in one process there is only one."""
+        """The driver, followed by the hosts. A serial run has a single actor."""
         return list(self.rounds[0].phases)
 
     @property
@@ -62,17 +62,17 @@ class Profile:
 
     @property
     def typical(self) -> RoundProfile:
-        """The round of median length (the longer of the two in the middle)."""
+        """The round with the median duration. Of two middle rounds, it is the longer one."""
         return sorted(self.rounds, key=lambda one: one.wall_s)[len(self.rounds) // 2]
 
     def mean(self, actor: str, phase: str) -> float:
-        """Mean seconds a round; unlike medians, means of phases add up to the mean round."""
+        """Return an actor's mean seconds per round in a phase. Unlike medians, these add up to the mean round."""
         return sum(one.phases.get(actor, {}).get(phase, 0.0) for one in self.rounds) / len(self.rounds)
 
 
 @dataclass
 class _Marks:
-    """When each phase of one round began, and what the hosts said about it."""
+    """The start time of each phase of one round, and the durations that the hosts reported."""
 
     times: dict[str, float] = field(default_factory=dict)
     hosts: dict[str, float] = field(default_factory=dict)
@@ -80,7 +80,7 @@ class _Marks:
 
 
 class Profiler(Sink):
-    """Listens to a session's phases (`at`) and to its evaluations (as a sink)."""
+    """Records a session's phases, through the `at` callback, and its evaluation times, as a metrics sink."""
 
     def __init__(self) -> None:
         self.session: Session | None = None
@@ -95,12 +95,12 @@ class Profiler(Sink):
         loop = None if self.session is None else self.session.loop
         if point == "record" and loop is not None:
             played = loop.played
-            assert played is not None, "a round is recorded when it has been played"
+            assert played is not None, "a round is recorded only after it has run"
             marks.hosts = dict(played.host_seconds)
             replies = played.outcome.replies if isinstance(loop, Loop) else ()
             nodes = {reply.node: reply.seconds["train"] for reply in replies}
             for host, served in loop.grid.served.items():
-                whole = marks.hosts.get(host, 0.0)  # less than its nodes took, where another host had a part of them
+                whole = marks.hosts.get(host, 0.0)  # can be less than its nodes' time if another host shared their work
                 marks.trained[host] = min(whole, sum(nodes.get(node, 0.0) for node in set(served)) or whole)
 
     def write(self, events: Sequence[Event]) -> None:
@@ -108,9 +108,9 @@ class Profiler(Sink):
         self.evaluations |= {e.round: e.values["evaluate_s"] for e in events if isinstance(e, Evaluated)}
 
     def profile(self, serial: bool) -> list[RoundProfile]:
-        """Return the rounds but the first."""
+        """Return the profile of every round except the warm-up round."""
         numbers = sorted(self.marks)
-        # a round ends where the next one begins: nothing between them is lost
+        # A round ends when the next one starts, so that no time is unaccounted for.
         ends = [self.marks[number].times["choose"] for number in numbers[1:]] + [self.end]
         found = [
             _phases(number, self.marks[number], end, self.evaluations.get(number, 0.0) if serial else 0.0, serial)
@@ -120,7 +120,7 @@ class Profiler(Sink):
 
 
 def _phases(round: int, marks: _Marks, end: float, evaluated: float, serial: bool) -> RoundProfile:
-    """Split one round. In one process driver and host are the same actor; else each waits while the other works."""
+    """Split one round into phases. A serial run has one actor; otherwise, driver and hosts wait for each other."""
     at = marks.times
     wall = end - at["choose"]
     slowest = max(marks.hosts.values(), default=0.0)
@@ -146,7 +146,7 @@ def _phases(round: int, marks: _Marks, end: float, evaluated: float, serial: boo
 
 
 def profile(scenario: Scenario, folder: Path) -> Profile:
-    """Run a scenario in `folder` and say where its rounds went. Nothing is written to the scenario's own store."""
+    """Run a scenario in `folder` and profile its rounds. Nothing is written to the scenario's database."""
     scenario = replace(scenario, metrics=MetricsConfig())
     experiment = build(scenario)
     run = create(folder, "profile", overwrite=False)

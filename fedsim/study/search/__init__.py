@@ -1,1 +1,1 @@
-"""Choosing options by runs: on a grid for each method of a comparison."""
+"""Hyperparameter optimization: searches with Optuna, and grid tuning for each method of a comparison."""

@@ -1,4 +1,4 @@
-"""What many runs are to be judged by is something that they measure: known before any is run."""
+"""Validate a study's objective metric, and adapt its stopping conditions, before any run starts."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from fedsim.core import ScenarioError
 from fedsim.scenario import Scenario, Stop
 
 
-def beyond_target(stop: Stop | None) -> Stop | None:
-    """Return what else may end a run than its target: all that reach one end alike, and none could be called best.
+def without_target(stop: Stop | None) -> Stop | None:
+    """Return the stopping conditions without the target. Runs that all stop at one target could not be ranked.
 
-    >>> beyond_target(Stop(metric="test_loss", target=0.1)) is None
+    >>> without_target(Stop(metric="test_loss", target=0.1)) is None
     True
     """
     if stop is None or stop.target is None:
@@ -22,10 +22,10 @@ def beyond_target(stop: Stop | None) -> Stop | None:
     return None if rest == Stop() else rest
 
 
-def refuse_unmeasured(option: str, metric: str, scenarios: Iterable[Scenario]) -> None:
-    """Raise ScenarioError, naming the `option` that asks for it, where none of some scenarios measures a metric.
+def require_metric(option: str, metric: str, scenarios: Iterable[Scenario]) -> None:
+    """Raise a ScenarioError for `option` if none of the scenarios reports `metric`.
 
-    What else is wrong with them is not told here: they are all put together, or run, later.
+    Other errors in the scenarios are ignored here. They are reported when the runs are built.
     """
     from fedsim.engine.experiment import build
     from fedsim.engine.experiment.reported_metrics import unmeasured

@@ -1,7 +1,8 @@
-"""A search: batches of trials, each drawn by Optuna from what the trials before it came to.
+"""Hyperparameter search: Optuna proposes batches of trials from the results of earlier batches.
 
-Nothing is kept but the runs themselves. The draws of a batch are a function of the seed, the number of the batch and
-the results before it, so that a study that is repeated comes to the same trials, and finds their runs where they are.
+The search stores nothing but its runs. A batch depends only on the seed, its index and the earlier results, so
+repeating
+a search proposes the same trials and reuses their runs.
 """
 
 from __future__ import annotations
@@ -20,33 +21,39 @@ from fedsim.core.rng import digest
 from fedsim.metrics.registry import HEADLINES, higher_is_better
 from fedsim.scenario import Scenario, Stop, override
 from fedsim.scenario.checks.searches import Range, Searched
-from fedsim.study.axes import takes
-from fedsim.study.search.goals import beyond_target, refuse_unmeasured
+from fedsim.study.axes import accepts_value
+from fedsim.study.search.goals import require_metric, without_target
 
 if TYPE_CHECKING:
     import optuna
     from optuna.distributions import BaseDistribution
 
-ENOUGH = 5
-"""Finished trials from which on others are compared with their median."""
-FIRST = 0.25
-"""Share of the rounds that every trial has, before it may be ended."""
+MIN_FINISHED = 5
+"""The number of finished trials after which median pruning starts."""
+WARMUP_FRACTION = 0.25
+"""The fraction of its rounds that a trial runs before it can be pruned."""
 
 Proposed = tuple[dict[str, Any], Scenario]
-"""What a run has on the axes, its trial and its seed among them, and its scenario."""
+"""One run's swept values, including its trial number and seed, and its scenario."""
 Trials = Generator[list[Proposed], Sequence[RunResult], None]
 
 
 @dataclass(frozen=True)
 class Judgement:
-    """What a trial came to, the mean over its runs: at its end (None: it has none, NaN: it diverged), and before it."""
+    """A trial's score, averaged over its runs.
+
+    Attributes
+    ----------
+    value : the final metric. None if the trial was pruned or failed, and NaN if it diverged.
+    curve : the metric by round.
+    """
 
     value: float | None
     curve: Mapping[int, float]
 
     @property
     def how(self) -> str:
-        """How the trial ended, in a word."""
+        """The trial's status: `finished`, `pruned`, `diverged` or `failed`."""
         if self.value is None:
             return "pruned" if self.curve else "failed"
         return "finished" if isfinite(self.value) else "diverged"
@@ -54,7 +61,7 @@ class Judgement:
 
 @dataclass
 class Judge:
-    """Judges trials by a metric, and knows how those stood that came to their end."""
+    """Scores trials by a metric, and keeps the curves of finished trials for pruning."""
 
     metric: str | None
     finished: list[Mapping[int, float]] = field(default_factory=list)
@@ -62,30 +69,30 @@ class Judge:
 
     @property
     def higher(self) -> bool:
-        """Whether more is better."""
+        """Whether higher values of the metric are better."""
         return higher_is_better(self.metric or HEADLINES[0])
 
     @property
     def best(self) -> int | None:
-        """The number of the best trial that came to its end; of equal ones the first."""
+        """The number of the best finished trial. Ties go to the earliest."""
         ended = {number: one.value for number, one in self.trials.items() if one.value is not None and one.curve}
         order = sorted(ended, key=lambda number: (-ended[number] if self.higher else ended[number], number))
         return order[0] if order else None
 
     def floors(self, last: int) -> tuple[tuple[int, float], ...]:
-        """Return the median of the finished trials at each round but the first ones and the last."""
-        if len(self.finished) < ENOUGH:
+        """Return the pruning thresholds: the finished trials' median at each round except the early ones and `last`."""
+        if len(self.finished) < MIN_FINISHED:
             return ()
         shared = set.intersection(*(set(curve) for curve in self.finished))
-        at = [round for round in sorted(shared) if FIRST * last <= round < last]
+        at = [round for round in sorted(shared) if WARMUP_FRACTION * last <= round < last]
         return tuple((round, median(curve[round] for curve in self.finished)) for round in at)
 
     def judge(self, runs: Sequence[RunResult], stop: Stop | None) -> Judgement:
-        """Return what the runs of a trial came to. One that diverged makes it the worst, one that failed nothing.
+        """Score a trial from its runs. A diverged run makes it the worst trial, and a failed run leaves it unscored.
 
         Raises
         ------
-        ScenarioError : the runs do not measure the metric.
+        ScenarioError : the runs do not report the metric.
         """
         if any(run.status == "diverged" for run in runs):
             return Judgement(nan, {})
@@ -99,7 +106,7 @@ class Judge:
         }
         floors = dict(stop.worse_than or ()) if stop is not None else {}
         ends = [(max(one), one[max(one)]) for one in curves]
-        # it ended where it was found hopeless, not at its own end
+        # A run that stopped below a pruning threshold was pruned.
         if any(end in floors and (value < floors[end] if self.higher else value > floors[end]) for end, value in ends):
             return Judgement(None, curve)
         value = fmean(value for _, value in ends)
@@ -112,27 +119,27 @@ class Judge:
         frame = rounds(run.folder)
         if self.metric in frame:
             seen = frame[["round", self.metric]].dropna()
-        else:  # a tagged one is no column
+        else:  # a tagged metric has no column in rounds.csv
             rows = load_run(run.folder)
             seen = rows[rows["metric"] == self.metric][["round", "value"]]
         if seen.empty:
             known = ", ".join(name for name in run.final if name != "round")
-            raise ScenarioError(f"sweep.metric: {self.metric} was not measured in {run.folder}; {known} were")
+            raise ScenarioError(f"sweep.metric: {self.metric} was not measured in {run.folder}; choose from {known}")
         return dict(zip(*(seen[name].tolist() for name in seen), strict=True))
 
 
 def trials(scenario: Scenario, search: Searched, judge: Judge) -> Trials:
-    """Yield the runs of one batch after the other, and take what they came to.
+    """Yield each batch of runs, and receive their results through `send`.
 
-    Values that are drawn again are not run again. The study is over when all trials are told.
+    Values that are proposed again are not run again.
 
     Raises
     ------
-    ScenarioError : Optuna is not installed, or the metric is not measured.
+    ScenarioError : Optuna is not installed, or the runs do not report the metric.
     """
     study, how = _study(), search.how
     bare = override(scenario, [("sweep", None), ("compare", None)])
-    own = beyond_target(bare.stop)
+    own = without_target(bare.stop)
     axes, known = _distributions(bare, search), dict[str, Judgement]()
     for first in range(0, how.trials, how.batch):
         # Optuna takes seeds of 32 bits
@@ -143,19 +150,19 @@ def trials(scenario: Scenario, search: Searched, judge: Judge) -> Trials:
         for one, values in zip(asked, drawn, strict=True):
             if repr(values) not in known:
                 new.setdefault(repr(values), (one.number, values))
-        # of several seeds the mean counts, which no single run knows: none of them is ended
+        # With several seeds, the score is a mean that no single run knows, so pruning is off.
         alone = search.seeds is None or len(search.seeds) == 1
-        stop = _stop(own, judge, bare.rounds) if how.prune and alone else own
-        runs = [_proposed(bare, number, values, search.seeds, stop) for number, values in new.values()]
+        stop = _add_pruning(own, judge, bare.rounds) if how.prune and alone else own
+        runs = [_trial_runs(bare, number, values, search.seeds, stop) for number, values in new.values()]
         if first == 0 and how.metric is not None:
-            refuse_unmeasured("sweep.metric", how.metric, (one for trial in runs for _, one in trial))
+            require_metric("sweep.metric", how.metric, (one for trial in runs for _, one in trial))
         ended = (yield [run for trial in runs for run in trial]) if runs else []
         for place, key in enumerate(new):
             width = len(runs[place])
             known[key] = judge.judge(ended[place * width : (place + 1) * width], stop)
             judge.trials[new[key][0]] = known[key]
         for one, values in zip(asked, drawn, strict=True):
-            _tell(study, one, known[repr(values)], 1 if judge.higher else -1)
+            _report_trial(study, one, known[repr(values)], 1 if judge.higher else -1)
 
 
 def _study() -> optuna.Study:
@@ -164,18 +171,19 @@ def _study() -> optuna.Study:
     except ImportError as error:
         raise ScenarioError("sweep.search: needs the package optuna: pip install optuna") from error
     optuna.logging.set_verbosity(optuna.logging.WARNING)
-    return optuna.create_study(direction="maximize")  # values have a sign: the first runs show which way is better
+    # values are negated if lower is better, which is known only after the first runs
+    return optuna.create_study(direction="maximize")
 
 
 def _sampler(kind: str, seed: int) -> optuna.samplers.BaseSampler:
     from optuna.samplers import RandomSampler, TPESampler
 
-    # many are drawn before one is told: without the lie they would be much alike
+    # A whole batch is proposed before any result arrives. Without `constant_liar`, its trials would be very similar.
     return RandomSampler(seed=seed) if kind == "random" else TPESampler(seed=seed, constant_liar=True)
 
 
 def _distributions(bare: Scenario, search: Searched) -> dict[str, BaseDistribution]:
-    """Return what Optuna draws from. Of a list it draws a place: values may be anything that a scenario holds."""
+    """Return Optuna's search space. For a list, Optuna samples an index, because the values can have any type."""
     from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
 
     found: dict[str, BaseDistribution] = {}
@@ -190,8 +198,8 @@ def _distributions(bare: Scenario, search: Searched) -> dict[str, BaseDistributi
 
 
 def _takes_whole_numbers(bare: Scenario, key: str, axis: Range) -> bool:
-    """Return whether a key whose ends fit refuses a number between two whole ones."""
-    return axis.low.is_integer() and axis.high.is_integer() and not takes(bare, key, axis.low + 0.5)
+    """Return whether a key accepts only integers, by testing a value between two integers in its range."""
+    return axis.low.is_integer() and axis.high.is_integer() and not accepts_value(bare, key, axis.low + 0.5)
 
 
 def _values(trial: optuna.Trial, search: Searched) -> dict[str, Any]:
@@ -201,7 +209,7 @@ def _values(trial: optuna.Trial, search: Searched) -> dict[str, Any]:
     }
 
 
-def _proposed(
+def _trial_runs(
     bare: Scenario, number: int, values: Mapping[str, Any], seeds: Sequence[int] | None, stop: Stop | None
 ) -> list[Proposed]:
     """Return the runs of a trial, one for each seed."""
@@ -212,8 +220,8 @@ def _proposed(
     return [({"trial": number, **values, "seed": seed}, replace(chosen, seed=seed)) for seed in seeds]
 
 
-def _stop(own: Stop | None, judge: Judge, last: int) -> Stop | None:
-    """Return what ends a run: the scenario's own reasons, and that it is hopeless, where both look at one metric."""
+def _add_pruning(own: Stop | None, judge: Judge, last: int) -> Stop | None:
+    """Add the pruning thresholds to the scenario's stopping conditions, unless those use a different metric."""
     floors = judge.floors(last)
     if not floors or (own is not None and own.metric not in (None, judge.metric)):
         return own
@@ -223,8 +231,8 @@ def _stop(own: Stop | None, judge: Judge, last: int) -> Stop | None:
     return replace(own, metric=judge.metric, worse_than=tuple(joined.items()))
 
 
-def _tell(study: optuna.Study, trial: optuna.Trial, found: Judgement, sign: int) -> None:
-    """Tell what a trial came to, times the sign with which more of it is better."""
+def _report_trial(study: optuna.Study, trial: optuna.Trial, found: Judgement, sign: int) -> None:
+    """Report a trial's result to Optuna, multiplied by `sign` so that higher is better."""
     from optuna.trial import TrialState
 
     for round, value in found.curve.items():

@@ -1,7 +1,7 @@
-"""Tuning as papers do it: for each method of a comparison the best of some values, found apart from its test set.
+"""Tune each method of a comparison by grid search, without using the test set.
 
-Every cell of the grid is run with seeds that the comparison does not have, on data of which a part of the training
-examples is held out by key; what is best there is what the method is compared with, trained on all examples again.
+Every grid cell is trained on seeds that the comparison does not use, and evaluated on a held-out part of the training
+data. The comparison then trains each method with its best values on all training data.
 """
 
 from __future__ import annotations
@@ -28,25 +28,25 @@ from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.messages import did_you_mean, show
 from fedsim.scenario.types import keys_of
 from fedsim.study.batch import Planned, RunJob, recognised, run_folders
-from fedsim.study.search.goals import beyond_target
+from fedsim.study.search.goals import without_target
 from fedsim.study.workers import run_all
 from fedsim.system.signals import Signals
 
 FOLDER = "tuning"
-"""Where the runs are, in the folder of the comparison; they have a store of their own there."""
-SHARE = 0.2
-"""Of the training examples is held out where the scenario has no `validation:`."""
+"""The subfolder of a comparison that holds the tuning runs and their database."""
+DEFAULT_VALIDATION = 0.2
+"""The fraction of training examples to hold out if the scenario sets no `validation:`."""
 SEED_STEP = 100_000
-"""Seeds of tuning begin so far above the scenario's own: a comparison has at most as many."""
+"""The offset of the tuning seeds from the scenario's seed. A comparison has at most this many seeds."""
 SECTIONS = ("strategy", "client", "uplink", "memory")
-"""What a method may have of its own. The other sections are the world in which methods are compared."""
+"""The sections that can be tuned per method. All others describe the setting, which the methods share."""
 
 Axes = Mapping[str, tuple[Any, ...]]
 
 
 @dataclass(frozen=True)
 class Asked:
-    """What is to be tuned: the values of each dotted key, on how many seeds, and by which metric (None: its usual)."""
+    """A tuning request: the values to try for each dotted key, the number of seeds, and the metric (None: default)."""
 
     axes: Axes
     seeds: int = 2
@@ -59,18 +59,18 @@ class Asked:
         seeds: SupportsIndex = 2,
         metric: str | None = None,
     ) -> Asked | None:
-        """Return what the options of `compare` ask for; None where they ask for nothing.
+        """Build a request from the tuning options of `compare`. Return None if there is nothing to tune.
 
         >>> Asked.of(["client.lr=0.01,0.1", "strategy.beta=[0, 0.5]"]).axes
         {'client.lr': (0.01, 0.1), 'strategy.beta': (0, 0.5)}
 
         Raises
         ------
-        ScenarioError : no values, values that are there twice, no seeds, or a metric that there is not.
+        ScenarioError : a key has no values or duplicate values, `seeds` is below 1, or the metric is unknown.
         """
         if not tune:
             if metric is not None:
-                raise ScenarioError("--tune-metric: judges the values of --tune, and there are none")
+                raise ScenarioError("--tune-metric: has no effect without --tune; add --tune or remove this option")
             return None
         axes = {key: _values(key, given) for key, given in tune.items()} if isinstance(tune, Mapping) else _read(tune)
         count = index(seeds)
@@ -89,7 +89,7 @@ def _read(options: Sequence[str]) -> Axes:
         if not equals or not key or not text:
             raise ScenarioError(f"--tune: write KEY=VALUE,..., for instance client.lr=0.01,0.1; got {show(option)}")
         if key in found:
-            raise ScenarioError(f"--tune: {key} is there twice; give all its values at once")
+            raise ScenarioError(f"--tune: {key} is listed twice; give all its values in one option")
         read = plain_text(f"[{text}]")
         if not isinstance(read, list):
             raise ScenarioError(f"--tune {option}: the values cannot be read; write them as in a scenario")
@@ -104,13 +104,13 @@ def _values(key: str, given: Any) -> tuple[Any, ...]:
         raise ScenarioError(f"--tune {key}: give at least one value")
     twice = next((one for place, one in enumerate(values) if one in values[:place]), None)
     if twice is not None:
-        raise ScenarioError(f"--tune {key}: {show(twice)} is there twice; each value is tried once")
+        raise ScenarioError(f"--tune {key}: {show(twice)} is listed twice; remove the duplicate")
     return tuple(values)
 
 
 @dataclass(frozen=True)
 class Cell:
-    """One method with some values: the scenario that is tried, and the one that is compared if it is the best."""
+    """One method with one combination of values. `tried` is its tuning scenario; `compared` is used if it wins."""
 
     label: str
     values: Mapping[str, Any]
@@ -120,7 +120,7 @@ class Cell:
 
 @dataclass(frozen=True)
 class Grid:
-    """All cells of all methods, and the runs that they take, seed by seed."""
+    """The tuning grid of all methods. `kept` gives the reason for each (label, key) that is not tuned."""
 
     asked: Asked
     share: float | None
@@ -130,26 +130,31 @@ class Grid:
 
     @property
     def plan(self) -> list[tuple[Cell, Planned]]:
-        """Every run."""
+        """All tuning runs, ordered by seed."""
         return [
-            (cell, Planned.of(f"{cell.label}-{_words(cell.values)}-seed{seed}", replace(cell.tried, seed=seed)))
+            (cell, Planned.of(f"{cell.label}-{_format_values(cell.values)}-seed{seed}", replace(cell.tried, seed=seed)))
             for seed in self.seeds
             for cell in self.cells
         ]
 
 
-def _words(values: Mapping[str, Any]) -> str:
+def _format_values(values: Mapping[str, Any]) -> str:
     return Tried("", values, ()).words
 
 
 def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequence[str]], seeds: Sequence[int]) -> Grid:
-    """Return what is tried for each of the lines of a comparison with some `seeds`.
+    """Build the tuning grid for a comparison.
 
-    `said` are the dotted keys that a line says itself: those stay as they are.
+    Parameters
+    ----------
+    asked : the keys and values to try.
+    ready : the scenario of each entry, by label.
+    said : the dotted keys that each entry sets explicitly. They are not tuned for that entry.
+    seeds : the comparison's seeds, which tuning avoids.
 
     Raises
     ------
-    ScenarioError : keys that no line has, or values that do not fit, all of them at once.
+    ScenarioError : no entry has a key, or some values are invalid. All problems are reported together.
     """
     kept: dict[tuple[str, str], str] = {}
     for label, one in ready.items():
@@ -157,17 +162,17 @@ def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequenc
             if _lacks(one, key):
                 kept[label, key] = "it has no such option"
             elif any(_overlap(key, own) for own in said[label]):
-                kept[label, key] = "the line itself says what it is"
-    _refuse_unknown(asked.axes, ready, kept)
+                kept[label, key] = "the entry sets it explicitly"
+    _reject_unknown(asked.axes, ready, kept)
     tuned = {label: [key for key in asked.axes if (label, key) not in kept] for label in ready}
     count = asked.seeds * sum(prod(len(asked.axes[key]) for key in keys) for keys in tuned.values() if keys)
     if count > MAX_RUNS:
         raise ScenarioError(f"--tune: makes {count:,} runs; at most {MAX_RUNS:,} are allowed")
     first = next(iter(ready.values()))
     if any(one.validation != first.validation for one in ready.values()):
-        raise ScenarioError("--tune: all lines are tuned on the same examples; say `validation` once, in the scenario")
+        raise ScenarioError("--tune: all entries must use the same validation split; set `validation` only once")
     exact = first.data.dataset == "quadratic"  # a quadratic has no examples to hold out
-    share = None if exact else first.validation or SHARE
+    share = None if exact else first.validation or DEFAULT_VALIDATION
     cells: list[Cell] = []
     problems: dict[Problem, None] = {}
     for label, keys in tuned.items():
@@ -176,7 +181,7 @@ def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequenc
             try:
                 cells.append(_cell(label, ready[label], chosen, share))
             except ScenarioError as error:
-                where = f"--tune {_words(chosen)} ({label})"
+                where = f"--tune {_format_values(chosen)} ({label})"
                 problems.update({replace(p, file=where, line=1, column=0): None for p in error.problems})
     if problems:
         raise ScenarioError(list(problems))
@@ -190,8 +195,8 @@ def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequenc
 def _cell(label: str, whole: Scenario, values: Mapping[str, Any], share: float | None) -> Cell:
     chosen = override(whole, [*values.items(), ("validation", None)])
     tried = override(whole, [*values.items(), ("validation", share), ("probe", None)])  # a probe would only take time
-    name = f"{whole.name}, {_words(values)}"[:200]
-    return Cell(label, values, replace(tried, name=name, stop=beyond_target(tried.stop)), chosen)
+    name = f"{whole.name}, {_format_values(values)}"[:200]
+    return Cell(label, values, replace(tried, name=name, stop=without_target(tried.stop)), chosen)
 
 
 def _overlap(first: str, second: str) -> bool:
@@ -201,7 +206,7 @@ def _overlap(first: str, second: str) -> bool:
 
 
 def _lacks(config: Any, key: str) -> bool:
-    """Return whether a config has no such key; below what is no config anything may be."""
+    """Return whether a config lacks a dotted key. Any key is allowed below a value that is not a config."""
     for part in key.split("."):
         if not is_dataclass(config) or isinstance(config, type):
             return False
@@ -212,22 +217,22 @@ def _lacks(config: Any, key: str) -> bool:
     return False
 
 
-def _refuse_unknown(axes: Axes, ready: Mapping[str, Scenario], kept: Mapping[tuple[str, str], str]) -> None:
-    """Raise ScenarioError for keys that are no option of a method, or tuned for none of them."""
+def _reject_unknown(axes: Axes, ready: Mapping[str, Scenario], kept: Mapping[tuple[str, str], str]) -> None:
+    """Raise ScenarioError for keys that cannot be tuned for any method."""
     wrong = []
     for key in axes:
         section, _, last = key.rpartition(".")
         if key.split(".")[0] not in SECTIONS or not section:
             near = did_you_mean(key.split(".")[0], SECTIONS)
-            wrong.append(f"--tune {key}: is no option of a method; those are below {', '.join(SECTIONS)}{near}")
+            wrong.append(f"--tune {key}: only keys under {', '.join(SECTIONS)} can be tuned{near}")
         elif all((label, key) in kept for label in ready):
             lacking = [_lacks(one, key) for one in ready.values()]
             if all(lacking):
-                holders = (_at(one, section) for one in ready.values())
+                holders = (_get_dotted(one, section) for one in ready.values())
                 known = {name for held in holders if is_dataclass(held) for name in _keys(held)}
                 wrong.append(f"--tune {key}: none of the methods has such an option{did_you_mean(last, known)}")
             else:
-                wrong.append(f"--tune {key}: every line that has it says itself what it is; leave it out there")
+                wrong.append(f"--tune {key}: every entry with this option sets it explicitly; remove it there")
     if wrong:
         raise ScenarioError("\n".join(wrong))
 
@@ -237,13 +242,13 @@ def _keys(config: Any) -> Mapping[str, object]:
     return keys_of(kind)
 
 
-def _at(config: Any, key: str) -> Any:
+def _get_dotted(config: Any, key: str) -> Any:
     for part in key.split("."):
         config = getattr(config, part, None)
     return config
 
 
-def tuned(
+def run_grid(
     found: Grid,
     parent: Path,
     *,
@@ -255,14 +260,14 @@ def tuned(
     tell: Callable[[ComparedRun], None] | None,
     say: Callable[[str], None] | None,
 ) -> tuple[Tuning, dict[str, Scenario]]:
-    """Run a grid below the folder of its comparison; return what was found, and the picked scenarios by label.
+    """Run a tuning grid inside the comparison's folder. Return the results and the best scenario for each label.
 
-    Runs that were finished there before are recognised.
+    Runs that already finished there are reused.
 
     Raises
     ------
-    TuningError : a run failed, other than by diverging.
-    Stopped : after a signal, when all runs have been saved.
+    TuningError : a run failed for a reason other than divergence.
+    Stopped : the study was interrupted. All runs have been saved.
     """
     plan = found.plan
     runs = [one for _, one in plan]
@@ -277,7 +282,7 @@ def tuned(
         ended[place] = outcome
         if tell is not None:
             cell = plan[place][0]
-            tell(ComparedRun(f"{cell.label}, {_words(cell.values)}", runs[place].scenario.seed, outcome))
+            tell(ComparedRun(f"{cell.label}, {_format_values(cell.values)}", runs[place].scenario.seed, outcome))
 
     jobs = {
         place: RunJob.of(one, folders[place], anew=overwrite) for place, one in enumerate(runs) if place not in ended
@@ -287,13 +292,13 @@ def tuned(
         say(f"tuning {', '.join(found.asked.axes)}: {len(runs)} runs{again}")
     run_all(jobs, parallel, lanes=lanes, signals=signals, done=done, here=True, say=say)
     outcomes = [ended[place] for place in range(len(plan))]
-    _refuse_failures(plan, outcomes)
-    metric = found.asked.metric or _usual(outcomes)
-    ends = [_end(outcome, metric, last) for outcome in outcomes]
+    _raise_on_failures(plan, outcomes)
+    metric = found.asked.metric or _default_metric(outcomes)
+    ends = [_final_values(outcome, metric, last) for outcome in outcomes]
     values = [float(np.mean(end)) if end else nan for end in ends]
     averaged = min((len(end) for end in ends if end), default=last)
     width = len(found.cells)
-    # runs go seed by seed: those of a cell are `width` apart
+    # Runs are ordered by seed, so those of one cell are `width` apart.
     tried = tuple(Tried(cell.label, cell.values, tuple(values[place::width])) for place, cell in enumerate(found.cells))
     result = Tuning(metric, found.share, found.asked.axes, found.seeds, tried, found.kept, last, averaged)
     best = {
@@ -306,38 +311,38 @@ def tuned(
     return result, best
 
 
-def _refuse_failures(plan: Sequence[tuple[Cell, Planned]], outcomes: Sequence[RunResult]) -> None:
-    """Raise where a run failed: its cell cannot be judged; one that diverged has told what its values are worth."""
+def _raise_on_failures(plan: Sequence[tuple[Cell, Planned]], outcomes: Sequence[RunResult]) -> None:
+    """Raise TuningError if a run failed, because its cell has no score. Divergence counts as a valid result."""
     failed = [(cell, one, end) for (cell, one), end in zip(plan, outcomes, strict=True) if end.status == "failed"]
     if failed:
         lines = (
-            f"tuning {cell.label}, {_words(cell.values)}, seed {one.scenario.seed}: {end.error}"
+            f"tuning {cell.label}, {_format_values(cell.values)}, seed {one.scenario.seed}: {end.error}"
             for cell, one, end in failed
         )
         raise TuningError("\n".join(dict.fromkeys(lines)), max(end.exit_code for _, _, end in failed))
 
 
 class TuningError(FedsimError):
-    """Runs of a grid failed; the exit code is the worst of theirs."""
+    """Some tuning runs failed. The exit code is the highest of their exit codes."""
 
     def __init__(self, text: str, exit_code: int) -> None:
         super().__init__(text)
         self.exit_code = exit_code
 
 
-def _usual(outcomes: Sequence[RunResult]) -> str:
-    """Return the metric that runs are judged by at a glance."""
+def _default_metric(outcomes: Sequence[RunResult]) -> str:
+    """Return the default tuning metric: the first headline metric that the runs report."""
     reported = {name for outcome in outcomes for name in outcome.final}
     return next((name for name in HEADLINES if name in reported), HEADLINES[0])
 
 
-def _end(outcome: RunResult, metric: str, last: int) -> list[float]:
-    """Return a metric at the `last` evaluations of a run; nothing where it did not come to its end."""
+def _final_values(outcome: RunResult, metric: str, last: int) -> list[float]:
+    """Return a metric's values at a run's `last` evaluations, or an empty list if the run did not finish."""
     if outcome.exit_code:
         return []
     if last == 1 and metric in outcome.final:
         return [float(outcome.final[metric])]
     rows = load_run(outcome.folder)
-    # the untrained model of round 0 tells nothing of the values
+    # Round 0 evaluates the untrained model, which does not depend on the tuned values.
     seen = rows[(rows["metric"] == metric) & (rows["round"] > 0)].sort_values("round")["value"]
     return [float(value) for value in seen.tail(last)]
