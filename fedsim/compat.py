@@ -46,6 +46,7 @@ MOVED = {
     "fedsim.core.config.written": "fedsim.core.config.explicit_keys",
     "fedsim.core.contracts:Combination": "fedsim.core.coefficients:Coefficients",
     "fedsim.core.contracts:Rule.combination": "fedsim.compat:combination",
+    "fedsim.core.correction": "fedsim.core.contracts",
     "fedsim.core.foreign": "fedsim.plugins",
     "fedsim.core.foreign.chance": "fedsim.plugins.randomness",
     "fedsim.core.foreign.code": "fedsim.plugins.loader",

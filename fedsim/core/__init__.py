@@ -7,6 +7,7 @@ participation process and `ClientData` for a dataset. This package imports neith
 from fedsim.core.client_hooks import ClientHalf, Order
 from fedsim.core.contracts import (
     Cohort,
+    Correction,
     Diagnostics,
     Dot,
     Ids,
@@ -21,7 +22,6 @@ from fedsim.core.contracts import (
     Vector,
     World,
 )
-from fedsim.core.correction import Correction
 from fedsim.core.data import ClientData, Examples, Targets
 from fedsim.core.errors import (
     CapacityError,

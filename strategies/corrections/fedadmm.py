@@ -29,8 +29,7 @@ import numpy.typing as npt
 from annotated_types import Gt
 
 from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
-from fedsim.core.contracts import Cohort, Parameters, Population
-from fedsim.core.correction import Correction
+from fedsim.core.contracts import Cohort, Correction, Parameters, Population
 from fedsim.core.sums import LinearSum, Sums, Vector
 
 

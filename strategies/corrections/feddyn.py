@@ -32,8 +32,7 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
-from fedsim.core.contracts import Cohort, Parameters, Population
-from fedsim.core.correction import Correction
+from fedsim.core.contracts import Cohort, Correction, Parameters, Population
 from fedsim.core.sums import LOST, LinearSum, Sums, Vector
 
 

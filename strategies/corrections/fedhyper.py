@@ -42,8 +42,7 @@ from annotated_types import Ge, Le
 
 from fedsim.core.client_hooks import Before, Given, Order, Pace
 from fedsim.core.config.plain import LATER
-from fedsim.core.contracts import Cohort, Parameters, Population
-from fedsim.core.correction import Correction, Setting
+from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
 from fedsim.core.sums import Sums, Vector
 from fedsim.optimizers.pacing import AuthorsPace
 

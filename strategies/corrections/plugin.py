@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.core.correction import Correction
+from fedsim.core.contracts import Correction
 from fedsim.plugins.extension_point import Door, derived, made
 from fedsim.plugins.reference import Thing
 

@@ -29,8 +29,7 @@ from annotated_types import Gt, Le
 
 from fedsim.core import rng
 from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
-from fedsim.core.contracts import Cohort, Parameters, Population
-from fedsim.core.correction import Correction, Setting
+from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
 from fedsim.core.sums import Sums, Vector
 
 

@@ -30,8 +30,7 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core.client_hooks import Before, Given, Order, Rows, Trained
-from fedsim.core.contracts import Cohort, Parameters, Population
-from fedsim.core.correction import Correction, Setting
+from fedsim.core.contracts import Cohort, Correction, Parameters, Population, Setting
 from fedsim.core.sums import LinearSum, Sums, Vector
 
 

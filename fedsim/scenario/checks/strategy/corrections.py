@@ -9,7 +9,7 @@ import numpy as np
 
 from fedsim.conformance.play import Problem, play
 from fedsim.core import Correction, FedsimError, Rule
-from fedsim.core.correction import Setting
+from fedsim.core.contracts import Setting
 from fedsim.scenario.checks.triggers import Found, about, trial_population_size
 from fedsim.strategies.fedavg import FedAvg
 
