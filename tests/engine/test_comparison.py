@@ -253,13 +253,13 @@ def test_what_only_the_process_can_tell_is_refused_too(tmp_path: Path) -> None:
 
 
 def test_the_same_strategy_twice_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match="compare: mifa .*twice"):
+    with pytest.raises(ScenarioError, match=r"compare: mifa .*twice"):
         fedsim.compare(TOY, "mifa,fedavg,mifa", out=tmp_path / "all")
 
 
 def test_a_folder_of_something_else_is_refused(tmp_path: Path) -> None:
     (tmp_path / "letter.txt").write_text("dear all")
-    with pytest.raises(ScenarioError, match="--out .*not empty"):
+    with pytest.raises(ScenarioError, match=r"--out .*not empty"):
         fedsim.compare(TOY, "mifa", out=tmp_path)
     fedsim.run(TOY, out=tmp_path / "run", strategy={"name": "mifa"})
     with pytest.raises(ScenarioError, match="is the folder of a single run"):
@@ -267,7 +267,7 @@ def test_a_folder_of_something_else_is_refused(tmp_path: Path) -> None:
 
 
 def test_the_baseline_is_named_by_label_or_by_an_unambiguous_name(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match="--baseline: 'fedavgg' .*did you mean 'fedavg'"):
+    with pytest.raises(ScenarioError, match=r"--baseline: 'fedavgg' .*did you mean 'fedavg'"):
         fedsim.compare(TOY, "mifa,fedavg", baseline="fedavgg", out=tmp_path / "all")
     with pytest.raises(ScenarioError, match="several strategies have the name 'fedau'"):
         fedsim.compare(TOY, "fedau:cutoff=2,fedau:cutoff=3", baseline="fedau", out=tmp_path / "all")

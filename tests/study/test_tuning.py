@@ -163,7 +163,7 @@ def test_what_cannot_be_tuned_is_refused_with_the_option(tune: dict[str, Any], m
 
 
 def test_what_tuning_would_pass_over_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match="--tune-metric: .*--tune"):
+    with pytest.raises(ScenarioError, match=r"--tune-metric: .*--tune"):
         Asked.of(None, metric="test_loss")
     lines = ["fedavg", {"name": "half", "validation": 0.5}]
     with pytest.raises(ScenarioError, match="say `validation` once"):
