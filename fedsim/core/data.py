@@ -1,4 +1,4 @@
-"""The interface for federated datasets, whose examples are indexed by (client, position)."""
+"""The interface between datasets and clients: examples are addressed by (client, position)."""
 
 from __future__ import annotations
 
@@ -10,19 +10,16 @@ import numpy as np
 import numpy.typing as npt
 
 Inputs = npt.NDArray[np.float32] | npt.NDArray[np.int64]
-"""Features (n, *shape): float32 numbers or int64 token ids."""
+"""Features (n, *shape): numbers, or token ids."""
 Answers = npt.NDArray[np.int64] | npt.NDArray[np.float32]
 """Targets (n, *target_shape): classes or tokens as int64, numbers as float32."""
 
 
 @dataclass(frozen=True)
 class Examples:
-    """Examples in memory.
+    """Features x (n, *shape) in float32 or int64, and targets y (n, *target_shape) in int64 or float32.
 
-    Attributes
-    ----------
-    x : (n, *shape) features, float32 or int64.
-    y : (n, *target_shape) targets, int64 or float32. Class labels are int64 with the target shape ().
+    Labels are targets of shape () in int64.
     """
 
     x: Inputs
@@ -34,13 +31,13 @@ class Examples:
 
 @dataclass(frozen=True)
 class Targets:
-    """The shape and type of a dataset's targets.
+    """The shape and kind of a dataset's targets.
 
     Attributes
     ----------
-    shape : the shape of one example's target; () for a label or a single number.
-    classes : C if the targets are classes or tokens 0..C-1 (int64), and 0 if they are numbers (float32).
-    integers : whether the features are integers (tokens).
+    shape : the shape of one example's target; () for a label or a number.
+    classes : C, when targets are classes or tokens 0..C-1 (int64); 0 when they are numbers (float32).
+    integers : whether features are integers (tokens).
     """
 
     shape: tuple[int, ...]
@@ -54,12 +51,12 @@ class Targets:
 
     @property
     def size(self) -> int:
-        """The number of entries in one example's target."""
+        """The number of elements in one target."""
         return prod(self.shape)
 
     @classmethod
     def of(cls, data: ClientData) -> Targets:
-        """Describe a dataset's targets. A dataset without `target_shape` has one label per example."""
+        """Describe the targets of a dataset. Without `target_shape`, each target is a single value."""
         features: Any = getattr(data, "input_dtype", np.float32)
         return cls(getattr(data, "target_shape", ()), data.num_classes, np.dtype(features).kind == "i")
 
@@ -97,7 +94,7 @@ class ClientData(Protocol):
 
     @property
     def num_examples(self) -> npt.NDArray[np.int64]:
-        """The total size of the dataset's arrays in bytes."""
+        """The number of training examples of each client, shape (N,)."""
 
     @property
     def input_shape(self) -> tuple[int, ...]:

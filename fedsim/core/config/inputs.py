@@ -1,8 +1,8 @@
-"""What a run reads: which fields of a config are paths, where these point, and what the files there hold.
+"""Find, resolve and hash the input files that a config refers to.
 
-A config marks a field as `InputPath`, and with it says everything: where relative paths start, `~`, and that the
-content of the file is part of what the run is. Where the path is a folder, the method `inputs(folder)` names the files
-that are read in it, by what they are and not by how they are called.
+A field of type `InputPath` is resolved relative to the scenario's folder, with `~` expanded, and the file's content
+becomes part of the run's identity. If the path is a folder, the config's method `inputs(folder)` lists the files that
+it reads. They are keyed by role instead of by file name, so that renaming one does not change the identity.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from fedsim.core.config.class_cache import of_class
 from fedsim.core.errors import InputsChangedError, ScenarioError
 
 Signature = tuple[int, int, int, int]
-"""Size, times of the last change of content and of anything (ns), inode: equal, and the file is the one it was."""
+"""A file's size, mtime and ctime (ns), and inode. If these are unchanged, its content is assumed to be unchanged."""
 
 SETTLED_NS = 2_000_000_000
-"""A file younger than this may change again without a new time: file systems count in steps of up to two seconds."""
+"""File timestamps can be as coarse as two seconds, so a file younger than this may change without a new timestamp."""
 ATTEMPTS = 3
 TREE = "/"
 """A role that ends in this character stands for a folder with all files below it, however many they are."""
@@ -36,7 +36,7 @@ TREE = "/"
 
 @dataclass(frozen=True)
 class Reads:
-    """Marks a text field that names what a run reads. `or_name`: it may also be a name of something that is no file."""
+    """Marks a string field as an input path. With `or_name`, the value may instead be a name that is not a file."""
 
     or_name: bool = False
 
@@ -47,7 +47,7 @@ InputPath = Annotated[str, Reads()]
 
 @dataclass(frozen=True)
 class InputFile:
-    """A file that a config names: at which key, as what (a folder has several), and where."""
+    """An input file: the config key that names it, its role if that key names a folder, and its path."""
 
     key: tuple[str, ...]
     role: str
@@ -56,7 +56,7 @@ class InputFile:
 
 @dataclass(frozen=True)
 class Input:
-    """A file that a run reads, and what it holds. `signature` is None while the file is too young to be trusted."""
+    """An input file with the hash of its content. `signature` is None if the file changed too recently to trust it."""
 
     key: tuple[str, ...]
     role: str
@@ -78,9 +78,9 @@ _sent: ContextVar[tuple[str, str] | None] = ContextVar("sent", default=None)
 
 @contextmanager
 def sent_along(root: str | os.PathLike[str], home: str) -> Iterator[None]:
-    """Read files of another machine where they lie on this one: below `root`, by the paths that they have there.
+    """Read input files from the copies that another machine sent. They lie under `root`, at their original paths.
 
-    `home` is what `~` means there.
+    `home` is the home folder on that machine.
     """
     token = _sent.set((os.fspath(root), home))
     try:
@@ -90,16 +90,16 @@ def sent_along(root: str | os.PathLike[str], home: str) -> Iterator[None]:
 
 
 def here(path: str | os.PathLike[str]) -> str:
-    """Return where a file lies on this machine: where its path says, unless it was sent along."""
+    """Return the local path of a file: that of its transferred copy if there is one, and otherwise `path` itself."""
     given, sent = os.fspath(path), _sent.get()
     if sent is None:
         return given
-    copy = sent[0] + os.path.abspath(given)  # as text: os.path.join forgets what stands before an absolute path
+    copy = sent[0] + os.path.abspath(given)  # os.path.join would drop the prefix before an absolute path
     return copy if os.path.exists(copy) else given
 
 
 def place_of(path: str | os.PathLike[str], folder: str | os.PathLike[str] = "") -> Path:
-    """Return where a path points: `~` is a home folder, and a relative path starts at `folder`.
+    """Resolve a path: expand `~`, and interpret a relative path from `folder`.
 
     >>> str(place_of("a/b.csv", "/data")), str(place_of("/b.csv", "/data"))
     ('/data/a/b.csv', '/b.csv')
@@ -111,7 +111,7 @@ def place_of(path: str | os.PathLike[str], folder: str | os.PathLike[str] = "") 
 
 
 def reads(annotation: Any) -> Reads | None:
-    """Return the mark of a field's type, if it is one of an input, as every `Path` is.
+    """Return the `Reads` marker of a type, or None if it is not an input path. `Path` always is one.
 
     >>> reads(InputPath | None), reads(str), reads(list[InputPath])
     (Reads(or_name=False), None, None)
@@ -127,12 +127,12 @@ def reads(annotation: Any) -> Reads | None:
 
 @of_class
 def types_of(cls: type) -> Mapping[str, Any]:
-    """Return the types of a config's fields, with their marks."""
+    """Return the types of a config's fields, including their `Annotated` metadata."""
     return get_type_hints(cls, include_extras=True)
 
 
 def files_of(config: Any, folder: str, key: tuple[str, ...] = (), annotation: Any = Any) -> Iterator[InputFile]:
-    """Yield every file that a config, or a config inside it, reads; `annotation` is the type of its place."""
+    """Yield every input file of a config and its nested configs. `annotation` is the type of the enclosing field."""
     if is_dataclass(config) and not isinstance(config, type):
         named: Mapping[str, Mapping[str, Path]] = config.inputs(folder) if hasattr(config, "inputs") else {}
         for one in fields(config):
@@ -146,14 +146,14 @@ def files_of(config: Any, folder: str, key: tuple[str, ...] = (), annotation: An
             yield from files_of(value, folder, (*key, str(name)), inside(annotation, name))
     elif isinstance(config, list | tuple):
         for number, value in enumerate(config):
-            if not isinstance(value, int | float):  # lists of numbers may be long, and name no file
+            if not isinstance(value, int | float):  # skip numbers quickly, because their lists can be long
                 yield from files_of(value, folder, (*key, str(number)), inside(annotation, str(number)))
     elif isinstance(found := placed(config, annotation, folder), Path):
         yield InputFile(key, "", found)
 
 
 def placed(value: Any, annotation: Any, folder: str) -> Any:
-    """Return a value of some type with the paths in it, also in lists and mappings, where they point.
+    """Return a value with its input paths resolved, including those inside lists, mappings and configs.
 
     >>> placed(["a.csv", 1], list[InputPath | int], "/data")
     [PosixPath('/data/a.csv'), 1]
@@ -181,16 +181,16 @@ def _may_hold_paths(annotation: Any) -> bool:
 
 
 def content(file: InputFile, known: Sequence[Input] = ()) -> Input:
-    """Return a file with the hash of its content.
+    """Hash an input file or folder.
 
-    The content is read, unless size, times and inode are those under which it is `known` or was read in this process.
+    It is not read again if its signature matches an entry of `known` or an earlier call in this process.
 
     Raises
     ------
-    ScenarioError : it cannot be read, or is being written.
+    ScenarioError : the input cannot be read, or it keeps changing.
     """
     path, sent = os.path.abspath(file.path), _sent.get()
-    if sent is not None:  # it is called what it is called where it comes from
+    if sent is not None:  # record the path that the file has on the original machine
         path = path.removeprefix(sent[0])
     place, signed = here(path), _tree_signature if file.role.endswith(TREE) else signature
     try:
@@ -198,19 +198,19 @@ def content(file: InputFile, known: Sequence[Input] = ()) -> Input:
             now = signed(place)
             before = (one.sha256 for one in known if one.path == path and one.signature == now)
             digest = next(before, None) or (_kept_sha256 if _settled(now) else _sha256)(place, now)
-            if signed(place) == now:  # else it was written to while it was read
+            if signed(place) == now:  # otherwise it changed while it was being read
                 return Input(file.key, file.role, path, digest, now if _settled(now) else None)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise ScenarioError(f"{'.'.join(file.key)}: {path} cannot be read: {reason}") from error
-    raise ScenarioError(f"{'.'.join(file.key)}: {path} is being written; try again when it is whole")
+    raise ScenarioError(f"{'.'.join(file.key)}: {path} is being written; try again when it is complete")
 
 
 def signature(path: str) -> Signature:
-    """Return size, times and inode of a regular file; raises OSError when there is none."""
+    """Return a file's `Signature`. Raises OSError if the path is not a regular file."""
     found = os.stat(path)
     if not S_ISREG(found.st_mode):
-        raise OSError("it is no regular file")
+        raise OSError("it is not a regular file")
     return found.st_size, found.st_mtime_ns, found.st_ctime_ns, found.st_ino
 
 
@@ -255,23 +255,23 @@ def _sha256(path: str, state: Signature) -> str:
         return file_digest(stream, "sha256").hexdigest()
 
 
-_kept_sha256 = lru_cache(maxsize=1024)(_sha256)  # by path and signature: a file that changed is read anew
+_kept_sha256 = lru_cache(maxsize=1024)(_sha256)  # keyed by path and signature, so a changed file is read again
 
 
 def hold(before: Sequence[Input], now: Sequence[Input] | None = None, since: str = "while it was read") -> None:
-    """Raise InputsChangedError unless all files hold what they held; None looks at them now."""
+    """Raise InputsChangedError if the files `now` differ from `before`. If `now` is None, hash them again."""
     lines = changes(before, renewed(before) if now is None else now)
     if lines:
         raise InputsChangedError("\n".join(f"{line}; it changed {since}" for line in lines))
 
 
 def renewed(inputs: Sequence[Input]) -> tuple[Input, ...]:
-    """Return the same files as they are now; raises ScenarioError for one that cannot be read any more."""
+    """Hash the same files again. Raises ScenarioError if one is no longer readable."""
     return tuple(content(InputFile(one.key, one.role, Path(one.path)), (one,)) for one in inputs)
 
 
 def changes(before: Sequence[Input], now: Sequence[Input]) -> list[str]:
-    """Return a line for every input that holds something else, is new, or is not read any more; names do not count.
+    """Return a line for each input that was changed, added or removed. A renamed file counts as unchanged.
 
     >>> changes([Input(("data", "path"), "", "/d.npz", "aaaaaaaaaaaa")], [Input(("data", "path"), "", "/d.npz", "bb")])
     ['data.path: /d.npz: sha256 was aaaaaaaa, is bb']
