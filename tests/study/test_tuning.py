@@ -166,5 +166,5 @@ def test_what_tuning_would_pass_over_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"--tune-metric: .*--tune"):
         Asked.of(None, metric="test_loss")
     lines = ["fedavg", {"name": "half", "validation": 0.5}]
-    with pytest.raises(ScenarioError, match="say `validation` once"):
+    with pytest.raises(ScenarioError, match=r"--tune: .*`validation`"):
         fedsim.compare(DIGITS, lines, seeds=1, tune={"client.lr": [0.1, 0.2]}, out=tmp_path / "all")
