@@ -176,5 +176,5 @@ def test_a_last_batch_of_one_that_cannot_be_normalised_is_told_with_its_cure(tmp
 def test_a_correction_of_gradients_and_gossip_are_refused(folder: Path) -> None:
     with pytest.raises(ScenarioError, match=r"strategy: .* client\.work "):
         run(folder, "run", strategy={"name": "scaffold"})
-    with pytest.raises(ScenarioError, match=r"client.momentum: client.work trains"):
+    with pytest.raises(ScenarioError, match=r"client.momentum: .*client.work"):
         run(folder, "run", client__momentum=0.5)

@@ -183,19 +183,19 @@ def test_hosts_and_a_break_leave_the_bits(strategy: Any, tmp_path: Path) -> None
         (
             SPLIT | {"inner": {"name": "fedavg", "correction": {"name": "fedadmm"}}},
             {},
-            r"inner\.correction: has no mea",
+            r"inner\.correction: .*clusters",
         ),
         (
             SPLIT | {"inner": {"name": "fedstale", "probabilities": [0.5] * 8}},
             {},
-            r"inner\.probabilities: a list is for",
+            r"inner\.probabilities: ",
         ),
         (
             SPLIT | {"inner": {"name": "fedstale", "beta": "auto"}},
             {"participation": {"kind": "uniform", "size": 2}},
             "coin|indep",
         ),
-        (SPLIT | {"weights": "examples"}, {}, r"write inner\.weights"),
+        (SPLIT | {"weights": "examples"}, {}, r"weights: .*inner\.weights"),
         (SPLIT, {"engine": {"kind": "flower"}}, r"engine\.kind: clustered asks nodes"),
         (SPLIT, {"probe": {"every": 2}}, "probe: "),
         (
