@@ -1,4 +1,4 @@
-"""Local training on data and models: nodes of clients, their memories, the kernels that train them."""
+"""The client side of a run: local training, evaluation, and the state that clients keep between rounds."""
 
 from fedsim.compat import import_old_package
 

@@ -1,7 +1,7 @@
-"""Which examples each local step uses: a keyed draw, made for a whole lane at once.
+"""Draw the mini-batches of local training, for all clients of a lane at once.
 
-A client's batches are a function of (seed, round, client) and its own number of examples, the same alone and in any
-company.
+A client's batches depend only on (seed, round, client) and its number of examples, never on the other clients in
+the lane.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ Integers = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, eq=False)
 class Cuts:
-    """How many examples each batch has, and what follows from that; kept from round to round where it repeats.
+    """The batch sizes of C clients over K steps, and totals derived from them. They are cached where they repeat.
 
     Attributes
     ----------
-    sizes : (C, K) examples in each batch, 0 from the step on at which a client has finished; or (1, K) when that is
-        the same for all clients, who are then `alike`.
-    steps : steps that each client takes, (C,) or (1,).
-    examples : examples that each client goes through, repetitions counted, (C,) or (1,).
-    active : how many rows of `sizes` have each step; as many entries as there are steps with anyone.
+    sizes : (C, K) the size of each batch; 0 after a client's last step. (1, K) if `alike`.
+    steps : (C,) or (1,) the number of steps of each client.
+    examples : (C,) or (1,) the number of examples that each client processes, including repeats.
+    active : for each step that any client takes, the number of rows of `sizes` that take it.
     widths : the size of the largest batch of each step.
+    alike : whether all clients have the same sizes, which are then stored once.
     """
 
     sizes: Integers
@@ -40,7 +40,7 @@ class Cuts:
 
     @classmethod
     def made(cls, sizes: Integers) -> Cuts:
-        """Return the cuts with batches of these sizes."""
+        """Compute the totals for batches of the given sizes."""
         return cls(
             sizes,
             steps=(sizes > 0).sum(axis=1, dtype=np.int64),
@@ -54,26 +54,26 @@ class Cuts:
     def scale(self) -> npt.NDArray[np.float32]:
         """1/size for the examples of a batch of that size, 0 for padding: (C, K, B) or (1, K, B), float32."""
         inside = np.arange(max(self.widths, default=0)) < self.sizes[:, :, None]
-        # a size of 0 has no example inside
+        # Avoid dividing by 0; an empty batch is all padding anyway.
         return np.divide(inside, np.maximum(self.sizes, 1)[:, :, None], dtype=np.float32)
 
     def at(self, places: Integers) -> Integers:
-        """Return the sizes of the batches of some clients, (len(places), K)."""
+        """Return the batch sizes of the clients at these indices, (len(places), K)."""
         return self.sizes.repeat(len(places), axis=0) if self.alike else self.sizes[places]
 
     def of(self, place: int) -> list[int]:
-        """Return the sizes of the batches that one client has."""
+        """Return the batch sizes of the client at this index."""
         return [int(size) for size in self.sizes[0 if self.alike else place] if size]
 
 
 @dataclass(frozen=True)
 class Batches:
-    """The batches of C clients over K steps, K being the most steps that any of them takes.
+    """The batches of C clients over K steps, where K is the largest number of steps of any client.
 
     Attributes
     ----------
-    positions : (C, K, B) places inside each client's examples; beyond a batch's size they repeat its last place.
-    cuts : how many examples each batch has.
+    positions : (C, K, B) indices into each client's examples. A short batch is padded by repeating its last index.
+    cuts : the size of each batch.
     round : the round for which the batches were drawn.
     """
 
@@ -83,20 +83,20 @@ class Batches:
 
     @property
     def steps(self) -> Integers:
-        """Steps that each client takes, (C,)."""
+        """The number of steps of each client, (C,)."""
         return np.full(len(self.positions), self.cuts.steps[0]) if self.cuts.alike else self.cuts.steps
 
     @property
     def examples(self) -> Integers:
-        """Examples that each client goes through, repetitions counted, (C,)."""
+        """The number of examples that each client processes, including repeats, (C,)."""
         return np.full(len(self.positions), self.cuts.examples[0]) if self.cuts.alike else self.cuts.examples
 
     @cached_property
     def order(self) -> Integers | None:
-        """Places that sort the clients by their number of steps, most first; None when they are sorted."""
+        """The indices that sort the clients by descending number of steps, or None if they are already sorted."""
         if self.cuts.alike or (self.cuts.steps[1:] <= self.cuts.steps[:-1]).all():
             return None
-        return np.argsort(-self.cuts.steps, kind="stable")  # stable, so that a lane has one order
+        return np.argsort(-self.cuts.steps, kind="stable")  # A stable sort keeps the order reproducible.
 
     def at(self, order: Integers) -> Batches:
         """Return the batches of the clients in another order."""
@@ -105,9 +105,9 @@ class Batches:
 
 
 def processed(work: LocalWork, counts: Integers) -> Integers:
-    """Return how many examples clients with `counts` examples go through in a round, without drawing any batch."""
+    """Return how many examples clients with `counts` examples process in a round, without drawing the batches."""
     if work.epochs is not None:
-        return _usable(work, counts) * work.epochs
+        return _count_usable(work, counts) * work.epochs
     assert work.local_steps is not None
     return np.minimum(counts, work.batch_size) * work.local_steps
 
@@ -115,37 +115,39 @@ def processed(work: LocalWork, counts: Integers) -> Integers:
 def draw(
     work: LocalWork, seed: int, round: int, clients: Integers, counts: Integers, taken: Integers | None = None
 ) -> Batches:
-    """Draw the batches of a round for some clients (C,), at least one, that hold `counts` (C,) examples.
+    """Draw one round's batches for C >= 1 clients that hold `counts` (C,) examples.
 
-    Each client has an endless stream of examples, one keyed permutation of its examples after the other.
-    `local_epochs` cuts each permutation into batches of `batch_size`, the last one short. `local_steps` cuts the
-    stream into that many batches of min(batch_size, count), across the ends of permutations. With `drop_last` what is
-    left of a permutation after its last whole batch is left out, in both. A client whose examples fit into one batch
-    takes them in their own order, as shuffling would only move rounding. No examples, no steps.
+    Each client has an endless stream of examples: a sequence of seeded permutations of its data.
 
-    Each round has a stream of its own. With `carry_batches` a client has one for the whole run, and goes on in it where
-    it was after the `taken` (C,) rounds that it took part in; None means none.
+    - `local_epochs` cuts each permutation into batches of `batch_size`; the last batch may be short.
+    - `local_steps` cuts that many batches of min(batch_size, count) from the stream; a batch may span two permutations.
+    - In both cases, `drop_last` skips the examples after the last full batch of each permutation.
+    - A client whose examples fit into one batch is not shuffled, because shuffling would only change rounding.
+    - A client without examples takes no steps.
+
+    By default every round starts a new stream. With `carry_batches` a client has one stream for the whole run and
+    continues where it stopped. `taken` (C,) is the number of rounds in which it has taken part; None means zero.
     """
     if not work.carry_batches and (counts == counts[0]).all():
-        return _draw_alike(work, seed, round, clients, counts)
+        return _draw_equal_sized(work, seed, round, clients, counts)
     carried = np.zeros_like(counts) if taken is None else taken
-    starts, sizes, inside, first = _cuts(work, counts, carried if work.carry_batches else np.zeros_like(counts))
+    starts, sizes, inside, first = _cut_streams(work, counts, carried if work.carry_batches else np.zeros_like(counts))
     whole = counts <= work.batch_size
     if whole.all():
         return Batches(inside, Cuts.made(sizes), round)
     key = rng.digest(seed, "batches.carried") if work.carry_batches else rng.digest(seed, "batches", round)
-    stream, heads = _streams(key, clients, counts, (starts + sizes).max(axis=1), ~whole, first)
+    stream, heads = _draw_streams(key, clients, counts, (starts + sizes).max(axis=1), ~whole, first)
     positions = stream[starts[:, :, None] + inside + heads[:, None, None]]  # (C, K, B)
     if whole.any():
-        positions = np.where(whole[:, None, None], inside, positions)  # theirs were read from the front of the stream
+        positions = np.where(whole[:, None, None], inside, positions)  # Unshuffled clients have no stream.
     return Batches(positions, Cuts.made(sizes), round)
 
 
-def _draw_alike(work: LocalWork, seed: int, round: int, clients: Integers, counts: Integers) -> Batches:
-    """Draw for clients with the same number of examples: the same batches, with the cuts made once for all."""
+def _draw_equal_sized(work: LocalWork, seed: int, round: int, clients: Integers, counts: Integers) -> Batches:
+    """Draw batches for clients that have the same number of examples. The batch sizes are computed only once."""
     count = int(counts[0])
-    places, cuts, length = _row(work, count)
-    # a batch that holds everything needs no shuffling
+    places, cuts, length = _plan_one_client(work, count)
+    # A batch that holds all examples needs no shuffling.
     if count <= work.batch_size:
         return Batches(np.broadcast_to(places, (len(clients), *places.shape)), cuts, round)
     key = rng.digest(seed, "batches", round)
@@ -155,32 +157,37 @@ def _draw_alike(work: LocalWork, seed: int, round: int, clients: Integers, count
 
 
 @lru_cache(maxsize=64)
-def _row(work: LocalWork, count: int) -> tuple[Integers, Cuts, int]:
-    """Return the places (K, B) in the stream of a client with `count` examples, its cuts, and the stream's length."""
-    starts, sizes, inside, _ = _cuts(work, np.array([count]), np.array([0]))
+def _plan_one_client(work: LocalWork, count: int) -> tuple[Integers, Cuts, int]:
+    """For a client with `count` examples, return the stream indices (K, B), the batch sizes and the stream length."""
+    starts, sizes, inside, _ = _cut_streams(work, np.array([count]), np.array([0]))
     places = inside[0] if count <= work.batch_size else starts[0, :, None] + inside[0]
     return places, Cuts.made(sizes), int((starts + sizes).max(initial=0))
 
 
-def _usable(work: LocalWork, counts: Integers) -> Integers:
+def _count_usable(work: LocalWork, counts: Integers) -> Integers:
     """Return how many examples of each permutation are used."""
     full = np.maximum(np.minimum(counts, work.batch_size), 1)
     return counts // full * full if work.drop_last else counts
 
 
-def _cuts(work: LocalWork, counts: Integers, taken: Integers) -> tuple[Integers, Integers, Integers, Integers]:
-    """Return where in its stream each batch starts (C, K), its size (C, K), and its places from there (C, K, B).
+def _cut_streams(work: LocalWork, counts: Integers, taken: Integers) -> tuple[Integers, Integers, Integers, Integers]:
+    """Cut each client's stream into batches.
 
-    The stream begins with the permutation of a client that its first batch is in: which one, (C,), comes last.
+    Returns
+    -------
+    starts : (C, K) the index in the stream at which each batch starts.
+    sizes : (C, K) the size of each batch.
+    offsets : (C, K, B) the indices of a batch's examples, relative to its start.
+    first : (C,) the number of the permutation that holds the first batch. The stream begins with this permutation.
     """
-    usable = _usable(work, counts)
+    usable = _count_usable(work, counts)
     if work.local_steps is not None:
         full = np.minimum(counts, work.batch_size)[:, None]
         each = np.maximum(usable, 1)[:, None]
-        # examples gone through before each step (C, K), as permutations used up and the place in the next one
+        # The examples processed before each step (C, K), as complete permutations and the offset in the next one.
         passes, within = np.divmod(full * (taken[:, None] * work.local_steps + np.arange(work.local_steps)), each)
         first = passes[:, 0]
-        # by counts: what drop_last leaves out is in the stream
+        # Multiply by `counts`, because the stream also contains the examples that `drop_last` skips.
         starts = (passes - first[:, None]) * counts[:, None] + within
         sizes = np.broadcast_to(full, starts.shape)
     else:
@@ -191,17 +198,17 @@ def _cuts(work: LocalWork, counts: Integers, taken: Integers) -> tuple[Integers,
         epoch, batch = np.divmod(steps, np.maximum(per_epoch, 1)[:, None])
         inside = batch * work.batch_size
         sizes = np.where(epoch < work.epochs, np.clip(usable[:, None] - inside, 0, work.batch_size), 0)
-        # steps that nobody takes must not lengthen the stream
+        # Steps that a client does not take must not lengthen its stream.
         starts = np.where(sizes > 0, epoch * counts[:, None] + inside, 0)
     last = np.maximum(sizes - 1, 0)[:, :, None]
     return starts, sizes, np.minimum(np.arange(int(sizes.max(initial=0))), last), first
 
 
-_DRAWN = 1 << 18
-"""Places of permutations drawn in one go: enough to make calls rare, little enough to stay in cache."""
+_ENTRIES_PER_DRAW = 1 << 18
+"""The number of permutation entries drawn per call: large enough to need few calls, small enough to stay in cache."""
 
 
-def _streams(
+def _draw_streams(
     key: int,
     clients: Integers,
     counts: Integers,
@@ -209,22 +216,22 @@ def _streams(
     shuffled: npt.NDArray[np.bool_],
     first: Integers,
 ) -> tuple[Integers, Integers]:
-    """Return all shuffled clients' streams in one array, and where each client's begins, (C,).
+    """Return the streams of all shuffled clients in one array, and the index at which each stream begins, (C,).
 
-    A stream begins with permutation number `first` (C,) and holds as many whole permutations as `lengths` (C,)
-    examples need; the others' streams are empty.
+    A stream begins with permutation number `first` (C,) and holds enough whole permutations for `lengths` (C,)
+    examples. Clients that are not shuffled have empty streams.
     """
     epochs = np.where(shuffled, -(-lengths // np.maximum(counts, 1)), 0)
-    rows = np.repeat(np.arange(len(clients)), epochs)  # one for each permutation, a client's next to each other
+    rows = np.repeat(np.arange(len(clients)), epochs)  # One row per permutation, grouped by client.
     epoch = first[rows] + np.arange(len(rows)) - np.repeat(np.cumsum(epochs) - epochs, epochs)
     width = int(counts[rows].max(initial=1))
-    chunk = max(1, _DRAWN // width)
+    chunk = max(1, _ENTRIES_PER_DRAW // width)
     parts = [np.zeros(0, np.int64)]
     for begin in range(0, len(rows), chunk):
         some = slice(begin, begin + chunk)
         here = rows[some]
         order = rng.permutations(key, clients[here], counts[here], epoch[some])
-        # permutations are as wide as the largest client's
+        # Remove the padding: all rows are as wide as the largest client's permutation.
         parts.append(order[np.arange(order.shape[1]) < counts[here, None]])
     sizes = epochs * counts
     return np.concatenate(parts), np.where(shuffled, np.cumsum(sizes) - sizes, 0)

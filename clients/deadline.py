@@ -1,7 +1,7 @@
-"""A limit on how long training may take, in the process that trains: a timer that interrupts Python code.
+"""Enforce `client.timeout_s` with a timer signal in the process that trains.
 
-It works in the main thread, where hosts train. Code that never comes back to Python is beyond it; on Ray the driver
-ends such a host altogether.
+The timer works only in the main thread, which is where hosts train. It cannot interrupt native code that never
+returns to Python; in that case the driver kills the whole host on Ray.
 """
 
 from __future__ import annotations
@@ -25,14 +25,15 @@ def deadline(seconds: float | None) -> Iterator[None]:
         return
     assert threading.current_thread() is threading.main_thread(), "only the main thread can be interrupted"
 
-    def strike(signum: int, frame: FrameType | None) -> None:
+    def on_alarm(signum: int, frame: FrameType | None) -> None:
         raise ClientTimeoutError(f"took longer than {seconds:g} s (client.timeout_s)")
 
-    before = signal.signal(signal.SIGALRM, strike)
-    # again and again: Python swallows what is raised inside a destructor or a weak reference's callback
+    before = signal.signal(signal.SIGALRM, on_alarm)
+    # The timer repeats, because Python ignores exceptions raised in a destructor or a weak reference callback.
     signal.setitimer(signal.ITIMER_REAL, seconds, max(seconds, 0.1))
     try:
         yield
     finally:
-        signal.setitimer(signal.ITIMER_REAL, 0.0)  # first: a late alarm under the old handler may end the process
+        # Stop the timer first: a late alarm could kill the process once the old handler is back.
+        signal.setitimer(signal.ITIMER_REAL, 0.0)
         signal.signal(signal.SIGALRM, before)

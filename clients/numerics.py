@@ -18,7 +18,7 @@ from fedsim.system.portable import keep_freed_memory, processor
 from fedsim.variables import EARLY, set_early
 
 BRANCHES = {1: "off", 2: "AUTO", 3: "COMPATIBLE", 8: "SSE4_2", 10: "AVX2", 12: "AVX512", 14: "AVX512_E1"}
-"""MKL's numbers for what MKL_CBWR says (mkl_types.h); `off` is whatever it finds fastest, for each product anew."""
+"""The MKL_CBWR value for each of MKL's branch codes (mkl_types.h). With `off`, MKL picks a code path for each call."""
 
 log = logging.getLogger(__name__)
 
@@ -29,23 +29,23 @@ _gpu_runs: list[tuple[bool, ...]] = []
 
 
 def pin(device: str = "cpu") -> dict[str, str | int]:
-    """Fix what changes the bits of a matrix product, and return the machine's fingerprint. Call before any training.
+    """Fix the settings that affect floating-point results, and return the machine's fingerprint. Call before training.
 
-    - Intel MKL picks its code by processor and by the operands' alignment, even in one thread; MKL_CBWR holds it to
-      one branch (AVX2, or COMPATIBLE where the processor lacks it). MKL reads it at its first call in the process, for
-      good; `import fedsim` sets it already. Where something was computed before that, the branch that holds is returned
-      and a warning says so.
-    - One thread for torch and for numpy's products: sums would otherwise depend on the number of cores.
-    - On a GPU: deterministic algorithms only, a fixed cuBLAS workspace, full float32 products (no TF32), unless
+    - Intel MKL chooses its code path by processor and operand alignment, even with one thread. MKL_CBWR fixes one
+      branch:
+      AVX2, or COMPATIBLE if the processor lacks it. MKL reads this variable once, at its first call, so `import fedsim`
+      already sets it. If MKL was used before that, this function warns and reports the branch in use.
+    - PyTorch and NumPy's BLAS use one thread, because sums would otherwise depend on the number of cores.
+    - A GPU uses deterministic algorithms, a fixed cuBLAS workspace and full float32 products (no TF32), unless
       `configure_gpu` has allowed nondeterministic kernels.
 
-    Operands must also lie at the same alignment each time: kernels copy what they are given into torch's own
+    Operands must also always have the same alignment. The kernels therefore copy their inputs into PyTorch's own
     allocations, which are aligned to 64 bytes.
 
-    The process also keeps from here on the memory that each training step frees for the next one; that moves no bit.
+    This also makes the allocator keep freed memory for the next training step, which does not affect results.
     """
     keep_freed_memory()
-    set_early()  # once more, for who has emptied the environment since
+    set_early()  # Set these again, in case the environment was cleared after the import.
     os.environ["MKL_CBWR"] = EARLY["MKL_CBWR"]
     import torch
 
@@ -53,7 +53,7 @@ def pin(device: str = "cpu") -> dict[str, str | int]:
     if capability not in ("AVX2", "AVX512"):
         os.environ["MKL_CBWR"] = "COMPATIBLE"
     torch.set_num_threads(1)
-    # long vectors only: short ones have one thread anyway
+    # This matters only for long vectors; short ones use one thread anyway.
     _libraries(len(sys.modules)).limit(limits=1, user_api="blas")
     if torch.device(device).type == "cuda":
         configure_gpu(deterministic=_deterministic)
@@ -70,18 +70,19 @@ def pin(device: str = "cpu") -> dict[str, str | int]:
 
 @lru_cache(maxsize=1)
 def _branch(wanted: str) -> str:
-    """Return the branch that MKL computes with; warn, once, where it was settled before anybody `wanted` this one."""
+    """Return the branch that MKL uses. Warn once if MKL was initialized with a branch other than `wanted`."""
     import torch
 
     asked = getattr(ctypes.CDLL(torch._C.__file__), "mkl_serv_cbwr_get", None)
-    if asked is None:  # a torch without MKL, or with one that does not tell
+    if asked is None:  # PyTorch was built without MKL, or its MKL lacks this function.
         return wanted
-    number = asked(-1)  # the branch, and whether it is strict
+    number = asked(-1)  # -1 requests the branch and its strict flag.
     found = BRANCHES.get(number, str(number))
-    if found not in (wanted, "AUTO"):  # AUTO: the processor has no such branch, in no process
+    # AUTO means that the processor lacks the branch, which is the same in every process.
+    if found not in (wanted, "AUTO"):
         log.warning(
-            "parameters may differ in their last bits from those of other processes: something was computed before "
-            "fedsim could choose MKL's instructions, and it keeps to those that it began with (%s, not %s); put "
+            "parameters may differ in their last bits from those of other processes: MKL was used before fedsim "
+            "could choose its instruction set, and this cannot be changed afterwards (%s, not %s); put "
             "`import fedsim` before the first computation, or start Python with MKL_CBWR=%s",
             found,
             wanted,
@@ -92,7 +93,7 @@ def _branch(wanted: str) -> str:
 
 @lru_cache(maxsize=1)
 def _libraries(modules: int) -> ThreadpoolController:
-    """Return the libraries that this process has loaded; they are looked for anew when it has more `modules`."""
+    """Return a controller for the loaded libraries. `modules` is the cache key, so new imports trigger a new scan."""
     return ThreadpoolController()
 
 

@@ -1,4 +1,4 @@
-"""Local training of many clients: which kernel carries it out, in lanes of what size, at what cost."""
+"""The trainer: it builds the model, chooses a kernel and a lane size, and runs the clients' local training."""
 
 from __future__ import annotations
 
@@ -46,21 +46,22 @@ from fedsim.system.memory_limit import allocation_failed, out_of_memory
 from fedsim.task import Loss, usual_loss
 
 _GROUP_BYTES = 1 << 22
-"""Deltas that the plain loop hands over at a time."""
-TRIED = 4
-"""Examples on which a module of somebody's own is tried."""
+"""The total size of the updates that the sequential kernel returns at a time."""
+TRIAL_EXAMPLES = 4
+"""The number of examples on which a custom model or loss is tested before training."""
 
 
 class Trainer:
-    """Trains the clients of a run, lane by lane; a pure function of (seed, round, client) and the parameters.
+    """Trains the clients of a run, lane by lane. An update depends only on (seed, round, client) and the parameters.
 
-    Building one pins the numerics of the process (`fedsim.clients.numerics.pin`): one torch thread, one branch of MKL.
+    Creating a trainer fixes the numerical settings of the process: one PyTorch thread and one MKL code path
+    (`fedsim.clients.numerics.pin`).
 
-    `foreign` is local work that is not ours; without it clients train by SGD.
+    `foreign` is custom local work. Without it, clients train with the configured optimizer.
 
     Raises
     ------
-    ScenarioError : model and data do not fit together.
+    ScenarioError : the model does not fit the data.
     """
 
     def __init__(
@@ -74,7 +75,7 @@ class Trainer:
         foreign: Opens | None = None,
     ) -> None:
         if (config.trained_by == "quadratic") != isinstance(data, QuadraticData):
-            raise ScenarioError("model.name: `point` and `dataset: quadratic` belong together")
+            raise ScenarioError("model.name: the model `point` and `dataset: quadratic` can only be used together")
         refuse_what_is_no_image(work.augment, data.input_shape)
         self.fingerprint = pin(device)
         self._config, self._work, self._data, self._seed = config, work, data, seed
@@ -88,7 +89,8 @@ class Trainer:
         self.layout: Layout = layout(module, config.buffer_mode)
         if work.clip_update is not None and self.layout.buffers.size and not self.layout.buffers.local:
             raise ScenarioError(
-                "client.clip_update: the model's buffers travel too, unclipped; use model.buffers: local"
+                "client.clip_update: the model's buffers would be sent to the server unclipped; "
+                "use model.buffers: local"
             )
         self._own = values(module, config.buffer_mode) if config.keeps_values else None
         self.frozen_sha256 = frozen_sha256(module, self.layout) if config.brought else None
@@ -96,9 +98,9 @@ class Trainer:
         custom = config.brought or self._loss.brought
         if custom or foreign is not None:
             move(module, self._device)
-        self._whole: Trainer | None = None
+        self._full_batch_trainer: Trainer | None = None
         self._examples: Source | None = None
-        self._informing: torch.nn.Module | None = None
+        self._fisher_module: torch.nn.Module | None = None
         brought = config.brought or foreign is not None
         mode, lent = config.buffer_mode, foreign is not None
         whole = Loaded(module, self.layout, mode, self._device, self._loss, lent=lent) if brought else None
@@ -120,20 +122,22 @@ class Trainer:
                 self.plan = KernelCheck(module, self._loss, self._held, *sample, seed, make).confirm(self.plan)
             self._kernel = make(self.plan, data, work)
         alone = self.plan.kernel == "sequential"
-        # one by one clients have the same bits in any group, so that it may follow memory alone
+        # The sequential kernel's results do not depend on the group size, so only memory limits it.
         self.group = fit(_GROUP_BYTES, 4 * self.layout.size) if alone else self.plan.lane
         self.cutter = None if self._held is not None else Cutter(self._kernel, self.group, work.clip_update)
-        """Of lanes that may train in company; None for a module with buffers, which only `lanes` looks after."""
+        """Cuts lanes for batching with other nodes. None for a module with buffers, which only `lanes` handles."""
 
     def _build(self, *numbers: int) -> torch.nn.Module:
-        """Return the module anew, as it starts; gossip with independent starts gives the node as a number."""
+        """Build a newly initialized module. `numbers` extend the seed, so that gossip clients can start differently."""
         shape, outputs = self._data.input_shape, self._outputs
         return build(self._config, shape, outputs, self._seed, *numbers, tokens=self._tokens)
 
     def _sample(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return a few examples of the client that has most of them."""
+        """Return a few examples of the client with the most data."""
         client = int(np.argmax(self._counts))
-        positions = np.arange(TRIED) % max(1, int(self._counts[client]))  # examples come again where a client has fewer
+        positions = np.arange(TRIAL_EXAMPLES) % max(
+            1, int(self._counts[client])
+        )  # Repeat examples if the client has too few.
         found = source(self._data, self._device).rows(np.array([client]), positions[None])
         return found[0][0], found[1][0]
 
@@ -158,28 +162,28 @@ class Trainer:
         return f"{self.plan.kernel}, {self.plan.lane} clients a lane on {self._device} ({self.plan.reason})"
 
     def initial(self, *numbers: int) -> Parameters:
-        """Return the model of round 0, (d + b,); gossip with independent starts gives the node as a number."""
+        """Return the initial model (d + b,). `numbers` extend the seed, so that gossip clients start differently."""
         own = None if self._own is None else self._own[: self.layout.size]
         drawn = self._config.start(self.layout, self._seed, *numbers, own=own)
         if self._own is None:
-            assert drawn is not None, "a model without values of its own has a law"
+            assert drawn is not None, "a model that keeps no values of its own has an initializer"
             return drawn
         buffers = self._own[self.layout.size :]
-        # peers of gossip start apart: a module that draws its own start is made anew for each
+        # A module that initializes itself is built again for each gossip client, so that they start differently.
         if drawn is None and numbers and self._config.start_file is None:
             drawn = values(self._build(*numbers), self._config.buffer_mode)[: self.layout.size]
         return self._own.copy() if drawn is None else np.concatenate([drawn, buffers])
 
     def named(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
-        """Return a model (d + b,) as the module's whole `state_dict()` has it, with what neither trains nor travels."""
-        if self._loaded is None:  # a shipped one has nothing else
+        """Convert a model (d + b,) to the module's full `state_dict()`, including tensors outside the vector."""
+        if self._loaded is None:  # A built-in model has no other tensors.
             return dict(self.layout.views(params))
         self._loaded.load(params)
         return self._loaded.state()
 
     @property
     def example_flops(self) -> float:
-        """What an example costs in layers with weights, forward; a module of somebody's own as if all were linear."""
+        """The forward FLOPs per example in layers with weights. For a custom module, all layers count as linear."""
         if self._config.brought or self._config.trained_by == "quadratic":
             return 2.0 * self.layout.size
         return forward_flops(self._build(), self._data.input_shape, tokens=self._tokens)
@@ -189,18 +193,18 @@ class Trainer:
         return self._work.rate(round)
 
     def gradient(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
-        """Return the gradient of what each client minimises (C, d) at a model, over all its examples.
+        """Return the gradient (C, d) of each client's objective over all its examples.
 
-        What a module draws in training is drawn for the round.
+        `round` seeds the module's random draws, such as dropout.
         """
-        return np.concatenate([-lane.deltas for lane in self._over_all(params, clients, round)])
+        return np.concatenate([-lane.deltas for lane in self._full_batch_step(params, clients, round)])
 
     def losses(self, params: Parameters, clients: Ids) -> Vector:
-        """Return the mean loss (C,) over all examples of each client at a model, its module in eval mode."""
-        if not self._config.brought:  # ours are the same while they train
-            # copied: a lane's arrays are void once the next one trains
-            return np.concatenate([lane.losses.copy() for lane in self._over_all(params, clients, 1)])
-        assert self._loaded is not None, "a module of somebody's own is loaded"
+        """Return each client's mean loss (C,) over all its examples, with the module in eval mode."""
+        if not self._config.brought:  # Built-in models behave the same in train and eval mode.
+            # Copy, because the next lane overwrites this lane's arrays.
+            return np.concatenate([lane.losses.copy() for lane in self._full_batch_step(params, clients, 1)])
+        assert self._loaded is not None, "a custom module is always loaded"
         self._loaded.load(params)
         module, found = self._loaded.module, np.zeros(len(clients))
         with torch.no_grad(), generators.kept(self._device), resting([module]):
@@ -216,24 +220,24 @@ class Trainer:
         x, y = self._examples.rows(np.array([client]), np.arange(self._counts[client])[None])
         return x[0], y[0]
 
-    def _over_all(self, params: Parameters, clients: Ids, round: int) -> Iterator[LaneResult]:
-        """Take one step of rate 1 from a model, over all examples of each client."""
-        if self._whole is None:
+    def _full_batch_step(self, params: Parameters, clients: Ids, round: int) -> Iterator[LaneResult]:
+        """Take one full-batch step with learning rate 1 for each client."""
+        if self._full_batch_trainer is None:
             examples, decay = max(1, int(self._counts.max(initial=1))), self._work.weight_decay
             work = LocalWork(local_epochs=1, batch_size=examples, lr=1.0, weight_decay=decay)
             if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too
                 work = replace(work, lane_bytes=self._work.lane_bytes)
-            # the objective itself has no noise
+            # The exact objective has no gradient noise.
             data = replace(self._data, noise=0.0) if isinstance(self._data, QuadraticData) else self._data
-            self._whole = Trainer(self._config, work, data, self._seed, str(self._device), self._loss)
-        return self._whole.lanes(params, clients, round)
+            self._full_batch_trainer = Trainer(self._config, work, data, self._seed, str(self._device), self._loss)
+        return self._full_batch_trainer.lanes(params, clients, round)
 
     def fisher(self, params: Parameters, deltas: npt.NDArray[np.float32], clients: Ids) -> npt.NDArray[np.float32]:
         """Return the diagonal Fisher information (C, d) of each client's examples, at its model params + delta."""
         if isinstance(self._data, QuadraticData):
             return np.repeat(self._data.curvature[clients, None], self.layout.size, axis=1).astype(np.float32)
-        if self._informing is None:
-            self._informing = self._build().to(self._device).eval()
+        if self._fisher_module is None:
+            self._fisher_module = self._build().to(self._device).eval()
         found = np.zeros(deltas.shape, np.float32, like=deltas)
         for place in np.flatnonzero(self._counts[clients]):
             x, _ = self._all_examples(clients[place])
@@ -241,19 +245,20 @@ class Trainer:
             parts = torch.split(local, list(self.layout.sizes))
             shapes = zip(self.layout.names, parts, self.layout.shapes, strict=True)
             weights = {name: part.view(shape) for name, part, shape in shapes}
-            total = information(self._informing, self._loss, weights, x)
+            total = information(self._fisher_module, self._loss, weights, x)
             found[place] = as_array((total / len(x)).float())
         return found
 
     def way(self, round: int, steps: Ids) -> Vector:
-        """Return how far `steps` (C,) local steps of a round go along a gradient of 1 that stays the same, (C,).
+        """Return the effective step size (C,) of `steps` (C,) local steps: the distance moved under a gradient of 1.
 
-        That is the sum of their learning rates, and more with momentum, which takes every gradient on into later steps.
+        Without momentum this is the sum of the learning rates. Momentum makes it larger, because each gradient also
+        contributes to later steps.
         """
         work = self._work
         if not (work.rate_by_step or work.momentum):
             return steps * np.float64(work.rate(round))
-        ways, velocity = [0.0], 0.0  # entry k: the way of k steps
+        ways, velocity = [0.0], 0.0  # ways[k] is the distance after k steps.
         for step in range(1, int(steps.max(initial=0)) + 1):
             velocity = work.momentum * velocity + 1.0
             moved = 1.0 + work.momentum * velocity if work.nesterov else velocity
@@ -263,11 +268,11 @@ class Trainer:
 
     @property
     def carries(self) -> bool:
-        """Whether clients go on in their batches where they were, so that `Given.taken` is wanted."""
+        """Whether clients continue their batch streams across rounds, which requires `Given.taken`."""
         return self._work.carry_batches
 
     def cost(self, clients: Ids) -> npt.NDArray[np.int64]:
-        """Return the predicted cost of each client's round (C,): the examples it goes through."""
+        """Return the predicted cost of each client's round (C,): the number of examples that it processes."""
         if isinstance(self._data, QuadraticData):
             return np.full(len(clients), self._work.local_steps or self._work.epochs or 1, np.int64)
         return batches.processed(self._work, self._counts[clients])
@@ -283,24 +288,32 @@ class Trainer:
         given: Callable[[Ids], Given] | None = None,
         foreign: Carried | None = None,
     ) -> Iterator[LaneResult]:
-        """Train clients (C,), ids ascending, and yield the results lane by lane in that order.
+        """Train clients (C,), given in ascending order, and yield their results lane by lane in that order.
 
-        `params` is (d + b,), or (C, d + b) with a start for each client; `kept` (C, w) is what the clients' optimisers
-        kept (`LaneResult.kept`), and `buffers` (C, b) the buffers that clients keep. `given` tells of some clients what
-        they train with beside the model, `foreign` what foreign work begins with. The arrays of a result hold until the
-        next one is asked for; its deltas are the ways from `params`, no longer than `client.clip_update`.
+        Each result's arrays are valid only until the next result is requested. Its deltas are relative to `params` and
+        are clipped to `client.clip_update`.
+
+        Parameters
+        ----------
+        params : the starting model (d + b,), or one for each client (C, d + b).
+        kept : (C, w) the clients' optimizer state from earlier rounds; see `LaneResult.kept`.
+        buffers : (C, b) the clients' local buffers.
+        given : returns the extra training inputs of a lane's clients; see `Given`.
+        foreign : the stored states and broadcast vectors for custom work.
 
         Raises
         ------
-        CapacityError : a lane does not fit on the GPU.
+        CapacityError : a lane does not fit in memory.
         """
         for first in range(0, len(clients), self.group):
             lane = slice(first, first + self.group)
             common = params if params.ndim == 1 else params[lane]
             beside = PLAIN if given is None else given(clients[lane])
-            starts = common if beside.start is None else self._with(beside.start, common[..., self.layout.size :])
+            starts = (
+                common if beside.start is None else self._join_buffers(beside.start, common[..., self.layout.size :])
+            )
             if buffers is not None:
-                starts = self._with(starts, buffers[lane])
+                starts = self._join_buffers(starts, buffers[lane])
             before = None if kept is None else kept[lane]
             try:
                 result = (
@@ -309,20 +322,20 @@ class Trainer:
                     else self._train(starts, clients[lane], round, before, beside)
                 )
             except torch.OutOfMemoryError as error:
-                raise CapacityError(self._too_long(min(self.plan.lane, len(clients)))) from error
+                raise CapacityError(self._out_of_memory_message(min(self.plan.lane, len(clients)))) from error
             except (MemoryError, RuntimeError) as error:
                 if allocation_failed(error):  # This is not the client's fault, so `on_client_error` does not apply.
                     raise CapacityError(out_of_memory()) from error
                 raise
             if beside.start is not None:
-                # in place; `+=` would also set the field, which is frozen
+                # Add in place. `+=` would also assign to the field, which is frozen.
                 result.deltas.__iadd__(beside.start - common[..., : self.layout.size])
             if self._work.clip_update is not None:
                 shorten(result.deltas, self._work.clip_update)
             yield result
 
-    def _with(self, starts: Parameters, buffers: npt.NDArray[np.float32]) -> Parameters:
-        """Return (C, d + b): the parameters of `starts`, and the buffers, in common or each client's own."""
+    def _join_buffers(self, starts: Parameters, buffers: npt.NDArray[np.float32]) -> Parameters:
+        """Join the parameters of `starts` with `buffers` into (C, d + b). Either may be shared by all clients."""
         params = starts[..., : self.layout.size]
         count = len(params) if params.ndim > 1 else len(buffers)
         parts = (params, self.layout.size), (buffers, buffers.shape[-1])
@@ -331,18 +344,18 @@ class Trainer:
     def _train(
         self, starts: Parameters, clients: Ids, round: int, kept: npt.NDArray[np.float32] | None, given: Given
     ) -> LaneResult:
-        """Train a lane. Only the plain loop moves buffers: what trains together has been seen to leave them alone."""
+        """Train a lane. Only the sequential kernel updates buffers; the others are chosen only if buffers are fixed."""
         if self._held is None or self.plan.kernel == "sequential":
             return self._kernel.train(starts, clients, round, kept, given)
         rows = np.broadcast_to(starts[..., self.layout.size :], (len(clients), self._held.size))
-        self._held.load(fresh(rows[0], self._device))  # buffers that never move are the same for all
+        self._held.load(fresh(rows[0], self._device))  # Constant buffers are the same for all clients.
         result = self._kernel.train(starts[..., : self.layout.size], clients, round, kept, given)
         return replace(result, buffers=rows)
 
-    def _too_long(self, lane: int) -> str:
+    def _out_of_memory_message(self, lane: int) -> str:
         if lane == 1:
-            return f"out of memory on {self._device} with a single client: a smaller client.batch_size or model fits"
+            return f"out of memory on {self._device} with a single client: reduce client.batch_size or the model's size"
         return (
-            f"out of memory on {self._device} with {lane} clients in a lane: write `lane: {max(1, lane // 2)}` "
-            "(or less) into the section `client:` of the scenario"
+            f"out of memory on {self._device} with {lane} clients in a lane: set `lane: {max(1, lane // 2)}` "
+            "(or less) in the `client` section of the scenario"
         )

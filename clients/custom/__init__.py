@@ -1,1 +1,1 @@
-"""Local work that is not ours: a class of the user's, or a Flower app, one client after the other."""
+"""Custom local training: a user's class or a Flower app trains the clients, one at a time."""

@@ -1,4 +1,4 @@
-"""Around foreign code: the process is afterwards as it was before."""
+"""Check that user code leaves the global state of the process unchanged."""
 
 from __future__ import annotations
 
@@ -15,45 +15,47 @@ from fedsim.plugins.object_state import behind, differing, lasting
 
 @contextmanager
 def unchanged(owner: Any, where: str) -> Iterator[None]:
-    """Refuse that the code inside this block changes what others depend on; what can be put back is.
+    """Raise an error if the code in this block changes state that other clients depend on.
 
-    Watched are the attributes of `owner`, the variables of its file and of those that this one imports, and of the
-    process: the working folder, numpy's handling of errors, torch's defaults (dtype, device, gradients, threads,
-    determinism).
+    The check covers:
+
+    - the attributes of `owner`, the global variables of its file, and those of the files that it imports;
+    - the working directory, NumPy's error handling, and PyTorch's default dtype, default device, gradient mode, thread
+      count and determinism setting. These are also restored.
 
     Raises
     ------
-    ForeignError : something is not as it was.
+    ForeignError : something has changed.
     """
-    before = {name: (get(), put) for name, (get, put) in _process().items()}
-    kept = _kept(owner)
+    before = {name: (get(), put) for name, (get, put) in _process_settings().items()}
+    kept = _hash_state(owner)
     changed: list[str] = []
     try:
         yield
     finally:
         for name, (value, put) in before.items():
-            if _process()[name][0]() != value:
+            if _process_settings()[name][0]() != value:
                 put(value)
                 changed.append(name)
-    # not reached where the code raised: then that is told, not what it left behind
-    changed += differing(kept, _kept(owner))
+    # If the code raised, this line is not reached: its exception is reported instead of the changes.
+    changed += differing(kept, _hash_state(owner))
     if changed:
         raise ForeignError(
-            f"{where}: changed {', '.join(changed)}; what lasts goes into the client's state, for in another process "
-            "such a change would not be seen"
+            f"{where}: changed {', '.join(changed)}; other processes would not see this change, so keep persistent "
+            "values in the client's state instead"
         )
 
 
-def _process() -> dict[str, tuple[Callable[[], Any], Callable[[Any], None]]]:
-    """Return what is watched of the process by name: how it is read, and how it is put back."""
+def _process_settings() -> dict[str, tuple[Callable[[], Any], Callable[[Any], None]]]:
+    """Return a getter and a setter for each process-wide setting that is checked, by name."""
     import torch
 
     return {
         "the working folder": (os.getcwd, os.chdir),
-        "numpy's error state": (np.geterr, lambda kept: void(np.seterr(**kept))),
+        "numpy's error state": (np.geterr, lambda kept: _discard(np.seterr(**kept))),
         "torch's default dtype": (torch.get_default_dtype, torch.set_default_dtype),
         "torch's default device": (lambda: str(torch.get_default_device()), torch.set_default_device),
-        "whether torch keeps gradients": (torch.is_grad_enabled, lambda kept: void(torch.set_grad_enabled(kept))),
+        "whether torch keeps gradients": (torch.is_grad_enabled, lambda kept: _discard(torch.set_grad_enabled(kept))),
         "torch's number of threads": (torch.get_num_threads, torch.set_num_threads),
         "torch's deterministic algorithms": (
             torch.are_deterministic_algorithms_enabled,
@@ -62,12 +64,12 @@ def _process() -> dict[str, tuple[Callable[[], Any], Callable[[Any], None]]]:
     }
 
 
-def void(_: object) -> None:
-    """Return nothing."""
+def _discard(_: object) -> None:
+    """Discard a value, so that a lambda returns None."""
 
 
-def _kept(owner: Any) -> dict[str, bytes]:
-    """Return digests of what `owner` and the files behind it hold, by names as a user would say them."""
+def _hash_state(owner: Any) -> dict[str, bytes]:
+    """Hash the attributes of `owner` and the global variables of its files. The keys are the names shown in errors."""
     return {f"self.{name}": one for name, one in lasting(_attributes(owner)).items()} | behind(owner)
 
 

@@ -1,4 +1,4 @@
-"""Foreign local work as a kernel: one client after the other, each with the state it left."""
+"""The kernel for custom local work. It trains one client at a time and passes each client its stored state."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from fedsim.core.contracts import Ids, Parameters
 from fedsim.plugins.errors import ForeignError, ForeignNumbersError
 
 Shared = Mapping[str, npt.NDArray[Any]]
-"""Vectors (d,) that the server sends to all beside the model, by name."""
+"""Named vectors (d,) that the server broadcasts together with the model."""
 LOSSES = ("loss", "train_loss", "train-loss")
 """Names of the metric that counts as the client's training loss."""
 
 
 @dataclass(frozen=True)
 class ForeignResult:
-    """What one client's foreign work came to: the delta (d,), the buffers (b,), what went in, is told, and is kept.
+    """The result of one client's custom work: its update (d,), buffers (b,), step and example counts, and new state.
 
-    `scalars` are what the server read of it, where these travelled in place of the delta.
+    If the client sent scalars instead of the update, `scalars` holds them as the server decoded them.
     """
 
     delta: npt.NDArray[np.float32]
@@ -41,36 +41,36 @@ class ForeignResult:
 
 @dataclass(frozen=True)
 class Carried:
-    """What foreign work begins with: what its clients left, by client, and what the server sends to all, by name."""
+    """The extra inputs of custom work: each client's stored state, and the named vectors that the server broadcasts."""
 
     states: Mapping[int, bytes]
     shared: Mapping[str, npt.NDArray[Any]] = field(default_factory=dict)
 
 
 class ForeignWork(Protocol):
-    """Foreign local work at a host, ready to train clients."""
+    """Custom local work that has been loaded on a host and is ready to train clients."""
 
     def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> ForeignResult:
-        """Train one client from a model (d + b,); a pure function of these five and the run's seed.
+        """Train one client from a model (d + b,). The result depends only on the arguments and the run's seed.
 
         Raises
         ------
-        ForeignError : the foreign code failed, with its file and line.
+        ForeignError : the user's code failed. The message gives the file and line.
         """
 
 
 class Opens(Protocol):
-    """What makes foreign work ready on a host; it travels there by pickle."""
+    """A picklable description of custom work, which each host loads with `open`."""
 
     def open(self, model: Loaded, data: ClientData, work: LocalWork, seed: int) -> ForeignWork:
-        """Return the work; what cannot be loaded is a ScenarioError."""
+        """Load the work. Raise ScenarioError if it cannot be loaded."""
 
     def describe(self) -> str:
-        """Return what trains, in a few words."""
+        """Describe the work in a few words, for the log."""
 
 
 class ForeignKernel:
-    """Trains clients one by one by foreign work; see `Kernel`."""
+    """Trains clients one at a time with custom work; see `Kernel`."""
 
     name = "foreign"
 
@@ -87,11 +87,11 @@ class ForeignKernel:
         carried: Carried | None = None,
     ) -> LaneResult:
         """Train the clients one after the other."""
-        assert given.shift is None, "foreign work makes its own gradients"
-        assert not given.pull, "foreign work makes its own gradients"
+        assert given.shift is None, "custom work computes its own gradients"
+        assert not given.pull, "custom work computes its own gradients"
         begins, done = carried or Carried({}), []
         for place, client in enumerate(clients.tolist()):
-            # a copy each, so that nobody trains on what another left
+            # Each client gets a copy, so that it cannot see another client's changes.
             start = np.array(params if params.ndim == 1 else params[place], np.float32)
             start.setflags(write=False)
             done.append(self._work.train(client, round, start, begins.states.get(client) or None, begins.shared))
@@ -110,15 +110,15 @@ class ForeignKernel:
 
 
 def numbers(metrics: object, where: str) -> dict[str, float]:
-    """Return metrics as plain numbers by name.
+    """Convert the metrics that user code returned to a dict of floats.
 
     Raises
     ------
-    ForeignError : they are not numbers by name.
-    ForeignNumbersError : one is not finite.
+    ForeignError : `metrics` is not a mapping from names to numbers.
+    ForeignNumbersError : a metric is not finite.
     """
     if not isinstance(metrics, Mapping):
-        raise ForeignError(f"{where}: metrics should be numbers by name, got a {type(metrics).__name__}")
+        raise ForeignError(f"{where}: metrics should be a dict of numbers, got a {type(metrics).__name__}")
     found = {}
     for name, value in metrics.items():
         try:

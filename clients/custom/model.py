@@ -1,4 +1,4 @@
-"""The module that foreign work trains: what it starts from is put in, what has become of it is taken out."""
+"""Copy a flat model vector into an `nn.Module` before custom training, and read the result back afterwards."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from fedsim.task import Loss
 
 
 class Loaded:
-    """A module on its device, read and written as a vector (d + b,): what trains, then its buffers.
+    """A module on its device that is read and written as one vector (d + b,): trainable parameters, then buffers.
 
     Parameters
     ----------
-    mode : what `model.buffers` says.
-    loss : what the run minimises.
-    lent : whether code of the user's own gets the module, and may write where nothing trains.
+    mode : the value of `model.buffers`.
+    loss : the loss that the run minimizes.
+    lent : whether user code gets the module. It could then modify frozen parameters, so `load` restores them.
     """
 
     def __init__(
@@ -45,51 +45,52 @@ class Loaded:
         self._mode, self.held = mode, Held(module, mode)
         self._trains = {name: value.requires_grad for name, value in module.named_parameters()}
         self._weights = trained(module)
-        still = [value for value in module.parameters() if not value.requires_grad] if lent else []
-        self._still = [(value, value.detach().clone()) for value in still]
+        frozen = [value for value in module.parameters() if not value.requires_grad] if lent else []
+        self._frozen = [(value, value.detach().clone()) for value in frozen]
         self._beside = Beside(module)
         self._moving: tuple[str, ...] | None = None
 
     def load(self, start: Parameters) -> None:
-        """Put a model (d + b,) into the module, which is in train mode and has no gradients then.
+        """Load a model (d + b,) into the module, switch to train mode, and clear the gradients.
 
-        All else of it is as it was made: nothing that one client left there, such as a hook, is left for the next.
+        Everything else is reset to its initial state, so that nothing a client leaves behind, such as a hook, affects
+        the next client.
         """
         self._beside.put_back()
         into_training(self.module, self._mode)
         for name, value in self.module.named_parameters():
-            value.requires_grad_(self._trains.get(name, False))  # the client before may have frozen a layer
+            value.requires_grad_(self._trains.get(name, False))  # The previous client may have frozen a layer.
         self._weights = trained(self.module)
         with torch.no_grad():
-            for value, first in self._still:
+            for value, first in self._frozen:
                 value.copy_(first)
             for weight, values in zip(self._weights, self.layout.views(start).values(), strict=True):
                 weight.copy_(fresh(np.asarray(values, order="C"), self.device))
-                weight.grad = None  # the client before may have left one
+                weight.grad = None  # The previous client may have left a gradient.
             self.held.load(fresh(np.ascontiguousarray(start[self.layout.size :]), self.device))
 
     def place(self, params: Parameters) -> None:
-        """Put parameters (d,) into a module that was loaded, and leave all else of it as it is."""
+        """Overwrite only the parameters (d,) of a module that has been loaded."""
         flat = fresh(params, self.device)
         for weight, values in zip(self._weights, torch.split(flat, list(self.layout.sizes)), strict=True):
             weight.copy_(values.view(weight.shape))
 
     def buffers(self) -> npt.NDArray[np.float32]:
-        """Return the module's buffers as they are, (b,)."""
+        """Return the module's current buffers, (b,)."""
         found: npt.NDArray[np.float32] = self.held.read().cpu().numpy()
         return found
 
     def moving(self, x: Tensor) -> tuple[str, ...]:
-        """Return the names of the buffers that change when the module sees a batch x (B, ...) in training.
+        """Return the names of the buffers that change in a forward pass over a batch x (B, ...) in train mode.
 
-        It is tried once; the module must be loaded anew afterwards.
+        The first call runs the module and caches the result. Call `load` again afterwards.
         """
         if self._moving is not None:
             return self._moving
         before = self.buffers()
         with torch.no_grad(), generators.kept(self.device):
             into_training(self.module, self._mode)
-            self.module(torch.cat([x, x]))  # of a single example normalisation takes no statistics
+            self.module(torch.cat([x, x]))  # Batch normalization needs more than one example.
         kept = self.layout.buffers
         parts = np.split(before != self.buffers(), np.cumsum(kept.sizes)[:-1])
         self._moving = tuple(name for name, part in zip(kept.names, parts, strict=True) if part.any())
@@ -107,11 +108,11 @@ class Loaded:
         return {name: one for name, one in state.items() if torch.is_tensor(one) and one.layout == torch.strided}
 
     def take(self, named: Mapping[str, Any], where: str, what: str) -> Parameters:
-        """Put what somebody made of the `state_dict` into the module; return its parameters (d,).
+        """Load a `state_dict` that user code produced, and return the module's parameters (d,).
 
         Raises
         ------
-        ForeignError : a tensor is missing, or has another shape. It begins with `where`, and says `what` lacks it.
+        ForeignError : a tensor is missing or has the wrong shape. The message begins with `where` and `what`.
         """
         mine = self._dense_state()
         for name, value in mine.items():
@@ -125,17 +126,17 @@ class Loaded:
         return self.parameters(self.module)
 
     def parameters(self, module: nn.Module) -> Parameters:
-        """Return the parameters (d,) of a module of the same layout that train, also where work froze some of them."""
+        """Return the trainable parameters (d,) of a module with this layout, even if user code froze them."""
         parts = [value.detach().reshape(-1).float() for name, value in module.named_parameters() if self._trains[name]]
         joined: Parameters = torch.cat(parts).cpu().numpy()
         return joined
 
     def finite(self, delta: npt.NDArray[np.float32], where: str) -> npt.NDArray[np.float32]:
-        """Return a delta (d,) that is finite.
+        """Return the update (d,) after checking that it is finite.
 
         Raises
         ------
-        ForeignNumbersError : it is not, with the tensor and the place of its first bad number.
+        ForeignNumbersError : an entry is not finite. The message gives the tensor and index of the first one.
         """
         bad = np.flatnonzero(~np.isfinite(delta))
         if len(bad):

@@ -1,8 +1,8 @@
-"""What clients of foreign work keep from round to round: a value each, held as bytes where the client lives.
+"""The state that custom work keeps for each client between rounds, stored as bytes on the client's node.
 
-As with memories, a round's writes stay *pending* until a later round opens: a second message for the same round reads
-what the first one read. A value is taken apart without pickle, so that a checkpoint holds data and no code, and nobody
-holds on to what another one changes.
+As in `Memory`, the writes of a round stay pending until a later round opens, so a repeated message for the same round
+reads the same state. Values are serialized without pickle. A checkpoint therefore holds data and no code, and user
+code always gets a copy of the stored value.
 """
 
 from __future__ import annotations
@@ -20,22 +20,23 @@ from fedsim.core.state import save_arrays
 
 Arrays = dict[str, npt.NDArray[Any]]
 HEAD = 8
-"""Bytes that say how long the outline of a value is."""
+"""The size in bytes of the header that gives the length of the JSON outline."""
 
 
-class UnkeepableError(TypeError):
-    """A state holds something that cannot be kept."""
+class UnserializableStateError(TypeError):
+    """A client's state contains a value that cannot be serialized."""
 
 
 def encode(value: Any) -> bytes:
-    """Return a value as bytes: an outline in JSON, then the bytes of its arrays and tensors.
+    """Serialize a value: a JSON outline of its structure, followed by the bytes of its arrays and tensors.
 
     >>> decode(encode({"steps": 3, "seen": [1, 2.5, None], "c": np.array([1.0, 2.0])}))
     {'steps': 3, 'seen': [1, 2.5, None], 'c': array([1., 2.])}
 
     Raises
     ------
-    UnkeepableError : it holds something else than numbers, text, bytes, arrays and tensors in lists, tuples, mappings.
+    UnserializableStateError : the value contains a type other than numbers, strings, bytes, arrays, tensors, lists,
+        tuples and mappings.
     """
     parts: list[bytes] = []
     outline = json.dumps(_outline(value, "state", parts), separators=(",", ":")).encode()
@@ -45,54 +46,52 @@ def encode(value: Any) -> bytes:
 def decode(data: bytes, device: str = "cpu") -> Any:
     """Return a new copy of an encoded value. Tensors that were on a GPU are put on `device`; others stay on the CPU."""
     length = int.from_bytes(data[:HEAD], "little")
-    return _filled(json.loads(data[HEAD : HEAD + length]), memoryview(data)[HEAD + length :], device)
+    return _rebuild(json.loads(data[HEAD : HEAD + length]), memoryview(data)[HEAD + length :], device)
 
 
 def _outline(value: Any, where: str, parts: list[bytes]) -> Any:
-    # not isinstance: np.float64 is a float too, and would come back as one
+    # `isinstance` would also accept np.float64, which would then be decoded as a Python float.
     if type(value) in (bool, int, float, str, type(None)):
         return ["plain", value]
     if isinstance(value, Mapping):
         odd = next((key for key in value if not isinstance(key, str | int)), None)
         if odd is not None:
-            raise UnkeepableError(f"{where} has a key of type {type(odd).__name__}; keys are text or whole numbers")
+            raise UnserializableStateError(
+                f"{where} has a key of type {type(odd).__name__}; keys must be strings or integers"
+            )
         return ["dict", [[key, _outline(inner, f"{where}[{key!r}]", parts)] for key, inner in value.items()]]
     if isinstance(value, list | tuple):
         kind = "list" if isinstance(value, list) else "tuple"
         return [kind, [_outline(inner, f"{where}[{k}]", parts) for k, inner in enumerate(value)]]
     if isinstance(value, bytes):
-        return ["bytes", *_put(value, parts)]
+        return ["bytes", *_append_bytes(value, parts)]
     if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
         kind = "array" if isinstance(value, np.ndarray) else "number"
-        return [kind, value.dtype.str, list(value.shape), *_put(value.tobytes(), parts)]
+        return [kind, value.dtype.str, list(value.shape), *_append_bytes(value.tobytes(), parts)]
     if type(value).__module__.partition(".")[0] == "torch" and hasattr(value, "untyped_storage"):
         import torch
 
         flat = value.detach().cpu().contiguous().reshape(-1)
         kind, dtype = "gpu tensor" if value.is_cuda else "tensor", str(value.dtype).removeprefix("torch.")
-        return [kind, dtype, list(value.shape), *_put(flat.view(torch.uint8).numpy().tobytes(), parts)]
-    return _odd(value, where)
-
-
-def _odd(value: Any, where: str) -> Any:
-    raise UnkeepableError(
-        f"{where} is a {type(value).__name__}; what is kept is made of numbers, text, arrays and tensors in lists, "
-        "tuples and mappings"
+        return [kind, dtype, list(value.shape), *_append_bytes(flat.view(torch.uint8).numpy().tobytes(), parts)]
+    raise UnserializableStateError(
+        f"{where} is a {type(value).__name__}; a client's state may contain only numbers, strings, arrays and tensors, "
+        "nested in lists, tuples and dicts"
     )
 
 
-def _put(data: bytes, parts: list[bytes]) -> list[int]:
-    first = sum(map(len, parts))  # where these bytes will begin
+def _append_bytes(data: bytes, parts: list[bytes]) -> list[int]:
+    first = sum(map(len, parts))  # The offset at which these bytes will start.
     parts.append(data)
     return [first, len(data)]
 
 
-def _filled(outline: Any, data: memoryview, device: str) -> Any:
+def _rebuild(outline: Any, data: memoryview, device: str) -> Any:
     kind, *rest = outline
     if kind == "dict":
-        return {key: _filled(inner, data, device) for key, inner in rest[0]}
+        return {key: _rebuild(inner, data, device) for key, inner in rest[0]}
     if kind in ("list", "tuple"):
-        items = [_filled(inner, data, device) for inner in rest[0]]
+        items = [_rebuild(inner, data, device) for inner in rest[0]]
         return items if kind == "list" else tuple(items)
     if kind == "bytes":
         return bytes(data[rest[0] : sum(rest)])
@@ -101,20 +100,20 @@ def _filled(outline: Any, data: memoryview, device: str) -> Any:
         found = np.frombuffer(data[first : first + count], np.dtype(dtype)).reshape(shape).copy()
         return found if kind == "array" else found[()]
     if kind == "gpu tensor":
-        return _filled(["tensor", *rest], data, device).to(device)
+        return _rebuild(["tensor", *rest], data, device).to(device)
     if kind == "tensor":
         import torch
 
         dtype, shape, first, count = rest
-        if not count:  # torch.frombuffer refuses an empty buffer
+        if not count:  # torch.frombuffer rejects an empty buffer.
             return torch.zeros(shape, dtype=getattr(torch, dtype))
-        # a copy that can be written: the tensor is the client's own
+        # Copy the bytes, because the client may write to the tensor.
         return torch.frombuffer(bytearray(data[first : first + count]), dtype=getattr(torch, dtype)).reshape(shape)
     return rest[0]
 
 
 class States:
-    """The states of one node's clients; only clients that left one take space."""
+    """The states of one node's clients. Clients without a state use no space."""
 
     def __init__(self) -> None:
         self._held: dict[int, bytes] = {}
@@ -122,7 +121,10 @@ class States:
         self._round = 0
 
     def open(self, round: int) -> Mapping[int, bytes]:
-        """Start `round`: commit what an earlier round left, discard what this one left before; return what is held."""
+        """Start `round` and return the committed states.
+
+        Pending writes of an earlier round are committed. Those of an earlier attempt at this round are discarded.
+        """
         if round != self._round:
             self._held |= self._pending
             self._round = round
@@ -130,49 +132,49 @@ class States:
         return self._held
 
     def write(self, clients: Ids, states: tuple[bytes | None, ...]) -> None:
-        """Note what clients leave, as pending for the open round; who leaves None has no bytes from then on."""
+        """Record the clients' new states as pending. None clears a client's state."""
         left = zip(clients.tolist(), states, strict=True)
         self._pending |= {client: state or b"" for client, state in left if state or client in self._held}
 
     def settle(self, round: int) -> None:
-        """Be as after `round`: commit its writes, or discard those of a later one."""
+        """Bring the states to how they were after `round`: commit its writes, or discard those of a later round."""
         if self._round <= round:
             self._held |= self._pending
         self._round, self._pending = round, {}
 
     def save(self, folder: Path, stem: str) -> None:
-        """Write what is held as STEM.states.npz."""
-        assert not self._pending, "settled before it is saved"
-        save_arrays(folder / f"{stem}.states.npz", dict(_packed(self._held, "")))
+        """Write the committed states to STEM.states.npz."""
+        assert not self._pending, "`settle` must be called before `save`"
+        save_arrays(folder / f"{stem}.states.npz", dict(_pack(self._held, "")))
 
     def load(self, folder: Path, stem: str, round: int) -> None:
-        """Take what `save` wrote; what was held before is forgotten. `round` is done."""
+        """Replace all states with those that `save` wrote after `round`."""
         with np.load(folder / f"{stem}.states.npz", allow_pickle=False) as arrays:
-            self._held, self._pending, self._round = _unpacked(arrays, ""), {}, round
+            self._held, self._pending, self._round = _unpack(arrays, ""), {}, round
 
     def clear(self) -> None:
-        """Forget everybody."""
+        """Remove the states of all clients."""
         self._held, self._pending, self._round = {}, {}, 0
 
     def snapshot(self) -> Arrays:
-        """Return all that is held as arrays, pending writes apart: what `take` understands."""
+        """Return the committed states and, separately, the pending writes as arrays for `take`."""
         head = {"round": np.array([self._round], np.int64)}
-        return head | dict(_packed(self._held, "")) | dict(_packed(self._pending, "pending_"))
+        return head | dict(_pack(self._held, "")) | dict(_pack(self._pending, "pending_"))
 
     def take(self, snapshot: Mapping[str, npt.NDArray[Any]]) -> None:
-        """Take what a `snapshot` holds; what was held before is forgotten."""
+        """Replace all states with those of a `snapshot`."""
         self._round = int(snapshot["round"][0])
-        self._held, self._pending = _unpacked(snapshot, ""), _unpacked(snapshot, "pending_")
+        self._held, self._pending = _unpack(snapshot, ""), _unpack(snapshot, "pending_")
 
 
-def _packed(states: Mapping[int, bytes], prefix: str) -> Iterator[tuple[str, npt.NDArray[Any]]]:
+def _pack(states: Mapping[int, bytes], prefix: str) -> Iterator[tuple[str, npt.NDArray[Any]]]:
     ids = sorted(states)
     yield f"{prefix}ids", np.array(ids, np.int64)
     yield f"{prefix}ends", np.cumsum([len(states[client]) for client in ids], dtype=np.int64)
     yield f"{prefix}bytes", np.frombuffer(b"".join(states[client] for client in ids), np.uint8)
 
 
-def _unpacked(arrays: Mapping[str, npt.NDArray[Any]], prefix: str) -> dict[int, bytes]:
+def _unpack(arrays: Mapping[str, npt.NDArray[Any]], prefix: str) -> dict[int, bytes]:
     ids, ends, data = (arrays[f"{prefix}{name}"] for name in ("ids", "ends", "bytes"))
     whole = data.tobytes()
     cuts = [0, *ends.tolist()]

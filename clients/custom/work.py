@@ -1,4 +1,4 @@
-"""A class of the user's as local work: `train(module, batches, start, round, rng, state) -> Work`."""
+"""Run a user's class as the local work: `train(module, batches, start, round, rng, state) -> Work`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from fedsim.clients.custom.generators import seeded
 from fedsim.clients.custom.guard import unchanged
 from fedsim.clients.custom.kernel import ForeignResult, Shared, numbers
 from fedsim.clients.custom.model import Loaded
-from fedsim.clients.custom.states import UnkeepableError, decode, encode
+from fedsim.clients.custom.states import UnserializableStateError, decode, encode
 from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.feed import Source, fresh, source
 from fedsim.compression import Codec
@@ -35,15 +35,20 @@ from fedsim.plugins.randomness import lent, no_unseeded
 from fedsim.plugins.reference import defined
 
 PURPOSE = 3
-"""Sets these keys apart from those of a Flower app's nodes and of its server."""
+"""Part of the random key, so that these draws differ from those of a Flower app's nodes and server."""
 
 
 @dataclass(frozen=True)
 class ClassWork:
-    """A class with a method `train`, before it is at a host; `folder` is where its paths start.
+    """A picklable description of a user's class with a `train` method; see `Opens`.
 
-    `codec` is how scalars travel, where clients send these. `recorded` are those that were read in a run, by (round,
-    client): with them nobody trains, and deltas are made of what was recorded.
+    Attributes
+    ----------
+    config : the value of `client.work`.
+    folder : the folder against which relative paths are resolved.
+    codec : compresses the scalars, if clients send scalars instead of updates.
+    recorded : the scalars of an earlier run by (round, client). If given, updates are rebuilt from them without
+        training.
     """
 
     config: ClientWork
@@ -51,24 +56,25 @@ class ClassWork:
     codec: Codec | None = None
     recorded: Mapping[tuple[int, int], npt.NDArray[np.float32]] | None = None
 
-    def open(self, model: Loaded, data: ClientData, work: LocalWork, seed: int) -> _Ready:
+    def open(self, model: Loaded, data: ClientData, work: LocalWork, seed: int) -> _LoadedWork:
         """Return the work, ready to train."""
         if self.config.restores and model.layout.buffers.size:
-            text = "sends numbers in place of a model, and this model has buffers beside them"
+            text = "sends scalars instead of a model, so it cannot send this model's buffers"
             raise ScenarioError(f"client.work: {text}; write model.buffers: frozen")
-        return _Ready(self.config.build(self.folder, work), model, data, work, seed, self.codec, self.recorded)
+        return _LoadedWork(self.config.build(self.folder, work), model, data, work, seed, self.codec, self.recorded)
 
     def describe(self) -> str:
-        """Return what trains."""
+        """Describe the work in a few words, for the log."""
         return f"client.work is {self.config.name}"
 
 
 class ClientBatches:
-    """A client's batches of one round: (x, y) each, the same every time that they are gone through.
+    """A client's batches (x, y) for one round. Every iteration yields the same batches.
 
     Attributes
     ----------
-    lr : the learning rate of the round, from `client.lr` and its schedule. num_examples : what the client holds.
+    lr : the learning rate of the round, from `client.lr` and its schedule.
+    num_examples : the number of training examples that the client holds.
     """
 
     def __init__(self, source: Source, work: LocalWork, seed: int, round: int, client: int, model: Loaded) -> None:
@@ -82,15 +88,17 @@ class ClientBatches:
 
     @property
     def examples(self) -> int:
-        """Examples in all batches together."""
+        """The total number of examples in all batches."""
         return int(self._drawn.examples[0])
 
     def loss_at(self, params: Parameters, x: Tensor, y: Tensor) -> float:
-        """Return the run's own loss, as a mean over a batch, of the model with these parameters (d,)."""
+        """Return the run's mean loss on the batch (x, y) for the model with the parameters `params` (d,)."""
         with torch.no_grad():
             self._model.place(params)
             output = self._model.module(x)
-            if isinstance(self._source, _Curved):  # y are curvatures, the output squared distances
+            if isinstance(
+                self._source, _QuadraticSource
+            ):  # y holds the curvatures, and the output is the squared distance.
                 return float((0.5 * y * output).mean())
             assert self._model.loss is not None, "a run has a loss"
             return float(self._model.loss.mean(output, y))
@@ -102,8 +110,8 @@ class ClientBatches:
         return feed.alone(self._source, self._ids, self._drawn, 0, self._augment)
 
 
-class _Curved:
-    """The examples of quadratics: x is a client's center (1, d), y its curvature (1,)."""
+class _QuadraticSource:
+    """Presents a quadratic objective as examples: x is the client's center (1, d), and y is its curvature (1,)."""
 
     def __init__(self, data: QuadraticData, device: torch.device) -> None:
         self._data, self._device = data, device
@@ -119,8 +127,8 @@ class _Curved:
         return fresh(x, self._device), fresh(np.ascontiguousarray(curvature), self._device)
 
 
-class _Ready:
-    """A user's work at a host."""
+class _LoadedWork:
+    """An instance of the user's class on a host; see `ForeignWork`."""
 
     def __init__(
         self,
@@ -135,7 +143,7 @@ class _Ready:
         self._codec, self._recorded = codec, recorded
         self._made, self._model, self._work, self._seed = made, model, work, seed
         self._source: Source = (
-            _Curved(data, model.device) if isinstance(data, QuadraticData) else source(data, model.device)
+            _QuadraticSource(data, model.device) if isinstance(data, QuadraticData) else source(data, model.device)
         )
         self._where = defined(made.train)
         self._shared = SHARED in inspect.signature(made.train).parameters
@@ -146,27 +154,27 @@ class _Ready:
         self._model.load(start)
         params, buffers = start[: self._model.layout.size], self._model.buffers()
         if self._recorded is not None:
-            return self._repeated(client, round, batches, params)
+            return self._replay(client, round, batches, params)
         held = None if state is None else decode(state, str(self._model.device))
         beside = (
             {SHARED: {name: np.array(vector, np.float32) for name, vector in shared.items()}} if self._shared else {}
         )
-        with self._watched(client, round):
-            own = self._chance(client, round)
-            # `params` goes as a copy, which they may change
+        with self._guard(client, round):
+            own = self._make_generator(client, round)
+            # Pass a copy of `params`, which the user's code may modify.
             found = self._made.train(self._model.module, batches, params.copy(), round, own, held, **beside)
-        done = self._taken(found, batches, params, buffers)
+        done = self._convert_result(found, batches, params, buffers)
         if found.scalars is None:
             return done
-        read = self._read(found.scalars, client, round)
-        return replace(done, delta=self._restored(read, client, round, batches, params), scalars=read)
+        read = self._decode_scalars(found.scalars, client, round)
+        return replace(done, delta=self._rebuild_delta(read, client, round, batches, params), scalars=read)
 
-    def _chance(self, client: int, round: int) -> np.random.Generator:
+    def _make_generator(self, client: int, round: int) -> np.random.Generator:
         return rng.stream(self._seed, "client work", round, client)
 
     @contextmanager
-    def _watched(self, client: int, round: int) -> Iterator[None]:
-        """Have the user's code repeat itself and leave the process as it was; tell what goes wrong in its own lines."""
+    def _guard(self, client: int, round: int) -> Iterator[None]:
+        """Seed the user's code, check that it leaves the process unchanged, and report errors by file and line."""
         try:
             with (
                 gpu.hidden_on_cpu(self._model.device),
@@ -181,19 +189,19 @@ class _Ready:
         except SystemExit as end:
             raise ForeignError(told(end)) from end
         except Exception as error:
-            raise ForeignError(told(error) + self._cure(client, error), failed("", error).details) from error
+            raise ForeignError(told(error) + self._batch_norm_hint(client, error), failed("", error).details) from error
 
-    def _cure(self, client: int, error: Exception) -> str:
-        """Return what else to say where batch normalisation, as PyTorch words it, met a last batch of one example."""
+    def _batch_norm_hint(self, client: int, error: Exception) -> str:
+        """Return a hint to append if the error comes from batch normalization on a last batch of one example."""
         work, count = self._work, int(self._source.counts[client])
         helps = work.epochs is not None and not work.drop_last and count > 1 and count % work.batch_size == 1
         return f"; {LAST_OF_ONE}" if helps and "Expected more than 1 value per channel" in str(error) else ""
 
-    def _read(self, given: Any, client: int, round: int) -> npt.NDArray[np.float32]:
-        """Return scalars as the server reads them."""
+    def _decode_scalars(self, given: Any, client: int, round: int) -> npt.NDArray[np.float32]:
+        """Validate the scalars that a client returned, and return them as the server decodes them."""
         values = _array(given)
         if values is None or values.ndim != 1 or not callable(getattr(self._made, "restore", None)):
-            raise ForeignError(f"{self._where}: scalars are numbers (n,), for a class that also has `restore`")
+            raise ForeignError(f"{self._where}: scalars must be an array of shape (n,), and the class needs `restore`")
         sent = values.astype(np.float32)
         if not np.isfinite(sent).all():
             raise ForeignNumbersError(f"{self._where}: returned scalars that are not finite: {sent.tolist()[:8]}")
@@ -202,28 +210,28 @@ class _Ready:
         read: npt.NDArray[np.float32] = self._codec.code(sent, rng.stream(self._seed, "uplink scalars", round, client))
         return read
 
-    def _restored(
+    def _rebuild_delta(
         self, scalars: npt.NDArray[np.float32], client: int, round: int, batches: ClientBatches, params: Parameters
     ) -> npt.NDArray[np.float32]:
-        """Return the delta (d,) that was sent as scalars."""
-        with self._watched(client, round):
-            # the generator begins anew, so that directions are drawn again and need not travel
-            delta = self._made.restore(scalars, params, batches.lr, self._chance(client, round))
+        """Rebuild the update (d,) from the scalars that the client sent."""
+        with self._guard(client, round):
+            # A new generator with the same key draws the same directions, so they need not be sent.
+            delta = self._made.restore(scalars, params, batches.lr, self._make_generator(client, round))
         return self._model.finite(self._delta(delta, params), self._where)
 
-    def _repeated(self, client: int, round: int, batches: ClientBatches, params: Parameters) -> ForeignResult:
-        """Return what a client sent in a run that was recorded."""
-        assert self._recorded is not None, "asked only where there is a record"
+    def _replay(self, client: int, round: int, batches: ClientBatches, params: Parameters) -> ForeignResult:
+        """Return a client's result from the scalars of a recorded run, without training."""
+        assert self._recorded is not None, "called only when a run is replayed"
         read = self._recorded.get((round, client))
         if read is None:
             raise ForeignError(f"client {client} sent nothing in round {round}")
-        delta = self._restored(read, client, round, batches, params)
+        delta = self._rebuild_delta(read, client, round, batches, params)
         return ForeignResult(delta, self._model.buffers(), len(batches), batches.examples, scalars=read)
 
-    def _taken(
+    def _convert_result(
         self, found: Any, batches: ClientBatches, params: Parameters, buffers: npt.NDArray[np.float32]
     ) -> ForeignResult:
-        """Check what came back; `buffers` (b,) are those that training began with."""
+        """Validate and convert what `train` returned. `buffers` (b,) are the buffers from before training."""
         if not isinstance(found, Work):
             raise ForeignError(
                 f"{self._where}: should return fedsim.Work(delta or module, metrics, state), returned a "
@@ -231,10 +239,10 @@ class _Ready:
             )
         try:
             state = None if found.state is None else encode(found.state)
-        except UnkeepableError as error:
+        except UnserializableStateError as error:
             raise ForeignError(f"{self._where}: {error}") from error
         delta = (
-            # a stand-in with scalars: `train` puts what was restored in its place
+            # With scalars this is a placeholder, which `train` replaces with the rebuilt update.
             params if found.scalars is not None else self._model.finite(self._delta(found.delta, params), self._where)
         )
         return ForeignResult(
@@ -247,15 +255,15 @@ class _Ready:
         )
 
     def _delta(self, given: Any, params: Parameters) -> npt.NDArray[np.float32]:
-        """Return what was given as a delta (d,) float32."""
+        """Convert a returned module, dict of tensors or flat array to a float32 update (d,)."""
         layout = self._model.layout
         if given is self._model.module:
             return self._model.parameters(given) - params
         if isinstance(given, nn.Module):
             named = {name: value.detach().cpu().numpy() for name, value in given.state_dict().items()}
-            return self._model.take(named, self._where, "of the module that is returned,") - params
+            return self._model.take(named, self._where, "the returned module's") - params
         if isinstance(given, Mapping):
-            return self._joined(given, layout.names, layout.shapes)
+            return self._flatten(given, layout.names, layout.shapes)
         values = _array(given)
         if values is None or values.shape != (layout.size,):
             got = f"a {type(given).__name__}" if values is None else f"shape {values.shape}"
@@ -270,11 +278,11 @@ class _Ready:
         params: Parameters,
         before: npt.NDArray[np.float32],
     ) -> npt.NDArray[np.float32]:
-        """Return the buffers (b,) that training came to: those of the module, and what a delta by name says of them.
+        """Return the buffers (b,) after training: those of the module, unless the update names them.
 
         Raises
         ------
-        ForeignError : another module was trained, whose buffers have moved, and nobody says where to.
+        ForeignError : the user's code trained a different module and did not return the buffers that training changes.
         """
         now, kept = self._model.buffers(), self._model.layout.buffers
         if isinstance(given, nn.Module):
@@ -285,36 +293,36 @@ class _Ready:
             x, _ = next(iter(batches))
             if lost := [name for name in self._model.moving(x) if name not in named]:
                 raise ForeignError(
-                    f"{self._where}: returned a delta without {lost[0]}, which moves while a model trains, and trained "
-                    "another module than it was given; return that module, Work(net), or the differences of its whole "
-                    "state_dict; write model.buffers: frozen where it is to stand still"
+                    f"{self._where}: trained a different module than it was given, and returned a delta without "
+                    f"{lost[0]}, a buffer that changes in training; return the trained module, Work(net), or the "
+                    "differences of its whole state_dict, or set model.buffers: frozen to keep the buffers fixed"
                 )
         starts = np.cumsum((0, *kept.sizes))
         for place, name in enumerate(kept.names):
             if name in named:
                 part = slice(starts[place], starts[place + 1])
-                now[part] = before[part] + self._joined(given, (name,), (kept.shapes[place],))
+                now[part] = before[part] + self._flatten(given, (name,), (kept.shapes[place],))
         return now
 
-    def _joined(
+    def _flatten(
         self, named: Mapping[str, Any], names: Sequence[str], shapes: Sequence[tuple[int, ...]]
     ) -> npt.NDArray[np.float32]:
-        """Return some tensors of a delta by name as one vector."""
+        """Concatenate the named tensors of an update into one vector, checking their shapes."""
         parts = []
         for name, shape in zip(names, shapes, strict=True):
             values = _array(named.get(name))
             if values is None or values.shape != shape:
                 got = "is missing" if values is None else f"has shape {values.shape}"
-                raise ForeignError(f"{self._where}: of the delta, {name} {got}, expected {shape}")
+                raise ForeignError(f"{self._where}: the delta's {name} {got}, expected {shape}")
             parts.append(values.astype(np.float32).reshape(-1))
         return np.concatenate(parts)
 
 
 def _array(value: Any) -> npt.NDArray[Any] | None:
-    """Return numbers as an array, None for what holds none."""
+    """Convert a numeric tensor or array to a NumPy array. Return None for any other value."""
     if isinstance(value, Tensor):
         value = value.detach().cpu()
         value = (value.float() if value.dtype == torch.bfloat16 else value).numpy()  # numpy has no bfloat16
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind in "fiu":
-        return np.asarray(value)  # a difference of arrays without an axis is a bare number
+        return np.asarray(value)  # The difference of two 0-d arrays is a NumPy scalar.
     return None

@@ -1,1 +1,1 @@
-"""A client that keeps its own model and merges those of its neighbours."""
+"""Gossip clients, which keep their own models and average them with their neighbors' models."""

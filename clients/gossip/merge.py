@@ -1,12 +1,13 @@
-"""The merge of gossip: average models with mixing weights and give each tensor back the variance that averaging took.
+"""The gossip merge: average models with mixing weights, and restore the variance that each tensor loses by averaging.
 
 Tian, Al-Ars, Kitsak, Hofstee, "Vanishing variance problem in fully decentralized neural-network systems",
-arXiv 2404.04616. For each weight tensor separately, over its own entries, with mixing weights m_j (sum 1):
+arXiv 2404.04616. For each weight tensor separately, with statistics over its entries and mixing weights m_j (sum 1):
 
     a = sum_j m_j w_j        s2 = sum_j m_j var(w_j)        f = sqrt(s2 / var(a))        out = (a - mean(a)) f + mean(a)
 
-Means and variances of the w_j come with the models: their owner forms them once. As mean(a) = sum_j m_j mean(w_j) is
-known before a is, one pass over the entries gives a, its variance and the result. All in float64, cast once.
+The owner of w_j computes its mean and variance once and sends them with the model. Because mean(a) = sum_j m_j
+mean(w_j) is known in advance, one pass over the entries gives a, its variance and the result. All arithmetic is in
+float64, and the result is cast once.
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ Models = npt.NDArray[np.float32]
 Matrix = npt.NDArray[np.float64]
 
 VANISHED = 1e-12
-"""Below this share of the target the average has no variance that could be restored (A and -A)."""
+"""An average with less than this fraction of the target variance cannot be rescaled; for example, that of A and -A."""
 SAME = 1e-12
-"""Variances this close are equal: identical models must come out bit for bit, and rounding must not move them."""
+"""Variances within this relative tolerance count as equal, so that merging identical models changes no bit."""
 NOISE = 1e-28
-"""A variance below this share of the squared mean is what rounding leaves of equal entries: zero."""
+"""A variance below this fraction of the squared mean is rounding error and counts as zero."""
 _GROUP_ENTRIES = 1 << 17
-"""Entries merged at a time: a megabyte of float64, which a core's cache holds."""
+"""The number of entries merged at a time: one megabyte of float64, which fits in a core's cache."""
 
 
 @dataclass(frozen=True)
 class Tensors:
-    """The tensors of a flat vector (d + b,) whose variance matters, never its buffers: L slices by name."""
+    """The names and slices of the L tensors in a flat model (d + b,) whose variance is restored. Buffers never are."""
 
     names: tuple[str, ...]
     slices: tuple[slice, ...]
@@ -44,7 +45,7 @@ class Tensors:
 
     @staticmethod
     def of(layout: Layout, which: str) -> Tensors:
-        """Choose `weights` (two dimensions or more) or `all` tensors of a layout."""
+        """Select the tensors of a layout: `weights` (those with at least two dimensions) or `all`."""
         starts = layout.offsets
         chosen = [k for k, shape in enumerate(layout.shapes) if which == "all" or len(shape) >= 2]
         return Tensors(
@@ -53,20 +54,20 @@ class Tensors:
 
     @property
     def group(self) -> int:
-        """Models handled at a time."""
+        """The number of models that are processed at a time."""
         return max(1, _GROUP_ENTRIES // max(1, self.size))
 
 
 @dataclass(frozen=True)
 class TensorMoments:
-    """Mean and variance of each tensor of some models, (n, L) each."""
+    """The mean and the variance of each of L tensors in n models, (n, L) each."""
 
     means: Matrix
     variances: Matrix
 
 
 def moments(models: Models, tensors: Tensors) -> TensorMoments:
-    """Return the moments of models (n, d), in two passes; a variance below the rounding of its mean is zero."""
+    """Compute the moments of models (n, d) in two passes. A variance that is only rounding error is set to zero."""
     means = np.zeros((len(models), len(tensors.slices)))
     variances = np.zeros_like(means)
     for first in range(0, len(models), tensors.group):
@@ -82,7 +83,10 @@ def moments(models: Models, tensors: Tensors) -> TensorMoments:
 
 @dataclass(frozen=True)
 class Row:
-    """What one client merges: models (K of (d,)), their moments (K, L), their weights in average and target (K,)."""
+    """The inputs of one client's merge: K models (d,) and their moments (K, L).
+
+    `weights` (K,) are used for the average, and `targets` (K,) are the weights for the target variance.
+    """
 
     models: Sequence[Models]
     means: Matrix
@@ -93,13 +97,13 @@ class Row:
 
 @dataclass(frozen=True)
 class Merged:
-    """What merges came to, (n, L) each.
+    """Statistics of n merges for each of L tensors, (n, L) each.
 
     Attributes
     ----------
-    before, after : variance of the average, and of the result.
-    factors : f; 1 where nothing was to restore, also when the correction is off (then what it would have been).
-    vanished : tensors whose average had no variance left, and stayed as it was.
+    before, after : the variance of the average and of the result.
+    factors : the factor f, or 1 if there was nothing to restore. It is also computed when the correction is off.
+    vanished : whether the average had no variance left and was therefore not rescaled.
     """
 
     before: Matrix
@@ -109,15 +113,15 @@ class Merged:
 
 
 def merge(rows: Sequence[Row], out: Models, tensors: Tensors, *, correct: bool) -> Merged:
-    """Merge each row into `out` (n, d); with `correct` the variance is restored, without it only looked at.
+    """Merge each row into `out` (n, d). The variance is restored if `correct` is true, and otherwise only measured.
 
-    A row whose whole weight is on one model copies it. A tensor whose target is zero, or whose average has no
-    variance left, keeps the average.
+    A row with all its weight on one model copies that model. A tensor is not rescaled if its target variance is zero or
+    if its average has no variance left.
     """
     shape = (len(rows), len(tensors.slices))
     result = np.zeros(shape), np.zeros(shape), np.ones(shape), np.zeros(shape, bool)
     most = max((len(row.models) for row in rows), default=0)
-    wide = np.empty((most, tensors.size))  # float64, filled again for each row
+    wide = np.empty((most, tensors.size))  # A float64 buffer that is reused for each row.
     averages = np.empty((min(tensors.group, len(rows)), tensors.size))
     for first in range(0, len(rows), tensors.group):
         group = rows[first : first + tensors.group]
@@ -137,7 +141,7 @@ def merge(rows: Sequence[Row], out: Models, tensors: Tensors, *, correct: bool) 
 
 
 def _average(row: Row, wide: Matrix, average: Vector) -> None:
-    """Write sum_j m_j w_j, in the order of the row."""
+    """Write sum_j m_j w_j into `average`, adding in the order of the row."""
     whole = np.flatnonzero(row.weights == 1.0)
     if len(whole):
         average[:] = row.models[whole[0]]  # the others have weight 0, and 0 * inf would be NaN
@@ -150,12 +154,15 @@ def _average(row: Row, wide: Matrix, average: Vector) -> None:
 def _restore(
     averages: Matrix, mean: Vector, target: Vector, copied: npt.NDArray[np.bool_], *, correct: bool
 ) -> tuple[npt.NDArray[Any], ...]:
-    """Measure, and with `correct` restore in place, one tensor of some averages (n, size); return `Merged`'s parts."""
+    """Measure the variance of one tensor in n averages (n, size), and return the fields of `Merged`.
+
+    If `correct` is true, also restore the variance in place.
+    """
     centred = averages - mean[:, None]
     found = np.einsum("ij,ij->i", centred, centred) / averages.shape[1]
     found[found <= NOISE * mean**2] = 0.0
     vanished = (target > 0) & (found <= VANISHED * target) & ~copied
-    # the mean's rounding moves a variance by up to mean * standard deviation * 1e-16 and a few
+    # Rounding of the mean can change a variance by a small multiple of 1e-16 * mean * standard deviation.
     same = np.abs(target - found) <= SAME * found + 1e-14 * np.abs(mean) * np.sqrt(found)
     moved = (target > 0) & ~vanished & ~same & ~copied
     factor = np.sqrt(np.divide(target, found, out=np.ones(len(found)), where=moved))

@@ -1,7 +1,7 @@
-"""A node of gossip: it holds its clients' models, trains them, offers them to others and merges what it is told to.
+"""A gossip node: it holds its clients' models, trains them, publishes them, and merges them as the driver instructs.
 
-Models go from host to host as publications and never to the driver: what a method returns besides a publication is
-small. What the optimiser keeps, as momentum, stays with the client, whose model it belongs to.
+Published models go directly from host to host; the driver receives only small reports. Optimizer state, such as
+momentum, stays with the client and is not merged.
 """
 
 from __future__ import annotations
@@ -29,7 +29,15 @@ Models = npt.NDArray[np.float32]
 
 @dataclass(frozen=True)
 class PeerPlan:
-    """What a node of gossip must know besides its work: how many clients and nodes there are, and how to merge."""
+    """The gossip settings of a node.
+
+    Attributes
+    ----------
+    correct : whether merging restores the variance of each tensor.
+    track : whether the variances are reported.
+    tensors : the tensors to which `correct` and `track` apply; see `Tensors.of`.
+    common : whether all clients start from the same model.
+    """
 
     num_clients: int
     num_nodes: int
@@ -42,7 +50,7 @@ class PeerPlan:
 
 @dataclass(frozen=True)
 class Publication:
-    """What a node offers to the others after training: models (n, d) of some clients, and their moments (n, L)."""
+    """The models (n, d) of the clients that a node has just trained, and their moments (n, L), for other nodes."""
 
     clients: Ids
     models: Models
@@ -52,7 +60,7 @@ class Publication:
 
 @dataclass(frozen=True)
 class Totals:
-    """What a node offers for an evaluation: the sum of its clients' models (d,)."""
+    """The sum (d,) of a node's models, published so that an evaluation can compute the mean model."""
 
     total: Vector
 
@@ -61,8 +69,8 @@ Published = Mapping[int, Publication]
 
 
 @dataclass
-class _Waiting:
-    """A model that came before it was needed, and how many merges it is still for."""
+class _StoredModel:
+    """A model that is stored for later rounds. `uses` counts the merges that still need it."""
 
     model: Models
     means: npt.NDArray[np.float64]
@@ -71,8 +79,8 @@ class _Waiting:
 
 
 @dataclass(frozen=True)
-class _Before:
-    """What the clients at some places held before a round trained them."""
+class _UndoRecord:
+    """The state of some clients before they trained in `round`, kept so that the round can be undone."""
 
     round: int
     places: Ids
@@ -83,7 +91,7 @@ class _Before:
 
 
 class PeerNode:
-    """One Flower node whose clients keep models of their own: client i lives on node i mod num_nodes."""
+    """A node whose clients keep their own models. Client i belongs to node i mod num_nodes."""
 
     def __init__(
         self,
@@ -102,17 +110,17 @@ class PeerNode:
         self._start()
 
     def _start(self) -> None:
-        """Go to the time before round 1."""
+        """Reset the node to its state before round 1."""
         if self.plan.common:
             self.models: Models = np.tile(self.trainer.initial(), (len(self.clients), 1))
         else:
             self.models = np.stack([self.trainer.initial(int(client)) for client in self.clients])
         self.kept: Models | None = None
         self.taken = np.zeros(len(self.clients), np.int64)
-        self.inbox: dict[tuple[int, int], _Waiting] = {}
+        self.inbox: dict[tuple[int, int], _StoredModel] = {}
         self.moments = self._moments(self.models)
         self._stale = np.zeros(len(self.clients), bool)
-        self._before: _Before | None = None
+        self._before: _UndoRecord | None = None
 
     def _moments(self, models: Models) -> TensorMoments:
         if self._measured:
@@ -124,11 +132,11 @@ class PeerNode:
         return clients // self.plan.num_nodes
 
     def train(self, round: int, clients: Ids) -> tuple[dict[str, Any], Ids, Publication]:
-        """Train some clients from their own models; return what is told, who delivered, and their publication."""
+        """Train clients from their own models. Return a report, the ids of those that succeeded, and their models."""
         places = self._places(clients)
         starts, kept = self.models[places], None if self.kept is None else self.kept[places]
         measured = self.moments.variances[places]
-        self._before = _Before(round, places, starts, 0.0 if kept is None else kept, self.taken, measured)
+        self._before = _UndoRecord(round, places, starts, 0.0 if kept is None else kept, self.taken, measured)
         delivered: list[Ids] = [np.zeros(0, np.int64)]
 
         def take(lane: LaneResult) -> None:
@@ -143,7 +151,7 @@ class PeerNode:
             taken[here] += 1
             delivered.append(lane.clients)
 
-        taken = self.taken.copy()  # a lane that is tried again must draw the batches of before the round
+        taken = self.taken.copy()  # Update a copy, so that a retried lane draws the same batches.
         done = Delivery(
             self.trainer,
             self.faults,
@@ -157,7 +165,7 @@ class PeerNode:
         self.taken = taken
         good = np.concatenate(delivered)
         here = self._places(good)
-        told: dict[str, Any] = {
+        report: dict[str, Any] = {
             "statistics": done.statistics,
             "failures": [[f.client, f.kind, f.text] for f in done.failures],
         }
@@ -167,46 +175,48 @@ class PeerNode:
         self.moments.means[here], self.moments.variances[here] = fresh.means, fresh.variances
         self._stale[here] = False
         if self.plan.track:
-            told["variance_before"] = before.sum(axis=0).tolist()
-            told["variance_trained"] = fresh.variances.sum(axis=0).tolist()
-        return told, good, Publication(good, offered, fresh.means, fresh.variances)
+            report["variance_before"] = before.sum(axis=0).tolist()
+            report["variance_trained"] = fresh.variances.sum(axis=0).tolist()
+        return report, good, Publication(good, offered, fresh.means, fresh.variances)
 
     def _given(self, clients: Ids) -> Given:
-        """Return where clients are in the batches that they carry over rounds."""
+        """Return the number of rounds that each client has trained, which `carry_batches` needs."""
         return Given(taken=self.taken[self._places(clients)])
 
     def merge(self, round: int, rows: Rows, kept: tuple[Ids, Ids], published: Published) -> dict[str, Any]:
-        """Merge models that were published in this round or wait in the inbox.
+        """Merge models that were published in this round or are stored in the inbox, and return a report.
 
         Parameters
         ----------
-        rows : who merges what. kept : senders of this round whose models must wait here, and for how many merges.
+        rows : for each receiving client, the models to merge and their weights.
+        kept : the senders whose models of this round must be stored in the inbox, and the number of merges that need
+            each.
         """
-        self._before = None  # from here on the round is brought to its end
+        self._before = None  # From here on, the round cannot be undone.
         self._refresh(rows)
         made = [self._row(round, rows, k, published) for k in range(len(rows.clients))]
         out = np.empty((len(made), self.tensors.size), np.float32)
         tensors = self.tensors if self._measured else Tensors((), (), self.tensors.size)
         merged = merge(made, out, tensors, correct=self.plan.correct)
-        self._tidy(round, rows)
+        self._prune_inbox(round, rows)
         for sender, uses in zip(*(part.tolist() for part in kept), strict=True):
             self.inbox[round, sender] = self._keep(sender, uses, published)
         places = self._places(rows.clients)
         layout = self.trainer.layout
         if layout.buffers.local:
-            out[:, layout.size :] = self.models[places, layout.size :]  # buffers that stay at home are not averaged
+            out[:, layout.size :] = self.models[places, layout.size :]  # Local buffers are not averaged.
         if len(places) == len(self.models):
             self.models = out
         else:
-            self.models = self.models.copy()  # others may still be reading what was published
+            self.models = self.models.copy()  # Other nodes may still be reading the published array.
             self.models[places] = out
         if self._measured:
             self.moments.variances[places] = merged.after
             self._stale[places] = True
-        return self._told(merged) if self._measured else {"merged": len(made)}
+        return self._summarize(merged) if self._measured else {"merged": len(made)}
 
     def _refresh(self, rows: Rows) -> None:
-        """Form the moments of models that were merged since they were last measured."""
+        """Recompute the moments of the models that have been merged since their moments were last computed."""
         mine = self._places(rows.clients)
         stale = mine[self._stale[mine]]
         if self._measured and len(stale):
@@ -231,7 +241,7 @@ class PeerNode:
     def _find(
         self, round: int, client: int, sender: int, sent: int, published: Published
     ) -> tuple[Models, npt.NDArray[np.float64], npt.NDArray[np.float64]]:
-        """Return a model and its moments: the client's own, a published one, or one that waits here."""
+        """Return a sender's model and moments: the client's own, one published in this round, or one in the inbox."""
         if sender == client:
             place = sender // self.plan.num_nodes
             return self.models[place], self.moments.means[place], self.moments.variances[place]
@@ -242,21 +252,21 @@ class PeerNode:
         waiting = self.inbox[sent, sender]
         return waiting.model, waiting.means, waiting.variances
 
-    def _keep(self, sender: int, uses: int, published: Published) -> _Waiting:
+    def _keep(self, sender: int, uses: int, published: Published) -> _StoredModel:
         offer = published[sender % self.plan.num_nodes]
         place = int(np.searchsorted(offer.clients, sender))
-        # copies: a view of one row would hold the sender's whole publication in memory
-        return _Waiting(offer.models[place].copy(), offer.means[place].copy(), offer.variances[place].copy(), uses)
+        # Copy the row, because a view would keep the sender's whole publication in memory.
+        return _StoredModel(offer.models[place].copy(), offer.means[place].copy(), offer.variances[place].copy(), uses)
 
-    def _tidy(self, round: int, rows: Rows) -> None:
-        """Let go of models that have been merged wherever they were for."""
+    def _prune_inbox(self, round: int, rows: Rows) -> None:
+        """Remove the models from the inbox that no later merge needs."""
         used = (rows.sent != round) & (rows.senders != rows.receivers)
         for key in zip(rows.sent[used].tolist(), rows.senders[used].tolist(), strict=True):
             self.inbox[key].uses -= 1
             if self.inbox[key].uses == 0:
                 del self.inbox[key]
 
-    def _told(self, merged: Merged) -> dict[str, Any]:
+    def _summarize(self, merged: Merged) -> dict[str, Any]:
         return {
             "merged": len(merged.after),
             "variance_merged": merged.after.sum(axis=0).tolist(),
@@ -266,31 +276,35 @@ class PeerNode:
         }
 
     def total(self) -> Totals:
-        """Return the sum of this node's models, clients ascending."""
+        """Return the sum of this node's models, added in ascending order of clients."""
         total = np.zeros(self.tensors.size)
         for model in self.models:
             total += model
         return Totals(total)
 
     def judge(self, clients: Ids, published: Mapping[int, Totals]) -> tuple[dict[str, Any], dict[str, Vector]]:
-        """Return how good the models of some clients are, how far all are from their mean; node 0 judges the mean."""
+        """Evaluate the models of some clients. Return a report and each metric as an array over these clients.
+
+        The report holds the summed squared distance of this node's models from the mean model. Node 0 also evaluates
+        the mean model.
+        """
         mean = np.zeros(self.tensors.size)
         for _, part in sorted(published.items()):
             mean += part.total
         mean /= self.plan.num_clients
         distance = 0.0
         for model in self.models:
-            away = (model - mean)[: self.trainer.layout.size]  # buffers are no part of the distance
+            away = (model - mean)[: self.trainer.layout.size]  # Buffers do not count toward the distance.
             distance += float(np.einsum("i,i->", away, away))
         judged = [self.evaluator.evaluate(self.models[place]) for place in self._places(clients)]
-        told: dict[str, Any] = {"distance": distance}
+        report: dict[str, Any] = {"distance": distance}
         if self.index == 0:
-            told["mean"] = self.evaluator.evaluate(mean.astype(np.float32))
+            report["mean"] = self.evaluator.evaluate(mean.astype(np.float32))
         names = judged[0].keys() if judged else ()
-        return told, {name: np.array([found[name] for found in judged]) for name in names}
+        return report, {name: np.array([found[name] for found in judged]) for name in names}
 
     def settle(self, round: int) -> None:
-        """Leave the clients as they were after `round`: take back a later one that trained them and was given up."""
+        """Bring the clients to their state after `round`, undoing the training of a later round that was abandoned."""
         before, self._before = self._before, None
         if before is None or before.round <= round:
             return
@@ -305,11 +319,11 @@ class PeerNode:
         return self.clients, self.models
 
     def save(self, folder: Path, round: int) -> None:
-        """Write this node's models, what optimisers keep, and inbox, as after `round`, into a checkpoint's folder."""
+        """Write the node's models, optimizer state and inbox, as they were after `round`, into a checkpoint folder."""
         self.settle(round)
         arrays: dict[str, npt.NDArray[Any]] = {"models": self.models, "variances": self.moments.variances}
         if self.kept is not None:
-            arrays["velocity"] = self.kept  # its name since the first version, in which it was momentum alone
+            arrays["velocity"] = self.kept  # The key dates from when the optimizer state was only momentum.
         if self.trainer.carries:
             arrays["taken"] = self.taken
         if self.inbox:
@@ -319,7 +333,7 @@ class PeerNode:
         save_arrays(folder / f"node-{self.index}.npz", arrays)
 
     def restore(self, folder: Path | None, round: int) -> None:
-        """Go back to what `save` wrote; without a folder, to the time before round 1."""
+        """Load the state that `save` wrote. Without a folder, return to the state before round 1."""
         self._start()
         if folder is None:
             return
@@ -327,11 +341,11 @@ class PeerNode:
             self.models = arrays["models"]
             self.kept = arrays.get("velocity")
             self.taken = arrays.get("taken", self.taken)
-            # variances as they were saved: after a merge they are what was aimed at, which measuring again would round
-            # otherwise
+            # Use the saved variances. After a merge they equal the target, and recomputing them would round
+            # differently.
             self.moments = TensorMoments(self._moments(self.models).means, arrays["variances"])
             self._stale[:] = True
             if "waiting" in arrays:
                 kept, means, variances = (arrays[f"waiting.{name}"] for name in ("model", "means", "variances"))
                 for row, (sent, sender, uses) in enumerate(arrays["waiting"].tolist()):
-                    self.inbox[sent, sender] = _Waiting(kept[row], means[row], variances[row], uses)
+                    self.inbox[sent, sender] = _StoredModel(kept[row], means[row], variances[row], uses)

@@ -1,4 +1,4 @@
-"""What clients can do in place of SGD, one kind a file, written as a user's own class would be.
+"""Built-in alternatives to local SGD, one per file. They use the same interface as a user's class.
 
-Every module here that defines a `ClientWork` with a field `name` is discovered by itself: `client: {work: <name>}`.
+A module here that defines a `ClientWork` with a `name` field is found automatically: `client: {work: <name>}`.
 """

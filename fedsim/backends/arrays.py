@@ -1,4 +1,4 @@
-"""Flower arrays that are views of numpy arrays: encoded only if somebody looks at their bytes."""
+"""Flower arrays that wrap NumPy arrays without copying. They are serialized only when their bytes are read."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ _NUMPY = str(SType.NUMPY)
 
 
 @cache
-def _word(dtype: np.dtype[Any]) -> str:
-    """Return a dtype as Flower writes it; numpy takes microseconds to spell one."""
+def _dtype_name(dtype: np.dtype[Any]) -> str:
+    """Return a dtype's name as Flower writes it. It is cached because `str(dtype)` takes microseconds."""
     return str(dtype)
 
 
 class ArrayView(Array):
-    """A Flower `Array` around a numpy array, without a copy.
+    """A Flower `Array` that wraps a NumPy array without copying it.
 
-    Inside one process, and through Ray (which ships numpy buffers out of band), nothing is serialised; Flower's own
-    transports read `data` and get the usual `.npy` bytes.
+    Nothing is serialized within a process, or on Ray, which sends NumPy buffers out of band. Flower's own transports
+    read `data` and get the usual `.npy` bytes.
     """
 
     def __init__(self, values: npt.NDArray[Any]) -> None:
-        # past the base class's constructor, which wants the bytes
-        self.__dict__.update(dtype=_word(values.dtype), shape=values.shape, stype=_NUMPY, _values=values)
+        # Skip the base class's constructor, which requires the bytes.
+        self.__dict__.update(dtype=_dtype_name(values.dtype), shape=values.shape, stype=_NUMPY, _values=values)
 
     @property
     def data(self) -> bytes:  # type: ignore[override]  # the base class stores what is computed here
@@ -44,7 +44,7 @@ class ArrayView(Array):
         return values
 
     def deflate(self) -> bytes:
-        """Return what Flower's network transport sends, under the name of the class that it knows."""
+        """Return the bytes for Flower's network transport, labeled as a plain `Array` so that Flower can read them."""
         return b"Array" + super().deflate().removeprefix(type(self).__qualname__.encode())
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -52,7 +52,7 @@ class ArrayView(Array):
 
 
 def record(**values: npt.NDArray[Any]) -> ArrayRecord:
-    """Return an `ArrayRecord` of views (set one by one: its constructor would copy them into bytes)."""
+    """Return an `ArrayRecord` of views. They are set one by one, because the constructor would serialize them."""
     made = ArrayRecord()
     for name, value in values.items():
         made[name] = ArrayView(value)

@@ -27,13 +27,13 @@ from fedsim.system.remote_folder import called
 
 
 class PeerHost:
-    """The nodes of one host, sharing a trainer and an evaluator."""
+    """The gossip nodes of one host, which share a trainer and an evaluator."""
 
     def __init__(self, plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> None:
         numerics.pin(plan.device)
         pickling.register()
         peers = plan.peers
-        assert peers is not None, "a host of gossip needs a plan of gossip"
+        assert peers is not None, "a gossip host needs `plan.peers`"
         self.plan = plan
         self.trainer = Trainer(
             plan.model, plan.work, data, plan.seed, plan.device, plan.task.loss if plan.task else None
@@ -45,7 +45,7 @@ class PeerHost:
     def handle_all(
         self, calls: Sequence[tuple[int, RecordDict]], published: Iterable[Publications] = ()
     ) -> tuple[list[RecordDict], float, Publications]:
-        """Answer a phase's messages, nodes ascending; also the seconds it took, and what is published."""
+        """Handle a phase's messages in node order. Return the replies, the seconds taken, and the new publications."""
         began = perf_counter()
         received = {node: offer for offers in published for node, offer in offers.items()}
         replies, offers = [], {}
@@ -75,6 +75,6 @@ class PeerHost:
         return pack(action, {"node": node.index, **values}, **vectors), offer
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method of every node that `arguments` names and that lives here; results by node."""
+        """Call a method on each node of this host that is a key of `arguments`. Return the results by node."""
         mine = ((index, node) for index, node in self.nodes.items() if index in arguments)
         return {index: called(node, method, arguments[index]) for index, node in mine}

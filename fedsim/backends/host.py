@@ -1,6 +1,6 @@
-"""A host runs one or more nodes: in this process for the serial grid, in a Ray actor for the Ray grid.
+"""A host runs one or more nodes: in the driver process, in a worker process, or in a Ray actor.
 
-The same class does both, so that the Ray grid can equal the serial grid bit for bit.
+All back ends use this class, so that their results are bitwise identical.
 """
 
 from __future__ import annotations
@@ -37,22 +37,28 @@ if TYPE_CHECKING:
     from flwr.app import RecordDict
 
 PULSE_S = 2.0
-"""A host's pulse beats so often, in a thread beside the training."""
+"""The interval between a host's heartbeats, which a background thread sends."""
 
 
 Publications = Mapping[int, Any]
-"""What nodes offer to other nodes in one phase of a round, by node. Only gossip publishes anything."""
+"""The data that nodes publish for other nodes in one phase of a round, by node. Only gossip uses it."""
 
 
 @dataclass(frozen=True)
 class HostPlan:
-    """What a host needs to know to run its nodes; it travels to Ray actors, the data apart from it by reference.
+    """The picklable settings that a host needs to run its nodes. The data is sent separately.
 
-    `memories` are the names of what clients keep, `memory` the number format; None when they keep nothing. `halves` are
-    what they do beside plain training, `uplink` how they send.
-
-    On a GPU, `gpu_share` is the fraction of its memory that one host may plan to use, and `deterministic` is
-    `engine.deterministic`. `gpus` gives the CUDA_VISIBLE_DEVICES of each worker process; Ray assigns GPUs itself.
+    Attributes
+    ----------
+    memory : the number format of the vectors that clients store; None if they store none.
+    memories : the names of these vectors.
+    halves : the client-side hooks of the rule and of its drift correction.
+    peers : the gossip settings, in a gossip run.
+    foreign : custom local work.
+    uplink : how clients compress what they send.
+    deterministic : the value of `engine.deterministic`.
+    gpu_share : the fraction of a GPU's memory that one host may plan to use.
+    gpus : the CUDA_VISIBLE_DEVICES of each worker process. Ray assigns GPUs itself.
     """
 
     model: Any
@@ -74,16 +80,16 @@ class HostPlan:
 
 
 class Host:
-    """The nodes of one host, sharing a trainer."""
+    """The nodes of one host, which share a trainer."""
 
     def __init__(self, plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> None:
-        numerics.pin()  # before anything is multiplied: how it sums is settled at the first product
+        numerics.pin()  # MKL fixes its code path at the first matrix product, so this must come first.
         self.plan = plan
         self.num_examples = data.num_examples
         self._data = data
         self._proximal: dict[float, Trainer] = {}
         self.streams = Streams()
-        self.trainer = self._made(plan.work)
+        self.trainer = self._build_trainer(plan.work)
         device = ArrayDevice(plan.device)
         # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
         self.device = CPU if self.trainer.plan.kernel in ("foreign", "quadratic") else device
@@ -104,13 +110,13 @@ class Host:
             for index in nodes
         }
 
-    def _made(self, work: LocalWork) -> Trainer:
+    def _build_trainer(self, work: LocalWork) -> Trainer:
         plan = self.plan
         loss = plan.task.loss if plan.task else None
         return Trainer(plan.model, work, self._data, plan.seed, plan.device, loss, plan.foreign)
 
     def memories(self, node: int) -> dict[str, Memory]:
-        """Return empty memories of a node's clients, by name."""
+        """Create the empty memories of a node, by name."""
         plan, size = self.plan, self.trainer.layout.size
         if plan.memory is None:
             return {}
@@ -120,51 +126,51 @@ class Host:
         return {name: create(path, name=name) for name, path in paths.items()}
 
     def handle(self, node: int, content: RecordDict) -> RecordDict:
-        """Answer one message: a task brings a reply, a stock instruction a client's model."""
-        # imported here: plain host processes get tasks, and never load Flower
+        """Handle one Flower message: a fedsim task, or an instruction from one of Flower's built-in strategies."""
+        # Imported here, because worker processes that get only tasks never need to load Flower.
         from fedsim.backends import records
 
         if not records.is_task(content):
-            return self._stock(node, content)
+            return self._handle_stock(node, content)
         return records.encode_reply(self.nodes[node].train(records.decode_task(content)))
 
-    def _stock(self, client: int, content: RecordDict) -> RecordDict:
-        """Train one client as stock strategies ask, or say why it did not deliver; client i is node i."""
+    def _handle_stock(self, client: int, content: RecordDict) -> RecordDict:
+        """Train one client for a built-in Flower strategy, and return its model or its failure. Client i is node i."""
         from fedsim.backends import stock_messages
         from fedsim.backends.flower.app_work import AppWork
 
         layout = self.trainer.layout
-        told = stock_messages.decode(content, layout)
+        instruction = stock_messages.decode(content, layout)
         states = self.nodes[client].states
-        begins = None if states is None else Carried(states.open(told.round))
-        trainer, limit = self._trainer(told.proximal_mu), self.plan.work.timeout_s
-        params = self.device.cached("model", told.params)
+        begins = None if states is None else Carried(states.open(instruction.round))
+        trainer, limit = self._trainer(instruction.proximal_mu), self.plan.work.timeout_s
+        params = self.device.cached("model", instruction.params)
         delivery = Delivery(
-            trainer, self.plan.faults, params, np.array([client]), told.round, timeout_s=limit, foreign=begins
+            trainer, self.plan.faults, params, np.array([client]), instruction.round, timeout_s=limit, foreign=begins
         )
         delivered: list[LaneResult] = []
         failures = delivery.run(delivered.append).failures
         if failures:
             return stock_messages.encode_failure(failures[0])
-        (lane,) = delivered  # (1, d) deltas: a lane of this one client
+        (lane,) = delivered  # One lane with one client; its deltas are (1, d).
         if states is not None and lane.states is not None:
             states.write(lane.clients, lane.states)
         delta, buffers = np.asarray(lane.deltas[0]), None if lane.buffers is None else np.asarray(lane.buffers[0])
-        # an app has data of its own, and says how many
+        # A Flower app loads its own data and reports the number of examples.
         examples = lane.examples[0] if isinstance(self.plan.foreign, AppWork) else self.num_examples[client]
-        return stock_messages.encode(layout, told, delta, int(examples), float(lane.losses[0]), buffers)
+        return stock_messages.encode(layout, instruction, delta, int(examples), float(lane.losses[0]), buffers)
 
     def _trainer(self, proximal_mu: float | None) -> Trainer:
-        """Return the trainer for a mu that comes with the message, as FedProx sends it; None is the scenario's own."""
+        """Return a trainer for the mu that FedProx sent in its message. None means the scenario's value."""
         if proximal_mu is None or proximal_mu == self.plan.work.proximal_mu:
             return self.trainer
         if proximal_mu not in self._proximal:
-            self._proximal[proximal_mu] = self._made(replace(self.plan.work, proximal_mu=proximal_mu))
+            self._proximal[proximal_mu] = self._build_trainer(replace(self.plan.work, proximal_mu=proximal_mu))
         return self._proximal[proximal_mu]
 
     def alone(self, node: int, asked: Task | RecordDict, client: int) -> None:
-        """Train one client of a task by itself and throw the result away."""
-        self.nodes[node].alone(asked if isinstance(asked, Task) else _decoded(asked), client)
+        """Train one client of a task as a trial, and discard the result."""
+        self.nodes[node].alone(asked if isinstance(asked, Task) else _decode_task(asked), client)
 
     def handle_all(
         self, calls: Sequence[tuple[int, Any]], published: Sequence[Publications] = ()
@@ -174,29 +180,29 @@ class Host:
         A `Task` is answered with a `Reply`, and a Flower `RecordDict` with another `RecordDict`.
         """
         began = perf_counter()
-        calls = sorted(calls, key=lambda call: call[0])  # the order in which messages come must not reach the sums
+        calls = sorted(calls, key=lambda call: call[0])  # The sums must not depend on the order of arrival.
         if all(isinstance(asked, Task) for _, asked in calls):
-            return self._trained(calls), perf_counter() - began, {}
+            return self._train_tasks(calls), perf_counter() - began, {}
         from fedsim.backends import pickling, records
 
         pickling.register()
         if not all(records.is_task(content) for _, content in calls):
             return [self.handle(node, content) for node, content in calls], perf_counter() - began, {}
-        replies = self._trained([(node, records.decode_task(content)) for node, content in calls])
+        replies = self._train_tasks([(node, records.decode_task(content)) for node, content in calls])
         return [records.encode_reply(reply) for reply in replies], perf_counter() - began, {}
 
-    def _trained(self, tasks: Sequence[tuple[int, Task]]) -> list[Reply]:
+    def _train_tasks(self, tasks: Sequence[tuple[int, Task]]) -> list[Reply]:
         turns = [self.nodes[node].begin(task) for node, task in tasks]
-        # one pass over the lanes of all nodes; each node then adds up its own
+        # Train the lanes of all nodes in one pass; each node then sums its own results.
         return list(finished(turns, self.streams.train(lanes(turns))))
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method of every node that `arguments` names and that lives here; results by node."""
+        """Call a method on each node of this host that is a key of `arguments`. Return the results by node."""
         mine = ((index, node) for index, node in self.nodes.items() if index in arguments)
         return {index: called(node, method, arguments[index]) for index, node in mine}
 
 
-def _decoded(content: RecordDict) -> Task:
+def _decode_task(content: RecordDict) -> Task:
     from fedsim.backends import records
 
     return records.decode_task(content)

@@ -1,7 +1,8 @@
-"""What all grids with host processes share: nodes dealt to hosts, one call and one reply per host and round.
+"""The base class of the grids whose nodes run in host processes. Each host gets one call per round and replies once.
 
-It must equal the serial grid bit for bit: hosts run the same `Host`, replies hold one sum per node, and nothing
-depends on which reply came first. What a host is, and how calls get there, a grid says with its `Backend`.
+Results must be bitwise identical to those of the serial grid. Hosts therefore run the same `Host` class, replies hold
+one sum per node, and nothing depends on the order in which replies arrive. A subclass provides a `Backend`, which
+starts the hosts and sends calls to them.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ from fedsim.core.contracts import Ids
 from fedsim.scenario import HostClass
 
 ATTEMPTS = 3
-"""A host's work of one round is lost so often before its clients are tried one by one, and the run gives up."""
+"""After a host is lost this many times in one round, its clients are tried one by one to find the cause."""
 GRACE_S = 10.0
-"""What a host may take beyond its clients' own `client.timeout_s`."""
+"""The time that a host may take in addition to its clients' `client.timeout_s`."""
 
 
 PATIENCE_S = 10.0
-"""After this long without a word the driver says what it waits for."""
+"""After this long without a reply, the driver logs what it is waiting for."""
 HUNG_S = 20.0
-"""A host whose pulse has not beaten for this long is frozen, and killed."""
+"""A host that has sent no heartbeat for this long counts as frozen and is killed."""
 
 
 class LostError(Exception):
-    """A host cannot answer any more. `kind`: host-lost | out-of-memory | hung | timeout."""
+    """A host can no longer reply. `kind` is `host-lost`, `out-of-memory`, `hung` or `timeout`."""
 
     def __init__(self, kind: str, text: str) -> None:
         self.kind = kind
@@ -43,7 +44,7 @@ class LostError(Exception):
 
 @dataclass
 class NodeJob:
-    """What one host was asked in one round; a call is a node, its task or message, and what else a grid adds."""
+    """One host's work for one round. Each call is a node, its task or message, and any extra values of the grid."""
 
     host: int
     round: int
@@ -52,47 +53,48 @@ class NodeJob:
     reference: Any = None
 
     def clients(self) -> list[tuple[tuple[Any, ...], Ids]]:
-        """Return the calls with the clients that each trains, as far as they are told one by one."""
+        """Return each call that holds a fedsim task, together with the task's clients."""
         return [(call, records.clients(call[1])) for call in self.calls if records.is_task(call[1])]
 
 
 class Backend(Protocol):
-    """The hosts of a run: they are called, waited for, and replaced."""
+    """Starts, calls and replaces the hosts of a run."""
 
     limit_s: float | None
     training: str
 
     def name(self, host: int) -> str:
-        """Return a host's name for people."""
+        """Return a host's name for log messages."""
 
     def call(self, host: int, method: str, *arguments: Any) -> Any:
-        """Start a call; return its reference."""
+        """Start a call and return a reference to wait on."""
 
     def wait(self, reference: Any, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Return a call's result.
+        """Wait for a call's result. The result may be valid only until the host's next call.
 
         Raises
         ------
         LostError : the host died, froze, or took longer than `limit_s`.
-        FedsimError : as the host raised it. ClusterLostError : the host failed by a mistake of ours.
+        FedsimError : the host raised this error.
+        ClusterLostError : the host failed with an unexpected error.
         """
 
     def kept(self, reference: Any, host: int, doing: str) -> Any:
-        """Return a call's result as `wait` does, and let it hold beyond the host's next call."""
+        """Like `wait`, but the result stays valid after the host's next call."""
 
     def replace(self, host: int) -> None:
-        """End what is left of a host and start a new one, empty."""
+        """Kill a host if it is still running, and start a new one with empty state."""
 
     def close(self) -> None:
         """End all hosts."""
 
     @property
     def machines(self) -> int:
-        """On how many machines they are."""
+        """The number of machines on which the hosts run."""
 
 
 def host_name(host: int, nodes: Sequence[int]) -> str:
-    """Return a host's name for people.
+    """Return a host's name for log messages.
 
     >>> host_name(1, [1, 3])
     'host-1 (nodes 1, 3)'
@@ -101,16 +103,16 @@ def host_name(host: int, nodes: Sequence[int]) -> str:
 
 
 def lighter(plan: HostPlan, hosts: int) -> str:
-    """Say which numbers of a scenario make hosts smaller."""
+    """Return a hint that lists the scenario keys that reduce a host's memory use."""
     work = plan.work
     parts = [f"engine.hosts (now {hosts})", f"client.lane (now {work.lane})"]
     parts += [f"client.lane_bytes (now {work.lane_bytes})"] if work.lane_bytes else []
     parts += ["memory.dtype (bfloat16)", "memory.tier (disk)"] if plan.memory else []
-    return f"what needs less memory: lower {', '.join(parts)}"
+    return f"to use less memory, lower {', '.join(parts)}"
 
 
 def deal(costs: Mapping[int, float], hosts: int) -> list[list[int]]:
-    """Deal nodes to hosts, largest predicted cost first, each to the host with the least so far.
+    """Assign nodes to hosts in descending order of predicted cost, each to the host with the lowest load so far.
 
     >>> deal({0: 5.0, 1: 1.0, 2: 3.0, 3: 1.0}, 2)
     [[0], [1, 2, 3]]
@@ -118,7 +120,7 @@ def deal(costs: Mapping[int, float], hosts: int) -> list[list[int]]:
     load = [0.0] * hosts
     dealt: list[list[int]] = [[] for _ in range(hosts)]
     for node in sorted(costs, key=lambda n: (-costs[n], n)):
-        # ties go by number: every machine deals alike
+        # Break ties by index, so that the assignment is deterministic.
         host = min(range(hosts), key=lambda h: (load[h], len(dealt[h]), h))
         load[host] += costs[node]
         dealt[host].append(node)
@@ -126,14 +128,18 @@ def deal(costs: Mapping[int, float], hosts: int) -> list[list[int]]:
 
 
 class HostedGrid(NodeGrid):
-    """Nodes on host processes. A host that is lost is replaced, never reused.
+    """A grid whose nodes run in host processes. A lost host is always replaced, never reused.
 
     Parameters
     ----------
-    timeout_s : `client.timeout_s`. costs : predicted work of each node, to deal the nodes to hosts.
-    classes : nodes with hosts of their own; the others share `hosts` hosts, each of which takes `resources`.
-    stateful : hosts hold client memories: a node stays where it is, and a lost host cannot simply be asked again.
-    predict : predicted work of what a node is asked; without memories the work is dealt anew in every round.
+    timeout_s : the value of `client.timeout_s`.
+    costs : the predicted cost of each node, used to assign nodes to hosts.
+    hosts : the number of hosts shared by the nodes that are in none of the `classes`.
+    resources : the resources that each of these hosts reserves.
+    classes : groups of nodes that have their own hosts.
+    stateful : whether hosts store client state. If so, nodes never move and a lost host's work cannot simply be
+        retried.
+    predict : predicts the cost of a node's task. If given and hosts are stateless, nodes are reassigned every round.
     """
 
     kind: str
@@ -168,34 +174,34 @@ class HostedGrid(NodeGrid):
         self._jobs: dict[int, NodeJob] = {}
         self._lost: set[int] = set()
         self._losses: Counter[tuple[int, int]] = Counter()
-        self._struck: dict[int, dict[int, tuple[str, str]]] = {}
+        self._crashed: dict[int, dict[int, tuple[str, str]]] = {}
 
     @property
     def held_by(self) -> list[list[int]]:
-        """The nodes that each host must be able to run: its own, or any of its kind where they are dealt anew."""
+        """The nodes that each host must be able to run: its own, or all of its class if nodes are reassigned."""
         return self.nodes_of if self.predict is None else [sorted(kind.nodes) for kind in self._class_of]
 
     @property
     def resources(self) -> list[Mapping[str, float]]:
-        """What each host takes of its machine's resources."""
+        """The resources that each host reserves on its machine."""
         return [kind.resources for kind in self._class_of]
 
     @abstractmethod
     def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[NodeJob]:
-        """Make one job of each host's share of a round's work: (round, node and what it is asked by key)."""
+        """Build one job for each host. `shares` maps a host to (round, {key: (node, task or message)})."""
 
     @abstractmethod
     def send(self, job: NodeJob) -> Any:
-        """Call the host for a job; return the reference."""
+        """Send a job to its host and return a reference to wait on."""
 
     def send_all(self, jobs: Sequence[NodeJob]) -> None:
-        """Call the hosts for a round's jobs."""
+        """Send all jobs of a round."""
         for job in jobs:
             job.reference = self.send(job)
 
     @abstractmethod
     def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
-        """Have the host train one client of a job by itself, for nothing; return the reference."""
+        """Have the host train one client of a job as a trial whose result is discarded. Return the reference."""
 
     def whole(self, job: NodeJob, answer: Any) -> Any:
         """Return the replies, seconds and publications in a host's answer; raise LostError if it is unreadable."""
@@ -209,22 +215,22 @@ class HostedGrid(NodeGrid):
         )
 
     def hand_out(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
-        """Send each host its share of a round's work, which is a node and what it is asked by key."""
+        """Assign a round's work, {key: (node, task or message)}, to hosts and send it."""
         host_of = self.dealt(work.values())
         self.hand_to(round, {key: (host_of[node], node, asked) for key, (node, asked) in work.items()})
 
     def hand_to(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
-        """Send off a round's work, which is a host, a node and what it is asked by key."""
+        """Send a round's work, {key: (host, node, task or message)}, to the given hosts."""
         shares: dict[int, dict[str, tuple[int, Task | RecordDict]]] = {}
         for key, (host, node, asked) in work.items():
             shares.setdefault(host, {})[key] = (node, asked)
         self._jobs.update({job.host: job for job in self.pack({h: (round, shares[h]) for h in sorted(shares)})})
         for job in self._jobs.values():
-            self._mark(job)
+            self._mark_crashed(job)
         self.send_all([*self._jobs.values()])
 
     def dealt(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
-        """Return the hosts of a round's nodes: where they stay, or dealt by the work that they are asked for."""
+        """Return the host of each node for this round: its fixed host, or one chosen by the cost of its task."""
         if self.predict is None:
             return self.host_of
         costs = {node: self.predict(node, asked) for node, asked in work}
@@ -236,15 +242,15 @@ class HostedGrid(NodeGrid):
             first += kind.hosts
         return host_of
 
-    def _mark(self, job: NodeJob) -> None:
-        """Tell the nodes of clients that brought their host down in this round, so that they are left out."""
-        struck = self._struck.get(job.round)
+    def _mark_crashed(self, job: NodeJob) -> None:
+        """Mark the clients that crashed their host in this round, so that their nodes skip them."""
+        struck = self._crashed.get(job.round)
         if struck:
             marked = [(node, records.strike(asked, struck), *more) for node, asked, *more in job.calls]
             job.calls = marked
 
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
-        """Collect every host's reply; ask a replacement when a host without memories is lost."""
+        """Collect the replies of all hosts. If a stateless host is lost, send its job to the replacement."""
         contents: dict[str, RecordDict] = {}
         seconds: dict[str, float] = {}
         published: list[Any] = []
@@ -267,47 +273,48 @@ class HostedGrid(NodeGrid):
             except LostError as lost:
                 self._replace(job, lost)
                 if self.stateful:
-                    del self._jobs[job.host]  # it has its new host; `replace_lost` waits for the others only
+                    del self._jobs[job.host]  # Already replaced; `replace_lost` must wait only for the other hosts.
                     raise HostLostError(f"{lost}, and with it its clients' memories") from lost
-                self._mark(job)
+                self._mark_crashed(job)
                 job.reference = self.send(job)
 
     def _limit(self, job: NodeJob) -> float | None:
-        """Return how long a job may take: hosts end slow clients themselves, lane by lane, then one by one."""
+        """Return a job's time limit. It lets the host time out slow clients itself, first by lane and then singly."""
         if self.timeout_s is None or not job.clients():
             return None
         return GRACE_S + 3 * self.timeout_s * sum(len(clients) for _, clients in job.clients())
 
     def _replace(self, job: NodeJob, lost: LostError) -> None:
-        """Put a new host in the place of a lost one; when it is lost again and again, look for a client to blame.
+        """Replace a lost host. If it is lost repeatedly, search for the clients that cause it.
 
         Raises
         ------
-        ClusterLostError, CapacityError : it was lost too often, and no client is to blame.
+        ClusterLostError, CapacityError : the host was lost `ATTEMPTS` times, and no client is the cause.
         """
         self.emptied = self.stateful
         self._losses[job.host, job.round] += 1
         attempts = self._losses[job.host, job.round]
-        self._tell(str(lost), lost.kind, job)
+        self._report(str(lost), lost.kind, job)
         self.hosts.replace(job.host)
-        self._tell(f"{self.hosts.name(job.host)} was replaced ({attempts} of {ATTEMPTS})", "retry", job)
-        # a timeout is no accident that a second try would mend: the search begins at once
+        self._report(f"{self.hosts.name(job.host)} was replaced ({attempts} of {ATTEMPTS})", "retry", job)
+        # A timeout would happen again on a retry, so search for its cause at once.
         if attempts < ATTEMPTS and lost.kind != "timeout":
             return
-        found = self._culprits(job)
+        found = self._find_culprits(job)
         for client, (kind, text) in found.items():
-            self._tell(f"client {client}: {kind}: {text}", "culprit", job)
+            self._report(f"client {client}: {kind}: {text}", "culprit", job)
         if not found and attempts >= ATTEMPTS:
             error = CapacityError if lost.kind == "out-of-memory" else ClusterLostError
             who = ", ".join(str(client) for _, clients in job.clients() for client in clients) or "all of its nodes"
-            raise error(f"round {job.round}: lost {attempts} times while it trained clients {who}: {lost}") from lost
+            text = f"round {job.round}: a host was lost {attempts} times while it trained clients {who}: {lost}"
+            raise error(text) from lost
         if found:
-            self._losses[job.host, job.round] = 0  # without the culprits, the others have all their attempts again
-            # by round: played again after a rollback, it leaves out the same clients
-            self._struck.setdefault(job.round, {}).update(found)
+            self._losses[job.host, job.round] = 0  # The remaining clients get all attempts again.
+            # Stored by round, so that a round that is repeated after a rollback skips the same clients.
+            self._crashed.setdefault(job.round, {}).update(found)
 
-    def _culprits(self, job: NodeJob) -> dict[int, tuple[str, str]]:
-        """Train a job's clients one by one on the new host, for nothing; return those that bring it down."""
+    def _find_culprits(self, job: NodeJob) -> dict[int, tuple[str, str]]:
+        """Train a job's clients one by one as a trial, and return those that crash the host or time out."""
         found: dict[int, tuple[str, str]] = {}
         limit = None if self.timeout_s is None else GRACE_S + self.timeout_s
         for call, clients in job.clients():
@@ -320,51 +327,51 @@ class HostedGrid(NodeGrid):
                     found[client] = (
                         (
                             "timeout",
-                            f"took longer than {self.timeout_s} s (client.timeout_s), and did not end by itself",
+                            f"took longer than {self.timeout_s} s (client.timeout_s), and its host had to be killed",
                         )
                         if slow
-                        else ("host", f"its host died {ATTEMPTS + 1} times with it: {lost}")
+                        else ("host", f"its host died {ATTEMPTS + 1} times while training it: {lost}")
                     )
-                    self.hosts.replace(job.host)  # the next client needs a host that lives
+                    self.hosts.replace(job.host)  # The next client needs a running host.
         return found
 
-    def _tell(self, text: str, kind: str, job: NodeJob) -> None:
+    def _report(self, text: str, kind: str, job: NodeJob) -> None:
         self.notice(text, kind=kind, host=f"host-{job.host}", round=job.round)
 
     def replace_lost(self) -> None:
-        """Let the hosts finish what they were asked; replace those that cannot."""
+        """Wait for the hosts to finish their outstanding jobs, and replace those that cannot."""
         self.emptied = self.stateful
         self.published = []
         jobs, self._jobs = self._jobs, {}
         for host, job in sorted(jobs.items()):
             try:
-                # a host does one thing after the other: what comes next would wait behind this
+                # A host handles calls in order, so the next call would have to wait for this one anyway.
                 self.hosts.wait(job.reference, host, "finish", self._limit(job))
             except LostError as lost:
-                self._tell(str(lost), lost.kind, job)
+                self._report(str(lost), lost.kind, job)
                 self._lost.add(host)
             except FedsimError:
-                continue  # what its clients did is of no interest any more
+                continue  # The round is abandoned, so errors of its clients no longer matter.
         for host in sorted(self._lost):
             self.hosts.replace(host)
         self._lost.clear()
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method of the nodes, all hosts at once; a host that holds nothing is asked again when it is lost."""
+        """Call a method of the nodes on all hosts in parallel. If a stateless host is lost, replace it and retry."""
         self.refuse_emptied(method)
         shares = [{node: arguments[node] for node in nodes if node in arguments} for nodes in self.nodes_of]
-        # all are called before the first is waited for
+        # Start all calls before waiting for the first.
         calls = [self.hosts.call(host, "each", method, share) for host, share in enumerate(shares)]
         results: dict[int, Any] = {}
         for host, reference in enumerate(calls):
             for attempt in range(1, ATTEMPTS + 1):
                 try:
-                    # `kept`: results of one host must outlast calls to another
+                    # Use `kept`, because these results must stay valid during later calls.
                     results.update(self.hosts.kept(reference, host, method))
                     break
                 except LostError as lost:
                     self.notice(str(lost), kind=lost.kind, host=f"host-{host}")
-                    # in a hurry the run is ending, and a new host would hold nothing to save
+                    # After `hurry` the run is ending, and a new host would have nothing to save.
                     if self.stateful or attempt == ATTEMPTS or self.hosts.limit_s is not None:
                         self._lost.add(host)
                         raise HostLostError(f"{lost}, during {method}") from lost
@@ -378,11 +385,11 @@ class HostedGrid(NodeGrid):
         return [nodes[0] for nodes in self.nodes_of if nodes]
 
     def hurry(self, limit_s: float) -> None:
-        """Wait no longer than this for any host from here on."""
+        """Limit every later wait for a host to `limit_s` seconds."""
         self.hosts.limit_s = limit_s
 
     def describe(self) -> dict[str, Any]:
-        """Return the hosts, their nodes and the training path."""
+        """Describe the hosts, their nodes and the training kernel."""
         return {
             "kind": self.kind,
             "nodes": self.num_nodes,

@@ -1,7 +1,8 @@
-"""How Flower's records are pickled: by what they hold, without the two functions that each of them carries along.
+"""Faster pickling of Flower's records: only their contents are pickled.
 
-Ray pickles a call's arguments and results. A record keeps the checks of its keys and values as functions of its own,
-which cloudpickle looks up one by one: half of the time of a small message. What was a record is valid when it arrives.
+Ray pickles the arguments and results of every call. A Flower record holds two functions that validate its keys and
+values, and cloudpickle's look-up of these takes half the time of a small message. The contents were validated when the
+record was built, so unpickling does not validate them again.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def _reduce(record: Any) -> tuple[Any, ...]:
 
 
 def register() -> None:
-    """Pickle records this way from now on in this process; any other process can read them.
+    """Use the fast pickling in this process. Other processes can unpickle the records without calling this.
 
     >>> import pickle
     >>> register()

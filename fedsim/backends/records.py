@@ -1,4 +1,4 @@
-"""Tasks and replies as Flower records: raw bytes for ids and coefficients, so that float64 survives."""
+"""Convert tasks and replies to and from Flower records. Ids and coefficients are raw bytes, which keeps them exact."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ RAW = "raw"
 
 
 def model(given: ArrayRecord, order: Order) -> ArrayRecord:
-    """Return the round's one record of large arrays: the parameters, and the vectors that an order shares."""
+    """Return the record of a round's large arrays: the parameters and the vectors that the order broadcasts."""
     if not order.shared:
         return given
     shared = {SHARED + name: one for name, one in order.shared.items()}
@@ -36,14 +36,14 @@ def model(given: ArrayRecord, order: Order) -> ArrayRecord:
 
 
 def encode_task(task: Task, model: Any) -> RecordDict:
-    """Return the records of a task; `model` is the round's one `ArrayRecord`, shared by all nodes' messages."""
+    """Encode a task as records. `model` is the round's `ArrayRecord`, which the messages of all nodes share."""
     words: dict[str, Any] = {
         "round": task.round,
         "attempt": task.attempt,
         "remember": task.remember,
         "sums": [[name, *asked.options] for name, asked in task.sums.items()],
     }
-    # first, where `clients` looks for them
+    # The ids come first, where `clients` expects them.
     columns: list[npt.NDArray[Any]] = [task.clients.astype(np.int64, copy=False)]
     for asked in task.sums.values():
         columns += asked.coefficients
@@ -60,22 +60,22 @@ def encode_task(task: Task, model: Any) -> RecordDict:
 
 
 def is_task(asked: Task | RecordDict) -> bool:
-    """Return whether this is a task of ours, as it is or as records (and not a stock Flower instruction)."""
+    """Return whether this is a fedsim task, plain or encoded, and not a built-in Flower strategy's instruction."""
     return isinstance(asked, Task) or TASK in asked
 
 
 def clients(asked: Task | RecordDict) -> npt.NDArray[np.int64]:
-    """Return the clients of a task, ascending."""
+    """Return the clients of a task, in ascending order."""
     if isinstance(asked, Task):
         return asked.clients
-    first: npt.NDArray[np.int64] = _opened(asked)[1][0].view(np.int64)
+    first: npt.NDArray[np.int64] = _read_header_and_columns(asked)[1][0].view(np.int64)
     return first
 
 
 def strike(asked: Task | RecordDict, struck: Mapping[int, tuple[str, str]]) -> Task | RecordDict:
-    """Return a task that says which of its clients must not be trained again: client -> kind and text of its failure.
+    """Return a copy of a task that marks clients as failed, so that they are not trained again.
 
-    What is no task of ours stays as it is.
+    `struck` maps a client to the kind and message of its failure. Other Flower messages are returned unchanged.
     """
     if not is_task(asked):
         return asked
@@ -88,16 +88,16 @@ def strike(asked: Task | RecordDict, struck: Mapping[int, tuple[str, str]]) -> T
 
 
 def decode_task(content: RecordDict) -> Task:
-    """Return the task in a message."""
+    """Decode the task in a message."""
     model: Any = content[MODEL]
-    words, block = _opened(content)
+    words, block = _read_header_and_columns(content)
     columns = iter(block)
     clients = next(columns).view(np.int64)
     sums = {name: restored(options, columns) for name, *options in words["sums"]}
     order = NOTHING
     if "order" in words:
         shared = {name.removeprefix(SHARED): each.numpy() for name, each in model.items() if name != PARAMS}
-        numbers, *others = words["order"]  # the others as `Order` has them: pull, rate, silent
+        numbers, *others = words["order"]  # The other fields of `Order`: pull, rate, silent.
         order = Order(shared, {name: next(columns) for name in numbers}, *others)
     return Task(
         round=words["round"],
@@ -108,12 +108,13 @@ def decode_task(content: RecordDict) -> Task:
         attempt=words["attempt"],
         struck=tuple(Failure(client, kind, text) for client, kind, text in words.get("struck", ())),
         order=order,
-        everyone=next(columns).view(np.int64) if "everyone" in words else None,  # the last column, behind the order's
+        # The last column, after those of the order.
+        everyone=next(columns).view(np.int64) if "everyone" in words else None,
     )
 
 
 def encode_reply(reply: Reply) -> RecordDict:
-    """Return the records of a reply."""
+    """Encode a reply as records."""
     words = {
         "node": reply.node,
         "round": reply.round,
@@ -127,12 +128,12 @@ def encode_reply(reply: Reply) -> RecordDict:
 
 
 def decode_reply(content: RecordDict) -> Reply:
-    """Return the reply in a message."""
+    """Decode the reply in a message."""
     small: Any = content[REPLY]
     sums: Any = content[SUMS]
     words = json.loads(small[WORDS])
     ends = [0, *accumulate(words["scalars"])]
-    numbers = np.frombuffer(small[RAW][len(small[RAW]) - 4 * ends[-1] :], np.float32)  # scalars stand behind the ids
+    numbers = np.frombuffer(small[RAW][len(small[RAW]) - 4 * ends[-1] :], np.float32)  # The scalars follow the ids.
     return Reply(
         node=words["node"],
         round=words["round"],
@@ -145,10 +146,10 @@ def decode_reply(content: RecordDict) -> Reply:
     )
 
 
-def _opened(content: RecordDict) -> tuple[dict[str, Any], list[npt.NDArray[np.float64]]]:
-    """Return what is small in a task: its words, and its columns of numbers, the ids (as bits), then coefficients.
+def _read_header_and_columns(content: RecordDict) -> tuple[dict[str, Any], list[npt.NDArray[np.float64]]]:
+    """Return a task's JSON header and its columns: the ids (int64 viewed as float64), then the coefficients.
 
-    Two entries of a record, JSON and 8-byte numbers, as Flower checks the type of each.
+    These take only two entries of the record, because Flower checks the type of every entry.
     """
     small: Any = content[TASK]
     words: dict[str, Any] = json.loads(small[WORDS])
@@ -161,19 +162,19 @@ RECORD = "peer"
 
 
 def pack(action: str, told: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) -> RecordDict:
-    """Return a record that says what to do (or what was done), with numbers and one-dimensional arrays.
+    """Encode an action's name, JSON values and one-dimensional arrays as a record.
 
     >>> unpack(pack("merge", {"round": 3}, clients=np.array([1, 2])))
     ('merge', {'round': 3}, {'clients': array([1, 2])})
     """
     config: dict[str, Any] = {"action": action, "told": json.dumps(told)}
     for name, values in arrays.items():
-        config[f"{values.dtype.str}|{name}"] = values.tobytes()  # bytes, whose type is in the key
+        config[f"{values.dtype.str}|{name}"] = values.tobytes()  # The key holds the dtype.
     return RecordDict({RECORD: ConfigRecord(config)})
 
 
 def unpack(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDArray[Any]]]:
-    """Return the action, what was told, and the arrays."""
+    """Decode a record made by `pack`: return the action, the values and the arrays."""
     config = content.config_records[RECORD]
     arrays = {}
     for key, value in config.items():
@@ -185,7 +186,7 @@ def unpack(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDAr
 
 
 def num_bytes(content: RecordDict) -> int:
-    """Return the bytes of what a record holds."""
+    """Return the size in bytes of the values in a message's config records."""
     return sum(
         len(value) if isinstance(value, bytes | str) else 8
         for record in content.config_records.values()

@@ -1,10 +1,11 @@
-"""Memory that processes of one machine share, for what is large in a round.
+"""Shared memory for passing a round's large arrays between processes on one machine.
 
-Ray's object store needs milliseconds to make, announce and find an object of any size; to copy a model into memory
-that its reader has mapped already takes a fraction of one. Each process writes into memory of its own, anew in every
-round, and reads the others'. The memory is anonymous, found by its owner's process and file number: it has no name that
-could be left behind, and ends with the processes that hold it, however they end. Linux only; elsewhere nothing is
-shared.
+Ray's object store takes milliseconds to create, announce and locate an object of any size. Copying a model into memory
+that the reader has already mapped takes a fraction of a millisecond. Each process overwrites its own segment in every
+round and reads the segments of the others.
+
+A segment is anonymous and is found by its owner's process id and file descriptor. It therefore leaves no file behind,
+and it is freed when the processes that use it end, even if they crash. This works only on Linux.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ import numpy as np
 import numpy.typing as npt
 
 ALIGNMENT = 64  # bytes; a cache line, and wide enough for any vector instruction
-# a system gives the numbers of closed files away again, so that a number alone does not say which memory it is
+# The system reuses file descriptors, so a segment also needs a serial number.
 _edition = count()
 
 
 @dataclass(frozen=True)
 class Posted:
-    """Where an array lies: in whose memory (process, file, which edition of it, bytes), and from which byte on."""
+    """The location of an array in shared memory: the segment (process, file, edition, capacity) and the byte offset."""
 
     process: int
     file: int
@@ -38,7 +39,7 @@ class Posted:
 
 
 class SharedMemory:
-    """Memory that this process writes on and others read.
+    """A shared memory segment that this process writes and other processes read.
 
     >>> shared, reader = SharedMemory(), Reader()
     >>> first, second = shared.write([np.arange(3.0), np.zeros((2, 2), np.float32)])
@@ -52,10 +53,10 @@ class SharedMemory:
         self._memory: mmap.mmap | None = None
 
     def write(self, arrays: Sequence[npt.NDArray[Any]]) -> list[Posted]:
-        """Write arrays in place of what stood there; return where each stands."""
-        # the byte where each begins, and the end of all
+        """Overwrite the segment with these arrays, and return their locations."""
+        # The offset of each array, followed by the total size.
         ends = np.cumsum([0, *(-(-array.nbytes // ALIGNMENT) * ALIGNMENT for array in arrays)]).tolist()
-        self._make_room(ends[-1])
+        self._reserve(ends[-1])
         assert self._memory is not None
         capacity, found = len(self._memory), []
         for array, (first, _) in zip(arrays, pairwise(ends), strict=True):
@@ -65,14 +66,14 @@ class SharedMemory:
         return found
 
     def close(self) -> None:
-        """Give the memory back; readers keep what they have mapped."""
+        """Release the segment. Existing mappings of readers stay valid."""
         if self._memory is not None:
             self._memory.close()
             os.close(self._file)
             self._memory = None
 
-    def _make_room(self, size: int) -> None:
-        # it never shrinks: readers would have to map it again
+    def _reserve(self, size: int) -> None:
+        # The segment never shrinks, because readers would have to map it again.
         if self._memory is not None and size <= len(self._memory):
             return
         self.close()
@@ -82,35 +83,36 @@ class SharedMemory:
 
 
 class Reader:
-    """The shared memory of other processes, each mapped once."""
+    """Reads the shared memory of other processes, mapping each segment only once."""
 
     def __init__(self) -> None:
         self._mapped: dict[int, tuple[int, mmap.mmap]] = {}
 
     def read(self, posted: Posted) -> npt.NDArray[Any]:
-        """Return the array, read-only and without a copy: it holds until its owner writes again.
+        """Return a read-only view of the array. It is valid until the owner writes again.
 
         Raises
         ------
-        OSError, ValueError : the memory cannot be reached from here.
+        OSError, ValueError : this process cannot access the segment.
         """
         edition, memory = self._mapped.get(posted.process, (-1, None))
         if memory is None or edition != posted.edition:
             file = os.open(f"/proc/{posted.process}/fd/{posted.file}", os.O_RDONLY | os.O_CLOEXEC)
             try:
-                # the whole memory: what is posted next lies in the same
+                # Map the whole segment, because later arrays will be written to it too.
                 memory = mmap.mmap(file, posted.capacity, prot=mmap.PROT_READ)
             finally:
-                os.close(file)  # the mapping holds the memory without it
+                os.close(file)  # The mapping stays valid without the descriptor.
             self._mapped[posted.process] = posted.edition, memory
-        size = int(np.prod(posted.shape, dtype=np.int64))  # of a shape () this is 1, and a float without the dtype
+        # For shape () the product is 1, and it would be a float without `dtype`.
+        size = int(np.prod(posted.shape, dtype=np.int64))
         return np.frombuffer(memory, np.dtype(posted.dtype), size, posted.offset).reshape(posted.shape)
 
     def forget(self, process: int) -> None:
-        """Let go of a process's memory."""
+        """Drop the mapping of a process's segment."""
         self._mapped.pop(process, None)
 
 
 def available() -> bool:
-    """Return whether this system can share memory so."""
+    """Return whether this system supports anonymous shared memory."""
     return hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd")

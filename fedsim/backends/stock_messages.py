@@ -17,7 +17,7 @@ from fedsim.core.messages import BUFFERS
 ARRAYS, CONFIG, METRICS = "arrays", "config", "metrics"
 ROUND = "server-round"
 PROXIMAL_MU = "proximal-mu"
-"""Where FedProx writes its mu into what it tells clients."""
+"""The config key under which FedProx sends its mu to the clients."""
 
 
 def named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
@@ -27,9 +27,9 @@ def named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
 
 @dataclass(frozen=True)
 class Instruction:
-    """What a stock strategy tells a client: the model (d + b,), and what the strategy wants done beside training.
+    """The instruction that a built-in Flower strategy sends to a client: the model (d + b,) and extra settings.
 
-    `proximal_mu` is FedProx's, `clipping_norm` that of the wrappers which leave clipping to the clients.
+    `proximal_mu` comes from FedProx, and `clipping_norm` from the privacy wrappers that clip on the client side.
     """
 
     round: int
@@ -39,7 +39,7 @@ class Instruction:
 
 
 def decode(content: RecordDict, layout: Layout) -> Instruction:
-    """Return the instruction in a message."""
+    """Decode the instruction in a message."""
     (model,) = (record for name, record in content.array_records.items() if name != BUFFERS)
     (config,) = content.config_records.values()
     mu, norm = (
@@ -59,13 +59,13 @@ def encode(
     loss: float,
     buffers: Parameters | None = None,
 ) -> RecordDict:
-    """Return a client's reply as stock strategies read it, its update clipped when it was asked to; buffers beside."""
+    """Encode a client's reply for a built-in strategy. Clip the update if requested; buffers get their own record."""
     metrics: dict[str, Any] = {"num-examples": examples, "train_loss": loss}
     start = instruction.params[: layout.size]
     moved = [start + delta]
     if instruction.clipping_norm is not None:
-        stands = not np.any(delta)  # Flower's function would divide by the length of nothing
-        clipped = not stands and compute_adaptive_clip_model_update(moved, [start], instruction.clipping_norm)
+        is_zero = not np.any(delta)  # Flower's function would divide by a norm of zero.
+        clipped = not is_zero and compute_adaptive_clip_model_update(moved, [start], instruction.clipping_norm)
         metrics[KEY_NORM_BIT] = int(clipped)
     content = RecordDict({ARRAYS: named_arrays(layout, moved[0]), METRICS: MetricRecord(metrics)})
     if buffers is not None and len(buffers):
@@ -74,5 +74,5 @@ def encode(
 
 
 def encode_failure(failure: Failure) -> RecordDict:
-    """Return the reply of a client that did not deliver, of which the stock strategy hears nothing."""
+    """Encode the reply of a client that failed. It is not passed on to the built-in strategy."""
     return records.pack("failed", asdict(failure))

@@ -1,1 +1,1 @@
-"""Where nodes live: in plain processes of this machine."""
+"""The `processes` back end: hosts are worker processes on this machine."""

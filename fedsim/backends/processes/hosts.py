@@ -1,4 +1,4 @@
-"""The host processes of a run: started, watched while they work, and replaced when they are lost, never reused."""
+"""Start and monitor the worker processes that serve as a run's hosts, and replace the ones that are lost."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from fedsim.system.signals import listener
 
 
 @dataclass
-class Place:
-    """A live host process: its number, the connection to it, its pulse, and its answers.
+class HostProcess:
+    """The driver's handle on one host process: its pid, connection, heartbeat pipe and received answers.
 
-    An answer can be had again until the host is called again: who goes back after a loss waits for all that was asked.
+    An answer is kept until the host's next call, because recovery from a lost host waits again for all earlier calls.
     """
 
     process: int
@@ -43,37 +43,40 @@ class Place:
     seen: float = field(default_factory=time.monotonic)
 
     def take(self, patience_s: float) -> None:
-        """Wait a while for an answer; raises EOFError or OSError when the process has ended."""
+        """Wait up to `patience_s` for an answer. Raise EOFError or OSError if the process has ended."""
         if self.connection.poll(patience_s):
-            with listener().shielded():  # behind half a message no other could be read, and nothing be saved
-                number, sound, answer = pickle.loads(self.connection.recv_bytes())
-                self.answers[number] = sound, answer
+            # Defer signals: after a partial read the connection would be unusable, and no checkpoint could be saved.
+            with listener().shielded():
+                number, succeeded, answer = pickle.loads(self.connection.recv_bytes())
+                self.answers[number] = succeeded, answer
 
     def silent_s(self) -> float:
-        """Return for how long it has given no sign of life, as seen from here."""
+        """Return the seconds since the driver last saw a heartbeat."""
         with suppress(BlockingIOError):
-            # all beats since the last look; b"" when the host has ended, which its connection tells
+            # Drain the pipe. b"" means that the host has ended, which its connection reports.
             while os.read(self.pulse, 4096):
                 self.seen = time.monotonic()
         return time.monotonic() - self.seen
 
     def close(self) -> None:
-        """Let go of it, and end it at once. Closing twice is allowed."""
+        """Close the connection and kill the process. It is safe to call this twice."""
         if self.connection.closed:
             return
         self.connection.close()
         os.close(self.pulse)
         with suppress(ProcessLookupError):
-            os.kill(self.process, signal.SIGKILL)  # a frozen process would never get to handle SIGTERM
+            os.kill(self.process, signal.SIGKILL)  # A frozen process would never handle SIGTERM.
 
 
 class Hosts:
-    """The processes of one run; see `fedsim.backends.hosted_grid.Backend`.
+    """The host processes of one run; see `fedsim.backends.hosted_grid.Backend`.
 
     Parameters
     ----------
-    worker : a `Worker`, what each process is. nodes_of : the nodes of each host.
-    zygote : their parent. notice : told what is being waited for.
+    worker : the `Worker` class that each process runs.
+    nodes_of : the nodes of each host.
+    zygote : the fork server that starts the processes.
+    notice : called with a message when a wait takes long.
     """
 
     machines = 1
@@ -93,19 +96,20 @@ class Hosts:
         self._zygote = zygote
         self._own: Zygote | None = None
         self._numbers = count(1)
-        self._killed_for_memory = kills_for_memory()  # of the whole machine, so far: only a rise can be about our hosts
-        # apart from the rounds' memory, which is written anew: a host in another's place reads this again
-        self._given = Packer()
-        # by value where there is no reference: a class of a user's own script
-        (self._start,) = self._given.write([(worker, plan, carried(data))], cloudpickle.dumps)
-        # all are forked before the first is waited for: they start side by side
+        # This counts the whole machine, so only a later increase can concern our hosts.
+        self._killed_for_memory = kills_for_memory()
+        # A separate segment, which rounds do not overwrite, because a replacement host reads the data again.
+        self._start_packer = Packer()
+        # cloudpickle can serialize classes that are defined in the user's script.
+        (self._start,) = self._start_packer.write([(worker, plan, carried(data))], cloudpickle.dumps)
+        # Fork all hosts before waiting for any, so that they start in parallel.
         self.places = [self._fork(host) for host in range(len(nodes_of))]
         self.training = ""
         for host in range(len(nodes_of)):
             self.training = self._await_ready(host)
 
     def name(self, host: int) -> str:
-        """Return a host's name for people."""
+        """Return a host's name for log messages."""
         return host_name(host, self.nodes_of[host])
 
     def call(self, host: int, method: str, *arguments: Any) -> int:
@@ -113,33 +117,33 @@ class Hosts:
         return self.send(host, method, self.packer.again(arguments))
 
     def send(self, host: int, method: str, packed: Packed) -> int:
-        """Start a call whose arguments are packed; return its number."""
+        """Start a call with arguments that are already serialized; return its number."""
         number, place = next(self._numbers), self.places[host]
-        with listener().shielded(), suppress(OSError):  # who has ended is found out while its answer is waited for
+        with listener().shielded(), suppress(OSError):  # A host that has ended is detected in `wait`.
             while place.taken:
                 del place.answers[place.taken.pop()]
             place.connection.send_bytes(pickle.dumps((number, method, packed)))
         return number
 
     def wait(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Return a call's result, which holds until the host is called again; see `Backend.wait`."""
-        return self._opened(self._answer(reference, host, doing, limit_s), host, copy=False)
+        """Wait for a call's result, which is valid until the host's next call; see `Backend.wait`."""
+        return self._unpack_answer(self._await_answer(reference, host, doing, limit_s), host, copy=False)
 
-    def _answer(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> tuple[bool, Any]:
+    def _await_answer(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> tuple[bool, Any]:
         place = self.places[host]
         began = said = time.monotonic()
         while reference not in place.answers:
             try:
                 place.take(1.0)
             except (EOFError, OSError) as error:
-                raise self._lost(host) from error
+                raise self._diagnose_loss(host) from error
             now = time.monotonic()
             if now - said > PATIENCE_S:
                 said = now
                 text = f"waiting for {self.name(host)} to {doing} for {now - began:.0f} s"
                 self.notice(text, kind="waiting", host=f"host-{host}")
             limit = min(value for value in (limit_s, self.limit_s, float("inf")) if value is not None)
-            if reference in place.answers:  # an answer in the last moment counts, however late
+            if reference in place.answers:  # An answer that has arrived counts, even if it is late.
                 break
             if now - began > limit:
                 raise LostError("timeout", f"{self.name(host)} did not {doing} within {limit:g} s")
@@ -148,9 +152,9 @@ class Hosts:
         place.taken.add(reference)
         return place.answers[reference]
 
-    def _opened(self, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
-        sound, content = answer
-        if not sound:
+    def _unpack_answer(self, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
+        succeeded, content = answer
+        if not succeeded:
             if isinstance(content, FedsimError):
                 raise content
             raise ClusterLostError(f"{self.name(host)} failed: {content}")
@@ -160,12 +164,12 @@ class Hosts:
             raise LostError("host-lost", f"{self.name(host)} was lost with its reply ({gone})") from gone
 
     def kept(self, reference: int, host: int, doing: str) -> Any:
-        """Return a call's result, which holds for good; see `Backend.wait`."""
-        return self._opened(self._answer(reference, host, doing), host, copy=True)
+        """Wait for a call's result and return a copy that stays valid; see `Backend.kept`."""
+        return self._unpack_answer(self._await_answer(reference, host, doing), host, copy=True)
 
     def replace(self, host: int) -> None:
-        """End what is left of a host and start a new one, empty."""
-        with listener().shielded():  # no process that nobody knows of
+        """Kill a host if it is still running, and start a new one with empty state."""
+        with listener().shielded():  # Defer signals, so that the new process is recorded and can be ended later.
             self._end(host)
             self.places[host] = self._fork(host)
         self._await_ready(host)
@@ -176,47 +180,48 @@ class Hosts:
             self._end(host)
         self.places = []
         self.packer.close()
-        self._given.close()
-        if self._own is not None:  # the one that was given is its opener's to close
+        self._start_packer.close()
+        if self._own is not None:  # A fork server that was passed in is closed by its creator.
             self._own.close()
 
-    def _fork(self, host: int) -> Place:
-        if not self._zygote.alive:  # killed, and its hosts with it
+    def _fork(self, host: int) -> HostProcess:
+        if not self._zygote.alive:  # The fork server was killed, and its hosts with it.
             self._zygote = self._own = Zygote()
-        place = Place(*self._zygote.fork())
+        place = HostProcess(*self._zygote.fork())
         packed = self.packer.again((self._start, self.nodes_of[host], self.plan.gpus[host] if self.plan.gpus else None))
-        # calls count up from 1, so these numbers are free
+        # Regular calls are numbered from 1, so these numbers are free.
         for number, method, given in ((0, "open", packed), (-1, "ready", self.packer.again(()))):
             with suppress(OSError):
                 place.connection.send_bytes(pickle.dumps((number, method, given)))
         return place
 
     def _await_ready(self, host: int) -> str:
-        """Wait for a host to come up.
+        """Wait for a host to start.
 
         Raises
         ------
-        CapacityError : there is no memory for it. ClusterLostError : it dies while it starts.
+        CapacityError : the host ran out of memory.
+        ClusterLostError : the host died while starting.
         """
         try:
             for number in (0, -1):
-                told = self.kept(number, host, "start")
+                description = self.kept(number, host, "start")
         except LostError as lost:
             kind = CapacityError if lost.kind == "out-of-memory" else ClusterLostError
             raise kind(f"{self.name(host)} cannot start: {lost}") from lost
-        return str(told)
+        return str(description)
 
     def _end(self, host: int) -> None:
         place = self.places[host]
         self.reader.forget(place.process)
         place.close()
-        self._zygote.end(place.process)  # its parent has to collect it, or a zombie stays
+        self._zygote.end(place.process)  # The fork server must reap the process, or it stays a zombie.
 
-    def _lost(self, host: int) -> LostError:
-        """Tell apart what ended a host."""
+    def _diagnose_loss(self, host: int) -> LostError:
+        """Find out why a host ended, and return the matching error."""
         code = self._zygote.end(self.places[host].process)
         kills = kills_for_memory()
-        # others may have run out of memory, and a host be killed by hand: only both together tell
+        # Require both signs: another process may have run out of memory, and a user may have killed the host.
         if kills > self._killed_for_memory and code == -signal.SIGKILL:
             self._killed_for_memory = kills
             text = f"{self.name(host)} was killed for memory; {lighter(self.plan, len(self.nodes_of))}"

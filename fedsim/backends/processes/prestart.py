@@ -1,4 +1,4 @@
-"""Driver and hosts start side by side: nothing here loads torch, so that it can be called before the driver does."""
+"""Start the fork server early, so that it imports PyTorch while the driver does. This module must not import torch."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fedsim.scenario import Processes, Scenario
 
 
 def started_ahead(scenario: Scenario) -> AbstractContextManager[fork_server.Zygote | None]:
-    """Start the parent of a run's host processes, where it will have some, without waiting for it."""
-    if not isinstance(scenario.engine, Processes):  # `auto` chooses later, when the data are known
+    """Start the fork server without waiting for it, if the scenario's engine is `processes`."""
+    if not isinstance(scenario.engine, Processes):  # `auto` chooses its engine later, once the data is loaded.
         return nullcontext()
     return fork_server.Zygote(fork_server.GOSSIP) if isinstance(scenario.strategy, PeerRule) else fork_server.Zygote()

@@ -1,8 +1,8 @@
-"""What goes from process to process: pickled, and what is large in it beside, in the sender's shared memory.
+"""Serialize values for other processes, with their large arrays in the sender's shared memory.
 
-The arrays of a value are pickled out of band (protocol 5). Those that are large lie in shared memory, once for all
-values that hold them, and are read there without a copy; the others travel with the value, as all do where no memory
-can be shared.
+Arrays are pickled out of band (protocol 5). A large array is written to shared memory once, even if several values
+contain it, and the receiver reads it without copying. Small arrays are sent with the pickle, and so are all arrays on
+systems without shared memory.
 """
 
 from __future__ import annotations
@@ -18,33 +18,33 @@ import numpy.typing as npt
 from fedsim.backends.shared_memory import Posted, Reader, SharedMemory, available
 
 INLINE_BYTES = 16_384
-"""Arrays up to this size travel with the value."""
+"""Arrays up to this size are sent with the pickle."""
 
 Bytes = npt.NDArray[np.uint8]
 Place = tuple[int, int]
-"""Where an array lies in its process, and how long it is."""
+"""The address and byte size of an array in this process, which identify it."""
 
 
 @dataclass(frozen=True)
 class Packed:
-    """A pickled value: its body, and its arrays in order, each as bytes or as its place in shared memory."""
+    """A pickled value and its arrays in order. Each array is either bytes or a location in shared memory."""
 
     body: bytes
     arrays: tuple[Posted | bytes, ...]
 
     def read(self, reader: Reader, *, copy: bool = False) -> Any:
-        """Return the value. Its arrays hold until the memory is written again, or for good when they are a `copy`.
+        """Unpickle the value. Unless `copy` is true, its arrays are valid only until the sender writes again.
 
         Raises
         ------
-        OSError, ValueError : the memory of a process that has ended cannot be read any more.
+        OSError, ValueError : the sender has ended, so its memory cannot be read.
         """
         buffers: list[Any] = [one if isinstance(one, bytes) else reader.read(one) for one in self.arrays]
         return pickle.loads(self.body, buffers=[bytes(one) for one in buffers] if copy else buffers)
 
 
 class Packer:
-    """Packs values; the large arrays of all values of one `write` lie in shared memory together.
+    """Serializes values. The large arrays of all values in one `write` share one shared memory segment.
 
     >>> packer, reader = Packer(), Reader()
     >>> same = np.arange(10_000.0)
@@ -60,23 +60,24 @@ class Packer:
         self._held: list[Bytes] = []
 
     def write(self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps) -> list[Packed]:
-        """Return each value packed; those of an earlier `write` cannot be read any more."""
+        """Serialize values. This overwrites the shared memory, so the results of an earlier `write` become invalid."""
         taken = [_pickled(value, dumps) for value in values]
         large = {_place(one): one for _, arrays in taken for one in arrays if one.nbytes > INLINE_BYTES}
-        self._posted, self._held = {}, list(large.values())  # held, so that no place is given to another array
+        # Keep the arrays alive, so that their addresses are not reused.
+        self._posted, self._held = {}, list(large.values())
         if large and self._shared is not None:
             self._posted = dict(zip(large, self._shared.write(self._held), strict=True))
         return [self._packed(body, arrays) for body, arrays in taken]
 
     def again(self, value: Any) -> Packed:
-        """Pack one more value, without touching the memory: what lies there already is pointed to."""
+        """Serialize one more value without writing to shared memory. Arrays that are already there are referenced."""
         return self._packed(*_pickled(value, pickle.dumps))
 
     def _packed(self, body: bytes, arrays: Sequence[Bytes]) -> Packed:
         return Packed(body, tuple(self._posted.get(_place(one)) or one.tobytes() for one in arrays))
 
     def close(self) -> None:
-        """Give the memory back."""
+        """Release the shared memory."""
         self._posted, self._held = {}, []
         if self._shared is not None:
             self._shared.close()

@@ -1,8 +1,10 @@
-"""A host that would wait takes over the last clients of another one's node, and no bit changes.
+"""Balance the load by moving the last clients of a node to an idle host, with bitwise identical results.
 
-Whole nodes halve a small cohort unevenly: ten clients fall six to four or worse in three rounds of four. Where clients
-train one by one and keep nothing, a node's sum is ((t_1 + t_2) + t_3) + ..., a term for each client. So its last
-clients may be tasks of their own on any host: their replies are these terms, which the driver adds in the node's order.
+Assigning whole nodes splits a small cohort unevenly: with two hosts, ten clients split six to four or worse in three
+rounds out of four. If clients train one at a time and store nothing, a node's sum is ((t_1 + t_2) + t_3) + ..., with
+one
+term per client. The last clients can then run as separate tasks on any host. Each reply is one term, and the driver
+adds the terms in the node's order.
 """
 
 from __future__ import annotations
@@ -19,20 +21,20 @@ from fedsim.core.contracts import Ids
 from fedsim.core.sums import add
 
 Cost = Callable[[Ids], npt.NDArray[np.int64]]
-"""The examples that each of some clients goes through in a round."""
+"""Returns the number of examples that each of the given clients processes in a round."""
 Piece = tuple[int, int, Task]
-"""A host, a node, and what the host does of the node's task."""
+"""A host, a node, and the part of the node's task that this host runs."""
 
-SHIPPING = 16
-"""To send one more reply takes about as long as to train on so many examples; both grow with the model."""
-MOST = 4
-"""Clients that a host takes over in a round at most: each is a reply of the model's size, in float64."""
+REPLY_COST = 16
+"""Sending one more reply takes about as long as training on this many examples. Both grow with the model's size."""
+MAX_STOLEN = 4
+"""The most clients that a host takes over in a round. Each needs a float64 reply of the model's size."""
 
 
 def evened(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, cost: Cost) -> list[Piece]:
-    """Move clients from the host with most to do to the one with least, as long as the round ends sooner for it.
+    """Move clients from the busiest host to the least busy one for as long as this shortens the round.
 
-    Pieces are in the order of their nodes, and of a node's clients.
+    The pieces are returned in node order, and within a node in the order of its clients.
 
     >>> tasks = {node: Task(1, np.zeros(1), np.array(ids), {}) for node, ids in {0: [0, 2, 4, 6, 8], 1: [1]}.items()}
     >>> pieces = evened(tasks, {0: 0, 1: 1}, 2, lambda clients: np.full(len(clients), 100))
@@ -42,18 +44,20 @@ def evened(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, co
     kept = {node: cost(task.clients).tolist() for node, task in tasks.items()}
     given: dict[int, list[int]] = {node: [] for node in tasks}
     load = [sum(sum(kept[node]) for node in tasks if host_of[node] == host) for host in range(hosts)]
-    loose = [node for node, task in tasks.items() if task.everyone is None]  # a sum over all memories stays whole
-    room = [MOST] * hosts
+    loose = [node for node, task in tasks.items() if task.everyone is None]  # A sum over all memories cannot be split.
+    room = [MAX_STOLEN] * hosts
     while any(room):
         busy = max(range(hosts), key=load.__getitem__)
         idle = min((host for host in range(hosts) if room[host]), key=load.__getitem__)
         last = {node: kept[node][-1] for node in loose if host_of[node] == busy and len(kept[node]) > 1}
-        worth = [node for node, examples in last.items() if SHIPPING < examples < load[busy] - load[idle] - SHIPPING]
+        worth = [
+            node for node, examples in last.items() if REPLY_COST < examples < load[busy] - load[idle] - REPLY_COST
+        ]
         if not worth:
             break
         node = max(worth, key=last.__getitem__)
         load[busy] -= kept[node].pop()
-        load[idle] += last[node] + SHIPPING
+        load[idle] += last[node] + REPLY_COST
         room[idle] -= 1
         given[node].insert(0, idle)
     pieces = []
@@ -65,13 +69,13 @@ def evened(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, co
 
 
 def _part(task: Task, places: Ids) -> Task:
-    """Return a task for some of its clients."""
+    """Return the part of a task for the clients at these indices."""
     sums = {name: one.at(places) for name, one in task.sums.items()}
     return replace(task, clients=task.clients[places], sums=sums, order=task.order.at(places))
 
 
 def rejoined(replies: Iterable[Reply]) -> list[Reply]:
-    """Return a reply for each node, of the replies to pieces in their order."""
+    """Combine the replies to the pieces, given in order, into one reply per node."""
     found = []
     for _, (whole, *rest) in groupby(replies, lambda reply: reply.node):
         for piece in rest:

@@ -1,6 +1,7 @@
-"""The inside of a host process: a host of some type, which answers one call after the other, and a pulse.
+"""The main loop of a host process: it answers the driver's calls in order and sends heartbeats.
 
-A host dies with the driver: its connection ends, or its parent, which ends at once when the driver is gone.
+A host never outlives the driver. It exits when its connection closes, and it is killed when the fork server ends,
+which happens as soon as the driver is gone.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from fedsim.core.errors import HostLostError
 
 PR_SET_PDEATHSIG = 1
 KEPT_PHASES = 2
-"""Publications that stay in shared memory: the last one, and the one before, which others may still be reading."""
+"""How many phases' publications stay in shared memory. Other hosts may still be reading the previous one."""
 
 
 class Worker:
-    """What a host process answers: its public methods are the calls."""
+    """The object in a host process whose public methods the driver calls."""
 
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
 
@@ -41,7 +42,7 @@ class Worker:
         self._published: deque[Packer] = deque()
 
     def ready(self) -> str:
-        """Return how this host trains."""
+        """Describe this host's training kernel."""
         training: str = self.host.trainer.describe()
         return training
 
@@ -65,7 +66,7 @@ class Worker:
         return replies, seconds, list(self._published[-1].write([offers]))
 
     def alone(self, node: int, content: Any, client: int) -> None:
-        """Train one client of a task by itself, to find out whether it brings its host down."""
+        """Train one client of a task as a trial, to find out whether it crashes the host."""
         self.host.alone(node, content, client)
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
@@ -77,8 +78,8 @@ class Worker:
 def serve(connection: Connection, pulse: int) -> None:
     """Answer calls until the driver ends the connection."""
     _end_with_parent()
-    # beside the training, so that a long round is not taken for a frozen host
-    threading.Thread(target=_beat, args=(pulse,), daemon=True).start()
+    # A separate thread sends the heartbeats, so that a long round does not look like a frozen host.
+    threading.Thread(target=_send_heartbeats, args=(pulse,), daemon=True).start()
     packer, reader = Packer(), Reader()
     worker: Any = None
     while True:
@@ -87,46 +88,47 @@ def serve(connection: Connection, pulse: int) -> None:
         except (EOFError, OSError):
             return
         try:
-            given = packed.read(reader)  # views of the driver's memory: read-only, and good until its next call
+            given = packed.read(reader)  # Read-only views of the driver's memory, valid until its next call.
             if method == "open":
                 start, nodes, own_gpu = given
                 if own_gpu is not None:  # CUDA reads this when it initializes, which the fork server never does
                     os.environ["CUDA_VISIBLE_DEVICES"] = own_gpu
-                kind, plan, data = start.read(Reader())  # a reader of its own: data stay mapped for good
+                kind, plan, data = start.read(Reader())  # A separate reader keeps the data mapped for the whole run.
                 worker, answer = kind(plan, data, nodes), None
             else:
                 answer = getattr(worker, method)(*given)
-            (reply,) = packer.write([answer])  # over the last reply, which the driver has done with
-            told = pickle.dumps((number, True, reply))
-        except BaseException as error:  # SystemExit too, from a client's code: the driver waits for an answer
-            told = pickle.dumps((number, False, _picklable(error)))
+            (reply,) = packer.write([answer])  # This overwrites the previous reply, which the driver no longer needs.
+            message = pickle.dumps((number, True, reply))
+        # Includes SystemExit from user code, because the driver is waiting for an answer.
+        except BaseException as error:
+            message = pickle.dumps((number, False, _picklable(error)))
         try:
-            connection.send_bytes(told)
+            connection.send_bytes(message)
         except OSError:
             return
 
 
 def _picklable(error: BaseException) -> Any:
-    """Return an error of ours as it is, and any other as text with its last lines."""
+    """Return a fedsim error unchanged, and any other error as text with the end of its traceback."""
     error = gpu.explain(error) or error
     if isinstance(error, FedsimError):
         return error
     return f"{error!r}\n{''.join(traceback.format_exception(error)[-3:])}"
 
 
-def _beat(pulse: int) -> None:
-    """Give a sign of life now and then; a frozen process cannot."""
+def _send_heartbeats(pulse: int) -> None:
+    """Send heartbeats forever. They stop if the process freezes."""
     while True:
         try:
             os.write(pulse, b".")
         except BlockingIOError:
-            pass  # the pipe is full, as the driver is busy: it has signs enough
+            pass  # The pipe is full because the driver is busy; it already holds enough heartbeats.
         except OSError:  # the driver is gone
             os._exit(1)
         time.sleep(PULSE_S)
 
 
 def _end_with_parent() -> None:
-    """Have the system kill this process when its parent ends, where it can do that."""
+    """Ask the kernel to kill this process when its parent ends (Linux only)."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
