@@ -25,51 +25,52 @@ _IMAGES = 1797
 
 @dataclass(frozen=True, kw_only=True)
 class Digits:
-    """1,797 real images of handwritten digits, 8 x 8, bundled with scikit-learn: 10 labels, features in [0, 1].
+    """1,797 real 8 x 8 images of handwritten digits, bundled with scikit-learn: 10 labels, features in [0, 1].
 
-    Alpaydin and Kaynak, "Optical recognition of handwritten digits", UCI 1998 (its test set). Shape (1, 8, 8).
+    This is the test set of Alpaydin and Kaynak, "Optical recognition of handwritten digits", UCI 1998. An example has
+    shape (1, 8, 8).
     """
 
     dataset: Literal["digits"] = "digits"
     clients: Annotated[int, Ge(1)]
-    """How many clients share the images."""
+    """The number of clients."""
     partition: AnyDealing = IID
-    """How the images are dealt to them."""
+    """How the images are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """Held out for the global evaluation before the rest is dealt; stratified by label."""
+    """The share held out as the global test set before partitioning, stratified by label."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]}, one number a channel, or `channel` for those of the training examples; null: as is."""
+    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """Share of its examples that each client holds out for itself, by key, on which `evaluate.clients` judges; null:
-    none."""
+    """The share of its examples that each client holds out as its own test set for `evaluate.clients`; null for none.
+    """
     channels: ClassVar[int] = 1
 
     @property
     def num_clients(self) -> int | None:
-        """N."""
+        """The number of clients."""
         return self.clients
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when there are more clients than images for them."""
+        """Yield (key, message) if there are too few images for the clients."""
         train = _IMAGES - int(_IMAGES * self.test_fraction)
         needed = self.clients * self.partition.least
         if needed > train:
             yield "clients", f"{self.clients} clients need {needed} training images, and there are {train}"
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the images out of the installed scikit-learn, without importing it (that takes seconds)."""
+        """Read the images from scikit-learn's data file. Importing the package itself would take seconds."""
         table = _table(_bundled_file())
         x = table[:, :64].astype(np.uint8).reshape(-1, 1, 8, 8)
         y = table[:, 64].copy()
         train = hold_out(y, self.test_fraction, seed)
-        # ink is counted up to 16
+        # Pixel values range from 0 to 16.
         dealt = deal_out(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)
         return normalised(apart(dealt, self.test_per_client, seed), self.normalise)
 
 
 @cache
 def _table(file: Path) -> npt.NDArray[np.int64]:
-    """Return the pixels and the label of every image, (1797, 65); read once for all seeds of a study."""
+    """Return the pixels and the label of every image, (1797, 65). The result is cached for the seeds of a study."""
     with gzip.open(file, "rt") as lines:
         return np.loadtxt(lines, delimiter=",", dtype=np.int64)
 
@@ -82,5 +83,5 @@ def _bundled_file() -> Path:
             return found
     raise ScenarioError(
         "data.dataset: digits reads datasets/data/digits.csv.gz of the package scikit-learn, "
-        "which is not there: pip install scikit-learn"
+        "which was not found: pip install scikit-learn"
     )

@@ -1,4 +1,4 @@
-"""Pooled examples in memory, and who owns which: the form of every dataset that is read from a file."""
+"""Client data in memory: one pool of examples, and an index of the examples that each client owns."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ Features = npt.NDArray[np.float32] | npt.NDArray[np.uint8] | npt.NDArray[np.int6
 
 @dataclass(frozen=True)
 class Partitioned:
-    """Client data as one pool of examples and an index; a `ClientData`.
+    """A `ClientData` that consists of one pool of examples and an index into it.
 
     Attributes
     ----------
-    x : (n, *shape) float32, or uint8 as images are stored: a quarter of the memory, cast when gathered; tokens int64.
-    y : (n, ...) targets: labels or tokens 0..C-1 in int64, or numbers in float32.
-    order : example indices sorted by client; held-out examples are not among them.
+    x : (n, *shape) the features: float32, int64 for tokens, or uint8 for images, which are converted when read.
+    y : (n, ...) the targets: labels or tokens 0..C-1 as int64, or regression targets as float32.
+    order : the indices of the training examples, sorted by client.
     offsets : (N + 1,) client i owns order[offsets[i] : offsets[i + 1]].
-    num_classes : C; 0 for numbers.
-    test : the held-out split.
-    divisor : features are divided by it when gathered.
-    mean, std : (c, 1, ...) float32, what is then subtracted from each channel and what it is divided by; or None.
-    values : (C,) what label k stood for, where labels were renumbered or text.
-    own : order and offsets, as above, of what clients hold out for themselves; None where they hold out nothing.
+    num_classes : C, or 0 for regression.
+    test : the global test set.
+    divisor : the features are divided by this number when read.
+    mean, std : (c, 1, ...) float32 or None. After the division, each channel is standardized with these.
+    values : (C,) the original value of each label, if the labels were text or were renumbered.
+    own : the `order` and `offsets` of the clients' own test examples, or None if they have none.
     """
 
     x: Features
@@ -49,12 +49,12 @@ class Partitioned:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients, N."""
         return len(self.offsets) - 1
 
     @property
     def num_examples(self) -> Ints:
-        """Examples of each client, shape (N,)."""
+        """The number of training examples of each client, (N,)."""
         return np.diff(self.offsets)
 
     @property
@@ -64,7 +64,7 @@ class Partitioned:
 
     @property
     def input_dtype(self) -> npt.DTypeLike:
-        """Type of the features when gathered: int64 for tokens, else float32."""
+        """The dtype of the features that `rows` returns: int64 for tokens, and float32 otherwise."""
         return np.int64 if self.x.dtype == np.int64 else np.float32
 
     @property
@@ -74,16 +74,16 @@ class Partitioned:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all arrays held."""
+        """The total size of all arrays in bytes."""
         held: list[npt.NDArray[Any]] = [self.x, self.y, self.order, self.offsets]
         held += [self.test.x, self.test.y] if self.test else []
         held += self.own or ()
         return sum(array.nbytes for array in held)
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Gather examples: clients (C,), positions (C, B) -> x (C, B, *shape), y (C, B, *target_shape), fresh.
+        """Return the examples at `positions` (C, B) of `clients` (C,) as new arrays x (C, B, ...) and y (C, B, ...).
 
-        A position beyond a client's count yields that client's last example.
+        A position beyond a client's last example gives that last example.
         """
         return self.take(self.index_of(clients, positions))
 
@@ -99,18 +99,19 @@ class Partitioned:
 
     @property
     def own_test(self) -> Partitioned | None:
-        """Each client's own test part, as data of the same clients; None where they hold out nothing."""
+        """The clients' own test examples as a dataset with the same clients, or None if they have none."""
         return None if self.own is None else replace(self, order=self.own[0], offsets=self.own[1], own=None)
 
     def label_counts(self, clients: Ints | None = None) -> Ints:
-        """Return how many examples of each label each client (or each of `clients`) holds, shape (N, C).
+        """Return the number of examples of each label at each client (or at each of `clients`), (N, C).
 
-        Shape (N, 0) where targets are no labels.
+        The shape is (N, 0) if the targets are not single labels.
         """
         if self.target_shape or not self.num_classes:
             return np.zeros((self.num_clients if clients is None else len(clients), 0), np.int64)
         owners = np.repeat(np.arange(self.num_clients), self.num_examples)
-        cells = owners * self.num_classes + self.y[self.order]  # client and label in one number, for one count of both
+        # Encode (client, label) as one number, for a single bincount.
+        cells = owners * self.num_classes + self.y[self.order]
         counts = np.bincount(cells, minlength=self.num_clients * self.num_classes).reshape(self.num_clients, -1)
         return counts if clients is None else counts[clients]
 
@@ -126,9 +127,9 @@ def pool(
     test: tuple[Features, Answers] | None = None,
     divisor: float = 1.0,
 ) -> Partitioned:
-    """Build `Partitioned` from a pool, the owners of its `train` rows (default: all), and the test rows.
+    """Build a `Partitioned` from a pool of examples and the owners of its `train` rows (default: all rows).
 
-    `test` None takes the rows of the pool that are not in `train`. All arrays are held read-only.
+    If `test` is None, the rows that are not in `train` form the test set. The result's arrays are read-only.
     """
     order, offsets = group(owners, clients)
     if train is not None:
@@ -137,7 +138,7 @@ def pool(
         held_out = np.ones(len(y), bool)
         held_out[order] = False
         test = x[held_out], y[held_out]
-    # views, as whoever gave the arrays may still write into them
+    # Use views, so that the caller's arrays stay writable.
     held: list[Any] = [array.view() for array in (x, y, order, offsets, _cast(test[0], divisor), test[1])]
     for array in held:
         array.setflags(write=False)
@@ -157,12 +158,12 @@ def deal_out(
     test: tuple[Features, Answers] | None = None,
     divisor: float = 1.0,
 ) -> Partitioned:
-    """Deal the `train` rows of a pool (default: all) to clients by a partition; else as `pool`."""
+    """Divide the `train` rows (default: all) among the clients with a partition; see `pool` for the rest."""
     rows = np.arange(len(y)) if train is None else train
     labels: Any = y if train is None else y[train]
     owners = partition.owners(labels, clients, seed)
     seen = partition.relabelled(labels, owners, clients, seed)
-    if test is None:  # here and not in `pool`: what is dealt to nobody is no test example
+    if test is None:  # Not left to `pool`, because training examples without an owner must not become test examples.
         held_out = np.ones(len(y), bool)
         held_out[rows] = False
         test = x[held_out], y[held_out]
@@ -176,14 +177,14 @@ def deal_out(
 
 
 def hold_out(labels: Ints, fraction: float, seed: int) -> Ints:
-    """Return the indices kept for training, ascending: of each label about 1 - `fraction`, chosen at random.
+    """Hold out a random test set stratified by label, and return the training indices in ascending order.
 
-    Exactly floor(n * fraction) examples are held out, and of each label within one of its share.
+    Exactly floor(n * fraction) examples are held out. Each label's count is within one of its exact share.
     """
     shuffled = stream(seed, "data.hold_out").permutation(len(labels))
     order = shuffled[np.argsort(labels[shuffled], kind="stable")]
-    # one is held out wherever the running share passes a whole number: evenly along the labels, which lie in order;
-    # 1e-9, as 0.29 * 100 is 28.999999999999996
+    # Hold out an example wherever index * fraction passes an integer, which spreads them evenly over the sorted labels.
+    # The 1e-9 is needed because 0.29 * 100 is 28.999999999999996.
     steps = np.floor(np.arange(len(labels) + 1) * fraction + 1e-9)
     kept = np.diff(steps) == 0
     if kept.all():
@@ -192,11 +193,11 @@ def hold_out(labels: Ints, fraction: float, seed: int) -> Ints:
 
 
 def apart(data: Partitioned, fraction: float | None, seed: int) -> Partitioned:
-    """Return data in which each client holds out floor(n_i * fraction) of its examples for itself; None: as they are.
+    """Hold out floor(n_i * fraction) of each client's examples as its own test set. None leaves the data unchanged.
 
     Raises
     ------
-    ScenarioError : no client holds enough for a single one.
+    ScenarioError : no client has enough examples to hold out one.
     """
     if fraction is None:
         return data
@@ -209,7 +210,10 @@ def apart(data: Partitioned, fraction: float | None, seed: int) -> Partitioned:
 def held_apart(
     data: Partitioned, kept: npt.NDArray[np.bool_], held_out: npt.NDArray[np.bool_] | None = None
 ) -> Partitioned:
-    """Return data in which clients train on the `kept` of their examples, in `order`, and hold out others: the rest."""
+    """Split each client's examples into training (`kept`) and own test examples (`held_out`, default: the rest).
+
+    Both masks follow the order of `data.order`.
+    """
     owners = np.repeat(np.arange(data.num_clients), data.num_examples)
 
     def part(chosen: npt.NDArray[np.bool_]) -> tuple[Ints, Ints]:
@@ -224,8 +228,8 @@ def held_apart(
 
 
 def hold_out_within(owners: Ints, fraction: float, seed: int, key: str = "test_fraction") -> Ints:
-    """Return the indices kept for training, ascending: floor(n_i * fraction) of each client's examples are held out."""
-    # the first key has kept its stream, and old runs their split
+    """Hold out floor(n_i * fraction) of each client's examples. Return the training indices in ascending order."""
+    # `test_fraction` keeps its original random stream, so that stored runs keep their split.
     purpose = "data.hold_out" if key == "test_fraction" else f"data.{key}"
     shuffled = stream(seed, purpose).permutation(len(owners))
     order = shuffled[np.argsort(owners[shuffled], kind="stable")]
@@ -241,7 +245,7 @@ def hold_out_within(owners: Ints, fraction: float, seed: int, key: str = "test_f
 
 
 def standardised(x: Inputs, mean: npt.NDArray[np.float32] | None, std: npt.NDArray[np.float32] | None) -> Inputs:
-    """Return (x - mean) / std in float32; x itself without them."""
+    """Return (x - mean) / std in float32, or x itself if `mean` or `std` is None."""
     return x if mean is None or std is None else (x - mean) / std
 
 
@@ -250,4 +254,5 @@ def _cast(x: Features, divisor: float) -> Inputs:
         return x.astype(np.int64, copy=False)
     if divisor == 1.0:
         return x.astype(np.float32, copy=False)
-    return np.divide(x, np.float32(divisor), dtype=np.float32)  # in float32 as on a device, for equal bits
+    # Divide in float32, as a GPU does, so that the results are bitwise identical.
+    return np.divide(x, np.float32(divisor), dtype=np.float32)

@@ -1,4 +1,4 @@
-"""A picture of a split: sizes above, stacked label shares below, clients ordered by their main label."""
+"""Plot a partition: client sizes above, and stacked label shares below, with clients sorted by their main label."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from fedsim.data.summary import DataSummary
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-# Paul Tol's "muted" scheme, safe for colour-blind readers
+# Paul Tol's "muted" scheme, which is safe for color-blind readers.
 _COLOURS = (
     *("#332288", "#88CCEE", "#44AA99", "#117733", "#999933"),
     *("#DDCC77", "#CC6677", "#882255", "#AA4499", "#C3C3C3"),
 )
 _INK, _FAINT = "#333333", "#8A8A8A"
 _MOST_BARS = 200
-"""Beyond this, neighbours in the order share a bar."""
+"""With more clients than this, adjacent clients share a bar."""
 
 Floats = npt.NDArray[np.float64]
 
 
 def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
-    """Return the PNG of a split with labels; for more than 200 clients each bar is the mean of neighbours."""
+    """Plot a partition of labeled data and return the PNG. With over 200 clients, each bar averages several."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -75,7 +75,7 @@ def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
 
 
 def _order(summary: DataSummary) -> npt.NDArray[np.int64]:
-    """Return the clients looked at by main label, the purest first."""
+    """Sort the clients by their most frequent label, and then by descending share of that label."""
     shares = summary.shares
     return np.lexsort((-shares.max(axis=1), shares.argmax(axis=1)))
 
@@ -93,7 +93,7 @@ def _draw_sizes(axes: Axes, sizes: npt.NDArray[np.int64], edges: npt.NDArray[np.
     median = [float(np.median(sizes[a:b])) for a, b in pairwise(edges.tolist())]
     width = np.diff(edges) * (0.84 if len(edges) <= 101 else 1.0)
     axes.bar((edges[:-1] + edges[1:]) / 2, median, width=width, color="#5B6C8F")
-    if len(sizes) > len(median):  # grouped: show the largest client of each group as well
+    if len(sizes) > len(median):  # Bars hold several clients, so also show the largest of each.
         axes.stairs(np.maximum.reduceat(sizes, edges[:-1]), edges, color=_FAINT, linewidth=0.8)
     if sizes.max() > 30 * np.median(sizes):
         axes.set_yscale("log")
@@ -106,7 +106,7 @@ def _draw_sizes(axes: Axes, sizes: npt.NDArray[np.int64], edges: npt.NDArray[np.
 def _draw_shares(axes: Axes, shares: Floats, edges: npt.NDArray[np.int64], colours: list[str]) -> None:
     tops = np.zeros((shares.shape[1] + 1, len(edges)))
     tops[1:, :-1] = np.cumsum(shares, axis=1).T
-    tops[:, -1] = tops[:, -2]  # a step needs its last value twice
+    tops[:, -1] = tops[:, -2]  # A step plot needs its last value twice.
     for label, colour in enumerate(colours):
         axes.fill_between(edges, tops[label], tops[label + 1], step="post", color=colour, linewidth=0)
     if 1 < len(shares) <= 100:
@@ -140,17 +140,17 @@ def _clean(axes: Axes) -> None:
 
 
 def _legend(axes: Axes, overall: Floats, colours: list[str]) -> None:
-    """Name the labels beside the bar of all: each one, or every so many where there are many."""
+    """Write the labels beside the bar of the overall distribution. If there are many, write only every k-th."""
     middles = np.cumsum(overall) - overall / 2
     step = -(-len(colours) // 20)
     held = [k for k in range(0, len(colours), step) if overall[k] > 0]
-    for label, height in zip(held, _apart(middles[held], 0.042), strict=True):
+    for label, height in zip(held, _spread_labels(middles[held], 0.042), strict=True):
         axes.text(1.45, height, str(label), va="center", fontsize=8.5, color=_INK, clip_on=False)
     axes.text(1.45, 1.02, "label", va="bottom", fontsize=8.5, color=_FAINT, clip_on=False)
 
 
-def _apart(heights: Floats, least: float) -> Floats:
-    """Return heights moved up just enough to be `least` apart, then down where they leave the top."""
+def _spread_labels(heights: Floats, least: float) -> Floats:
+    """Move the heights up until they are `least` apart, and then down as far as needed to stay below the top."""
     moved = heights.copy()
     for k in range(1, len(moved)):
         moved[k] = max(moved[k], moved[k - 1] + least)

@@ -16,19 +16,19 @@ from fedsim.data.partitions import AnyDealing
 from fedsim.data.partitions.assignment import Ints
 
 LARGEST = 1e19
-"""Centers beyond this have squares that float32 cannot hold."""
+"""The largest coordinate of a center. Larger values would overflow float32 when squared."""
 Positive = Annotated[float, Gt(0)]
 
 
 @dataclass(frozen=True)
 class QuadraticData:
-    """The objectives of N clients; a `ClientData` without labels, whose examples are the centers.
+    """The quadratic objectives of N clients, as a `ClientData` without labels. A client's only example is its center.
 
     Attributes
     ----------
     centers : (N, d) c_i, float64.
     curvature : (N,) k_i, float64.
-    noise : standard deviation of each coordinate of the gradient noise.
+    noise : the standard deviation of each coordinate of the gradient noise.
     """
 
     centers: npt.NDArray[np.float64]
@@ -37,66 +37,66 @@ class QuadraticData:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients, N."""
         return len(self.centers)
 
     @property
     def num_examples(self) -> Ints:
-        """One each, shape (N,)."""
+        """One example for each client, (N,)."""
         return np.ones(self.num_clients, np.int64)
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """(d,)."""
+        """The shape of a center, (d,)."""
         return self.centers.shape[1:]
 
     @property
     def num_classes(self) -> int:
-        """There are no labels: 0."""
+        """Always 0, because there are no labels."""
         return 0
 
     @property
     def test(self) -> Examples | None:
-        """The objective itself is evaluated: None."""
+        """Always None, because the objective is evaluated exactly."""
         return None
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all arrays held."""
+        """The total size of all arrays in bytes."""
         return self.centers.nbytes + self.curvature.nbytes
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Gather the centers: x (C, B, d) float32, y (C, B) zeros."""
+        """Return the clients' centers as examples: x (C, B, d) float32, and y (C, B) zeros."""
         places = np.broadcast_to(clients[:, None], positions.shape)
         return Examples(self.centers.astype(np.float32)[places], np.zeros(positions.shape, np.int64))
 
     def label_counts(self, clients: Ints | None = None) -> Ints:
-        """There are no labels: shape (N, 0)."""
+        """Return an array of shape (N, 0), because there are no labels."""
         return np.zeros((self.num_clients if clients is None else len(clients), 0), np.int64)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Quadratic:
-    """Exact toy objectives f_i(w) = 0.5 k_i ||w - c_i||^2, gradient noise N(0, noise^2): the optimum is known.
+    """Quadratic objectives f_i(w) = 0.5 k_i ||w - c_i||^2 with gradient noise N(0, noise^2) and a known optimum.
 
-    With objective weights a_i it is w* = sum a_i k_i c_i / sum a_i k_i. One client, with one example, per center.
+    With objective weights a_i, the optimum is w* = sum a_i k_i c_i / sum a_i k_i. There is one client for each center.
     """
 
     dataset: Literal["quadratic"] = "quadratic"
     centers: tuple[tuple[float, ...], ...]
-    """One list of d numbers for each client: where its objective is smallest."""
+    """The minimizer c_i of each client's objective, as a list of d numbers."""
     curvature: Positive | tuple[Positive, ...] = 1.0
     """k_i: one number, or one for each client."""
     noise: Annotated[float, Ge(0)] = 0.0
     """Standard deviation of the noise in each coordinate of every gradient."""
     clients: Annotated[int, Ge(1)] | None = None
-    """May be left out: it is the number of centers."""
+    """Optional. If given, it must equal the number of centers."""
     partition: AnyDealing | None = None
-    """Accepted, without effect."""
+    """Ignored."""
 
     @property
     def num_clients(self) -> int | None:
-        """N, the number of centers."""
+        """The number of clients, which is the number of centers."""
         return len(self.centers)
 
     def problems(self) -> Iterator[tuple[str, str]]:
@@ -112,7 +112,7 @@ class Quadratic:
             elif not all(map(math.isfinite, center)):
                 yield "centers", f"center {place} is not finite: {list(center)}"
             elif not all(abs(number) <= LARGEST for number in center):
-                yield "centers", f"center {place} is not within float32's square root (+-{LARGEST:g}): {list(center)}"
+                yield "centers", f"center {place} must be within +-{LARGEST:g}, or float32 overflows: {list(center)}"
         if isinstance(self.curvature, tuple) and len(self.curvature) != count:
             yield "curvature", f"give one number or one for each of the {count} centers, got {len(self.curvature)}"
         if self.clients not in (None, count):

@@ -1,4 +1,4 @@
-"""The dataset `synthetic`: a law for each client, from which its examples are made when they are asked for."""
+"""The dataset `synthetic`: each client has its own distribution, from which its examples are generated on demand."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from fedsim.data.partitions.assignment import Ints
 Floats = npt.NDArray[np.float64]
 
 _HELD_BYTES = 64 << 20
-"""Data up to this size is made once, at the start; larger data whenever its client takes part. The values agree."""
+"""Data up to this size is generated once at the start, and larger data on demand. The values are the same."""
 _BLOCK_ROWS = 4096
-"""Examples made at a time: about what the cache holds."""
+"""The number of examples generated at a time, chosen to fit in the cache."""
 
-# Features are multiples of 2**-16 and model coefficients of 2**-12. Then every logit is an exact sum in float64
-# (unless alpha or beta is beyond 100), and a label depends neither on the order of a sum nor on who else is drawn.
+# Features are multiples of 2**-16 and model coefficients of 2**-12. Every logit is then an exact sum in float64 (unless
+# alpha or beta exceeds 100), so a label depends neither on the order of summation nor on the other clients in a block.
 _FEATURE_UNIT = 2.0**-16
 _MODEL_UNIT = 2.0**-12
 
@@ -43,53 +43,58 @@ class Lognormal:
     """Added to every client's draw."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for a law whose largest client would not fit anywhere."""
+        """Yield (key, message) if the largest client could be too large for any machine."""
         if self.mean + 5 * self.sigma > 20:
             yield "mean", f"mean + 5 sigma must be at most 20 (5e8 examples), got {self.mean + 5 * self.sigma:g}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Synthetic:
-    """Synthetic(alpha, beta) of Li et al. 2020, made on demand: a million clients take no memory until they train.
+    """Synthetic(alpha, beta) of Li et al. 2020. Generated on demand, so a million clients need little memory.
 
     Li et al., "Federated optimization in heterogeneous networks", MLSys 2020, section 5.1. Client k has the model
     y = argmax(softmax(W_k x + b_k)) with W_k (classes x dimension) and b_k (classes) of independent N(u_k, 1) entries,
-    u_k ~ N(0, alpha); its features are x ~ N(v_k, Sigma), Sigma diagonal with Sigma_jj = j**-1.2 (j from 1), the
-    entries of v_k ~ N(B_k, 1), B_k ~ N(0, beta). Here alpha and beta are standard deviations, as in the authors' own
-    generator. `iid`: one W, b of N(0, 1) entries for all clients, and v_k = 0. Sizes follow exp(N(4, 2**2)) + 50.
+    u_k ~ N(0, alpha). Its features are x ~ N(v_k, Sigma), where Sigma is diagonal with Sigma_jj = j**-1.2 (j from 1),
+    the
+    entries of v_k are N(B_k, 1), and B_k ~ N(0, beta). Here alpha and beta are standard deviations, as in the authors'
+    generator. With `iid`, all clients share one W and b with N(0, 1) entries, and v_k = 0. Client sizes follow
+    exp(N(4, 2**2)) + 50.
 
-    Two things to know. u_k adds the same number to every logit, which softmax ignores: alpha changes no label (the
-    models differ by their N(0, 1) parts). And N(0, 1) is drawn as one of 2**16 equally likely quantiles, so that the
-    data is the same on every machine; its distribution function is within 2**-16 of the normal one.
+    Note that alpha changes no label: u_k adds the same number to every logit, which softmax ignores. The clients'
+    models
+    still differ by their N(0, 1) parts.
 
-    A client's examples depend on (seed, client, position) alone, never on the number of clients.
+    N(0, 1) is sampled from 2**16 equally likely quantiles, so that the data is the same on every machine. The
+    distribution function is within 2**-16 of the normal one.
+
+    A client's examples depend only on (seed, client, position), and not on the number of clients.
     """
 
     dataset: Literal["synthetic"] = "synthetic"
     clients: Annotated[int, Ge(1)]
-    """How many clients there are."""
+    """The number of clients."""
     alpha: Annotated[float, Ge(0)] = 1.0
     """How much the clients' models differ: standard deviation of u_k."""
     beta: Annotated[float, Ge(0)] = 1.0
     """How much the clients' features differ: standard deviation of B_k."""
     iid: bool = False
-    """The same law for every client; alpha and beta are then without effect."""
+    """Give every client the same distribution; alpha and beta then have no effect."""
     dimension: Annotated[int, Ge(1)] = 60
     """Number of features."""
     classes: Annotated[int, Ge(2)] = 10
     """Number of labels."""
     examples: Annotated[int, Ge(1)] | Lognormal = Lognormal()
-    """Training examples: the same number for each client, or a law."""
+    """The number of training examples per client: a fixed number, or a distribution."""
     test_examples: Annotated[int, Ge(1)] = 2000
-    """Held-out examples, drawn from the laws of as many clients as possible in equal parts."""
+    """The number of test examples. They are drawn evenly from the distributions of as many clients as possible."""
 
     @property
     def num_clients(self) -> int | None:
-        """N."""
+        """The number of clients."""
         return self.clients
 
     def load(self, seed: int, folder: str = ".") -> SyntheticData | Partitioned:
-        """Return the data: held in memory when small, made on demand when not; the same values either way."""
+        """Return the data: in memory if it is small, and generated on demand otherwise. The values are the same."""
         counts = _sizes(self, seed)
         data = SyntheticData(self, seed, counts, _test_split(self, seed))
         counts.setflags(write=False)
@@ -99,14 +104,14 @@ class Synthetic:
 
 @dataclass(frozen=True)
 class SyntheticData:
-    """Client data made on demand; a `ClientData` that holds sizes and the test split only.
+    """A `ClientData` that generates examples on demand. It stores only the client sizes and the test set.
 
     Attributes
     ----------
-    law : the dataset's options.
+    law : the dataset's configuration.
     seed : the scenario's seed.
-    num_examples : (N,) training examples of each client.
-    test : the held-out split.
+    num_examples : (N,) the number of training examples of each client.
+    test : the global test set.
     """
 
     law: Synthetic
@@ -116,44 +121,44 @@ class SyntheticData:
 
     @property
     def num_clients(self) -> int:
-        """N."""
+        """The number of clients, N."""
         return self.law.clients
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """(dimension,)."""
+        """The shape of one example's features, (dimension,)."""
         return (self.law.dimension,)
 
     @property
     def num_classes(self) -> int:
-        """C."""
+        """The number of classes."""
         return self.law.classes
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all arrays held."""
+        """The total size of the stored arrays in bytes."""
         test = 0 if self.test is None else self.test.x.nbytes + self.test.y.nbytes
         return self.num_examples.nbytes + test
 
     def rows(self, clients: Ints, positions: Ints) -> Examples:
-        """Make examples: clients (C,), positions (C, B) -> x (C, B, dimension), y (C, B)."""
+        """Generate the examples at `positions` (C, B) of `clients` (C,): x (C, B, dimension) and y (C, B)."""
         width = int(positions.max(initial=-1)) + 1
         if positions.shape[1] <= width:
-            return _make(self.law, self.seed, clients, positions)
-        # several epochs ask for each row several times: make it once
-        rows = _make(self.law, self.seed, clients, np.broadcast_to(np.arange(width), (len(clients), width)))
+            return _generate(self.law, self.seed, clients, positions)
+        # With several epochs each row is requested several times; generate it only once.
+        rows = _generate(self.law, self.seed, clients, np.broadcast_to(np.arange(width), (len(clients), width)))
         owner = np.arange(len(clients))[:, None]
         return Examples(rows.x[owner, positions], rows.y[owner, positions])
 
     def label_counts(self, clients: Ints | None = None) -> Ints:
-        """Return how many examples of each label each client (or each of `clients`) holds, shape (N, C).
+        """Return the number of examples of each label at each client (or at each of `clients`), (N, C).
 
-        All examples are made for it, block by block.
+        This generates all examples of these clients, block by block.
         """
         ids = np.arange(self.num_clients) if clients is None else clients
         counts = np.zeros((len(ids), self.num_classes), np.int64)
         for places, positions, mask in _blocks(self.num_examples[ids]):
-            y = _make(self.law, self.seed, ids[places], positions).y
+            y = _generate(self.law, self.seed, ids[places], positions).y
             flat = (np.arange(len(places))[:, None] * self.num_classes + y)[mask]
             counts[places] += np.bincount(flat, minlength=len(places) * self.num_classes).reshape(len(places), -1)
         return counts
@@ -166,7 +171,7 @@ def materialise(data: SyntheticData) -> Partitioned:
     x = np.empty((total, data.law.dimension), np.float32)
     y = np.empty(total, np.int64)
     for places, positions, mask in _blocks(counts):
-        rows = _make(data.law, data.seed, places, positions)
+        rows = _generate(data.law, data.seed, places, positions)
         index = (starts[places][:, None] + positions)[mask]
         x[index], y[index] = rows.x[mask], rows.y[mask]
     owners = np.repeat(np.arange(data.num_clients), counts)
@@ -175,7 +180,7 @@ def materialise(data: SyntheticData) -> Partitioned:
 
 
 def _sizes(law: Synthetic, seed: int) -> Ints:
-    """Return the clients' sizes (N,); client i's depends on (seed, i) alone."""
+    """Return the clients' sizes (N,). The size of client i depends only on (seed, i)."""
     if not isinstance(law.examples, Lognormal):
         return np.full(law.clients, law.examples, np.int64)
     z = _quantiles()[(uniforms(digest(seed, "synthetic.size"), np.arange(law.clients)) * 2**16).astype(np.int64)]
@@ -183,31 +188,33 @@ def _sizes(law: Synthetic, seed: int) -> Ints:
 
 
 def _test_split(law: Synthetic, seed: int) -> Examples:
-    """Make `test_examples` fresh examples, dealt as evenly as can be over clients spread over all ids."""
+    """Generate `test_examples` new examples in equal parts from clients that are evenly spaced over all ids."""
     places = np.arange(law.test_examples)
     drawn_from = min(law.clients, law.test_examples)
     clients = places % drawn_from * law.clients // drawn_from
-    rows = _make(law, seed, clients, (places // drawn_from)[:, None], purpose="synthetic.test")
+    rows = _generate(law, seed, clients, (places // drawn_from)[:, None], purpose="synthetic.test")
     x, y = rows.x[:, 0], rows.y[:, 0]
     x.setflags(write=False)
     y.setflags(write=False)
     return Examples(x, y)
 
 
-def _make(law: Synthetic, seed: int, clients: Ints, positions: Ints, purpose: str = "synthetic.example") -> Examples:
-    """Make the examples at `positions` (C, B) of `clients` (C,), block by block."""
+def _generate(
+    law: Synthetic, seed: int, clients: Ints, positions: Ints, purpose: str = "synthetic.example"
+) -> Examples:
+    """Generate the examples at `positions` (C, B) of `clients` (C,), block by block."""
     x = np.empty((*positions.shape, law.dimension), np.float32)
     y = np.empty(positions.shape, np.int64)
     key = digest(seed, purpose)
     step = max(1, _BLOCK_ROWS // max(1, positions.shape[1]))
     for start in range(0, len(clients), step):
         part = slice(start, start + step)
-        means, models = _laws(law, seed, clients[part])
+        means, models = _draw_client_models(law, seed, clients[part])
         _fill(law, key, clients[part], positions[part], means, models, x[part], y[part])
     return Examples(x, y)
 
 
-def _laws(law: Synthetic, seed: int, clients: Ints) -> tuple[Floats, Floats]:
+def _draw_client_models(law: Synthetic, seed: int, clients: Ints) -> tuple[Floats, Floats]:
     """Return v_k (C, dimension) and the models (C, dimension + 1, classes) in units of _MODEL_UNIT, b_k as last row."""
     size = (law.dimension + 1) * law.classes
     if law.iid:
@@ -246,7 +253,7 @@ def _normals(key: int, at: Any, size: int) -> Floats:
     """Return `size` standard normal numbers for each coordinate in `at` (an array, or several that broadcast)."""
     coordinates = [np.asarray(c)[..., None] for c in (at if isinstance(at, tuple) else (at,))]
     words = bits(key, *coordinates, np.arange(-(-size // 4)))
-    quarters = np.ascontiguousarray(words).view(np.uint16)  # four draws in each word
+    quarters = np.ascontiguousarray(words).view(np.uint16)  # Each 64-bit word gives four draws.
     return _quantiles()[quarters[..., :size]]
 
 
@@ -259,7 +266,7 @@ def _quantiles() -> Floats:
 
 
 def _blocks(counts: Ints) -> Iterator[tuple[Ints, Ints, npt.NDArray[np.bool_]]]:
-    """Cut all rows of ragged clients into blocks: (places (C,), positions (C, B), mask (C, B)), smallest first."""
+    """Yield blocks that cover all examples, smallest clients first: (clients (C,), positions (C, B), mask (C, B))."""
     order = np.argsort(counts, kind="stable")
     start = 0
     while start < len(order):

@@ -109,7 +109,7 @@ def test_a_personal_model_is_not_sent_and_not_clipped() -> None:
 
 
 def test_gossip_is_refused_and_the_default_is_no_part_of_a_run() -> None:
-    with pytest.raises(ScenarioError, match=r"client\.clip_update: "):
+    with pytest.raises(ScenarioError, match=r"client\.clip_update: .*buffers"):
         from_dict({**CLIPPED, "strategy": {"name": "gossip", "topology": {"kind": "ring"}}})
     null = {**WORLD, "client": {**WORLD["client"], "clip_update": None}}
     assert scenario_hash(from_dict(null)) == scenario_hash(from_dict(WORLD)) != scenario_hash(from_dict(CLIPPED))
@@ -119,7 +119,7 @@ def test_buffers_that_travel_are_refused_and_others_are_not() -> None:
     def trainer(buffers: Any) -> Trainer:
         return Trainer(Normalised(buffers=buffers), LocalWork(clip_update=1.0), ragged((4, 4)), seed=1)
 
-    with pytest.raises(ScenarioError, match=r"client\.clip_update: the model's buffers travel too"):
+    with pytest.raises(ScenarioError, match=r"client\.clip_update: .*buffers"):
         trainer("average")
     assert trainer("local").layout.buffers.local
     assert trainer("frozen").layout.buffers.size == 0

@@ -16,7 +16,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 from fedsim.clients.custom.kernel import Carried
-from fedsim.clients.custom.states import States, UnkeepableError, decode, encode
+from fedsim.clients.custom.states import States, UnserializableStateError, decode, encode
 from fedsim.clients.custom.work import ClassWork
 from fedsim.clients.delivery import Delivered, Delivery
 from fedsim.clients.training import Trainer
@@ -193,13 +193,13 @@ MISTAKES = {
     Nan: "returned 28 of 28 numbers that are not finite, the first in layers.0.weight at 0",
     Shape: "returned a delta of shape (3,), expected shape (28,)",
     Nothing: "should return fedsim.Work(delta or module, metrics, state), returned a NoneType",
-    Itself: "changed self.count; what lasts goes into the client's state",
-    Variable: "changed COUNT in test_foreign_work.py; what lasts goes into the client's state",
+    Itself: "changed self.count;",
+    Variable: "changed COUNT in test_foreign_work.py;",
     Elsewhere: ", ".join(f"{name} in test_foreign_work.py" for name in ("TABLE", "STORE", "Store.last")),
-    Teaches: "changed TEACHER in test_foreign_work.py; what lasts",
-    Process: "changed the working folder, torch's default dtype; what lasts",
-    Unseeded: "a numpy generator without a seed gives other numbers every time; give it a seed",
-    Keeps: "state['optimizer'] is a SGD; what is kept is made of numbers",
+    Teaches: "changed TEACHER in test_foreign_work.py;",
+    Process: "changed the working folder, torch's default dtype;",
+    Unseeded: "a numpy generator without a seed",
+    Keeps: "state['optimizer'] is a SGD",
     Metric: "metric 'loss' should be a finite number, got low",
     Exits: "SystemExit: 3",
 }
@@ -322,7 +322,7 @@ def test_states_hold_what_they_were_given_and_no_code() -> None:
     assert np.array_equal(back[3][0], value[3][0])
     assert torch.equal(back[3][1], value[3][1])
     assert encode(back) == encode(value)
-    with pytest.raises(UnkeepableError, match="state is a object"):
+    with pytest.raises(UnserializableStateError, match="state is a object"):
         encode(object())
 
 

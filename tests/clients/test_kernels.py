@@ -285,5 +285,5 @@ def test_a_full_gpu_names_the_lane_to_write(lane: int, told: str, monkeypatch: p
 
 
 def test_a_point_belongs_to_the_quadratic() -> None:
-    with pytest.raises(ScenarioError, match="belong together"):
+    with pytest.raises(ScenarioError, match=r"model\.name: .*point.*quadratic"):
         Trainer(Point(init=(1.0,)), LocalWork(), ragged((1,)), seed=7)

@@ -16,7 +16,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.backends.hosted_grid import NodeJob
 from fedsim.backends.processes.grid import ProcessGrid
-from fedsim.backends.processes.work_stealing import MOST, evened
+from fedsim.backends.processes.work_stealing import MAX_STOLEN, evened
 from fedsim.core import LinearSum, Task
 from fedsim.engine.experiment import build
 from fedsim.engine.run.run import Run
@@ -52,7 +52,7 @@ def test_every_client_keeps_its_place_and_its_weight_and_no_round_gets_longer(
     assert all((task.sums["sum"].fresh == task.clients + 0.5).all() for *_, task in pieces)
     taken = [(host, task) for host, node, task in pieces if task.clients[0] != node]
     assert all(len(task.clients) == 1 for _, task in taken)
-    assert max(np.bincount([host for host, _ in taken], minlength=1)) <= MOST
+    assert max(np.bincount([host for host, _ in taken], minlength=1)) <= MAX_STOLEN
     before = np.bincount(ids % nodes % hosts, costs)
     after = np.bincount([host for host, *_ in pieces], [costs[task.clients].sum() for *_, task in pieces])
     assert after.max() <= before.max()

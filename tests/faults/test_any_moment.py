@@ -149,7 +149,7 @@ def signalling(real: Callable[..., Any], due: Callable[[], object]) -> Callable[
         ("mifa", "choose", Hosts, "replace"),
         ("mifa", "choose", HostedGrid, "replace_lost"),
         ("gossip", "choose", Hosts, "replace"),
-        ("gossip", "step", Hosts, "_lost"),  # the signal is held back, and then takes the place of the loss
+        ("gossip", "step", Hosts, "_diagnose_loss"),  # the signal is held back, and then takes the place of the loss
     ],
 )
 @pytest.mark.usefixtures("quick_hosts")

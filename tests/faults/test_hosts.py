@@ -167,7 +167,8 @@ def test_by_default_a_client_that_brings_its_host_down_stops_the_run_with_3(
     scenario = world("fedavg", COHORTS, engine={"kind": "ray", "hosts": 1})
     with pytest.raises(ClientError) as stopped:
         execute(read(scenario, {}), out=tmp_path / "run", ray=ray)
-    assert str(stopped.value).startswith(f"round {ROUND}, client {BAD}: its host died 4 times with it: host-0 (")
+    assert str(stopped.value).startswith(f"round {ROUND}, client {BAD}: its host died 4 times")
+    assert "host-0 (" in str(stopped.value)
     assert stopped.value.exit_code == 3
 
 

@@ -124,7 +124,7 @@ def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_bit(
     # its sums are large, and stay with the host until they are read
     model = {"model": {"name": "mlp", "hidden": [512]}}
     killed: list[int] = []
-    opened = Hosts._opened
+    opened = Hosts._unpack_answer
 
     def unread(hosts: Hosts, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
         if not copy and not killed:  # the answer to a round's messages
@@ -135,7 +135,7 @@ def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_bit(
                 time.sleep(0.01)
         return opened(hosts, answer, host, copy=copy)
 
-    monkeypatch.setattr(Hosts, "_opened", unread)
+    monkeypatch.setattr(Hosts, "_unpack_answer", unread)
     alone = fedsim.run(scene(strategy, **model), out=tmp_path / "alone")
     run = execute(read(scene(strategy, **model, engine=TWO), {}), out=tmp_path / "a" / "run")
     assert killed
@@ -180,7 +180,8 @@ def test_by_default_a_client_that_brings_its_host_down_stops_the_run_with_3(
     scenario = world("fedavg", COHORTS, engine={"kind": "processes", "hosts": 1})
     with pytest.raises(ClientError) as stopped:
         execute(read(scenario, {}), out=tmp_path / "run")
-    assert str(stopped.value).startswith(f"round {ROUND}, client {BAD}: its host died 4 times with it: host-0 (")
+    assert str(stopped.value).startswith(f"round {ROUND}, client {BAD}: its host died 4 times")
+    assert "host-0 (" in str(stopped.value)
     assert "ended by SIGKILL" in str(stopped.value)
     assert stopped.value.exit_code == 3
 

@@ -1,6 +1,7 @@
-"""How examples are dealt to clients: every example to exactly one client, every client at least one example.
+"""Partitions, which divide the training examples among the clients (IID or non-IID).
 
-One file a partition, named by its word in a scenario: a new one touches one file.
+No example goes to two clients, and every client gets at least one. Each partition is one file, named after its `kind`,
+and is found automatically.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ def catalogue() -> dict[str, type[Partition]]:
 
 
 def dealing() -> Mapping[str, type[Dealing]]:
-    """Return those that deal pooled examples, by their `kind`."""
+    """Return the partitions that divide a pool of examples (all but `natural`), by their `kind`."""
     return {kind: cls for kind, cls in catalogue().items() if issubclass(cls, Dealing)}
 
 
 AnyDealing = Annotated[Dealing, OneOf("kind", dealing, DOOR)]
-"""Ways to deal pooled examples to clients."""
+"""A partition that divides a pool of examples among the clients."""
 
 AnyPartition = Annotated[Partition, OneOf("kind", catalogue, DOOR)]
-"""The same, for data that may say whose each example is."""
+"""Any partition, including `natural`, for data that may have client ids."""

@@ -1,6 +1,7 @@
-"""What partitions deal with: labels in order, shares cut, clients that are short topped up.
+"""Helpers for partitions: sort by label, split by shares, and top up clients that have too few examples.
 
-Nothing loops until it is lucky: where a law leaves a client short, examples move there from the best-off clients.
+No partition redraws until it succeeds. If a draw leaves a client with too few examples, examples are moved to it from
+the largest clients.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from fedsim.core.rng import stream
 
 Ints = npt.NDArray[np.int64]
 NOBODY = -1
-"""The owner of an example that is left out."""
+"""The owner of an example that no client gets."""
 
 
 def group(owners: Ints, clients: int) -> tuple[Ints, Ints]:
-    """Return (order, offsets): example indices sorted by owner, and where each client's begin, shape (N + 1,).
+    """Return (order, offsets): the example indices sorted by owner, and the start of each client in them, (N + 1,).
 
     >>> group(np.array([1, 0, 1]), clients=2)
     (array([1, 0, 2]), array([0, 1, 3]))
@@ -27,8 +28,8 @@ def group(owners: Ints, clients: int) -> tuple[Ints, Ints]:
     return np.argsort(owners, kind="stable"), offsets
 
 
-def must_suffice(examples: int, clients: int, least: int) -> None:
-    """Refuse fewer examples than `clients` with at least `least` each need."""
+def check_enough_examples(examples: int, clients: int, least: int) -> None:
+    """Raise ScenarioError if there are too few examples to give each client `least` of them."""
     if examples < clients * least:
         raise ScenarioError(
             f"data.clients: {clients} clients with at least {least} each need {clients * least} training examples, "
@@ -37,36 +38,37 @@ def must_suffice(examples: int, clients: int, least: int) -> None:
 
 
 def by_label(labels: Ints, seed: int) -> Ints:
-    """Return the indices sorted by label, shuffled inside each label."""
+    """Return the example indices sorted by label, in random order within each label."""
     shuffled = stream(seed, "partition.shuffle").permutation(len(labels))
     return shuffled[np.argsort(labels[shuffled], kind="stable")]
 
 
 def cut(count: int, shares: npt.NDArray[np.float64]) -> Ints:
-    """Return the owner of each of `count` places when [0, 1] is cut in proportion to `shares`."""
-    places = (np.arange(count) + 0.5) / count  # middles, so that none lies on a cut of equal shares
-    # the shares may add up to a bit less than 1, and the last place would be nobody's
+    """Divide `count` consecutive items among the clients in proportion to `shares`, and return each item's owner."""
+    places = (np.arange(count) + 0.5) / count  # Midpoints never fall on a boundary between equal shares.
+    # The shares may sum to slightly less than 1, which would leave the last item without an owner.
     return np.minimum(np.searchsorted(np.cumsum(shares), places, side="right"), len(shares) - 1).astype(np.int64)
 
 
 def top_up(owners: Ints, clients: int, least: int, seed: int) -> Ints:
-    """Move examples from the best-off clients until each has `least`; the donors end level (to within one)."""
+    """Move random examples from the largest clients until each has `least`. The donors' final sizes differ by <= 1."""
     counts = np.bincount(owners, minlength=clients)
     missing = np.maximum(least - counts, 0)
     needed = int(missing.sum())
     if needed == 0:
         return owners
-    low, high = least, int(counts.max())  # the highest level at which what stands above it is enough
+    low, high = least, int(counts.max())  # Binary search for the highest size cap that frees enough examples.
     while low < high:
         middle = (low + high + 1) // 2
         low, high = (middle, high) if np.maximum(counts - middle, 0).sum() >= needed else (low, middle - 1)
     kept = np.minimum(counts, low)
     spare = int((counts - kept).sum()) - needed
-    kept[np.flatnonzero(counts > low)[:spare]] += 1  # the level takes a few too many: these stay where they are
+    # The cap frees `spare` examples too many, so some donors keep one more.
+    kept[np.flatnonzero(counts > low)[:spare]] += 1
 
     shuffled = stream(seed, "partition.top_up").permutation(len(owners))
     order = shuffled[np.argsort(owners[shuffled], kind="stable")]
-    # the place of each example among its client's, which are in random order
+    # The rank of each example within its client, in random order.
     rank = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)
     given = order[rank >= np.repeat(kept, counts)]
     moved = owners.copy()

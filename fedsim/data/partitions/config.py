@@ -1,4 +1,4 @@
-"""What every entry under `data: {partition: ...}` is: a frozen config that says whose each example is."""
+"""The base classes of the configurations under `data.partition`."""
 
 from __future__ import annotations
 
@@ -10,27 +10,30 @@ from fedsim.data.partitions.assignment import Ints
 
 @dataclass(frozen=True, kw_only=True)
 class Partition(ABC):
-    """A way to tell whose each example is. Concrete classes carry `kind: Literal["..."]`, the word in the scenario."""
+    """Determines which client owns each example. Subclasses set `kind: Literal["..."]` to their name in a scenario."""
 
     kind: str
-    """The word that chooses this partition."""
+    """The name that selects this partition."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Dealing(Partition):
-    """A partition that deals pooled examples: every example to at most one client, a pure function of the seed."""
+    """A partition that divides a pool of examples. Each goes to at most one client, and the seed fixes the result."""
 
     @property
     def by_label(self) -> bool:
-        """Whether it looks at labels, and so has nothing to go by where targets are numbers."""
+        """Whether the partition uses class labels, and therefore cannot be used with regression targets."""
         return False
 
     @abstractmethod
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
-        """Return the client of each example, shape (n,), from its label, the number of clients and the run's seed.
+        """Return the client of each example, (n,), or NOBODY (-1) for an example that is left out.
 
-        NOBODY (-1) for an example that is left out. Where targets are no labels, `labels` are the targets themselves,
-        (n, ...).
+        Parameters
+        ----------
+        labels : (n,) the label of each example. If the targets are not labels, the targets themselves, (n, ...).
+        clients : the number of clients.
+        seed : the run's seed.
 
         Raises
         ------
@@ -38,10 +41,10 @@ class Dealing(Partition):
         """
 
     def relabelled(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
-        """Return the labels that the clients see, (n,), given whose each example is; most partitions change none."""
+        """Return the labels (n,) that the clients train on, given each example's owner. By default none changes."""
         return labels
 
     @property
     def least(self) -> int:
-        """The examples that each client is sure to have: what N clients need is N times that."""
+        """The minimum number of examples per client."""
         return 1

@@ -9,27 +9,27 @@ import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, by_label, cut, must_suffice, top_up
+from fedsim.data.partitions.assignment import Ints, by_label, check_enough_examples, cut, top_up
 from fedsim.data.partitions.config import Dealing
 
 
 @dataclass(frozen=True, kw_only=True)
 class Dirichlet(Dealing):
-    """Label skew: the examples of each label are cut in proportion to a Dirichlet(alpha) draw over the clients.
+    """Label skew: each label's examples are divided in proportion to a Dirichlet(alpha) draw over the clients.
 
-    Yurochkin et al., "Bayesian nonparametric federated learning of neural networks", ICML 2019, section 4; the
+    Yurochkin et al., "Bayesian nonparametric federated learning of neural networks", ICML 2019, section 4. This is the
     `Dir(alpha)` label imbalance of Li et al., "Federated learning on non-IID data silos", ICDE 2022.
     """
 
     kind: Literal["dirichlet"] = "dirichlet"
     alpha: Annotated[float, Gt(0)]
-    """Concentration: 0.1 gives most clients one or two labels, 100 is close to iid."""
+    """The concentration: 0.1 gives most clients one or two labels, and 100 is close to IID."""
     min_examples: Annotated[int, Ge(1)] = 1
-    """A client below this receives random examples of the clients that have most."""
+    """A client with fewer examples than this receives random examples from the largest clients."""
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,)."""
-        must_suffice(len(labels), clients, self.min_examples)
+        check_enough_examples(len(labels), clients, self.min_examples)
         order = by_label(labels, seed)
         owners = np.empty(len(labels), np.int64)
         start = 0
@@ -42,10 +42,10 @@ class Dirichlet(Dealing):
 
     @property
     def by_label(self) -> bool:
-        """It looks at labels."""
+        """Always True: the partition uses the labels."""
         return True
 
     @property
     def least(self) -> int:
-        """The examples that each client is sure to have."""
+        """The minimum number of examples per client."""
         return self.min_examples

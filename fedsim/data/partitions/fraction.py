@@ -1,4 +1,4 @@
-"""A share of the examples, dealt by another partition."""
+"""Use only a random fraction of the training examples."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from fedsim.data.partitions.config import Dealing
 
 @dataclass(frozen=True, kw_only=True)
 class Fraction(Dealing):
-    """round(share * n) of the training examples, drawn at random, are dealt by another partition; nobody has the rest.
+    """Divides round(share * n) random training examples with another partition. The other examples are not used.
 
-    The test set stays whole. As FedStale's experiments use a fifth of MNIST: `{kind: fraction, share: 0.2, of: {kind:
-    label_swap, share: 0.5}}`.
+    The test set is not reduced. For example, FedStale's experiments use a fifth of MNIST: `{kind: fraction, share: 0.2,
+    of: {kind: label_swap, share: 0.5}}`.
     """
 
     kind: Literal["fraction"] = "fraction"
     share: Annotated[float, Gt(0), Le(1)]
-    """Share of the training examples that is used."""
+    """The fraction of the training examples to use."""
     of: AnyDealing = IID
-    """How they are dealt."""
+    """The partition that divides them among the clients."""
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,); NOBODY for those that are left out."""
@@ -36,11 +36,11 @@ class Fraction(Dealing):
         return owners
 
     def relabelled(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
-        """Return the labels that the clients see, (n,)."""
+        """Return the labels (n,) that the clients train on."""
         used = self._used(len(labels), seed)
         kept = labels[used]
         seen = self.of.relabelled(kept, owners[used], clients, seed)
-        if seen is kept:  # no label was changed, and the whole array need not be copied
+        if seen is kept:  # No label changed, so the array need not be copied.
             return labels
         labels = labels.copy()
         labels[used] = seen
@@ -48,12 +48,12 @@ class Fraction(Dealing):
 
     @property
     def by_label(self) -> bool:
-        """Whether the inner partition looks at labels."""
+        """Whether the inner partition uses the labels."""
         return self.of.by_label
 
     @property
     def least(self) -> int:
-        """The examples that each client is sure to have."""
+        """The minimum number of examples per client."""
         return self.of.least
 
     def _used(self, count: int, seed: int) -> Ints:

@@ -19,15 +19,15 @@ ROW = "row"
 
 
 def is_partitioner(target: Any) -> bool:
-    """Return whether a class is a partitioner of flwr-datasets, by what it has."""
+    """Return whether `target` is a class with the interface of a flwr-datasets partitioner."""
     return isinstance(target, type) and all(hasattr(target, name) for name in ("load_partition", "num_partitions"))
 
 
 def config(door: Door, thing: Thing) -> type:
-    """Return a partitioner as the config class `data: {partition: {kind: ...}}`.
+    """Build the config class of `data: {partition: {kind: ...}}` for a flwr-datasets partitioner.
 
-    The number of partitions is that of the clients, the labels stand in the column `partition_by` (by default `label`),
-    and the seed is a hash of the run's unless one is given. Examples that no partition has are left out.
+    `num_partitions` is set to the number of clients, and the labels are passed in the column `partition_by` (default
+    `label`). Unless a seed is given, it is derived from the run's seed. Examples in no partition are left out.
     """
     options, named = options_of(door, thing, without=("num_partitions",))
     ours = {"partition_by": "label", "seed": None}

@@ -1,4 +1,4 @@
-"""Examples dealt at random."""
+"""The IID partition."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from typing import Literal
 import numpy as np
 
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, must_suffice
+from fedsim.data.partitions.assignment import Ints, check_enough_examples
 from fedsim.data.partitions.config import Dealing
 
 
 @dataclass(frozen=True, kw_only=True)
 class Iid(Dealing):
-    """Examples dealt at random, the same number to each client (to within one)."""
+    """Assigns the examples to clients at random. The clients' sizes differ by at most one."""
 
     kind: Literal["iid"] = "iid"
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,)."""
-        must_suffice(len(labels), clients, 1)
+        check_enough_examples(len(labels), clients, 1)
         owners = np.empty(len(labels), np.int64)
         owners[stream(seed, "partition.iid").permutation(len(labels))] = np.arange(len(labels)) % clients
         return owners

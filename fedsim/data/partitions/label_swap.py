@@ -1,4 +1,4 @@
-"""Some clients see two labels exchanged."""
+"""Concept shift: two labels are swapped at some clients."""
 
 from __future__ import annotations
 
@@ -18,49 +18,49 @@ from fedsim.data.partitions.config import Dealing
 
 @dataclass(frozen=True, kw_only=True)
 class LabelSwap(Dealing):
-    """Two labels are exchanged at a share of the clients, round(share * N) of them; another partition deals.
+    """Swaps two labels at round(share * N) of the clients. Another partition divides the examples.
 
-    The heterogeneity of Rodio and Neglia, "FedStale: leveraging stale client updates in federated learning", ECAI 2024:
-    the same images mean different things to different clients. What clients hold out for themselves (`test_per_client`)
-    is exchanged too; the common test set is not.
+    This is the heterogeneity in Rodio and Neglia, "FedStale: leveraging stale client updates in federated learning",
+    ECAI 2024: the same images have different labels at different clients. The labels are also swapped in these clients'
+    own test examples (`test_per_client`), but not in the global test set.
     """
 
     kind: Literal["label_swap"] = "label_swap"
     share: Annotated[float, Ge(0), Le(1)]
-    """Share of the clients at which two labels are exchanged."""
+    """The fraction of the clients at which two labels are swapped."""
     labels: tuple[Annotated[int, Ge(0)], Annotated[int, Ge(0)]] | None = None
-    """The two labels, counted from 0, the same everywhere; null: each of these clients draws a pair of its own."""
+    """The two labels, counted from 0. If null, each of these clients draws its own pair."""
     who: Literal["drawn", "first", "last"] = "drawn"
-    """Which clients: drawn by key, or those with the smallest or the largest numbers, as presence may go by these."""
+    """Which clients swap: random ones, or those with the lowest or highest ids, to correlate with participation."""
     of: AnyDealing = IID
-    """How the examples are dealt."""
+    """The partition that divides the examples among the clients."""
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,)."""
         return self.of.owners(labels, clients, seed)
 
     def relabelled(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
-        """Return the labels that the clients see, (n,).
+        """Return the labels (n,) that the clients train on.
 
         Raises
         ------
-        ScenarioError : there is no such label, or only one.
+        ScenarioError : one of `labels` does not exist, or the data has only one label.
         """
         labels = self.of.relabelled(labels, owners, clients, seed)
         classes = int(labels.max()) + 1
         if classes < 2:
-            raise ScenarioError("data.partition.kind: label_swap exchanges two labels, and there is one")
+            raise ScenarioError("data.partition.kind: label_swap needs two labels to swap, but the data has only one")
         if self.labels is not None and max(self.labels) >= classes:
             text = f"label {max(self.labels)} does not exist (0 to {classes - 1})"
             raise ScenarioError(f"data.partition.labels: {text}")
-        seen = np.tile(np.arange(classes), (clients + 1, 1))  # the last row is nobody's
+        seen = np.tile(np.arange(classes), (clients + 1, 1))  # The last row is for examples without an owner.
         for client in self.swapped(clients, seed).tolist():
             first, second = self.labels or self._pair(client, classes, seed)
             seen[client, [first, second]] = second, first
         return seen[np.where(owners == NOBODY, clients, owners), labels]
 
     def swapped(self, clients: int, seed: int) -> Ints:
-        """Return the clients that see two labels exchanged, ascending.
+        """Return the clients at which two labels are swapped, in ascending order.
 
         >>> LabelSwap(share=0.5, who="last").swapped(5, seed=1).tolist()
         [3, 4]
@@ -72,20 +72,20 @@ class LabelSwap(Dealing):
 
     @property
     def by_label(self) -> bool:
-        """It looks at labels."""
+        """Always True: the partition uses the labels."""
         return True
 
     @property
     def least(self) -> int:
-        """The examples that each client is sure to have."""
+        """The minimum number of examples per client."""
         return self.of.least
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for two labels that are one."""
+        """Yield (key, message) if the two labels are the same."""
         if self.labels is not None and self.labels[0] == self.labels[1]:
             yield "labels", f"give two different labels, got {self.labels[0]} twice"
 
     def _pair(self, client: int, classes: int, seed: int) -> tuple[int, int]:
-        """Return two different labels, each pair equally likely."""
+        """Draw a client's pair of different labels uniformly at random."""
         first, second = stream(seed, "partition.label_swap.pair", client).permutation(classes)[:2].tolist()
         return first, second

@@ -1,4 +1,4 @@
-"""The clients of the data themselves."""
+"""The natural partition, which uses the client ids in the data."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from fedsim.data.partitions.config import Partition
 
 @dataclass(frozen=True, kw_only=True)
 class Natural(Partition):
-    """The clients of the data themselves: one for each distinct value of a column of the file.
+    """Uses the client ids in the data: each distinct value of a column is one client.
 
-    Clients are numbered by their sorted values: the smallest is client 0.
+    Clients are numbered in sorted order of these values, so the smallest value is client 0.
     """
 
     kind: Literal["natural"] = "natural"
     column: str = "client"
-    """The array of the file that says whose each example is."""
+    """The column or array that holds each example's client id."""
 
     def number(self, values: npt.NDArray[Any]) -> Ints:
         """Return the client of each example, shape (n,), from the column's values."""

@@ -1,4 +1,4 @@
-"""Partitions that are not ours: `owners(labels, clients, seed)` of the user's own, as a function or in a class."""
+"""Custom partitions: a user's `owners(labels, clients, seed)`, as a function or as a method of a class."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from fedsim.plugins.extension_point import Door, made, options_of, refuse
 from fedsim.plugins.reference import Thing
 
 GIVEN = ("labels", "clients", "seed")
-"""What a partition is called with."""
+"""The arguments that a custom partition is called with."""
 
 
 def config(door: Door, thing: Thing) -> type:
-    """Return a user's partition as the config class `data: {partition: {kind: ...}}`."""
+    """Build the config class of `data: {partition: {kind: ...}}` for a user's partition."""
     target = thing.target
     if hub_partitioner.is_partitioner(target):
         return hub_partitioner.config(door, thing)
@@ -27,7 +27,7 @@ def config(door: Door, thing: Thing) -> type:
     owners = getattr(target, "owners", None) if is_class or not inspect.isroutine(target) else target
     if not callable(owners):
         raise refuse(door, thing)
-    ready = not is_class and owners is not target  # an object that is made already
+    ready = not is_class and owners is not target  # An existing instance.
     options, named = ((), frozenset[str]()) if ready else options_of(door, thing, without=() if is_class else GIVEN)
     try:
         if owners is not target:
@@ -52,7 +52,7 @@ def config(door: Door, thing: Thing) -> type:
 
 
 def _checked(found: Any, examples: int, clients: int, thing: Thing) -> Ints:
-    """Return whose each example is, as it must be: (n,), 0 to clients - 1, nobody without an example."""
+    """Validate the owners that user code returned: shape (n,), values 0 to clients - 1, and no empty client."""
     owners = np.asarray(found)
     if owners.shape != (examples,) or owners.dtype.kind not in "iu":
         got = f"{owners.dtype} of shape {owners.shape}"
@@ -68,4 +68,4 @@ def _checked(found: Any, examples: int, clients: int, thing: Thing) -> Ints:
 
 
 DOOR = Door("fedsim.partitions", "a partition: owners(labels, clients, seed), as a function or in a class", config)
-"""How a reference stands under `data: {partition: {kind: ...}}`."""
+"""The extension point for plugin references under `data: {partition: {kind: ...}}`."""

@@ -1,4 +1,4 @@
-"""A share of the examples at random, the rest by label."""
+"""SCAFFOLD's partition: a fraction of the examples is assigned at random, and the rest by label."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ import numpy as np
 from annotated_types import Ge, Le
 
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, by_label, must_suffice
+from fedsim.data.partitions.assignment import Ints, by_label, check_enough_examples
 from fedsim.data.partitions.config import Dealing
 
 
 @dataclass(frozen=True, kw_only=True)
 class Similarity(Dealing):
-    """A share of the examples is dealt at random; the rest is sorted by label and cut into one block a client.
+    """Assigns a fraction of the examples at random. The rest is sorted by label and cut into one block per client.
 
     Karimireddy et al., "SCAFFOLD: stochastic controlled averaging for federated learning", ICML 2020, section 7 ("s %
-    similar data"). Sizes are equal to within one. Client 0 has the first block, so the smallest labels: where processes
-    or speeds go by the clients' numbers too (`groups`, `two_level`), presence correlates with labels.
+    similar data"). The clients' sizes differ by at most one. Client 0 gets the first block, and so the smallest labels.
+    If participation or speed also depends on the client id (`groups`, `two_level`), it correlates with the labels.
     """
 
     kind: Literal["similarity"] = "similarity"
     share: Annotated[float, Ge(0), Le(1)]
-    """Share of each client's examples that is dealt at random: 1 is iid, 0 is sorted."""
+    """The fraction of each client's examples that is assigned at random: 1 is IID, and 0 is sorted by label."""
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,)."""
         count = len(labels)
-        must_suffice(count, clients, 1)
+        check_enough_examples(count, clients, 1)
         alike = round(self.share * count)
         shuffled = stream(seed, "partition.similarity").permutation(count)
         rest = np.ones(count, bool)
@@ -40,10 +40,10 @@ class Similarity(Dealing):
         whole = count // clients + (ids < count % clients)
         owners = np.empty(count, np.int64)
         owners[order[rest[order]]] = np.repeat(ids, block)
-        owners[shuffled[:alike]] = np.repeat(ids, whole - block)  # fills up what the blocks lack to equal sizes
+        owners[shuffled[:alike]] = np.repeat(ids, whole - block)  # Fill the clients up to equal sizes.
         return owners
 
     @property
     def by_label(self) -> bool:
-        """It looks at labels."""
+        """Always True: the partition uses the labels."""
         return True

@@ -1,4 +1,4 @@
-"""Label skew that goes with the tier of a client's device."""
+"""Label skew that correlates with the speed or availability of a client's device."""
 
 from __future__ import annotations
 
@@ -10,29 +10,30 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, by_label, cut, must_suffice, top_up
+from fedsim.data.partitions.assignment import Ints, by_label, check_enough_examples, cut, top_up
 from fedsim.data.partitions.config import Dealing
 
 
 @dataclass(frozen=True, kw_only=True)
 class TwoTier(Dealing):
-    """Label skew that goes with speed: each label is cut between two tiers of clients, then inside each by Dirichlet.
+    """Label skew that correlates with speed: each label is divided between two tiers of clients, then within each.
 
-    The first round(share * N) clients are the fast tier, as in the law `two_level` of speeds and of probabilities, so
-    that who is fast, or often there, has other labels. A label's share for the fast tier is a draw of Dirichlet(tilt
-    (share, 1 - share)), with mean `share`; inside a tier it is cut by Dirichlet(alpha). A large tilt makes it the
-    partition `dirichlet` in each tier, with no connection between speed and labels.
+    The first round(share * N) clients are the fast tier, as in the `two_level` distribution of speeds and
+    probabilities.
+    Fast or often available clients therefore have different labels than the others. The fast tier's part of a label is
+    drawn from Dirichlet(tilt * (share, 1 - share)), whose mean is `share`. Within a tier the label is divided by
+    Dirichlet(alpha). With a large `tilt`, each tier has a `dirichlet` partition and speed is independent of the labels.
     """
 
     kind: Literal["two_tier"] = "two_tier"
     share: Annotated[float, Gt(0), Lt(1)] = 0.5
-    """Share of the clients in the fast tier, which are the first."""
+    """The fraction of the clients in the fast tier. They have the lowest ids."""
     alpha: Annotated[float, Gt(0)]
-    """Concentration inside a tier: 0.1 gives most clients one or two labels, 100 is close to equal."""
+    """The concentration within a tier: 0.1 gives most clients one or two labels, and 100 is close to IID."""
     tilt: Annotated[float, Gt(0)] = 0.5
-    """Concentration between the tiers: small gives most labels to one tier, large gives both the same labels."""
+    """The concentration between the tiers: if small, a label goes mostly to one tier; if large, both get all labels."""
     min_examples: Annotated[int, Ge(1)] = 1
-    """A client below this receives random examples of the clients that have most."""
+    """A client with fewer examples than this receives random examples from the largest clients."""
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,).
@@ -41,7 +42,7 @@ class TwoTier(Dealing):
         ------
         ScenarioError : there are too few examples, or a tier without clients.
         """
-        must_suffice(len(labels), clients, self.min_examples)
+        check_enough_examples(len(labels), clients, self.min_examples)
         fast = round(self.share * clients)
         if not 0 < fast < clients:
             text = f"{self.share:g} of {clients} clients leaves one tier empty"
@@ -62,10 +63,10 @@ class TwoTier(Dealing):
 
     @property
     def by_label(self) -> bool:
-        """It looks at labels."""
+        """Always True: the partition uses the labels."""
         return True
 
     @property
     def least(self) -> int:
-        """The examples that each client is sure to have."""
+        """The minimum number of examples per client."""
         return self.min_examples
