@@ -124,7 +124,7 @@ class Devices(Written):
         twice[places] = False
         problems = [
             *unknown_clients(table, world.num_clients),
-            *table.problems_where(twice, "client", lambda row: f"{given[row]:g} has a line already"),
+            *table.problems_where(twice, "client", lambda row: f"{given[row]:g} is listed twice"),
         ]
         for name in _SPEEDS:
             problems += table.problems_where(table.columns[name] <= 0, name, lambda row: "must be positive")
@@ -157,5 +157,5 @@ def _over_selected(picked: Select | Uniform, devices: Devices, world: World) -> 
     invited = devices.invited(picked.size)
     if invited > world.num_clients:
         text = f"{devices.invite:g} x {picked.size} = {invited} clients, but there are {world.num_clients}"
-        raise ScenarioError(f"devices.invite: must leave room in the population: invites {text}")
+        raise ScenarioError(f"devices.invite: is too large: it invites {text}")
     return replace(picked, size=invited)

@@ -141,7 +141,10 @@ def probability_problems(probabilities: Probabilities) -> Iterator[tuple[str, st
     values = np.atleast_1d(np.asarray(probabilities, dtype=np.float64))
     for place in np.flatnonzero(~((values > 0) & (values <= 1)))[:1]:
         whose = f"entry {place} is" if values.size > 1 else "got"
-        yield "probabilities", f"must lie in (0, 1], {whose} {values[place]:g}: every client must be able to come"
+        yield (
+            "probabilities",
+            f"must lie in (0, 1], {whose} {values[place]:g}: every client must be able to participate",
+        )
 
 
 def probability_problems_in(probabilities: Probabilities, world: World) -> Iterator[tuple[str, str]]:

@@ -54,7 +54,7 @@ def markov(there: Presence) -> Fitted:
     away, present = int((~now).sum()), int(now.sum())
     came, left = int((~now & after).sum()), int((now & ~after).sum())
     if not came or not left:
-        raise ScenarioError("--kind markov: nobody ever came back or went away in this trace; there is no chain to fit")
+        raise ScenarioError("--kind markov: cannot be fitted: the trace needs clients that both leave and return")
     rise, fall = came / away, left / present
     p = rise / (rise + fall)
     rise_error, fall_error = sqrt(rise * (1 - rise) / away), sqrt(fall * (1 - fall) / present)
@@ -73,7 +73,7 @@ def cyclic(there: Presence) -> Fitted:
     rounds = len(there)
     periods = np.arange(2, min(rounds // 2, LONGEST) + 1)
     if not periods.size:
-        raise ScenarioError(f"--kind cyclic: {rounds} rounds are too few to see a period twice")
+        raise ScenarioError(f"--kind cyclic: {rounds} rounds are too few; the fit needs two full periods")
     sample = there[:, np.unique(np.linspace(0, there.shape[1] - 1, LOOKED_AT).astype(int))]
     found = [_misfit(sample, int(period)) for period in periods]
     misfits = np.array([misfit for misfit, _ in found])
@@ -108,12 +108,12 @@ def sine(there: Presence) -> Fitted:
     share = there.mean(axis=1)
     periods = np.arange(3, min(len(share) // 2, LONGEST) + 1)
     if not periods.size:
-        raise ScenarioError(f"--kind sine: {len(share)} rounds are too few to see a period twice")
+        raise ScenarioError(f"--kind sine: {len(share)} rounds are too few; the fit needs two full periods")
     fits = [_line(share, int(period)) for period in periods]
     place = int(np.argmin([squares for squares, _, _ in fits]))
     (swing, level), errors = fits[place][1], fits[place][2]
     if swing <= 0:
-        raise ScenarioError("--kind sine: presence does not rise from round 1 on as the sine does; cut the trace there")
+        raise ScenarioError("--kind sine: availability must rise from round 1, as a sine does; start the trace there")
     # Noise can push both estimates above their allowed range.
     p, amplitude = min(swing + level, 1.0), min(swing / (swing + level), 0.5)
     period = int(periods[place])
@@ -157,7 +157,7 @@ def recorded(path: Path, round_s: float | None = None) -> tuple[Presence, str]:
     """
     if path.suffix.lower() == ".npz":
         if round_s is not None:
-            raise ScenarioError("--round-s: is for times in seconds, and a schedule file has rounds; leave it out")
+            raise ScenarioError("--round-s: applies only to traces in seconds, not to a schedule file; leave it out")
         saved = read_schedule(path)
         return presence(SavedProcess(saved), saved.rounds), f"{saved.rounds:,} rounds of a schedule"
     if is_pickled(path):

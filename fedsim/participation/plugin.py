@@ -109,7 +109,7 @@ def config(door: Door, thing: Thing) -> type:
             if not hasattr(inner, "cohort") and hasattr(inner, "process"):
                 inner = inner.process(world)
         if not callable(getattr(inner, "cohort", None)):
-            raise ForeignError(f"{thing.text}: {thing.place}: gives no object with cohort(round)")
+            raise ForeignError(f"{thing.text}: {thing.place}: must return an object with cohort(round)")
         return ForeignProcess(world.num_clients, inner, str(thing.text), place, world.seed)
 
     if isinstance(target, type) and issubclass(target, Participation):
@@ -147,7 +147,7 @@ def _check_call(door: Door, thing: Thing, name: str, arguments: tuple[str, ...])
 
 DOOR = Door(
     "fedsim.processes",
-    "a process: a class with cohort(round), which is built from the world",
+    "a process: a class with cohort(round), whose constructor takes `world`",
     config,
 )
 """The extension point for `participation.kind`."""

@@ -54,7 +54,7 @@ def redraws(config: Participation, world: World, faults: Faults | None = None) -
 
 def _refuse_histories(config: Participation) -> None:
     if isinstance(config, REFUSED):
-        raise ScenarioError(f"probe: a {config.kind} has one fixed history; there is no other cohort to draw")
+        raise ScenarioError(f"probe: needs to redraw cohorts, but the cohorts of a {config.kind} are fixed")
     if isinstance(config, Groups | AllOf):
         for part in config.processes if isinstance(config, AllOf) else [group.process for group in config.groups]:
             _refuse_histories(part)

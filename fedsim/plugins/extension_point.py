@@ -167,7 +167,7 @@ def derived(door: Door, thing: Thing, bases: type | tuple[type, ...], needs: str
     if not isinstance(cls, type) or not issubclass(cls, bases):
         raise refuse(door, thing)
     if not is_dataclass(cls) or (inspect.get_annotations(cls) and "__dataclass_params__" not in cls.__dict__):
-        raise refuse(door, thing, "lacks the line @dataclass(frozen=True, kw_only=True) above it")
+        raise refuse(door, thing, "needs the decorator @dataclass(frozen=True, kw_only=True)")
     lacking = sorted(getattr(cls, "__abstractmethods__", ()))
     if lacking:
         raise refuse(door, thing, f"lacks {' and '.join(lacking)}; {needs}")
@@ -175,7 +175,7 @@ def derived(door: Door, thing: Thing, bases: type | tuple[type, ...], needs: str
     for one in fields(cls):
         for kind in _parts(hints.get(one.name)):
             if isinstance(kind, type) and issubclass(kind, Path | Enum):
-                what = f"has a field {one.name!r} of type {kind.__name__}; here options are plain: use str"
+                what = f"has a field {one.name!r} of type {kind.__name__}; this type is not supported here: use str"
                 raise refuse(door, thing, what)
     return cls
 
@@ -211,9 +211,9 @@ def made(
     options = [option for option in options if not (option.loose and option.name in own)]
     names = {option.name for option in options}
     if taken := sorted(names & (own - {*yields} | {key})):
-        raise refuse(door, thing, f"has a parameter {taken[0]!r}, which is a key of this section itself; rename it")
+        raise refuse(door, thing, f"has a parameter {taken[0]!r}, which clashes with a key of this section; rename it")
     if taken := sorted(name for name in names - own if name in (methods or {}) or _does(base, name)):
-        raise refuse(door, thing, f"has a parameter {taken[0]!r}, a name that fedsim needs in its place; rename it")
+        raise refuse(door, thing, f"has a parameter {taken[0]!r}, a name that fedsim reserves here; rename it")
     parts: list[Any] = [(key, WORD, field(default=thing.text))]
     for option in options:
         default = option.default
@@ -281,7 +281,7 @@ def options_of(
             named.add(name)
         elif parameter.kind is parameter.POSITIONAL_ONLY:
             if parameter.default is parameter.empty:
-                raise refuse(door, thing, f"has a parameter {name!r} that cannot be given by name")
+                raise refuse(door, thing, f"has a parameter {name!r} that cannot be passed as a keyword")
         else:
             default = _default(target, name, parameter)
             annotation = _plain(hints.get(name, Path if isinstance(default, Path) else Any))

@@ -150,4 +150,4 @@ def _foreign(frame: FrameType) -> bool:
 
 
 def _text(what: str) -> str:
-    return f"{what} gives other numbers every time; give it a seed, or use the generator that you were given"
+    return f"{what} is not reproducible; give it a seed, or use the generator that fedsim passes to your code"

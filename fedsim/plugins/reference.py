@@ -112,8 +112,8 @@ class Thing:
         try:
             return deepcopy(self.target)
         except Exception as error:
-            why = f"each run has a copy of an object, and this one cannot be copied ({type(error).__name__}: {error})"
-            raise ForeignError(f"{self.text}: {why}; give its class") from error
+            why = f"each run needs a copy of this object, but it cannot be copied ({type(error).__name__}: {error})"
+            raise ForeignError(f"{self.text}: {why}; pass its class instead") from error
 
     def beside(self, keys: tuple[str, ...], folder: str) -> Thing:
         """Return a copy with the other keys of its section, whose relative paths start at `folder`."""

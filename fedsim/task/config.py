@@ -16,6 +16,9 @@ from fedsim.task.usual import usual_loss
 AnyLoss = Annotated[Loss, OneOf("kind", losses.catalogue, plugin.LOSS)]
 AnyMetric = Annotated[TaskMetric, OneOf("kind", metrics.catalogue, plugin.METRIC, spelled=metrics.spelled)]
 
+_TASKS = {"classes": "classification", "yes or no": "binary targets", "numbers": "regression", "any": "any task"}
+"""How error messages name each value of `Answer`."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class LearningTask:
@@ -44,14 +47,14 @@ class LearningTask:
         """Yield (key, message) for metrics that are listed twice or do not fit the loss."""
         for place, name in enumerate(self.names):
             if name in self.names[:place]:
-                yield f"metrics.{place}", f"{name} is there twice"
+                yield f"metrics.{place}", f"{name} is listed twice"
         yield from self._meaningless()
 
     def _meaningless(self) -> Iterator[tuple[str, str]]:
         for place, metric in enumerate(self.metrics or ()):
             if self.loss is not None and self.loss.answers not in (*metric.of, "any"):
-                given, wanted = self.loss.answers, " or ".join(metric.of)
-                yield f"metrics.{place}", f"{metric.name} is for {wanted}, and {self.loss.kind} learns {given}"
+                given, wanted = _TASKS[self.loss.answers], " or ".join(_TASKS[one] for one in metric.of)
+                yield f"metrics.{place}", f"{metric.name} is for {wanted}, but {self.loss.kind} is a loss for {given}"
 
     def filled(self, targets: Targets) -> LearningTask:
         """Return the task with the default loss and metrics for these targets filled in.

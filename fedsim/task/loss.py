@@ -85,4 +85,4 @@ class Loss(ABC):
         `logits` (A, B, K) are the outputs before adding `bias` (A, K). `y` is (A, B, ...), and `scale` is (A, B) or (1,
         B).
         """
-        raise NotImplementedError(f"{self.kind} has no derivative written by hand")
+        raise NotImplementedError(f"{self.kind} has no hand-written derivative")

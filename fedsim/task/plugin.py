@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 Part = TypeVar("Part", bound=Loss | TaskMetric | None)
 
-TAKEN = {"loss": "every run reports as test_loss", "distance": "quadratic data report"}
+TAKEN = {"loss": "the test loss", "distance": "the distance to the optimum of a quadratic problem"}
 """The names that an evaluation already uses, and that a custom metric would overwrite."""
 RENAME = "rename it, or give it an attribute `name`"
 
@@ -46,7 +46,7 @@ def loss(door: Door, thing: Thing) -> type:
     call, options = _called(door, thing)
     answers = getattr(thing.target, "answers", "any")
     if answers not in get_args(Answer):
-        raise refuse(door, thing, f"has answers = {answers!r}; it is one of {', '.join(get_args(Answer))}")
+        raise refuse(door, thing, f"has answers = {answers!r}; it must be one of {', '.join(get_args(Answer))}")
 
     def of(self: Any, output: Tensor, y: Tensor) -> Tensor:
         single = output.shape != y.shape and output.numel() == y.numel()
@@ -95,13 +95,15 @@ def metric(door: Door, thing: Thing) -> type:
     higher = getattr(target, "higher_is_better", None)
     better = getattr(target, "better", None if higher is None else "higher" if higher else "lower")
     if better not in (None, "higher", "lower"):
-        raise refuse(door, thing, f"has better = {better!r}; it is 'higher' or 'lower'")
+        raise refuse(door, thing, f"has better = {better!r}; it must be 'higher' or 'lower'")
     unit, called = str(getattr(target, "unit", "1") or "1"), getattr(target, "name", None)
     name = _snake(called if isinstance(called, str) and called else thing.name or "metric")
     if name in TAKEN:
-        raise refuse(door, thing, f"is called {name!r}, which is what {TAKEN[name]}; {RENAME}")
+        raise refuse(door, thing, f"is called {name!r}, a name reserved for {TAKEN[name]}; {RENAME}")
     if (unit == "s") != name.endswith("_s"):
-        raise refuse(door, thing, f"is called {name!r} in the unit {unit!r}: _s is the end of seconds; {RENAME}")
+        raise refuse(
+            door, thing, f"is called {name!r} with the unit {unit!r}, but the suffix _s means seconds; {RENAME}"
+        )
     told = getattr(target, "meaning", None) or (inspect.getdoc(target) or str(thing.text)).split("\n", 1)[0]
     methods: dict[str, Any] = {
         "better": better,

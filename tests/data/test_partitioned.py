@@ -102,7 +102,7 @@ def test_more_clients_than_digits_are_a_problem_before_loading() -> None:
 
 def test_digits_without_scikit_learn_say_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.data.digits.find_spec", lambda name: None)
-    with pytest.raises(ScenarioError, match=r"scikit-learn, which is not there: pip install scikit-learn"):
+    with pytest.raises(ScenarioError, match=r"data\.dataset: .*pip install scikit-learn"):
         Digits(clients=2).load(seed=1)
 
 

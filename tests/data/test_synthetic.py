@@ -10,7 +10,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedsim.data import Partitioned, SyntheticData
-from fedsim.data.synthetic import Lognormal, Synthetic, _laws, _quantiles, _sizes, _test_split, materialise
+from fedsim.data.synthetic import (
+    Lognormal,
+    Synthetic,
+    _draw_client_models,
+    _quantiles,
+    _sizes,
+    _test_split,
+    materialise,
+)
 
 
 def on_demand(law: Synthetic, seed: int = 1) -> SyntheticData:
@@ -39,13 +47,13 @@ def test_features_have_the_covariance_of_the_paper() -> None:
 
 
 def test_feature_means_vary_by_beta_between_clients_and_by_one_inside() -> None:
-    means, _ = _laws(Synthetic(clients=2000, beta=3.0), 1, np.arange(2000))
+    means, _ = _draw_client_models(Synthetic(clients=2000, beta=3.0), 1, np.arange(2000))
     assert means.mean(axis=1).var() == pytest.approx(9 + 1 / 60, rel=0.1)  # B_k ~ N(0, 3^2)
     assert means.var(axis=1, ddof=1).mean() == pytest.approx(1, rel=0.05)  # v_kj ~ N(B_k, 1)
 
 
 def test_models_vary_by_alpha_between_clients_and_by_one_inside() -> None:
-    _, models = _laws(Synthetic(clients=2000, alpha=2.0, dimension=10), 1, np.arange(2000))
+    _, models = _draw_client_models(Synthetic(clients=2000, alpha=2.0, dimension=10), 1, np.arange(2000))
     w = models.reshape(2000, -1) * 2.0**-12
     assert w.mean(axis=1).var() == pytest.approx(4 + 1 / 110, rel=0.1)
     assert w.var(axis=1, ddof=1).mean() == pytest.approx(1, rel=0.05)
@@ -54,7 +62,7 @@ def test_models_vary_by_alpha_between_clients_and_by_one_inside() -> None:
 def test_labels_are_the_largest_logit_of_the_clients_own_model() -> None:
     law = Synthetic(clients=5, examples=50, dimension=7, classes=4, test_examples=1)
     rows = on_demand(law).rows(*grid([0, 1, 2, 3, 4], 50))
-    _, models = _laws(law, 1, np.arange(5))
+    _, models = _draw_client_models(law, 1, np.arange(5))
     w, b = models[:, :-1] * 2.0**-12, models[:, -1] * 2.0**-12
     for client in range(5):
         logits = rows.x[client].astype(np.float64) @ w[client] + b[client]
@@ -64,7 +72,7 @@ def test_labels_are_the_largest_logit_of_the_clients_own_model() -> None:
 def test_logits_are_exact_sums_so_their_order_is_no_matter() -> None:
     law = Synthetic(clients=3, examples=200, test_examples=1)
     x = on_demand(law).rows(*grid([0, 1, 2], 200)).x.astype(np.float64)
-    _, models = _laws(law, 1, np.arange(3))
+    _, models = _draw_client_models(law, 1, np.arange(3))
     forwards = np.stack([x[..., j, None] * models[:, None, j] for j in range(60)]).cumsum(axis=0)[-1]
     backwards = np.stack([x[..., j, None] * models[:, None, j] for j in reversed(range(60))]).cumsum(axis=0)[-1]
     np.testing.assert_array_equal(forwards, backwards)
@@ -80,7 +88,7 @@ def test_alpha_changes_no_label_because_softmax_ignores_a_common_shift() -> None
 
 def test_iid_clients_share_one_model_and_one_mean() -> None:
     law = Synthetic(clients=4, iid=True)
-    means, models = _laws(law, 1, np.arange(4))
+    means, models = _draw_client_models(law, 1, np.arange(4))
     assert not means.any()
     assert models.shape == (1, 61, 10)
 
@@ -173,7 +181,7 @@ def test_the_test_split_is_fresh_and_spread_over_the_clients() -> None:
 def test_the_test_split_follows_the_clients_laws() -> None:
     law = Synthetic(clients=2, examples=10, beta=10.0, test_examples=4000)
     x = _test_split(law, 1).x
-    means, _ = _laws(law, 1, np.arange(2))
+    means, _ = _draw_client_models(law, 1, np.arange(2))
     np.testing.assert_allclose(x[0::2].mean(axis=0), means[0], atol=0.15)
     np.testing.assert_allclose(x[1::2].mean(axis=0), means[1], atol=0.15)
 
@@ -186,7 +194,7 @@ def test_the_test_split_follows_the_clients_laws() -> None:
 def test_every_option_reaches_the_law(change: dict[str, object]) -> None:
     plain = Synthetic(clients=3, examples=10)
     other = dataclasses.replace(plain, **change)  # type: ignore[arg-type]
-    laws = [[*_laws(law, 1, np.arange(3)), _sizes(law, 1)] for law in (plain, other)]
+    laws = [[*_draw_client_models(law, 1, np.arange(3)), _sizes(law, 1)] for law in (plain, other)]
     assert any(a.shape != b.shape or (a != b).any() for a, b in zip(*laws, strict=True))
 
 

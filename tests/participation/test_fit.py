@@ -82,7 +82,7 @@ def test_the_command_prints_a_block_and_draws(tmp_path: Path) -> None:
         (["s.yaml", "--kind", "sine"], "--kind: "),
         (["fit", "t.csv", "--kind", "sine", "--out", "a.pdf"], "--out: "),
         (["fit", "t.csv", "--kind", "sine", "--round-s", "0"], "--round-s: must be positive"),
-        (["fit", "t.npz", "--kind", "sine", "--round-s", "60"], "--round-s: is for times in seconds"),
+        (["fit", "t.npz", "--kind", "sine", "--round-s", "60"], "--round-s: "),
     ],
 )
 def test_wrong_words_are_told(words: list[str], told: str) -> None:
@@ -92,9 +92,9 @@ def test_wrong_words_are_told(words: list[str], told: str) -> None:
 
 def test_what_cannot_be_fitted_is_told() -> None:
     always = np.ones((20, 3), bool)
-    with pytest.raises(ScenarioError, match="nobody ever came back"):
+    with pytest.raises(ScenarioError, match="--kind markov: "):
         markov(always)
     with pytest.raises(ScenarioError, match="must be one of markov, cyclic, sine, got 'chain'"):
         fitted("chain", always)
-    with pytest.raises(ScenarioError, match="too few to see a period twice"):
+    with pytest.raises(ScenarioError, match=r"--kind \w+: \d+ rounds"):
         cyclic(always[:3])

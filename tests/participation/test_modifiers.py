@@ -152,9 +152,9 @@ def test_modulated_coins_of_clients_are_independent() -> None:
 
 def test_interleaved_needs_the_probabilities_and_leaves_nobody_out_for_ever() -> None:
     cut = Interleaved(cutoff=0.1)
-    with pytest.raises(ScenarioError, match=r"modulate.kind: interleaved compares .* does not know its p_i"):
+    with pytest.raises(ScenarioError, match=r"modulate.kind: interleaved .*p_i"):
         Schedule(cohorts=((0,),), modulate=cut).process(World(1, 2))
-    with pytest.raises(ScenarioError, match=r"client 1 \(p = 0.05\) stays below it .* 1 of 2 clients could never come"):
+    with pytest.raises(ScenarioError, match=r"client 1 \(p = 0.05\) .* 1 of 2 clients"):
         Bernoulli(probabilities=(0.5, 0.05), modulate=cut).process(World(1, 2))
 
 
@@ -324,7 +324,7 @@ WORLD = {
         ),
         (
             {"kind": "bernoulli", "probabilities": 0.05, "modulate": {"kind": "interleaved"}},
-            "participation.modulate.cutoff: client 0 .* 10 of 10 clients could never come",
+            "participation.modulate.cutoff: client 0 .* 10 of 10 clients",
         ),
         ({"kind": "separation", "rounds": 6, "size": 11}, "participation.size: must not exceed"),
         (

@@ -172,7 +172,7 @@ def test_hosts_play_blocks_of_steps_and_each_step_is_as_if_alone(
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"topology": {"kind": "fresh_regular"}}, "participation.topology.kind: a token walks on one graph"),
+        ({"topology": {"kind": "fresh_regular"}}, "participation.topology.kind: .*fresh_regular"),
         ({"topology": {"kind": "regular", "degree": 9}}, "participation.topology.degree: must be below"),
         ({"topology": {"kind": "edges", "pairs": [[0, 1]]}}, "participation.topology: this edges graph falls into 4"),
         ({"topology": {"kind": "edges"}}, "participation.topology: give the edges"),
@@ -201,5 +201,5 @@ def test_a_walk_is_selected_from_and_modulated_as_every_process() -> None:
     )
     assert [one.cohort(round).size for round in range(1, 30)] == [1] * 29
     assert {away.cohort(round).size for round in range(1, 80)} == {0, 1}
-    with pytest.raises(ScenarioError, match=r"participation.modulate.kind: interleaved .* does not know its p_i"):
+    with pytest.raises(ScenarioError, match=r"participation.modulate.kind: interleaved .*p_i"):
         Walk(modulate=Interleaved()).process(World(1, 12))

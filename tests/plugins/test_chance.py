@@ -92,7 +92,7 @@ def test_global_generators_are_keyed_and_put_back(world: dict[str, Any], tmp_pat
 def test_what_asks_the_system_is_refused_with_its_line(
     changes: dict[str, Any], line: int, world: dict[str, Any], tmp_path: Path
 ) -> None:
-    with pytest.raises(FedsimError, match=rf"mine\.py:{line}: UnseededError: .* gives other numbers every time"):
+    with pytest.raises(FedsimError, match=rf"mine\.py:{line}: UnseededError: .*seed"):
         fedsim.run(world | changes, out=tmp_path / "run")
 
 

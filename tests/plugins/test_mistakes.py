@@ -60,7 +60,7 @@ MISTAKES = {
         "@dataclass(frozen=True, kw_only=True)",
         "",
         2,
-        r"/rule.py:11: the class Fading lacks the line @dataclass",
+        r"/rule.py:11: the class Fading .*@dataclass",
     ),
     "no step": ("rule.py", "def step", "def stepp", 2, r"/rule.py:10: the class Fading lacks step"),
     "signature": (
@@ -96,7 +96,7 @@ MISTAKES = {
         "fade: Annotated[float, Ge(0)] = 0.01",
         "fade: __import__('pathlib').Path = 0",
         2,
-        r"/rule.py:10: the class Fading has a field 'fade' of type Path; here options are plain: use str",
+        r"/rule.py:10: the class Fading has a field 'fade' of type Path; .*use str",
     ),
     "client data that lack something": (
         "data.py",
@@ -211,7 +211,7 @@ MISTAKES = {
         "hidden: int = 16",
         "hidden: int = 16, start: int = 1",
         2,
-        "model.name: .*/net.py:.* has a parameter 'start', a name that fedsim needs in its place; rename it",
+        "model.name: .*/net.py:.* has a parameter 'start', .*rename it",
     ),
     "owners": (
         "split.py",

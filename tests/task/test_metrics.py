@@ -165,5 +165,5 @@ def test_targets_that_are_none_for_the_loss_are_refused() -> None:
     ):
         with pytest.raises(ScenarioError, match=told):
             LearningTask(loss=losses()[kind]()).filled(targets)
-    with pytest.raises(ScenarioError, match=r"task.metrics.0: r2 is for numbers, and cross_entropy learns classes"):
+    with pytest.raises(ScenarioError, match=r"task.metrics.0: r2 .*regression.* cross_entropy .*classification"):
         LearningTask(metrics=(named("r2"),)).filled(Targets((), 9))

@@ -151,12 +151,12 @@ def test_metrics_are_no_part_of_what_a_run_is_and_a_loss_is(scenario: dict[str, 
         ({"metrics": ["./own.py:raising"]}, r"own.py:\d+: IndexError"),
         (
             {"metrics": ["./own.py:loss"]},
-            r"own.py:\d+: the function loss is called 'loss', which is what every run rep",
+            r"own.py:\d+: the function loss is called 'loss', .*test loss",
         ),
         ({"metrics": ["./own.py:Distance"]}, r"own.py:\d+: the class Distance is called 'distance'.*; rename it"),
-        ({"metrics": ["./own.py:waiting_s"]}, r"is called 'waiting_s' in the unit '1': _s is the end of seconds"),
-        ({"metrics": ["mse", "mse"]}, "task.metrics.1: mse is there twice"),
-        ({"metrics": ["accuracy"]}, "task.metrics.0: accuracy is for classes or yes or no, and mse learns numbers"),
+        ({"metrics": ["./own.py:waiting_s"]}, r"is called 'waiting_s' .*'1'.* _s "),
+        ({"metrics": ["mse", "mse"]}, "task.metrics.1: mse .*twice"),
+        ({"metrics": ["accuracy"]}, "task.metrics.0: accuracy .*classification.* mse .*regression"),
     ],
 )
 def test_what_is_wrong_is_told(scenario: dict[str, Any], tmp_path: Path, task: dict[str, Any], told: str) -> None:

@@ -16,7 +16,7 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import digest, uniforms
 from fedsim.participation import rhythm
 
-UNKNOWN = "compares p_i(t) with its cutoff, and this process does not know its p_i; take sine or staircase"
+UNKNOWN = "compares p_i(t) with its cutoff, but this process has no known p_i; use sine or staircase"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +54,7 @@ class Modulation(ABC):
             yield (
                 "modulate.cutoff",
                 f"client {never[0]} (p = {own[never[0]]:g}) stays below it in every round, and {len(never)} of "
-                f"{len(own)} clients could never come; lower it, or raise the probabilities",
+                f"{len(own)} clients could never participate; lower it, or raise the probabilities",
             )
 
     def over(self, process: Process, world: World) -> ModulatedProcess:

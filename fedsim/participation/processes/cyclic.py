@@ -88,7 +88,7 @@ class Cyclic(Participation):
         """Yield (key, message) for probabilities outside (0, 1]."""
         yield from probability_problems(self.probabilities)
         if self.phase == "turns" and not isinstance(self.probabilities, float | int):
-            yield "phase", "turns are of one length: give one probability for all, the share of a period"
+            yield "phase", "turns must have equal length: give one probability for all clients, not a list or a law"
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for a list of the wrong length."""

@@ -74,4 +74,4 @@ class Outage(Participation):
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if no client could ever take part."""
         if self.rate * self.share >= 1:
-            yield "rate", "with rate 1 and share 1 nobody could ever come; lower one of them"
+            yield "rate", "with rate 1 and share 1 no client could ever participate; lower one of them"

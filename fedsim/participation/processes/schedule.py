@@ -94,7 +94,7 @@ class Schedule(Participation):
         else:
             saved, _ = self._read(world)
             empty = saved is not None and not saved.matrix[:rounds].any()
-        return "every cohort that is written down is empty" if empty else None
+        return "every listed cohort is empty" if empty else None
 
     def _read(self, world: World) -> tuple[SavedSchedule | None, str | None]:
         """Return the saved schedule, or why it cannot be used."""

@@ -167,7 +167,7 @@ class Walk(Participation):
         """Yield (key, message) for a graph that changes from round to round."""
         yield from prefixed("topology", self.topology.problems())
         if self.topology.changes:
-            text = f"a token walks on one graph, and {self.topology.kind} is another one in each round"
+            text = f"a random walk needs a fixed graph, but {self.topology.kind} draws a new one in each round"
             yield "topology.kind", text
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:

@@ -35,7 +35,7 @@ class Bce(Entrywise):
     def refusal(self, targets: Targets) -> str | None:
         """Reject labels with more than two classes."""
         if targets.classes > 2:
-            return f"bce is for targets 0 and 1, and there are {targets.classes} labels; cross_entropy is for these"
+            return f"bce is for targets 0 and 1, but there are {targets.classes} labels; use cross_entropy"
         return None
 
     def scores(self, output: Tensor) -> Tensor:

@@ -34,11 +34,11 @@ class CrossEntropy(Loss):
     def refusal(self, targets: Targets) -> str | None:
         """Reject targets that are not one label per example."""
         if targets.numbers:
-            return "cross_entropy is for labels, and the targets are numbers; mse and huber are for numbers"
+            return "cross_entropy is for class labels, but the targets are numbers; use mse or huber for regression"
         if targets.shape:
             return (
-                f"cross_entropy is for one label each, and a target has shape {targets.shape}; "
-                "token_cross_entropy is for rows of tokens, bce for several labels at once"
+                f"cross_entropy needs one label per example, but a target has shape {targets.shape}; "
+                "use token_cross_entropy for token sequences, or bce for multi-label targets"
             )
         return None
 

@@ -41,7 +41,7 @@ class Entrywise(Loss):
         """Return outputs in the targets' shape, and targets in the outputs' type."""
         if prod(output.shape) != prod(y.shape):
             raise ValueError(
-                f"{self.kind} compares number by number, but outputs have shape {tuple(output.shape)} and targets "
+                f"{self.kind} needs equal shapes, but outputs have shape {tuple(output.shape)} and targets "
                 f"{tuple(y.shape)}"
             )
         return output.reshape(y.shape), y.to(output.dtype)

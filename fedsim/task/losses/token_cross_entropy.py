@@ -46,8 +46,8 @@ class TokenCrossEntropy(Loss):
     def refusal(self, targets: Targets) -> str | None:
         """Reject targets that are not token sequences."""
         if targets.numbers or not targets.shape:
-            kind = "numbers" if targets.numbers else "one label each"
-            return f"token_cross_entropy is for rows of tokens, and the targets are {kind}"
+            kind = "numbers" if targets.numbers else "single labels"
+            return f"token_cross_entropy is for token sequences, but the targets are {kind}"
         return None
 
     def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
