@@ -39,7 +39,7 @@ EMPTY: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "empty cohorts": (
         {"participation": {"kind": "schedule", "cohorts": [[], []]}},
-        "every cohort that is written down",
+        "every listed cohort",
     ),
     "an empty part": (
         {"participation": {"kind": "all_of", "processes": [{"kind": "full"}, TRACE]}},

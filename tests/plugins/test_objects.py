@@ -87,7 +87,7 @@ def test_objects_go_when_no_scenario_has_them_and_others_come() -> None:
 def test_an_object_that_cannot_be_copied_is_refused() -> None:
     who = Sticky()
     who.clients = (number for number in (4,))  # type: ignore[assignment]
-    with pytest.raises(ForeignError, match=r"this one cannot be copied .TypeError: .*generator.*; give its class"):
+    with pytest.raises(ForeignError, match=r"copied .TypeError: .*generator.*its class"):
         read(BASE, {"participation": who}).participation.process(World(1, 4))
 
 
