@@ -158,10 +158,10 @@ def test_the_usual_metrics_of_a_loss_have_a_meaning_under_it(kind: str) -> None:
 
 def test_targets_that_are_none_for_the_loss_are_refused() -> None:
     for kind, targets, told in (
-        ("cross_entropy", Targets((), 0), "for labels, and the targets are numbers"),
+        ("cross_entropy", Targets((), 0), "cross_entropy .*use mse"),
         ("cross_entropy", Targets((8,), 9), "use token_cross_entropy"),
         ("token_cross_entropy", Targets((), 9), "single labels"),
-        ("bce", Targets((), 9), "targets 0 and 1, and there are 9 labels"),
+        ("bce", Targets((), 9), "bce .* 9 labels"),
     ):
         with pytest.raises(ScenarioError, match=told):
             LearningTask(loss=losses()[kind]()).filled(targets)
