@@ -1,4 +1,4 @@
-"""The serial grid: all nodes run in this process, one after the other. Every other back end must match its results."""
+"""The serial grid: every node in this process, one after the other. It is the specification."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fedsim.core import ClientData
 
 
 class SerialGrid(NodeGrid):
-    """Runs nodes in ascending order in the caller's process. Tasks and replies are passed without serialization."""
+    """Nodes answer in ascending order, in the caller's process. Tasks reach them as they are; so do replies."""
 
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
     near: ClassVar[bool] = True
@@ -29,15 +29,15 @@ class SerialGrid(NodeGrid):
         self._published: Publications = {}
 
     def deliver(self, work: Any) -> Any:
-        """Return tasks unchanged; they run in `collect`. Flower messages are submitted as usual."""
+        """Leave tasks as they are: they are done when the replies are collected."""
         return work if isinstance(work, Mapping) else super().deliver(work)
 
     def begin(self, sent: Any) -> list[Turn]:
-        """Start tasks, so that their lanes can be batched with those of other runs. Return [] for Flower messages."""
+        """Take up tasks, whose clients may train together with those of other runs; none where messages were sent."""
         return [self.host.nodes[node].begin(task) for node, task in sent.items()] if isinstance(sent, Mapping) else []
 
     def collect(self, sent: Any) -> Collected:
-        """Run the tasks, and return their replies and the time taken."""
+        """Do the work, and say what it took."""
         if not isinstance(sent, Mapping):
             return super().collect(sent)
         began = perf_counter()
@@ -46,11 +46,11 @@ class SerialGrid(NodeGrid):
         return Collected(replies, {"serial": perf_counter() - began} if replies else {})
 
     def submit(self, batch: dict[str, Message]) -> None:
-        """Queue Flower messages until `gather` is called."""
+        """Note messages, of strategies that speak in these."""
         self._waiting.update({key: (self.node_of(message), message.content) for key, message in batch.items()})
 
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
-        """Handle the queued messages in ascending order of nodes."""
+        """Answer messages, nodes ascending."""
         ordered = sorted(message_ids, key=lambda key: self._waiting[key][0])
         calls = [self._waiting.pop(key) for key in ordered]
         contents, seconds, self._published = self.host.handle_all(calls, [self._published])
@@ -67,7 +67,7 @@ class SerialGrid(NodeGrid):
         return [0]
 
     def describe(self) -> dict[str, Any]:
-        """Describe the grid and the training kernel."""
+        """Return the place and the training path."""
         return {"kind": "serial", "nodes": self.num_nodes, "training": self.host.trainer.describe()}
 
     def close(self) -> None:
