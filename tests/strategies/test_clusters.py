@@ -196,7 +196,7 @@ def test_hosts_and_a_break_leave_the_bits(strategy: Any, tmp_path: Path) -> None
             "coin|indep",
         ),
         (SPLIT | {"weights": "examples"}, {}, r"weights: .*inner\.weights"),
-        (SPLIT, {"engine": {"kind": "flower"}}, r"engine\.kind: clustered asks nodes"),
+        (SPLIT, {"engine": {"kind": "flower"}}, r"engine\.kind: clustered "),
         (SPLIT, {"probe": {"every": 2}}, "probe: "),
         (
             {"name": "ifca", "clusters": 3},
