@@ -1,10 +1,10 @@
-"""FedStale's `beta: auto` against fixed betas on the six offline twins in scenarios/cards, paired over seeds.
+"""Compare FedStale's `beta: auto` with fixed betas on the six offline cards in scenarios/cards, paired by seed.
 
     python -m benchmarks.auto_beta --seeds 10
 
-It makes the table of docs/explanation/bias-and-variance.md.
-Finished runs lie in `--out` and are not repeated. A run is judged by its test
-accuracy, the mean of the last three evaluations; all betas of a seed see the same data, first parameters and absences.
+This produces the table in docs/explanation/bias-and-variance.md. Finished runs are kept in `--out` and are not
+repeated. A run's score is its mean test accuracy over the last three evaluations. For each seed, all betas see the same
+data, initial parameters and client availability.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""The bits of some fifty small runs: which parameters and which numbers every rule, grid and form of gossip ends with.
+"""Check that a change leaves results bitwise identical, on about fifty small runs of all kinds.
 
     python -m benchmarks.bits --write before.json
     python -m benchmarks.bits --compare before.json [--only fedstale ray]
 
-A change that is meant to move no bit is made between the two. The table holds, for each run, the sha256 of its
-parameters and of what rounds.csv says (without what depends on the hour), its columns, its schedule, and the probe's
-last numbers. Bits hold for one kind of CPU; compare on the machine that wrote. `--skip ray flower` leaves grids out.
+Run the first command before the change and the second after it. For each run, the file holds the SHA-256 of the
+parameters and of rounds.csv (without timings), the column names, the schedule, and the probe's last values. Results
+depend on the kind of CPU, so compare on the machine that wrote the file. `--skip ray flower` leaves out those engines.
 """
 
 from __future__ import annotations
@@ -170,8 +170,8 @@ def main() -> int:
     doing = parser.add_mutually_exclusive_group(required=True)
     doing.add_argument("--write", type=Path)
     doing.add_argument("--compare", type=Path)
-    parser.add_argument("--only", nargs="*", default=[""], help="runs whose names hold one of these words")
-    parser.add_argument("--skip", nargs="*", default=[], help="runs whose names end in one of these words")
+    parser.add_argument("--only", nargs="*", default=[""], help="run only the cases whose names contain these words")
+    parser.add_argument("--skip", nargs="*", default=[], help="skip the cases whose names end in one of these words")
     asked = parser.parse_args()
     before = json.loads(asked.compare.read_text()) if asked.compare else {}
     table, wrong = {}, 0

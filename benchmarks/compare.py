@@ -1,10 +1,10 @@
-"""fedsim against Flower's engine and a plain PyTorch loop: the same data, model, local steps and cohort size.
+"""Compare fedsim with Flower's engine and a plain PyTorch loop, on the same data, model, local steps and cohort size.
 
     python -m benchmarks.compare --workload W1 --rounds 20 [--repeat 3] [--save]
 
-The contestants take turns, each in a fresh process, `--repeat` times. Ratios are formed inside one turn and then their
-median is taken, so that a machine that slows down for a while moves numerator and denominator alike. `--save` puts
-the table into benchmarks/results.md. `--only` picks contestants.
+The systems run one after the other, each in a new process, and this is repeated `--repeat` times. Ratios are computed
+within each repetition and their median is reported, so a temporary slowdown of the machine affects both sides alike.
+`--save` writes the table to benchmarks/results.md. `--only` selects systems.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The systems that `benchmarks.compare` lets run against each other: each returns when its rounds ended, and its peak.
+"""The systems that `benchmarks.compare` measures. Each returns the end times of its rounds and its peak memory.
 
-They are no part of the script that runs them (`benchmarks.turn`), because Ray's workers must be able to import them.
+They are separate from the script that runs them (`benchmarks.turn`), because Ray's workers must be able to import them.
 """
 
 from __future__ import annotations

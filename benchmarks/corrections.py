@@ -2,8 +2,9 @@
 
     python -m benchmarks.corrections
 
-f_i(w) = k_i / 2 (w - c_i)^2, k = (1, 3), c = (0, 4), two local steps of rate 0.1, each of two clients present with
-probability 0.5, 1500 rounds in float64. Where a rule does not settle, the range of its last 200 rounds is shown.
+There are two clients with f_i(w) = k_i / 2 (w - c_i)^2, k = (1, 3) and c = (0, 4). Each participates with probability
+0.5 and takes two local steps with learning rate 0.1. A run has 1500 rounds in float64. If a strategy does not converge,
+the range of its last 200 rounds is shown.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""What variance-corrected gossip brings and costs: three tables and a figure.
+"""Measure the benefit and the cost of variance-corrected gossip: three tables and a figure.
 
-python benchmarks/gossip.py                       all of it, several minutes
+python benchmarks/gossip.py                       everything; takes several minutes
 python benchmarks/gossip.py phenomenon            steps to 50 % accuracy, three seeds, 3 and 5 layers
-python benchmarks/gossip.py scale --hosts 2       1,000 clients x 20,000 parameters, seconds a round and memory
-python benchmarks/gossip.py merge                 what the correction adds to a merge of 1,000 models
-python benchmarks/gossip.py figure layers.png     layer variances over rounds, plain, corrected, common start
+python benchmarks/gossip.py scale --hosts 2       seconds per round and memory, 1,000 clients x 20,000 parameters
+python benchmarks/gossip.py merge                 the time that the correction adds to a merge of 1,000 models
+python benchmarks/gossip.py figure layers.png     layer variances by round: plain, corrected, and with a common start
 """
 
 from __future__ import annotations

@@ -121,10 +121,10 @@ def study_lanes(device: str, runs: int, turns: int = 3) -> str:
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("cases", nargs="*", metavar="CASE", help=", ".join(CASES))
-    parser.add_argument("--seconds", type=float, default=5.0, help="per case and lane")
+    parser.add_argument("--seconds", type=float, default=5.0, help="seconds to measure each case and lane size")
     parser.add_argument("--rounds", type=int, default=10, help="timed rounds of each system")
-    parser.add_argument("--examples", type=int, help="of each client, in place of the case's own number")
-    parser.add_argument("--runs", type=int, default=100, help="of a study, in one lane")
+    parser.add_argument("--examples", type=int, help="examples per client, instead of the case's default")
+    parser.add_argument("--runs", type=int, default=100, help="number of small runs that train in one lane")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     parser.add_argument("--save", action="store_true", help="put the table into benchmarks/results.md")
     given = parser.parse_args(arguments)

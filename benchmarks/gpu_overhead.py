@@ -1,4 +1,4 @@
-"""What a GPU run costs outside the GPU, for this version of fedsim beside another, on the simulated CUDA device.
+"""Compare the CPU time of a GPU run in this version of fedsim and in another, on the simulated CUDA device.
 
     git worktree add --detach /tmp/other 2f7f2e26
     python -m benchmarks.gpu_overhead --other /tmp/other [--turns 3]
@@ -6,7 +6,7 @@
 The workload is an MLP 784-200-10 with 100 of 200 clients per round, on 4 nodes and one host in the driver's process.
 The simulated device computes on the CPU and counts that time. The rest of the process's CPU time is what a real GPU
 could not take over: the server's step, Python, staging copies, and any work that is left on the CPU. Each figure is the
-median over the rounds after a warm-up, and each ratio is the median over alternating turns.
+median over the rounds after a warm-up, and each ratio is the median over alternating runs.
 """
 
 from __future__ import annotations

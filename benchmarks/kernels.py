@@ -1,7 +1,8 @@
-"""Client updates per second of each training kernel: `python -m benchmarks.kernels [--seconds 2] [W1 W2 W3]`.
+"""Measure each kernel's client updates per second: `python -m benchmarks.kernels [--seconds 2] [W1 W2 W3]`.
 
-One process, one thread, no engine: draw of the batches, gathering, training and the deltas of one round's cohort. The
-workloads are those of `benchmarks/results.md`. Kernels take turns, and the medians are printed.
+It uses one process and one thread, without an engine. The time covers drawing and reading the batches, training, and
+computing the updates of one cohort. The workloads are those of `benchmarks/results.md`. The kernels alternate, and the
+medians are printed.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def measure(workload: Workload, seconds: float) -> dict[str, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("workloads", nargs="*", metavar="W1 W2 W3")
-    parser.add_argument("--seconds", type=float, default=2.0, help="per kernel")
+    parser.add_argument("--seconds", type=float, default=2.0, help="seconds to measure each kernel")
     chosen = parser.parse_args()
     print(" ".join(f"{key}={value}" for key, value in pin().items()))
     for name in chosen.workloads or WORKLOADS:

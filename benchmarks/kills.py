@@ -1,14 +1,17 @@
-"""Kills: SIGKILL at random moments, of the driver 100 times in one run or of any part of Ray; and at every point.
+"""Kill runs with SIGKILL, resume them, and check that the results are unchanged.
 
     python benchmarks/kills.py random [--kills 100] [--strategy fedstale] [--engine serial|ray]
     python benchmarks/kills.py ray [--kills 20] [--strategy fedstale]
     python benchmarks/kills.py sweep [--strategy fedstale]
 
-`random` ends a command from outside at a random time after its start and resumes it, until it has been killed so often;
-`ray` kills the driver, a host, the raylet and the control service in turn, one in each run, checks exit code, summary
-and the hint how to go on, and resumes what has ended;
-`sweep` ends a run at its Nth point for N = 1, 2, 3, ... until it ends by itself, and kills every recovery once, too.
-All compare the end with an undisturbed serial run: the same sha256, the same rows, none twice, nothing left over.
+- `random` kills the driver at a random time and resumes the run, `--kills` times.
+- `ray` kills one of the driver, a host, the raylet and Ray's control service in each run. It checks the exit code, the
+  summary and the hint on how to resume, and resumes the run if it has ended.
+- `sweep` kills a run at its Nth crash point, for N = 1, 2, 3, ... until the run completes. It also kills each resumed
+  run once.
+
+Each result is compared with an uninterrupted serial run: the same SHA-256, the same rows without duplicates, and
+nothing left behind.
 """
 
 from __future__ import annotations
@@ -162,7 +165,7 @@ def sweep(place: Path, options: argparse.Namespace) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("how", choices=("random", "ray", "sweep"))
-    parser.add_argument("--kills", type=int, help="100 of the driver, 20 on Ray unless given")
+    parser.add_argument("--kills", type=int, help="number of kills (default: 100 for `random`, 20 for `ray`)")
     parser.add_argument("--rounds", type=int, default=600)
     parser.add_argument("--strategy", default="fedstale")
     parser.add_argument("--engine", choices=("serial", "ray"), default="serial")

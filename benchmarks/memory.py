@@ -1,9 +1,9 @@
-"""What all processes of a run of W1 hold together, on two host processes and on two Ray hosts. Linux only.
+"""Measure the total memory of all processes of a W1 run, on two worker processes and on two Ray hosts. Linux only.
 
     python -m benchmarks.memory [--turns 3] [--save]
 
-Two sums: of each process's peak resident size, as summary.json has it, in which a page counts once for everybody who
-shares it; and of proportional sizes (PSS) after the last round, in which it counts once.
+Two totals are reported. The first sums each process's peak resident size, as summary.json does, and counts a shared
+page once per process. The second sums the proportional set sizes (PSS) after the last round, and counts it once.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What a round on two Ray hosts costs beside training: its time less that of the slower host, and whether it grows.
+"""Measure the overhead of a round on two Ray hosts (round time minus the slower host's time), and whether it grows.
 
     python -m benchmarks.overhead [--save]
 
-`--save` puts the tables into benchmarks/results.md.
+`--save` writes the tables to benchmarks/results.md.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The shipped layers against the same ones by reference: `python -m benchmarks.own_module [--rounds 150] [--pairs 5]`.
+"""Compare built-in models with equal custom modules: `python -m benchmarks.own_module [--rounds 150] [--pairs 5]`.
 
-W1 and W2 of `benchmarks/results.md`, once with the shipped model and once with a module in a file beside the scenario,
-the runs taking turns in one process. Both start from the module's own values, so that they must end at the same bits.
-Printed is how many rounds a second each makes, and the ratio.
+The workloads W1 and W2 of `benchmarks/results.md` run alternately in one process, with the built-in model and with a
+module from a file next to the scenario. Both start from the same parameters, so their results must be bitwise
+identical. It prints the rounds per second of each, and their ratio.
 """
 
 from __future__ import annotations

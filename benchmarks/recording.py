@@ -1,8 +1,8 @@
-"""What recording costs: on the training path (`emit`, a row of rounds.csv), and behind it (the database's thread).
+"""Measure the cost of logging results: in the training loop (`emit`, a row of rounds.csv) and in the database thread.
 
     python -m benchmarks.recording [--rounds 2000]
 
-The target is 1 % of a 10 ms round on the training path: 100 microseconds.
+The target for the training loop is 100 microseconds, which is 1 % of a 10 ms round.
 """
 
 import argparse

@@ -1,12 +1,15 @@
-"""Large populations and large memories: seconds a round and growth of the driver. Run: python -m benchmarks.scale.
+"""Measure the seconds per round and the driver's memory growth with large populations and large stored updates.
 
     python -m benchmarks.scale [million-fedavg million-fedau population memories] [--rounds 10] [--save]
 
-million-*: 1,000,000 clients of whom each comes with probability 1 % (about 10,000 a round), synthetic logistic
-regression, two local steps. population: the same cohort size out of 100,000, a million and ten million clients.
-memories: FedVARP with 10,000 clients and W3's CNN of 1.66 million parameters, 100 a round, memories on disk (up to
-6.6 GB in 10 rounds, removed afterwards). Each case runs in a process of its own, on the serial engine. Growth is of
-anonymous memory, between rounds: pages of the memories' files are the system's to keep or drop.
+- `million-*`: 1,000,000 clients, each participating with probability 1 % (about 10,000 per round), on synthetic
+  logistic regression with two local steps.
+- `population`: the same cohort size from 100,000, one million and ten million clients.
+- `memories`: FedVARP with 100 of 10,000 clients per round and W3's CNN of 1.66 million parameters. The stored updates
+  are on disk (up to 6.6 GB in 10 rounds, removed afterwards).
+
+Each case runs in its own process, on the serial engine. Growth counts only anonymous memory, measured between rounds,
+because the system can drop the pages of mapped files at any time.
 """
 
 from __future__ import annotations

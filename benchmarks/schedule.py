@@ -1,6 +1,6 @@
-"""Schedules of a large population: seconds and peak memory. Run: python -m benchmarks.schedule.
+"""Measure the time and peak memory to generate the schedules of a large population: `python -m benchmarks.schedule`.
 
-Each line is measured in a process of its own, so that its peak is its own. Options: clients and rounds.
+Each case runs in its own process, so that its peak is measured separately. The options are clients and rounds.
 """
 
 from __future__ import annotations

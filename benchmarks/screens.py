@@ -1,9 +1,9 @@
-"""Pictures of every page and file that a person sees, at two widths and in both themes, to be looked at.
+"""Take screenshots of every dashboard page and report, at two widths and in both themes, for visual review.
 
     python -m benchmarks.screens FOLDER [--docs]
 
-Trains a little for them: a comparison, a gossip run, a sweep. With --docs also every page of the documentation's site.
-Says where a page is wider than its window, asks another machine for something, or complains.
+It first runs a small comparison, a gossip run and a sweep. `--docs` adds every page of the documentation site. It
+reports pages that overflow the window, request anything from another machine, or log errors.
 """
 
 from __future__ import annotations

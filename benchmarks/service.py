@@ -1,11 +1,11 @@
-"""How fast the service answers: 200 runs of 5,000 rounds each, asked over loopback like a page asks.
+"""Measure the service's response times over loopback, on a store of 200 runs with 5,000 rounds each.
 
     python -m benchmarks.service [--runs 200] [--rounds 5000] [--times 40]
     python -m benchmarks.service --runs 5000 --rounds 20    (a store of many short runs)
 
-Targets: the list page and a run's page under 0.3 s (95th percentile); a comparison of 20 runs keeps the last point.
-In a store of 5,000 runs the list takes under 0.3 s and a search under 0.5 s, in the page as in `fedsim runs`. The time
-of the processor, of asking and answering together, is what a busy machine does not change.
+Targets: the list page and a run's page take under 0.3 s (95th percentile), and a comparison of 20 runs keeps the last
+point of each curve. With 5,000 runs, the list takes under 0.3 s and a search under 0.5 s, both in the dashboard and in
+`fedsim runs`. The CPU time of client and server together is also reported, because a busy machine does not change it.
 """
 
 import argparse

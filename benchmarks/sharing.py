@@ -1,9 +1,9 @@
-"""What two hosts could gain at best: a round, against two rounds of half the cohort side by side, with no message.
+"""Measure the upper bound on the speedup from two hosts: one serial run against two parallel runs of half the cohort.
 
     python -m benchmarks.sharing [--workload W1 --rounds 500 --turns 7] [--save]
 
-The halves are serial runs in two processes. They are even, wait for nobody and send nothing: what they gain is all that
-an engine has to pay for its messages with. Two host processes stand beside them, in the same turn.
+The halves are serial runs in two processes. They have equal work, never wait and send no messages, so no engine can
+gain more. A real run on two host processes is measured in the same repetition for comparison.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Soak: 20,000 tiny rounds in one run. Memory must stay flat, and so must the rate.
+"""Soak test: run 20,000 tiny rounds, and check that memory use and speed stay constant.
 
     python benchmarks/soak.py [--rounds 20000] [--engine serial|ray]
 
-Prints a line for every twentieth of the run and ends with 1 when the slope of the memory (Theil-Sen, over the second
-half) is more than 1 kB a round, or the last quarter is slower than the second by more than 20 %.
+It prints a line for every twentieth of the run. It exits with code 1 if memory grows by more than 1 kB per round
+(Theil-Sen slope over the second half), or if the last quarter is more than 20 % slower than the second.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""Measure starts: of commands that train nothing (the promise is 1.5 seconds), and of runs until their first round.
+"""Measure startup time: of commands that do not train (the target is 1.5 seconds), and of runs until their first round.
 
     python -m benchmarks.startup [--repeat 7] [--turns 3] [--save]
 
-Runs are the quickstart on two hosts, each engine in a process of its own, in alternating turns. What Ray itself takes
-stands apart: its session is opened before the run. So does what the engine takes once the libraries are loaded, and a
-process that loads what a host needs and does nothing: no engine can start sooner. On a busy machine only the ratios
-inside a turn mean anything.
+The runs are the quickstart on two hosts. The engines alternate, each in its own process. Three times are shown
+separately: starting Ray's session, starting the engine once the libraries are loaded, and a process that only imports
+what a host needs, which is a lower bound. On a busy machine, only the ratios within one repetition are meaningful.
 """
 
 from __future__ import annotations

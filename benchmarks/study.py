@@ -100,8 +100,8 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=20)
     parser.add_argument("--rounds", type=int, default=100)
     parser.add_argument("--turns", type=int, default=3)
-    parser.add_argument("--nodes", action="store_true", help="also W1 with four nodes against one")
-    parser.add_argument("--save", action="store_true", help="put what was measured into benchmarks/results.md")
+    parser.add_argument("--nodes", action="store_true", help="also compare four nodes with one node on W1")
+    parser.add_argument("--save", action="store_true", help="write the results to benchmarks/results.md")
     asked = parser.parse_args()
     found = [study(asked.seeds, asked.rounds, asked.turns)]
     found += [nodes(asked.turns)] if asked.nodes else []

@@ -1,6 +1,6 @@
-"""The kernels under pytest-benchmark: `pip install -e .[bench]`, then `pytest benchmarks/test_kernels.py`.
+"""Benchmark the kernels with pytest-benchmark: `pip install -e .[bench]`, then `pytest benchmarks/test_kernels.py`.
 
-Not among the default tests. `--benchmark-compare` sets two runs side by side on one machine.
+These are not part of the default tests. `--benchmark-compare` compares two runs on the same machine.
 """
 
 from __future__ import annotations

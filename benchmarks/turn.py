@@ -1,4 +1,4 @@
-"""One contestant's turn, in a process of its own; `benchmarks.compare` calls it.
+"""Measure one system once, in its own process; `benchmarks.compare` calls this script.
 
     python -m benchmarks.turn NAME --workload W1 --rounds 20 --data FILE --launched SECONDS
 

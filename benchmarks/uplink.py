@@ -1,7 +1,8 @@
-"""Accuracy against what clients sent, from a finished comparison: `python -m benchmarks.uplink FOLDER [FIGURE]`.
+"""Plot accuracy against bytes sent, from a finished comparison: `python -m benchmarks.uplink FOLDER [FIGURE]`.
 
-FOLDER is what `fedsim compare scenarios/uplink/accuracy-against-bytes.yaml --out FOLDER` wrote. Prints, for each
-line, the last accuracy and the bytes sent up until that of `whole` less two points was reached, means over seeds.
+FOLDER is the output of `fedsim compare scenarios/uplink/accuracy-against-bytes.yaml --out FOLDER`. For each variant, it
+prints the final accuracy and the bytes sent until the accuracy came within two points of the final accuracy of `whole`
+(no compression). Both are means over the seeds.
 """
 
 from __future__ import annotations

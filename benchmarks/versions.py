@@ -1,10 +1,10 @@
-"""A round of W1, W2 or W3 by another version of fedsim and by this one, in alternating turns, in processor time.
+"""Compare the CPU time per round of W1, W2 or W3 in this version of fedsim and in another, in alternating runs.
 
     git worktree add --detach /tmp/first ebedb61 && (a virtual environment with it installed in /tmp/first/.venv)
     python -m benchmarks.versions --first /tmp/first [--workloads W1 W3] [--turns 3]
 
-Each measurement is a process that trains a short and a longer serial run; what the longer one takes more of the
-processor is that of its rounds, without start-up, and hardly depends on what else the machine does.
+Each measurement is a process that trains a short and a longer serial run. The difference in their CPU times is the cost
+of the extra rounds, without startup, and it hardly depends on the machine's load.
 """
 
 from __future__ import annotations

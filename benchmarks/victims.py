@@ -1,4 +1,4 @@
-"""A run on Ray in a process of its own, and what of it can be killed: driver, host, raylet, control service."""
+"""Start a Ray run in a separate process, and find its parts to kill: driver, host, raylet and control service."""
 
 from __future__ import annotations
 

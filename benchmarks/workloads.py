@@ -1,8 +1,9 @@
-"""The workloads of `benchmarks/results.md`: random examples, the same number for every client, plain SGD.
+"""The workloads of `benchmarks/results.md`: random examples, the same number for every client, and plain SGD.
 
-W1: logistic regression 60->10, 100 of 1,000 clients, 2 steps each. W2: a perceptron 784-200-10, 25 of 250, 5 steps.
-W3: McMahan's CNN of 1.66 million parameters on 28x28 images, 10 of 100, 5 steps. Q is as large as a round of
-scenarios/quickstart.yaml: a perceptron 64-64-10, 10 of 100 clients, 5 steps of 16 examples.
+- W1: logistic regression 60->10; 100 of 1,000 clients; 2 local steps.
+- W2: an MLP 784-200-10; 25 of 250 clients; 5 local steps.
+- W3: McMahan's CNN of 1.66 million parameters on 28x28 images; 10 of 100 clients; 5 local steps.
+- Q: the size of scenarios/quickstart.yaml: an MLP 64-64-10; 10 of 100 clients; 5 local steps of 16 examples.
 """
 
 from __future__ import annotations

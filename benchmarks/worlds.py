@@ -2,9 +2,9 @@
 
     python -m benchmarks.worlds --seeds 5 --rounds 100
 
-The worlds are those of the cards fedau-digits and fedau-synthetic, a hundred clients who come when their labels are
-lucky, in one round of ten on average: by independent coins, in spells (Markov), or once in every fifty rounds (cyclic).
-All lines have the cards' step sizes. Finished runs lie in `--out` and are not repeated.
+The settings are those of the cards fedau-digits and fedau-synthetic: 100 clients whose participation probabilities
+depend on their labels and average 0.1. Participation is independent (Bernoulli), in bursts (Markov), or once in every
+fifty rounds (cyclic). All strategies use the cards' step sizes. Finished runs are kept in `--out` and are not repeated.
 """
 
 from __future__ import annotations
