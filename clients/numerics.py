@@ -32,9 +32,8 @@ def pin(device: str = "cpu") -> dict[str, str | int]:
     """Fix the settings that affect floating-point results, and return the machine's fingerprint. Call before training.
 
     - Intel MKL chooses its code path by processor and operand alignment, even with one thread. MKL_CBWR fixes one
-      branch:
-      AVX2, or COMPATIBLE if the processor lacks it. MKL reads this variable once, at its first call, so `import fedsim`
-      already sets it. If MKL was used before that, this function warns and reports the branch in use.
+      branch: AVX2, or COMPATIBLE if the processor lacks it. MKL reads this variable once, at its first call, so `import
+      fedsim` already sets it. If MKL was used before that, this function warns and reports the branch in use.
     - PyTorch and NumPy's BLAS use one thread, because sums would otherwise depend on the number of cores.
     - A GPU uses deterministic algorithms, a fixed cuBLAS workspace and full float32 products (no TF32), unless
       `configure_gpu` has allowed nondeterministic kernels.

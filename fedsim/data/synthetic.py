@@ -55,14 +55,12 @@ class Synthetic:
     Li et al., "Federated optimization in heterogeneous networks", MLSys 2020, section 5.1. Client k has the model
     y = argmax(softmax(W_k x + b_k)) with W_k (classes x dimension) and b_k (classes) of independent N(u_k, 1) entries,
     u_k ~ N(0, alpha). Its features are x ~ N(v_k, Sigma), where Sigma is diagonal with Sigma_jj = j**-1.2 (j from 1),
-    the
-    entries of v_k are N(B_k, 1), and B_k ~ N(0, beta). Here alpha and beta are standard deviations, as in the authors'
-    generator. With `iid`, all clients share one W and b with N(0, 1) entries, and v_k = 0. Client sizes follow
+    the entries of v_k are N(B_k, 1), and B_k ~ N(0, beta). Here alpha and beta are standard deviations, as in the
+    authors' generator. With `iid`, all clients share one W and b with N(0, 1) entries, and v_k = 0. Client sizes follow
     exp(N(4, 2**2)) + 50.
 
     Note that alpha changes no label: u_k adds the same number to every logit, which softmax ignores. The clients'
-    models
-    still differ by their N(0, 1) parts.
+    models still differ by their N(0, 1) parts.
 
     N(0, 1) is sampled from 2**16 equally likely quantiles, so that the data is the same on every machine. The
     distribution function is within 2**-16 of the normal one.

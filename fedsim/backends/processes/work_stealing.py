@@ -2,8 +2,7 @@
 
 Assigning whole nodes splits a small cohort unevenly: with two hosts, ten clients split six to four or worse in three
 rounds out of four. If clients train one at a time and store nothing, a node's sum is ((t_1 + t_2) + t_3) + ..., with
-one
-term per client. The last clients can then run as separate tasks on any host. Each reply is one term, and the driver
+one term per client. The last clients can then run as separate tasks on any host. Each reply is one term, and the driver
 adds the terms in the node's order.
 """
 

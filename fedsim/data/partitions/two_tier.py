@@ -19,10 +19,10 @@ class TwoTier(Dealing):
     """Label skew that correlates with speed: each label is divided between two tiers of clients, then within each.
 
     The first round(share * N) clients are the fast tier, as in the `two_level` distribution of speeds and
-    probabilities.
-    Fast or often available clients therefore have different labels than the others. The fast tier's part of a label is
-    drawn from Dirichlet(tilt * (share, 1 - share)), whose mean is `share`. Within a tier the label is divided by
-    Dirichlet(alpha). With a large `tilt`, each tier has a `dirichlet` partition and speed is independent of the labels.
+    probabilities. Fast or often available clients therefore have different labels than the others. The fast tier's part
+    of a label is drawn from Dirichlet(tilt * (share, 1 - share)), whose mean is `share`. Within a tier the label is
+    divided by Dirichlet(alpha). With a large `tilt`, each tier has a `dirichlet` partition and speed is independent of
+    the labels.
     """
 
     kind: Literal["two_tier"] = "two_tier"
