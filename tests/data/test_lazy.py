@@ -302,6 +302,7 @@ class Work:
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(module(x + torch.rand(5)), y).backward()
             optimizer.step()
+        return fedsim.Work(module=module)
 """
 JITTERED = {"dataset": "./mine.py:load", "clients": 4, "lazy": True}
 

@@ -1,1 +1,1 @@
-"""Datasets that `fedsim data get` brings, one file each, named by its word in a scenario; their sources lie beside."""
+"""Datasets that `fedsim data get` downloads, one file each. `fedsim.data.sources` says where they come from."""

@@ -1,4 +1,4 @@
-"""The dataset `fashion-mnist`, once it is fetched."""
+"""The dataset `fashion-mnist`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from fedsim.data.fetched.images import FetchedImages
 
 @dataclass(frozen=True, kw_only=True)
 class FashionMnist(FetchedImages):
-    """Fashion-MNIST: 28 x 28 articles of clothing in [0, 1]; `fedsim data get fashion-mnist` fetches it.
+    """Fashion-MNIST: 28 x 28 images of clothing, scaled to [0, 1]. Download it with `fedsim data get fashion-mnist`.
 
-    60,000 to train, 10,000 to test.
+    It has 60,000 training images and 10,000 test images.
 
     Xiao, Rasul and Vollgraf, "Fashion-MNIST: a novel image dataset for benchmarking machine learning algorithms",
     2017.

@@ -1,4 +1,4 @@
-"""Datasets that `fedsim data get` brings: found in its folder, or told how to get there."""
+"""The base class of the image datasets that `fedsim data get` downloads."""
 
 from __future__ import annotations
 
@@ -19,29 +19,28 @@ from fedsim.data.sources import catalogue
 
 @dataclass(frozen=True, kw_only=True)
 class FetchedImages(IdxFiles):
-    """Images in IDX files that `fedsim data get` brings; a subclass has the word as `dataset`."""
+    """Downloaded images in IDX files. A subclass sets `dataset` to its name."""
 
     dataset: str
     clients: Annotated[int, Ge(1)]
-    """How many clients share the training images."""
+    """The number of clients."""
     partition: AnyDealing = IID
-    """How the training images are dealt to them."""
+    """How the training images are divided among the clients."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]}, one number a channel, or `channel` for those of the training examples; null: as is."""
+    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """Share of its examples that each client holds out for itself, by key, on which `evaluate.clients` judges; null:
-    none."""
+    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
     key: ClassVar[str] = "dataset"
 
     def place(self, folder: str) -> Path:
-        """Return the folder into which it was fetched; `folder` has no part in it."""
+        """Return the dataset's folder in the cache, which does not depend on the scenario's `folder`."""
         source = catalogue()[self.dataset]
         if not source.is_here:
             raise ScenarioError(f"data.dataset: {source.missing()}")
         return source.folder
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield the command that fetches it, where it is not here."""
+        """Yield (key, message) if the dataset has not been downloaded."""
         source = catalogue()[self.dataset]
         if not source.is_here:
             yield self.key, source.missing()

@@ -1,4 +1,4 @@
-"""The dataset `letter`, once it is fetched."""
+"""The dataset `letter`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fedsim.data.fetched.tables import FetchedTable
 
 @dataclass(frozen=True, kw_only=True)
 class Letter(FetchedTable):
-    """Letter recognition: 16 whole numbers about the image of a capital, 20,000 rows, 26 classes; from KEEL.
+    """Letter recognition: 16 integer features of a capital letter's image, 20,000 rows, 26 classes; from KEEL.
 
     Frey and Slate, "Letter recognition using Holland-style adaptive classifiers", Machine Learning 6, 1991.
     """

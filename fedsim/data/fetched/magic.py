@@ -1,4 +1,4 @@
-"""The dataset `magic`, once it is fetched."""
+"""The dataset `magic`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from fedsim.data.fetched.tables import FetchedTable
 
 @dataclass(frozen=True, kw_only=True)
 class Magic(FetchedTable):
-    """MAGIC gamma telescope: 10 numbers about a shower of light, 19,020 rows, gamma or hadron; from KEEL.
+    """MAGIC gamma telescope: 10 features of an air shower, 19,020 rows, gamma or hadron; from KEEL.
 
     Bock et al., "Methods for multidimensional event classification", Nuclear Instruments and Methods A 516, 2004.
     """

@@ -1,4 +1,4 @@
-"""The dataset `mnist`, once it is fetched."""
+"""The dataset `mnist`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ from fedsim.data.fetched.images import FetchedImages
 
 @dataclass(frozen=True, kw_only=True)
 class Mnist(FetchedImages):
-    """MNIST: 28 x 28 handwritten digits in [0, 1], 60,000 and 10,000; `fedsim data get mnist` fetches it.
+    """MNIST: 28 x 28 handwritten digits, scaled to [0, 1]. Download it with `fedsim data get mnist`.
+
+    It has 60,000 training images and 10,000 test images.
 
     LeCun, Bottou, Bengio and Haffner, "Gradient-based learning applied to document recognition", 1998.
     """

@@ -1,4 +1,4 @@
-"""The dataset `mushroom`, once it is fetched."""
+"""The dataset `mushroom`."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from fedsim.data.fetched.tables import FetchedTable
 
 @dataclass(frozen=True, kw_only=True)
 class Mushroom(FetchedTable):
-    """Mushrooms: 22 words about each, as features that are 0 or 1; 5,644 rows, edible or poisonous; from KEEL.
+    """Mushrooms: 22 one-hot encoded categorical features, 5,644 rows, edible or poisonous; from KEEL.
 
-    Schlimmer, "Mushroom", UCI 1981; KEEL leaves out the rows in which a word is missing.
+    Schlimmer, "Mushroom", UCI 1981; KEEL leaves out the rows that have missing values.
     """
 
     dataset: Literal["mushroom"] = "mushroom"

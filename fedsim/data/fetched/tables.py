@@ -1,4 +1,4 @@
-"""Tables of KEEL that `fedsim data get` brings: rows without a header, the class last."""
+"""The base class of the KEEL tables. Their files have no header, and the class is the last column."""
 
 from __future__ import annotations
 
@@ -22,36 +22,35 @@ from fedsim.data.sources import catalogue
 
 @dataclass(frozen=True, kw_only=True)
 class FetchedTable:
-    """A table that `fedsim data get` brings; a subclass has the word as `dataset`, and says how many rows there are."""
+    """A downloaded table. A subclass sets `dataset` to its name and `rows` to its length."""
 
     dataset: str
     clients: Annotated[int, Ge(1)]
-    """How many clients share the rows."""
+    """The number of clients."""
     partition: AnyDealing = IID
-    """How the rows are dealt to them."""
+    """How the rows are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """Held out for the global evaluation before the rest is dealt; stratified by class."""
+    """The share held out as the global test set, stratified by class."""
     normalise: Normalise = None
-    """{mean: [...], std: [...]}, one number a feature, or `channel` for those of the training rows; null: as is."""
+    """{mean: [...], std: [...]} per feature; `channel` to measure them on the training set; null for no change."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
-    """Share of its examples that each client holds out for itself, by key, on which `evaluate.clients` judges; null:
-    none."""
+    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
     rows: ClassVar[int]
 
     @property
     def num_clients(self) -> int | None:
-        """N."""
+        """The number of clients, N."""
         return self.clients
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when there are more clients than rows for them."""
+        """Yield (key, message) if there are too few rows for the clients."""
         train = self.rows - int(self.rows * self.test_fraction)
         needed = self.clients * self.partition.least
         if needed > train:
             yield "clients", f"{self.clients} clients need {needed} training rows, and there are {train}"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield the command that fetches it, where it is not here."""
+        """Yield (key, message) if the dataset has not been downloaded."""
         source = catalogue()[self.dataset]
         if not source.is_here:
             yield "dataset", source.missing()
@@ -61,7 +60,7 @@ class FetchedTable:
         return {"dataset": {"rows": self._file()}}
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the rows; classes are numbered in their order."""
+        """Read and partition the rows. Classes are numbered in sorted order."""
         *columns, classes = zip(*_rows(self._file()), strict=True)
         x = np.concatenate([_numbers(column) for column in columns], axis=1)
         values, numbers = np.unique(classes, return_inverse=True)
@@ -84,7 +83,7 @@ def _rows(path: Path) -> list[list[str]]:
 
 
 def _numbers(column: Sequence[str]) -> npt.NDArray[np.float32]:
-    """Return a column as features (n, k): numbers as they are, words as one feature each that is 0 or 1, sorted.
+    """Return a column as features (n, k): one for numbers, or a one-hot encoding of the sorted categories.
 
     >>> _numbers(["2", "0.5"]).tolist(), _numbers(["b", "a", "b"]).tolist()
     ([[2.0], [0.5]], [[0.0, 1.0], [1.0, 0.0], [0.0, 1.0]])

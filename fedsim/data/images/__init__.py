@@ -1,1 +1,1 @@
-"""Datasets of images in files that the user has, one file each, named by its word in a scenario."""
+"""Image datasets in standard file formats. Each is one file, named after its value of `data.dataset`."""

@@ -21,6 +21,7 @@ from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.batches import read_batch
 from fedsim.data.reading.files import damages, find_all, missing, read
 from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.sources import Source, catalogue
 
 _PIXELS = 3 * 32 * 32
 _OFFICIAL = {10: "cifar-10-batches-bin", 100: "cifar-100-binary"}
@@ -33,20 +34,20 @@ _NAMES = {
 
 @dataclass(frozen=True, kw_only=True)
 class CifarFiles(ABC):
-    """What CIFAR-10 and CIFAR-100 share; a subclass has the word as `dataset`, and says how many labels there are."""
+    """The base class of CIFAR-10 and CIFAR-100. A subclass sets `dataset` and `labels`."""
 
     dataset: str
-    path: InputPath
-    """The folder with the files, or the one that holds it, relative to the scenario file."""
+    path: InputPath | None = None
+    """The folder with the files, or its parent, relative to the scenario file. The default is the copy that
+    `fedsim data get cifar10` or `cifar100` downloads."""
     clients: Annotated[int, Ge(1)]
-    """How many clients share the training images."""
+    """The number of clients."""
     partition: AnyDealing = IID
-    """How the training images are dealt to them."""
+    """How the training images are divided among the clients."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]}, one number a channel, or `channel` for those of the training examples; null: as is."""
+    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """Share of its examples that each client holds out for itself, by key, on which `evaluate.clients` judges; null:
-    none."""
+    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
     channels: ClassVar[int] = 3
 
     @property
@@ -56,33 +57,40 @@ class CifarFiles(ABC):
 
     @property
     def num_clients(self) -> int | None:
-        """N."""
+        """The number of clients, N."""
         return self.clients
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for each file that is not there, or else for what is wrong in them."""
+        """Yield (key, message) for missing or damaged files."""
+        if self.path is None and not self._download.is_here:
+            yield "dataset", f"{self._download.missing()}; or set `path`"
+            return
         place, files = self._files(folder)
         wrong = list(missing(place, files)) or damages(self, folder, find_all(place, files))
         yield from (("path", message) for message in wrong)
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return the files that are read in the folder, by what they are."""
+        """Return the files by their roles."""
         names = (name.removesuffix(".bin") for name in _NAMES[self.labels])
         return {"path": dict(zip(names, find_all(*self._files(folder)), strict=True))}
 
     def arrays(self, folder: str) -> list[tuple[npt.NDArray[np.uint8], Ints]]:
-        """Return images (n, 3, 32, 32) and labels (n,) of each file, the test's last."""
+        """Return images (n, 3, 32, 32) and labels (n,) of each file. The test file comes last."""
         return [self._read(path) for path in find_all(*self._files(folder))]
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the files; bytes stay bytes until a batch is gathered."""
+        """Read the files. The images stay in bytes until a batch is gathered."""
         *parts, test = self.arrays(folder)
         x, y = np.concatenate([x for x, _ in parts]), np.concatenate([y for _, y in parts])
         dealt = deal_out(x, y, self.partition, self.clients, self.labels, seed=seed, test=test, divisor=255.0)
         return normalised(apart(dealt, self.test_per_client, seed), self.normalise)
 
+    @property
+    def _download(self) -> Source:
+        return catalogue()[f"cifar{self.labels}"]
+
     def _read(self, path: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
-        """Return images and labels of a file of either version; raises ScenarioError for labels out of range."""
+        """Return the images and labels of a file in either version. Raises ScenarioError for labels out of range."""
         x, y = _records(path, self.labels) if path.suffix else read_batch(path, _PYTHON[self.labels][1])
         if len(y) and not 0 <= y.min() <= y.max() < self.labels:
             wrong = y.max() if y.max() >= self.labels else y.min()
@@ -94,10 +102,11 @@ class CifarFiles(ABC):
     def _files(self, folder: str) -> tuple[Path, dict[str, list[str]]]:
         """Return the folder with the files, and the names of the training files, then of the test file."""
         version, inner, names = "binary", _OFFICIAL[self.labels], _NAMES[self.labels]
-        place = _inside(place_of(self.path, folder), inner)
+        given = self._download.folder if self.path is None else place_of(self.path, folder)
+        place = _inside(given, inner)
         if not any((place / name).is_file() for name in names):
             pickled = [name.removesuffix(".bin") for name in names]
-            other = _inside(place_of(self.path, folder), _PYTHON[self.labels][0])
+            other = _inside(given, _PYTHON[self.labels][0])
             if any((other / name).is_file() for name in pickled):
                 version, place, names = "python", other, pickled
         return place, {f"{name} of CIFAR-{self.labels} ({version} version)": [name] for name in names}
@@ -105,17 +114,17 @@ class CifarFiles(ABC):
 
 @dataclass(frozen=True, kw_only=True)
 class Cifar(CifarFiles):
-    """CIFAR-10 or CIFAR-100, binary or python version, in a folder: 32 x 32 colour images, features in [0, 1].
+    """CIFAR-10 or CIFAR-100 in the binary or Python version: 32 x 32 color images, scaled to [0, 1].
 
     Krizhevsky, "Learning multiple layers of features from tiny images", 2009. CIFAR-10: data_batch_1.bin to
-    data_batch_5.bin and test_batch.bin; CIFAR-100 (fine labels): train.bin and test.bin. Shape (3, 32, 32). The python
-    version has the same names without .bin, and is read where those are not there; its pickles may hold arrays, numbers
-    and text, and are refused where they ask for anything else.
+    data_batch_5.bin and test_batch.bin; CIFAR-100 (fine labels): train.bin and test.bin. The Python version has the
+    same names without .bin, and is read if the binary files are missing. fedsim rejects pickles that hold anything but
+    arrays, numbers and text.
     """
 
     dataset: Literal["cifar"] = "cifar"
     classes: Literal[10, 100] = 10
-    """Which of the two: 10 or 100 labels."""
+    """10 for CIFAR-10, or 100 for CIFAR-100."""
 
     @property
     def labels(self) -> int:
@@ -124,16 +133,16 @@ class Cifar(CifarFiles):
 
 
 def _inside(place: Path, inner: str) -> Path:
-    """Return a folder in another where it is there, else the other."""
+    """Return the subfolder `inner` if it exists, otherwise the folder itself."""
     return place / inner if (place / inner).is_dir() else place
 
 
 def _records(path: Path, classes: int) -> tuple[npt.NDArray[np.uint8], Ints]:
-    """Return images (n, 3, 32, 32) and labels (n,): a record is its label bytes (CIFAR-100: coarse, fine), then pixels.
+    """Return images (n, 3, 32, 32) and labels (n,). A record holds one or two label bytes, followed by the pixels.
 
     Raises
     ------
-    ScenarioError : when the file is no whole number of records.
+    ScenarioError : the file does not hold a whole number of records.
     """
     content = np.frombuffer(read(path), np.uint8)
     labels = 1 if classes == 10 else 2
@@ -144,5 +153,5 @@ def _records(path: Path, classes: int) -> tuple[npt.NDArray[np.uint8], Ints]:
             "truncated, or another version of the data"
         )
     table = content.reshape(-1, record)
-    y = table[:, labels - 1].astype(np.int64)  # the last label byte: CIFAR-100's fine one
+    y = table[:, labels - 1].astype(np.int64)  # In CIFAR-100, the coarse label comes before the fine one.
     return table[:, labels:].reshape(-1, 3, 32, 32), y

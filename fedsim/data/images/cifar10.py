@@ -10,10 +10,10 @@ from fedsim.data.images.cifar import CifarFiles
 
 @dataclass(frozen=True, kw_only=True)
 class Cifar10(CifarFiles):
-    """CIFAR-10: 32 x 32 colour images in [0, 1], 50,000 and 10,000, in the folder `path`.
+    """CIFAR-10: 32 x 32 color images, scaled to [0, 1]. Download it with `fedsim data get cifar10`, or set `path`.
 
     Krizhevsky, "Learning multiple layers of features from tiny images", 2009. The files are data_batch_1 to
-    data_batch_5 and test_batch, with .bin in the binary version, without in the python version.
+    data_batch_5 and test_batch, with .bin in the binary version, and without it in the Python version.
     """
 
     dataset: Literal["cifar10"] = "cifar10"

@@ -10,10 +10,10 @@ from fedsim.data.images.cifar import CifarFiles
 
 @dataclass(frozen=True, kw_only=True)
 class Cifar100(CifarFiles):
-    """CIFAR-100 (fine labels): 32 x 32 colour images in [0, 1], 50,000 and 10,000, in the folder `path`.
+    """CIFAR-100 with fine labels, scaled to [0, 1]. Download it with `fedsim data get cifar100`, or set `path`.
 
     Krizhevsky, "Learning multiple layers of features from tiny images", 2009. The files are train and test,
-    with .bin in the binary version, without in the python version.
+    with .bin in the binary version, and without it in the Python version.
     """
 
     dataset: Literal["cifar100"] = "cifar100"

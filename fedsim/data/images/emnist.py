@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
@@ -15,41 +16,49 @@ from fedsim.data.images.idx import IdxFiles
 from fedsim.data.partitions import IID, AnyDealing
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.normalise import Normalise
+from fedsim.data.sources import catalogue
 
 
 @dataclass(frozen=True, kw_only=True)
 class Emnist(IdxFiles):
-    """EMNIST: handwritten digits and letters, 28 x 28 in [0, 1], read from the archive's IDX files (gzip.zip).
+    """EMNIST: 28 x 28 handwritten digits and letters in [0, 1]. Download it with `fedsim data get emnist`.
 
-    Cohen, Afshar, Tapson and van Schaik, "EMNIST: extending MNIST to handwritten letters", 2017. The files hold each
-    image mirrored at its diagonal, and the letters counted from 1; here they are upright, as MNIST's, and counted
-    from 0.
+    Cohen, Afshar, Tapson and van Schaik, "EMNIST: extending MNIST to handwritten letters", 2017. The files store
+    transposed images and number the letters from 1. fedsim turns the images upright and numbers all classes from 0.
     """
 
     dataset: Literal["emnist"] = "emnist"
-    path: InputPath
-    """The folder with emnist-<split>-train-images-idx3-ubyte and the like, raw or gzipped, relative to the scenario."""
+    path: InputPath | None = None
+    """A folder with files such as emnist-balanced-train-images-idx3-ubyte, raw or gzipped, relative to the scenario
+    file. The default is the copy that `fedsim data get emnist` downloads."""
     split: Literal["balanced", "byclass", "bymerge", "digits", "letters", "mnist"] = "balanced"
-    """Which of the six: balanced has 47 classes, byclass 62, bymerge 47, digits and mnist 10, letters 26."""
+    """The split to use: balanced has 47 classes, byclass 62, bymerge 47, digits and mnist 10, letters 26."""
     clients: Annotated[int, Ge(1)]
-    """How many clients share the training images."""
+    """The number of clients."""
     partition: AnyDealing = IID
-    """How the training images are dealt to them."""
+    """How the training images are divided among the clients."""
     normalise: Normalise = None
-    """{mean: [...], std: [...]}, one number a channel, or `channel` for those of the training examples; null: as is."""
+    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
-    """Share of its examples that each client holds out for itself, by key, on which `evaluate.clients` judges; null:
-    none."""
+    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
 
     @property
     def stems(self) -> tuple[str, str]:
-        """What the names of the files begin with."""
+        """The prefixes of the files' names."""
         return f"emnist-{self.split}-train", f"emnist-{self.split}-test"
 
     def place(self, folder: str) -> Path:
         """Return the folder with the files."""
-        return place_of(self.path, folder)
+        return catalogue()[self.dataset].folder if self.path is None else place_of(self.path, folder)
+
+    def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
+        """Yield (key, message) if the dataset has not been downloaded, or its files are missing or damaged."""
+        source = catalogue()[self.dataset]
+        if self.path is None and not source.is_here:
+            yield "dataset", f"{source.missing()}; or set `path`"
+        else:
+            yield from super().problems_in(folder)
 
     def upright(self, x: npt.NDArray[np.uint8], y: Ints) -> tuple[npt.NDArray[np.uint8], Ints]:
-        """Return the images mirrored back, and labels from 0."""
+        """Transpose the images, and number the labels from 0."""
         return np.ascontiguousarray(x.swapaxes(2, 3)), y - (self.split == "letters")

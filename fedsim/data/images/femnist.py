@@ -19,12 +19,12 @@ from fedsim.data.reading.normalise import Normalise, normalised
 
 _SIDE, _CLASSES = 28, 62
 _READ = 1 << 24
-"""Bytes of JSON that are read to see whether the files are damaged: half a second."""
+"""Validation reads the files to look for damage only if they have at most this many bytes."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Femnist:
-    """FEMNIST as LEAF writes it: handwritten digits and letters, a client a writer; shape (1, 28, 28), 62 classes.
+    """FEMNIST in LEAF's format: 28 x 28 handwritten digits and letters in 62 classes, one client per writer.
 
     Caldas et al., "LEAF: a benchmark for federated settings", 2018. The folder holds .json files with `users` and
     `user_data`, or the folders train and test with such files, as LEAF's preprocess.sh leaves them. Without a folder
@@ -35,23 +35,22 @@ class Femnist:
     path: InputPath
     """The folder with the .json files, or with train and test, relative to the scenario file."""
     clients: Annotated[int, Ge(1)] | None = None
-    """How many of the writers take part: the first ones, in the order of the files; null: all."""
+    """The number of writers to use, taken in the order of the files. The default is all."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
-    """Share of each writer's images held out for the global evaluation, where there is no folder test."""
+    """The share of each writer's images that is held out as the global test set if there is no folder `test`."""
     normalise: Normalise = None
-    """{mean: [...], std: [...]}, one number a channel, or `channel` for those of the training examples; null: as is."""
+    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
-    """Share of its examples that each client holds out for itself, by key, on which `evaluate.clients` judges; null:
-    none."""
+    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
     channels: ClassVar[int] = 1
 
     @property
     def num_clients(self) -> int | None:
-        """N, or None when only the files know it."""
+        """N, or None if the files determine it."""
         return self.clients
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) when there are no such files."""
+        """Yield (key, message) for missing or damaged files."""
         place = place_of(self.path, folder)
         if not place.is_dir():
             kind = "is a file, not a folder" if place.exists() else "is not there"
@@ -63,19 +62,19 @@ class Femnist:
             yield from (("path", message) for message in damages(self, folder, files, _READ))
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return every file, by its place in the folder."""
+        """Return every file, by its relative path."""
         place = place_of(self.path, folder)
         found = [*json_files(self._train(folder)), *json_files(place / "test")]
         return {"path": {path.relative_to(place).as_posix(): path for path in dict.fromkeys(found)}}
 
     def arrays(self, folder: str) -> tuple[Users, Users | None]:
-        """Return the writers who take part, and those of the folder test, if it is there."""
+        """Return the selected writers, and those in the folder `test` if it exists."""
         files = json_files(place_of(self.path, folder) / "test")
         users = read_users(json_files(self._train(folder)), _SIDE * _SIDE, _CLASSES, self.clients)
         return users, read_users(files, _SIDE * _SIDE, _CLASSES) if files else None
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the files; all images of the folder test are the global test split."""
+        """Read the files. All images in the folder `test` form the global test set."""
         for key, message in self.problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
         place = place_of(self.path, folder)

@@ -1,4 +1,4 @@
-"""The dataset `idx`: MNIST and everything that is distributed in its format."""
+"""The dataset `idx`: images in the file format of MNIST."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.files import damages, find_all, missing, read
 from fedsim.data.reading.normalise import Normalise, normalised
 
-_IMAGES, _LABELS = 0x803, 0x801  # unsigned bytes in three dimensions, in one
+_IMAGES, _LABELS = 0x803, 0x801  # the magic numbers of unsigned bytes with three axes and with one
 _ENDS = ("", ".gz")
 _ROLES = ("training images", "training labels", "test images", "test labels")
 
 
 class IdxFiles(ABC):
-    """What datasets in IDX files share; a subclass says where the four files lie."""
+    """The base class of datasets in IDX files. A subclass says where the four files are."""
 
     clients: int
     partition: AnyDealing
@@ -38,12 +38,12 @@ class IdxFiles(ABC):
 
     @property
     def num_clients(self) -> int | None:
-        """N."""
+        """The number of clients, N."""
         return self.clients
 
     @property
     def stems(self) -> tuple[str, str]:
-        """What the names of the training files and of the test files begin with."""
+        """The prefixes of the names of the training files and the test files."""
         return "train", "t10k"
 
     @abstractmethod
@@ -51,22 +51,22 @@ class IdxFiles(ABC):
         """Return the folder with the files."""
 
     def upright(self, x: npt.NDArray[np.uint8], y: Ints) -> tuple[npt.NDArray[np.uint8], Ints]:
-        """Return images (n, 1, height, width) as one reads them, and labels from 0 (n,): as they are in the files."""
+        """Return upright images (n, 1, height, width) and labels (n,) that start at 0. The default changes nothing."""
         return x, y
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
-        """Yield (key, message) for each file that is not there, or else for what is wrong in them."""
+        """Yield (key, message) for missing or damaged files."""
         place, files = self.place(folder), self._files()
         wrong = list(missing(place, files)) or damages(self, folder, find_all(place, files))
         yield from ((self.key, message) for message in wrong)
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
-        """Return the four files that are read in the folder, by what they are."""
+        """Return the four files by their roles."""
         found = find_all(self.place(folder), self._files())
         return {self.key: dict(zip(_ROLES, found, strict=True))}
 
     def arrays(self, folder: str) -> tuple[npt.NDArray[np.uint8], Ints, npt.NDArray[np.uint8], Ints]:
-        """Return images (n, 1, height, width) and labels (n,) to train on, then those of the test."""
+        """Return the training images (n, 1, height, width) and labels (n,), followed by those of the test set."""
         place = self.place(folder)
         images, labels, test_images, test_labels = find_all(place, self._files())
         x, y = self.upright(*_split(images, labels))
@@ -78,14 +78,14 @@ class IdxFiles(ABC):
         return x, y, test_x, test_y
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
-        """Read the four files; bytes stay bytes until a batch is gathered."""
+        """Read the four files. The images stay in bytes until a batch is gathered."""
         x, y, test_x, test_y = self.arrays(folder)
         classes = int(max(y.max(), test_y.max())) + 1
         dealt = deal_out(x, y, self.partition, self.clients, classes, seed=seed, test=(test_x, test_y), divisor=255.0)
         return normalised(apart(dealt, self.test_per_client, seed), self.normalise)
 
     def _files(self) -> dict[str, list[str]]:
-        """Return the names of the four files: four spellings each."""
+        """Return the accepted spellings of each file's name."""
         kinds = {f"{stem} {part}": (stem, part) for stem in self.stems for part in ("images", "labels")}
         return {
             what: [f"{stem}-{part}{dash}idx{3 if part == 'images' else 1}-ubyte{end}" for dash in "-." for end in _ENDS]
@@ -95,32 +95,31 @@ class IdxFiles(ABC):
 
 @dataclass(frozen=True, kw_only=True)
 class Idx(IdxFiles):
-    """Images in MNIST's IDX format in a folder (MNIST, Fashion-MNIST, KMNIST, EMNIST), raw or gzipped; in [0, 1].
+    """A folder of images in MNIST's IDX format, such as KMNIST, scaled to [0, 1].
 
     The folder holds train-images-idx3-ubyte, train-labels-idx1-ubyte, t10k-images-idx3-ubyte, t10k-labels-idx1-ubyte,
-    each with or without .gz. Shape (1, height, width); as many labels as the largest one says, counted from 0.
+    each with or without .gz. An image has the shape (1, height, width). The classes are 0 to the largest label.
     """
 
     dataset: Literal["idx"] = "idx"
     path: InputPath
     """The folder with the four files, relative to the scenario file."""
     clients: Annotated[int, Ge(1)]
-    """How many clients share the training images."""
+    """The number of clients."""
     partition: AnyDealing = IID
-    """How the training images are dealt to them."""
+    """How the training images are divided among the clients."""
     train: str = "train"
-    """What the training files' names begin with, e.g. emnist-digits-train."""
+    """The prefix of the training files' names, such as emnist-digits-train."""
     test: str = "t10k"
-    """What the test files' names begin with, e.g. emnist-digits-test."""
+    """The prefix of the test files' names, such as emnist-digits-test."""
     normalise: Normalise = field(default=None, metadata=LATER)
-    """{mean: [...], std: [...]}, one number a channel, or `channel` for those of the training examples; null: as is."""
+    """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
-    """Share of its examples that each client holds out for itself, by key, on which `evaluate.clients` judges; null:
-    none."""
+    """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
 
     @property
     def stems(self) -> tuple[str, str]:
-        """What the names of the files begin with."""
+        """The prefixes of the files' names."""
         return self.train, self.test
 
     def place(self, folder: str) -> Path:
@@ -140,7 +139,7 @@ def read_idx(path: Path, magic: int) -> npt.NDArray[np.uint8]:
 
     Raises
     ------
-    ScenarioError : for another magic number, an empty array, or bytes that are not as many as the sizes promise.
+    ScenarioError : the magic number is wrong, the array is empty, or the file's length does not fit its header.
     """
     content = read(path)
     rank = magic & 0xFF
@@ -151,7 +150,7 @@ def read_idx(path: Path, magic: int) -> npt.NDArray[np.uint8]:
     found, *shape = np.frombuffer(content, ">u4", count=1 + rank).tolist()
     if found != magic:
         raise ScenarioError(f"data.path: {path} begins with {found:#010x}, an IDX file of this kind with {magic:#010x}")
-    size = int(np.prod(shape, dtype=object))  # a damaged header may promise more than 64 bits count
+    size = int(np.prod(shape, dtype=object))  # The sizes in a damaged header could overflow 64 bits.
     given = len(content) - 4 * (1 + rank)
     if size != given:
         sizes = " x ".join(map(str, shape))

@@ -1,4 +1,4 @@
-"""Data sets that ordinary package clients bring, one file each; `fedsim data get` fetches them, no run ever does."""
+"""Downloadable datasets, one file each. Only `fedsim data get` downloads them; a run never does."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ __all__ = ["Source", "catalogue"]
 
 @cache
 def catalogue() -> dict[str, Source]:
-    """Return every source by its word: a module of this room with a `SOURCE`."""
+    """Return the `SOURCE` of each module in this package, by the dataset's name."""
     modules = (import_module(f"{__name__}.{module.name}") for module in iter_modules(__path__))
     found = (module.SOURCE for module in modules if hasattr(module, "SOURCE"))
     return {source.name: source for source in sorted(found, key=lambda source: source.name)}

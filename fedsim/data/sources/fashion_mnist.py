@@ -1,10 +1,24 @@
-"""Fashion-MNIST (Xiao, Rasul and Vollgraf 2017), from the Debian package `dataset-fashion-mnist`."""
+"""Fashion-MNIST (Xiao, Rasul and Vollgraf 2017), from Zalando's repository or from Debian.
+
+Debian compresses the files again, so their checksums differ from the official ones.
+"""
 
 from __future__ import annotations
 
+from fedsim.data.sources.downloads import Download
 from fedsim.data.sources.source import Source
 
 _IN = "usr/share/datasets/fashion-mnist"
+_MIRRORS = (
+    "https://raw.githubusercontent.com/zalandoresearch/fashion-mnist/master/data/fashion/",
+    "https://storage.googleapis.com/tensorflow/tf-keras-datasets/",
+)
+_OFFICIAL = {
+    "t10k-images-idx3-ubyte.gz": "346e55b948d973a97e58d2351dde16a484bd415d4595297633bb08f03db6a073",
+    "t10k-labels-idx1-ubyte.gz": "67da17c76eaffca5446c3361aaab5c3cd6d1c2608764d35dfb1850b086bf8dd5",
+    "train-images-idx3-ubyte.gz": "3aede38d61863908ad78613f6a32ed271626dd12800ba2636569512369268a84",
+    "train-labels-idx1-ubyte.gz": "a04f17134ac03560a47e3764e11b92fc97de4d1bfaf8ba1a3aa29af54cc90845",
+}
 
 SOURCE = Source(
     name="fashion-mnist",
@@ -31,4 +45,5 @@ SOURCE = Source(
             "8d3605d196f4be44669e46906da9733c8131fef761fdbfec72c424d5222f1a05",
         ),
     },
+    downloads=[Download(name, _MIRRORS, f"sha256:{sha256}") for name, sha256 in _OFFICIAL.items()],
 )

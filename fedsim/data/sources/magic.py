@@ -6,6 +6,6 @@ from fedsim.data.sources.keel import table
 
 SOURCE = table(
     "magic",
-    about="showers of light in 10 numbers, 19,020 rows, 2 classes",
+    about="gamma telescope events, 19,020 rows, 10 features, 2 classes",
     sha256="e9314b7ebd4b4b59a3b3d65f7316663963777b16a46786877651dbbaa640b36a",
 )

@@ -1,42 +1,48 @@
-"""What a data set of a public package is, where it lies once fetched, and how it gets there whole or not at all.
+"""A dataset that `fedsim data get` can download, and its folder in the cache.
 
-Files are accepted by their SHA-256 alone, whatever package they come in: a damaged or another archive leaves nothing.
+Files are accepted only by their checksums. They are collected in a temporary folder that is renamed at the end, so a
+failed download leaves the cache as it was.
 """
 
 from __future__ import annotations
 
-import io
+import json
 import os
 import shutil
-import subprocess
-import tarfile
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from hashlib import file_digest
 from pathlib import Path
-from typing import IO
-from zipfile import ZipFile, is_zipfile
 
 from fedsim.core import ScenarioError
-from fedsim.data.reading.headers import UNREADABLE
+from fedsim.data.sources.archives import checksum, extract
+from fedsim.data.sources.downloads import Download
+from fedsim.data.sources.packages import run_client
 from fedsim.system.portable import lock
 
-FETCHED = "fetched"
-"""The folder in which a client works."""
-_AR, _ENTRY = b"!<arch>\n", 60
+SOURCES = ("publisher", "packages")
+"""The values of `--source` and `FEDSIM_DATA_SOURCE`."""
+MANIFEST = ".sha256.json"
+"""The checksums of the files that were unpacked from official downloads."""
+_PACKAGE, _DOWNLOADS = "fetched", "downloads"
+"""The temporary folders that are kept after a failure, so that finished downloads are not repeated."""
 
 
 @dataclass(frozen=True)
 class Source:
-    """A data set that a package client brings.
+    """Where a dataset comes from: its publisher, a package, or both.
 
     Attributes
     ----------
-    name : its word, here and as `data: {dataset: ...}`. about, licence, origin : what `fedsim data list` tells.
-    megabytes : what is fetched. command : the client's command line, run in an empty folder, into which it leaves one
-        archive (a .tgz, a wheel, or a Debian package).
-    files : of every file its name, to (where it lies in the archive, its SHA-256).
+    name : the dataset's name, as in `data: {dataset: ...}`.
+    about, licence : a description and the license, for `fedsim data list`.
+    origin : the package that contains the dataset; empty if there is none.
+    megabytes : the size of the download.
+    command : the command line that downloads the package's archive into the current folder.
+    files : for each file in the package, its path in the archive and its SHA-256, by its name in the cache.
+    downloads : the publisher's files.
+    alternatives : other official archives that `--from` accepts, each of which holds the whole dataset.
+    sdist_sha256 : the checksum of the package, if it is a source distribution on PyPI.
     """
 
     name: str
@@ -46,160 +52,197 @@ class Source:
     megabytes: float
     command: Sequence[str]
     files: Mapping[str, tuple[str, str]]
+    downloads: Sequence[Download] = ()
+    alternatives: Sequence[Download] = ()
+    sdist_sha256: str = ""
 
     @property
     def folder(self) -> Path:
-        """Where the files lie once they are fetched."""
+        """The dataset's folder in the cache."""
         return cache_folder() / self.name
 
     @property
     def is_here(self) -> bool:
-        """Whether all files are there; `get` looks at what they hold."""
-        return all((self.folder / name).is_file() for name in self.files)
+        """Whether all files exist. `whole` also verifies their contents."""
+        official = ([name for one in edition for name in one.stored] for edition in self._editions())
+        return any(
+            names and all((self.folder / name).is_file() for name in names) for names in (list(self.files), *official)
+        )
 
     def missing(self) -> str:
-        """Return what to say where the data set is asked for and not here."""
+        """Return the error message for a scenario that uses the dataset before it is downloaded."""
         size = f"{self.megabytes:.0f} MB"
         return f"{self.name} is not here; `fedsim data get {self.name}` fetches it ({size}) into {self.folder}"
 
     def whole(self) -> bool:
-        """Return whether every file is here and holds what it should."""
-        return self.is_here and all(_sha256(self.folder / name) == sha256 for name, (_, sha256) in self.files.items())
+        """Return whether all files exist and have the right checksums."""
+        with suppress(OSError, ValueError, AttributeError):
+            if _has_files(self.folder, json.loads((self.folder / MANIFEST).read_text())):
+                return self.is_here
+        return _has_files(self.folder, self._package_checksums())
 
-    def get(self, archive: Path | None = None) -> bool:
-        """Fetch the data set, or take it from an archive; return False when nothing was fetched: it was here, whole.
+    def get(self, archive: Path | None = None, source: str | None = None) -> bool:
+        """Put the dataset into the cache. An intact copy is never replaced, so its content hash does not change.
 
-        What a client had fetched when it was stopped is kept: a whole archive is not fetched again, and a part
-        of one is there for a client that can go on with it.
+        Parameters
+        ----------
+        archive : use this instead of downloading: an official file, a folder with such files, or the package.
+        source : "publisher" or "packages". The default is `FEDSIM_DATA_SOURCE`, or else the publisher if there is one.
+
+        Returns
+        -------
+        False if there was nothing to do.
 
         Raises
         ------
-        ScenarioError : no client, no network, no such archive, or other files than these; what was here stays.
+        ScenarioError : the download fails, or a file is missing or has the wrong checksum.
         """
-        if archive is None and self.whole():
+        source, intact = self._chosen(source), self.whole()
+        if archive is None and intact:
             return False
-        with self._aside() as aside:
-            if archive is None:
-                self._fetch(aside / FETCHED, aside / "new")
-            else:
-                self._unpack(archive, aside / "new")
-            if self.folder.exists():
-                os.replace(self.folder, aside / "old")  # a folder cannot take the name of one that holds files
-            os.replace(aside / "new", self.folder)
+        try:
+            with self._staging() as staging:
+                new = staging / "new"
+                new.mkdir()
+                if archive is not None:
+                    self._import(archive, new)
+                elif source == "publisher":
+                    self._download(staging / _DOWNLOADS, new)
+                else:
+                    self._fetch_package(staging / _PACKAGE, new)
+                if not intact:
+                    if self.folder.exists():
+                        os.replace(self.folder, staging / "old")  # A rename cannot replace a folder that holds files.
+                    os.replace(new, self.folder)
+        except ScenarioError as error:
+            raise ScenarioError(f"{self.name}: {error}") from error
+        except OSError as error:
+            raise ScenarioError(f"{self.name}: {error.filename or self.folder}: {error.strerror or error}") from error
         return True
 
-    @contextmanager
-    def _aside(self) -> Iterator[Path]:
-        """Hold the folder in which the data set is made, on the same disk, so that a rename is enough.
+    def _chosen(self, source: str | None) -> str:
+        chosen = source or os.environ.get("FEDSIM_DATA_SOURCE") or "publisher"
+        if chosen not in SOURCES:
+            key = "--source" if source else "FEDSIM_DATA_SOURCE"
+            raise ScenarioError(f"{key}: must be {' or '.join(SOURCES)}, got {chosen!r}")
+        if source == "publisher" and not self.downloads:
+            raise ScenarioError(f"--source: {self.name} is available only from {self.origin}; use --source packages")
+        return chosen if self.downloads else "packages"
 
-        Of it only what a client has fetched outlives a failure, or the end of the process.
-        """
+    def _editions(self) -> list[Sequence[Download]]:
+        """Return the sets of official files, each of which makes up the dataset."""
+        return [edition for edition in (self.downloads, *([one] for one in self.alternatives)) if edition]
+
+    def _package_checksums(self) -> dict[str, str]:
+        return {name: sha256 for name, (_, sha256) in self.files.items()}
+
+    @contextmanager
+    def _staging(self) -> Iterator[Path]:
+        """Lock and yield a temporary folder on the same disk as the cache."""
         parent = self.folder.parent
         parent.mkdir(parents=True, exist_ok=True)
-        for left in parent.glob(f".{self.name}-{'?' * 8}"):  # by processes of version 0.1 that were killed
+        for left in parent.glob(f".{self.name}-{'?' * 8}"):  # Killed processes of release 0.1 left these behind.
             shutil.rmtree(left, ignore_errors=True)
-        aside = parent / f".{self.name}-part"
-        aside.mkdir(exist_ok=True)
-        held = os.open(aside, os.O_RDONLY)
+        staging = parent / f".{self.name}-part"
+        staging.mkdir(exist_ok=True)
+        held = os.open(staging, os.O_RDONLY)
         try:
             lock(held)
             for name in ("new", "old"):
-                shutil.rmtree(aside / name, ignore_errors=True)
+                shutil.rmtree(staging / name, ignore_errors=True)
             try:
-                yield aside
-                shutil.rmtree(aside)
+                yield staging
+                shutil.rmtree(staging)
             finally:
-                if not any(aside.glob(f"{FETCHED}/*")):
-                    shutil.rmtree(aside, ignore_errors=True)
+                if not any(any(staging.glob(f"{name}/*")) for name in (_PACKAGE, _DOWNLOADS)):
+                    shutil.rmtree(staging, ignore_errors=True)
         except BlockingIOError as error:
-            raise ScenarioError(f"{self.name}: another process is fetching it") from error
+            raise ScenarioError("another process is fetching it") from error
         finally:
             os.close(held)
 
-    def _fetch(self, fetched: Path, into: Path) -> None:
-        """Have the client leave its archive in a folder of its own, unless it is there, and unpack it."""
-        fetched.mkdir(exist_ok=True)
-        for whole in fetched.iterdir():
-            with suppress(ScenarioError):  # a part of one
-                self._unpack(whole, into)
-                return
-        told = " ".join(self.command)
-        if shutil.which(self.command[0]) is None:
-            raise ScenarioError(
-                f"{self.name}: {self.command[0]} is not installed; elsewhere run `{told}`, and here --from FILE"
-            )
-        ran = subprocess.run(self.command, cwd=fetched, capture_output=True, text=True, check=False)
-        left = [path for path in fetched.iterdir() if path.is_file()]
-        if ran.returncode or len(left) != 1:
-            said = (ran.stderr.strip() or ran.stdout.strip() or "it left no archive").splitlines()[-1]
-            if not ran.returncode:
-                shutil.rmtree(fetched)
-            raise ScenarioError(f"{self.name}: `{told}` failed: {said}; elsewhere it may work, and here --from FILE")
+    def _download(self, folder: Path, into: Path) -> None:
         try:
-            self._unpack(left[0], into)
+            files = [one.fetch(folder) for one in self.downloads]
+        except ScenarioError as error:
+            other = ", or use --source packages" if self.command else ""
+            raise ScenarioError(f"{error}; download the files elsewhere and pass them with --from{other}") from error
+        _unpack_official(self.downloads, files, into)
+
+    def _fetch_package(self, folder: Path, into: Path) -> None:
+        if not self.command:
+            raise ScenarioError(f"no package contains it; use --source publisher, or --from {self.downloads[0].name}")
+        folder.mkdir(exist_ok=True)
+        for earlier in folder.iterdir():
+            with suppress(ScenarioError):  # An interrupted download left only a part of the archive.
+                self._unpack_package(earlier, into)
+                return
+        archive = run_client(self.command, folder, self.sdist_sha256)
+        try:
+            self._unpack_package(archive, into)
         except ScenarioError:
-            shutil.rmtree(fetched)  # the client holds it for whole: nothing can go on from there
+            shutil.rmtree(folder)  # The client would consider the bad archive complete and not download it again.
             raise
 
-    def _unpack(self, archive: Path, into: Path) -> None:
-        """Write the files that an archive holds into a new folder, each after its checksum."""
-        shutil.rmtree(into, ignore_errors=True)
+    def _unpack_package(self, archive: Path, into: Path) -> None:
+        shutil.rmtree(into)
         into.mkdir()
-        inside = {place: (name, sha256) for name, (place, sha256) in self.files.items()}
-        try:
-            for place, stream in _members(archive, inside):
-                name, sha256 = inside[place]
-                with open(into / name, "wb") as file:
-                    shutil.copyfileobj(stream, file)
-                if _sha256(into / name) != sha256:
-                    raise ScenarioError(f"{self.name}: {name} of {archive.name} is damaged or something else")
-        except (*UNREADABLE, tarfile.TarError) as error:
-            reason = getattr(error, "strerror", None) or error
-            raise ScenarioError(f"{self.name}: {archive} cannot be read: {reason}") from error
-        lacking = [name for name in self.files if not (into / name).exists()]
-        if lacking:
-            told = f"`{' '.join(self.command)}` leaves the right one"
-            raise ScenarioError(f"{self.name}: {archive.name} lacks {', '.join(lacking)}; {told}")
+        extract(archive, {name: place for name, (place, _) in self.files.items()}, into)
+        for name, sha256 in self._package_checksums().items():
+            if checksum(into / name) != sha256:
+                raise ScenarioError(f"{name} of {archive.name} has the wrong checksum; download the archive again")
+
+    def _import(self, given: Path, into: Path) -> None:
+        """Unpack what `--from` names."""
+        if given.is_dir():
+            self._import_folder(given, into)
+        elif len(self.downloads) > 1 and given.name in {one.name for one in self.downloads}:
+            self._import_folder(given.parent, into)
+        elif self.files:
+            self._unpack_package(given, into)
+        else:
+            archives = [*self.downloads, *self.alternatives]
+            found = next((one for one in archives if one.matches(given)), None)
+            if found is None:
+                names = " or ".join(one.name for one in archives)
+                raise ScenarioError(f"{given} does not have the checksum of {names}; download it again")
+            _unpack_official([found], [given], into)
+
+    def _import_folder(self, folder: Path, into: Path) -> None:
+        if _has_files(folder, self._package_checksums()):  # For example, the folder is a copy of another cache.
+            for name in self.files:
+                shutil.copyfile(folder / name, into / name)
+            return
+        for edition in self._editions():
+            files = [folder / one.name for one in edition]
+            if all(file.is_file() for file in files):
+                for one, file in zip(edition, files, strict=True):
+                    if not one.matches(file):
+                        raise ScenarioError(f"{file} has the wrong checksum; download it again")
+                _unpack_official(edition, files, into)
+                return
+        lacking = [one.name for one in self.downloads if not (folder / one.name).is_file()]
+        raise ScenarioError(f"{folder} lacks {', '.join(lacking) or f'the files of {self.origin}'}")
 
 
 def cache_folder() -> Path:
-    """Return where data sets lie: FEDSIM_DATA, or `fedsim` in the user's cache."""
+    """Return the folder of downloaded datasets: `FEDSIM_DATA`, or `fedsim` in the user's cache folder."""
     given = os.environ.get("FEDSIM_DATA")
     if given:
         return Path(given).expanduser()
     return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "fedsim"
 
 
-def _members(archive: Path, places: Container[str]) -> Iterator[tuple[str, IO[bytes]]]:
-    """Yield the files at some places of an archive (tar, wheel, Debian package), each open in its turn."""
-    if is_zipfile(archive):
-        with ZipFile(archive) as wheel:
-            for name in wheel.namelist():
-                if name in places:
-                    with wheel.open(name) as member:
-                        yield name, member
-        return
-    with _opened(archive) as tar:
-        for entry in tar:
-            place = os.path.normpath(entry.name)
-            stream = tar.extractfile(entry) if place in places and entry.isfile() else None
-            if stream is not None:
-                yield place, stream
+def _unpack_official(downloads: Sequence[Download], files: Sequence[Path], into: Path) -> None:
+    """Unpack verified files, and record the checksums of the results for `Source.whole`."""
+    for one, file in zip(downloads, files, strict=True):
+        one.unpack(file, into)
+    checksums = {name: checksum(into / name) for one in downloads for name in one.stored}
+    (into / MANIFEST).write_text(json.dumps(checksums, indent=1))
 
 
-def _opened(archive: Path) -> tarfile.TarFile:
-    """Open a tar archive, or the one inside a Debian package."""
-    with open(archive, "rb") as stream:
-        if stream.read(len(_AR)) != _AR:
-            return tarfile.open(archive)
-        while len(head := stream.read(_ENTRY)) == _ENTRY:
-            size = int(head[48:58])  # written in decimal
-            content = stream.read(size + size % 2)  # members begin at even places
-            if head.startswith(b"data.tar"):
-                return tarfile.open(fileobj=io.BytesIO(content))
-    raise ValueError("a Debian package without data")
-
-
-def _sha256(path: Path) -> str:
-    with open(path, "rb") as stream:
-        return file_digest(stream, "sha256").hexdigest()
+def _has_files(folder: Path, checksums: Mapping[str, str]) -> bool:
+    """Return whether a folder holds files with these checksums, of which there must be at least one."""
+    return bool(checksums) and all(
+        (folder / name).is_file() and checksum(folder / name) == sha256 for name, sha256 in checksums.items()
+    )

@@ -1,0 +1,72 @@
+"""Copy named files out of an archive. Paths inside the archive are never used as paths on disk."""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+import tarfile
+from collections.abc import Container, Iterator, Mapping
+from hashlib import file_digest
+from pathlib import Path
+from typing import IO
+from zipfile import ZipFile, is_zipfile
+
+from fedsim.core import ScenarioError
+from fedsim.data.reading.headers import UNREADABLE
+
+_AR_MAGIC, _AR_HEADER_BYTES = b"!<arch>\n", 60
+
+
+def checksum(path: Path, algorithm: str = "sha256") -> str:
+    """Return the hexadecimal hash of a file."""
+    with open(path, "rb") as stream:
+        return file_digest(stream, algorithm).hexdigest()
+
+
+def extract(archive: Path, members: Mapping[str, str], into: Path) -> None:
+    """Copy files from a tar file, a zip file or a Debian package. `members` maps each new name to its path inside.
+
+    Raises
+    ------
+    ScenarioError : the archive cannot be read, or lacks some of the files.
+    """
+    names = {place: name for name, place in members.items()}
+    try:
+        for place, stream in _members(archive, names):
+            with open(into / names[place], "wb") as file:
+                shutil.copyfileobj(stream, file)
+    except (*UNREADABLE, tarfile.TarError) as error:
+        raise ScenarioError(f"{archive} cannot be read: {getattr(error, 'strerror', None) or error}") from error
+    if lacking := [name for name in members if not (into / name).exists()]:
+        raise ScenarioError(f"{archive.name} lacks {', '.join(lacking)}; `fedsim data list` names the right files")
+
+
+def _members(archive: Path, places: Container[str]) -> Iterator[tuple[str, IO[bytes]]]:
+    """Yield the path and an open stream of each wanted file in an archive."""
+    if is_zipfile(archive):
+        with ZipFile(archive) as zipped:
+            for name in zipped.namelist():
+                if name in places:
+                    with zipped.open(name) as member:
+                        yield name, member
+        return
+    with _open_tar(archive) as tar:
+        for entry in tar:
+            place = os.path.normpath(entry.name)
+            stream = tar.extractfile(entry) if place in places and entry.isfile() else None
+            if stream is not None:
+                yield place, stream
+
+
+def _open_tar(archive: Path) -> tarfile.TarFile:
+    """Open a tar file, or the one inside a Debian package."""
+    with open(archive, "rb") as stream:
+        if stream.read(len(_AR_MAGIC)) != _AR_MAGIC:
+            return tarfile.open(archive)
+        while len(header := stream.read(_AR_HEADER_BYTES)) == _AR_HEADER_BYTES:
+            size = int(header[48:58])  # decimal
+            content = stream.read(size + size % 2)  # Members start at even offsets.
+            if header.startswith(b"data.tar"):
+                return tarfile.open(fileobj=io.BytesIO(content))
+    raise ValueError("a Debian package without data")

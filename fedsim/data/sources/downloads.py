@@ -1,0 +1,81 @@
+"""The files that publishers distribute: download them by HTTPS, verify them and unpack them."""
+
+from __future__ import annotations
+
+import gzip
+import logging
+import shutil
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from fedsim.core import ScenarioError
+from fedsim.data.sources.archives import checksum, extract
+
+_TIMEOUT_S = 30
+
+
+@dataclass(frozen=True)
+class Download:
+    """One official file of a dataset.
+
+    Attributes
+    ----------
+    name : the file's name.
+    mirrors : the HTTPS addresses of the folders that hold it, in the order in which they are tried.
+    checksum : `algorithm:hash`, as pooch writes it.
+    members : if the file is an archive, the path inside it of each file to keep, by its new name.
+    gunzip : whether the file is stored decompressed, without `.gz`.
+    """
+
+    name: str
+    mirrors: Sequence[str]
+    checksum: str
+    members: Mapping[str, str] = field(default_factory=dict)
+    gunzip: bool = False
+
+    @property
+    def stored(self) -> tuple[str, ...]:
+        """The names of the files that `unpack` writes."""
+        return tuple(self.members) or (self.name.removesuffix(".gz") if self.gunzip else self.name,)
+
+    def matches(self, file: Path) -> bool:
+        """Return whether a file has the right checksum."""
+        algorithm, _, expected = self.checksum.partition(":")
+        return checksum(file, algorithm) == expected
+
+    def fetch(self, folder: Path) -> Path:
+        """Download the file into a folder, unless it is already there, and return its path.
+
+        Raises
+        ------
+        ScenarioError : no mirror delivers a file with the right checksum.
+        """
+        import pooch
+
+        pooch.get_logger().setLevel(logging.WARNING)
+        downloader = pooch.HTTPDownloader(progressbar=True, chunk_size=1 << 16, timeout=_TIMEOUT_S)
+        failures = []
+        for url in (mirror + self.name for mirror in self.mirrors):
+            try:
+                return Path(pooch.retrieve(url, self.checksum, self.name, folder, downloader=downloader))
+            except OSError as error:  # This includes all errors of `requests`.
+                failures.append(f"{url}: {_root_cause(error)}")
+            except ValueError:
+                failures.append(f"{url}: the file has the wrong checksum")
+        raise ScenarioError(f"the download failed ({'; '.join(failures)})")
+
+    def unpack(self, file: Path, into: Path) -> None:
+        """Write the contents of a verified copy of the file into a folder."""
+        if self.members:
+            extract(file, self.members, into)
+            return
+        with gzip.open(file) if self.gunzip else open(file, "rb") as stream, open(into / self.stored[0], "wb") as out:
+            shutil.copyfileobj(stream, out)
+
+
+def _root_cause(error: BaseException) -> str:
+    """Return the innermost message of a network error, such as "Connection refused"."""
+    while (inner := error.__cause__ or error.__context__) is not None:
+        error = inner
+    return str(getattr(error, "strerror", None) or error)

@@ -1,0 +1,75 @@
+"""Download a package's archive with npm, apt-get or pip, without running any of its code."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from fedsim.core import ScenarioError
+
+_BACKEND = """
+import os
+
+
+class __legacy__:
+    @staticmethod
+    def prepare_metadata_for_build_wheel(folder, config_settings=None):
+        os.mkdir(os.path.join(folder, "data.dist-info"))
+        with open(os.path.join(folder, "data.dist-info", "METADATA"), "w") as file:
+            file.write("Metadata-Version: 2.1\\nName: {name}\\nVersion: {version}\\n")
+        return "data.dist-info"
+"""
+"""A build backend that reports a package's name and version without looking at the package."""
+
+
+def run_client(command: Sequence[str], folder: Path, sdist_sha256: str = "") -> Path:
+    """Run a package client in a folder, and return the archive that it leaves there.
+
+    Parameters
+    ----------
+    command : the command line. For pip, it ends with `name==version`.
+    sdist_sha256 : the checksum of the archive, if it is a source distribution on PyPI.
+
+    Raises
+    ------
+    ScenarioError : the client is not installed, fails, or leaves no single archive.
+    """
+    words, shown = list(command), " ".join(command)
+    remedy = "download the package on another machine and pass it with --from FILE"
+    if words[0] == "pip" and find_spec("pip") is not None:
+        words[:1] = [sys.executable, "-m", "pip"]
+    if shutil.which(words[0]) is None:
+        raise ScenarioError(f"{words[0]} is not installed; install it, or {remedy}")
+    with TemporaryDirectory(prefix="fedsim-") as scratch:
+        environment = dict(os.environ)
+        if sdist_sha256:
+            words[-1:] = _without_setup_py(words[-1], sdist_sha256, Path(scratch))
+            environment["PYTHONPATH"] = scratch
+        ran = subprocess.run(words, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    left = [path for path in folder.iterdir() if path.is_file()]
+    if ran.returncode or len(left) != 1:
+        reason = (ran.stderr.strip() or ran.stdout.strip() or "it left no archive").splitlines()[-1]
+        if not ran.returncode:  # After a failure, the client may be able to continue from a partial file.
+            shutil.rmtree(folder)
+        raise ScenarioError(f"`{shown}` failed: {reason}; try again, or {remedy}")
+    return left[0]
+
+
+def _without_setup_py(requirement: str, sha256: str, scratch: Path) -> list[str]:
+    """Return pip's arguments for a source distribution. `scratch` must be pip's PYTHONPATH.
+
+    `pip download` asks the build backend for the package's metadata, and setuptools answers by running `setup.py`. A
+    stand-in for setuptools answers instead. pip verifies the checksum first, so the archive cannot pick a backend.
+    """
+    name, _, version = requirement.partition("==")
+    (scratch / "setuptools").mkdir()
+    (scratch / "setuptools" / "__init__.py").touch()
+    (scratch / "setuptools" / "build_meta.py").write_text(_BACKEND.format(name=name, version=version))
+    (scratch / "requirements.txt").write_text(f"{requirement} --hash=sha256:{sha256}\n")
+    return ["--use-pep517", "--no-build-isolation", "--require-hashes", "-r", str(scratch / "requirements.txt")]
