@@ -102,6 +102,7 @@ def nothing_fetched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """No test sees the data sets that somebody has fetched on this machine."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FEDSIM_DATA", str(tmp_path_factory.mktemp("fetched")))
+        patch.setenv("FEDSIM_DATA_SOURCE", "packages")  # Tests never contact a publisher.
         yield
 
 

@@ -131,6 +131,10 @@ def test_wrapped_datasets_and_one_dataset_per_client() -> None:
     assert_same_examples(section(Pictures(40), layout="channels_last"))
 
 
+def test_the_validation_set_stays_lazy() -> None:
+    assert_same_examples(section(Pictures(60)), validation=0.25)
+
+
 def test_targets_are_scanned_if_there_is_no_attribute() -> None:
     class Unlisted:
         def __len__(self) -> int:
@@ -275,6 +279,8 @@ import random
 import numpy as np
 import torch
 
+import fedsim
+
 
 class Jittered(torch.utils.data.Dataset):
     targets = [k % 3 for k in range(90)]
@@ -302,7 +308,7 @@ class Work:
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(module(x + torch.rand(5)), y).backward()
             optimizer.step()
-        return fedsim.Work(module=module)
+        return fedsim.Work(module)
 """
 JITTERED = {"dataset": "./mine.py:load", "clients": 4, "lazy": True}
 

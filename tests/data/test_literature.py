@@ -94,7 +94,7 @@ def test_a_window_that_the_shortest_role_cannot_fill_is_told() -> None:
     assert not [*Shakespeare(window=95).problems()]
     (key, message), *_ = Shakespeare(window=96).problems()
     assert key == "window"
-    assert message.startswith("of 120 characters 96 are trained on: fewer than a window of 96 and the character after")
+    assert message.startswith("a role of 120 characters has 96")
 
 
 def test_a_table_has_numbers_as_they_are_and_words_as_ones(cache: Path) -> None:

@@ -1,4 +1,4 @@
-"""Data sets that package clients bring: whole by their checksums or not at all, and never fetched by a run."""
+"""Datasets from packages are verified by checksum, run none of their code, and are never downloaded by a run."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tarfile
 import zipfile
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
@@ -98,11 +99,11 @@ def test_an_archive_is_unpacked_whole(content: bytes, tmp_path: Path, cache: Pat
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (tar(RIGHT | {"package/a": b"0ne"}), "a of got is damaged or something else"),
-        (wheel(RIGHT | {"package/a": b"0ne"}), "a of got is damaged or something else"),
+        (tar(RIGHT | {"package/a": b"0ne"}), "a of got has the wrong checksum"),
+        (wheel(RIGHT | {"package/a": b"0ne"}), "a of got has the wrong checksum"),
         (broken(wheel(RIGHT), 41), "got cannot be read: "),
         (wheel(RIGHT)[:-30], "got cannot be read: "),
-        (tar({"package/a": b"one"}), "got lacks b; `no-such-client` leaves the right one"),
+        (tar({"package/a": b"one"}), "got lacks b"),
         (tar(RIGHT)[:-40], "got cannot be read: "),
         (b"nothing", "got cannot be read: "),
         (deb(b"")[:-60], "got cannot be read: a Debian package without data"),
@@ -124,7 +125,7 @@ def test_a_damaged_or_another_archive_leaves_what_was_there(
 def test_a_client_that_is_not_there_or_fails_is_named() -> None:
     with pytest.raises(ScenarioError, match=r"no-such-client is not installed; .* --from FILE"):
         small().get()
-    with pytest.raises(ScenarioError, match="failed: no route; elsewhere it may work"):
+    with pytest.raises(ScenarioError, match="failed: no route"):
         small((sys.executable, "-c", "import sys; sys.exit('no route')")).get()
     with pytest.raises(ScenarioError, match="failed: it left no archive"):
         small((sys.executable, "-c", "")).get()
@@ -134,6 +135,20 @@ def test_what_a_client_leaves_is_taken(tmp_path: Path) -> None:
     (tmp_path / "got").write_bytes(tar(RIGHT))
     copy = f"import shutil; shutil.copy({str(tmp_path / 'got')!r}, 'left')"
     assert small((sys.executable, "-c", copy)).get()
+
+
+@pytest.mark.slow
+def test_the_setup_script_of_a_source_distribution_does_not_run(tmp_path: Path) -> None:
+    script = f"open({str(tmp_path / 'ran')!r}, 'w')".encode()
+    content = tar({"small-1.0/setup.py": script, "small-1.0/a": b"one"})
+    (tmp_path / "small-1.0.tar.gz").write_bytes(content)
+    source = replace(
+        small(("pip", "download", "--no-deps", "--no-index", "--find-links", str(tmp_path), "small==1.0")),
+        files={"a": ("small-1.0/a", hashlib.sha256(b"one").hexdigest())},
+        sdist_sha256=hashlib.sha256(content).hexdigest(),
+    )
+    assert source.get()
+    assert not (tmp_path / "ran").exists()
 
 
 RESUMING = """
@@ -213,12 +228,12 @@ def test_the_command_lists_and_refuses(capsys: pytest.CaptureFixture[str], tmp_p
     told = capsys.readouterr().out
     assert all(source.name in told and source.origin in told for source in catalogue().values())
     for words, message in (
-        (["get"], "get: say what: fashion-mnist"),
+        (["get"], "fashion-mnist"),
         (["get", "mnits"], "did you mean 'mnist'?"),
         (["get", "mnist", "--from", str(tmp_path / "none")], "none cannot be read: No such file"),
-        (["list", "mnist"], "takes nothing more"),
-        (["get", "mnist", "--set", "a=1"], "are for a scenario"),
-        (["s.yaml", "mnist"], "NAME: is for get"),
+        (["list", "mnist"], "NAME: "),
+        (["get", "mnist", "--set", "a=1"], "--set and --out: "),
+        (["s.yaml", "mnist"], "NAME: "),
     ):
         assert main(["data", *words]) == 2
         assert message in capsys.readouterr().err

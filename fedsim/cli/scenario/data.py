@@ -142,7 +142,7 @@ def _print_split(scenario: Scenario, split: ClientData, summary: DataSummary) ->
     kind = f"{targets.classes} classes" if targets.classes else "numbers"
     typer.echo(f"features    {shape} {'int64' if targets.integers else 'float32'}")
     if isinstance(scenario.data, Table):
-        names, others = scenario.data.columns(scenario.folder)
+        names, others = scenario.data.used_columns(scenario.folder)
         typer.echo(f"columns     {listed(names)}")
         if others:
             typer.echo(f"left out    {listed([f'{name} ({why})' for name, why in others.items()])}")

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core import ClientData, Examples, ScenarioError
+from fedsim.core import ClientData, ScenarioError
 from fedsim.data.partitioned import Partitioned, held_apart, hold_out_within, pool
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.windows import Overlapping
@@ -49,12 +49,10 @@ def validated(data: ClientData, fraction: float, seed: int) -> Partitioned:
         kept = np.zeros(len(owners), bool)
         kept[hold_out_within(owners, fraction, seed, "validation")] = True
         chosen = ~kept
-    places = np.flatnonzero(chosen)
-    starts = held.offsets[owners[places]]
-    rows = held.rows(owners[places], (places - starts)[:, None])
-    test = Examples(rows.x[:, 0], rows.y[:, 0])
+    test = held.take(held.order[chosen])
     for array in (test.x, test.y):
-        array.setflags(write=False)
+        if isinstance(array, np.ndarray):  # Lazy features have not been read.
+            array.setflags(write=False)
     return replace(held_apart(held, kept, chosen), test=test)
 
 

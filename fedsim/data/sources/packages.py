@@ -20,10 +20,10 @@ import os
 class __legacy__:
     @staticmethod
     def prepare_metadata_for_build_wheel(folder, config_settings=None):
-        os.mkdir(os.path.join(folder, "data.dist-info"))
-        with open(os.path.join(folder, "data.dist-info", "METADATA"), "w") as file:
+        os.mkdir(os.path.join(folder, "{name}.dist-info"))
+        with open(os.path.join(folder, "{name}.dist-info", "METADATA"), "w") as file:
             file.write("Metadata-Version: 2.1\\nName: {name}\\nVersion: {version}\\n")
-        return "data.dist-info"
+        return "{name}.dist-info"
 """
 """A build backend that reports a package's name and version without looking at the package."""
 
