@@ -3,7 +3,7 @@
 A small CNN trains on JPEG files of 320 x 256 pixels, cropped at random to 224 x 224, on one thread.
 
 - Memory: the peak resident size of a whole run, on `--images` images and on ten times as many.
-- Speed: the CPU time of the training rounds against a plain `DataLoader` loop with the same Dataset, model and number
+- Speed: the CPU time of a whole run against a plain `DataLoader` loop with the same Dataset, model and number
   of steps. The contestants take turns in one process, and the median of the ratios is printed.
 """
 
@@ -116,18 +116,16 @@ def plain_seconds(train: str, rounds: int) -> float:
 
 
 def fedsim_seconds(kind: str, train: str, test: str, rounds: int, folder: Path) -> float:
-    """Return the CPU time of some rounds, from the end of an additional first round."""
-    ends: list[float] = []
-    settings = scenario(kind, rounds + 1, train, test)
-    fedsim.run(settings, out=folder / "run", overwrite=True, on_round=lambda _: ends.append(time.process_time()))
-    return ends[-1] - ends[-1 - rounds]
+    start = time.process_time()
+    fedsim.run(scenario(kind, rounds, train, test), out=folder / "run", overwrite=True)
+    return time.process_time() - start
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--images", type=int, default=2000)
     parser.add_argument("--pairs", type=int, default=3)
-    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--only", choices=["memory", "speed"])
     chosen, kinds = parser.parse_args(), ("Dataset", "image_folder")
     torch.set_num_threads(1)
@@ -142,13 +140,13 @@ def main() -> None:
         if chosen.only != "memory":
             test = write_images(folder / "test", CLASSES)
             ratios: dict[str, list[float]] = {kind: [] for kind in kinds}
-            plain_seconds(few, 1)  # warm-up
+            fedsim_seconds(kinds[0], few, test, 1, folder)  # The first run imports modules.
             for _ in range(chosen.pairs):
                 plain = plain_seconds(few, chosen.rounds)
                 for kind in kinds:
                     ratios[kind].append(plain / fedsim_seconds(kind, few, test, chosen.rounds, folder))
             for kind, found in ratios.items():
-                print(f"{kind}: {median(found):.2f} of a DataLoader loop's speed ({min(found):.2f} to {max(found):.2f})")
+                print(f"{kind}: {median(found):.2f} of a plain loop's speed ({min(found):.2f} to {max(found):.2f})")
 
 
 if __name__ == "__main__":

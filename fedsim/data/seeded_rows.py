@@ -50,7 +50,7 @@ class SeededRows:
         examples, drew = self._gather(clients, positions)
         if not drew:
             return examples
-        x, y = np.array(examples.x), np.array(examples.y)
+        x, y = _copied(examples)
         for (row, column), position in np.ndenumerate(positions):
             with keyed(self._key, 1, int(clients[row]), int(position)):
                 one = self._rows(clients[row : row + 1], np.array([[position]]))
@@ -65,7 +65,7 @@ class SeededRows:
         examples, drew = self._gather(clients, positions.reshape(len(clients), -1))
         if not drew:
             return examples
-        x, y, width = np.array(examples.x), np.array(examples.y), positions.shape[2]
+        (x, y), width = _copied(examples), positions.shape[2]
         for row, step in np.argwhere(sizes).tolist():
             size = sizes[row, step]
             with keyed(self._key, 2, round, int(clients[row]), first + step):
@@ -125,7 +125,12 @@ def _as_examples(value: Any, name: str) -> Examples:
         raise _NoExamplesError(f"{name} must give a tuple (x, y) or fedsim.core.Examples, got {type(value).__name__}")
     x, y = map(as_array, value)
     x = x if x.dtype == np.int64 else x.astype(np.float32, copy=False)
-    return Examples(x, y.astype(np.float32 if y.dtype.kind == "f" else np.int64, copy=False))
+    y = y.astype(np.float32 if y.dtype.kind == "f" else np.int64, copy=False)
+    return Examples(x, y)
+
+
+def _copied(examples: Examples) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
+    return np.array(examples.x), np.array(examples.y)
 
 
 def _content(examples: Examples) -> tuple[bytes, bytes]:

@@ -11,7 +11,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
-from PIL import Image, ImageOps
+from PIL import Image, ImageOps, UnidentifiedImageError
 
 from fedsim.data.lazy import ExampleError
 
@@ -81,7 +81,7 @@ class ImageReader:
         except (Image.DecompressionBombError, Image.DecompressionBombWarning) as error:
             raise ExampleError(limit) from error
         except (OSError, ValueError, SyntaxError, EOFError) as error:
-            unknown = isinstance(error, Image.UnidentifiedImageError)
+            unknown = isinstance(error, UnidentifiedImageError)
             reason = "its format is unknown" if unknown else getattr(error, "strerror", None) or error
             text = f"cannot be read as an image: {reason}; replace or remove it"
             raise ExampleError(f"{self.describe(row)} {text}") from error
