@@ -43,6 +43,7 @@ nav:
   - Run experiments:
       - Client sampling: how-to/client-sampling.md
       - Non-IID data: how-to/non-iid-data.md
+      - how-to/download-datasets.md
       - Local training: how-to/local-training.md
       - Compare and tune: how-to/compare-and-tune.md
       - how-to/checkpoint-and-resume.md
@@ -58,6 +59,7 @@ nav:
   - Use your own code:
       - Plugins: how-to/plugins.md
       - Your own data: how-to/your-own-data.md
+      - Large datasets: how-to/large-datasets.md
       - how-to/custom-model.md
       - Custom loss and metrics: how-to/custom-loss-and-metrics.md
       - how-to/custom-training.md

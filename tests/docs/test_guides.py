@@ -28,6 +28,7 @@ GUIDES = [
     "how-to/checkpoint-and-resume",
     "how-to/custom-strategy",
     "how-to/differential-privacy",
+    "how-to/large-datasets",
     *(
         pytest.param(f"how-to/{name}", marks=pytest.mark.full)
         for name in ("client-sampling", "compare-and-tune", "compression", "custom-training", "non-iid-data")
