@@ -25,7 +25,7 @@ from fedsim.clients.kernels.prefetch import prefetched
 from fedsim.core import CapacityError, ClientData, Examples
 from fedsim.core.contracts import Ids
 from fedsim.data import Partitioned
-from fedsim.data.lazy import LazyData
+from fedsim.data.lazy import ALIGNMENT, LazyData
 from fedsim.data.seeded_rows import SeededRows
 
 _DTYPES = {np.dtype(np.float32): torch.float32, np.dtype(np.int64): torch.int64, np.dtype(np.uint8): torch.uint8}
@@ -132,7 +132,9 @@ class Gathered:
         return self.tensors(self._data.rows(clients, positions))
 
     def tensors(self, examples: Examples) -> tuple[Tensor, Tensor]:
-        """Copy examples to the device."""
+        """Return examples on the device. Lazy features that are new and aligned need no copy on a CPU."""
+        if isinstance(self._data, LazyData) and self._device.type == "cpu" and examples.x.ctypes.data % ALIGNMENT == 0:
+            return torch.from_numpy(examples.x), fresh(examples.y, self._device)
         return fresh(examples.x, self._device), fresh(examples.y, self._device)
 
 
@@ -225,7 +227,9 @@ def alone(
     for block, (x, y) in zip(blocks, _gather(source, blocks, batches, augment), strict=True):
         for k, size in enumerate(sizes[block.steps]):
             rows = slice(k * broad, k * broad + size)
-            yield x[0, rows].clone(), y[0, rows].clone()
+            # A lazy batch is already a new allocation, and large images are slow to copy.
+            whole = _is_lazy(source) and x.shape[1] == size and augment is None
+            yield x[0] if whole else x[0, rows].clone(), y[0, rows].clone()
 
 
 def may_draw(source: Source) -> bool:
@@ -241,10 +245,13 @@ class _Block(NamedTuple):
     steps: slice
 
 
+def _is_lazy(source: Source) -> bool:
+    return isinstance(source, Gathered) and isinstance(source.seeded, LazyData)
+
+
 def _parts(source: Source, steps: int, examples: int) -> list[slice]:
     """Divide steps of `examples` examples each into ranges that are gathered together. Lazy data go step by step."""
-    lazy = isinstance(source, Gathered) and isinstance(source.seeded, LazyData)
-    chunk = 1 if lazy else max(1, _GATHER_BYTES // max(1, examples * source.example_bytes))
+    chunk = 1 if _is_lazy(source) else max(1, _GATHER_BYTES // max(1, examples * source.example_bytes))
     return [slice(first, min(first + chunk, steps)) for first in range(0, steps, chunk)]
 
 

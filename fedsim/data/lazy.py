@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, fields, replace
+from math import prod
 from typing import Any, Protocol, cast
 
 import numpy as np
@@ -25,6 +26,8 @@ from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.normalise import Normalise, Statistics
 
 Array = npt.NDArray[Any]
+ALIGNMENT = 64
+"""Batches start at a multiple of this many bytes, as PyTorch's own tensors do, so training need not copy them."""
 MEASURED_EXAMPLES = 1024
 """`normalise: channel` measures lazy data on at most this many training examples."""
 
@@ -106,7 +109,7 @@ class LazyArray:
 
     def read(self, rows: Ints, keys: npt.NDArray[np.uint64], *, training: bool) -> Array:
         """Read some of the reader's rows (B,), each with its key, and return scaled features (B, *example_shape)."""
-        x = np.empty((len(rows), *self.example_shape), self.dtype)
+        x = _aligned((len(rows), *self.example_shape), self.dtype)
         with self.reader.reading():
             for place, (row, key) in enumerate(zip(rows.tolist(), (keys >> np.uint64(1)).tolist(), strict=True)):
                 one = self._checked(self.reader.read(row, key, training=training), row)
@@ -208,6 +211,13 @@ def with_reader(
     values = {one.name: getattr(numbered, one.name) for one in fields(Partitioned)}
     test = Examples(cast("Any", replace(x, rows=test_rows)), numbered.test.y)
     return LazyData(**values | {"x": x, "test": test, "divisor": divisor, "mean": x.mean, "std": x.std})
+
+
+def _aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
+    size = prod(shape) * dtype.itemsize
+    memory = np.empty(size + ALIGNMENT, np.uint8)
+    start = -memory.ctypes.data % ALIGNMENT
+    return memory[start : start + size].view(dtype).reshape(shape)
 
 
 def _normalized(x: LazyArray, how: Normalise, training: Ints) -> LazyArray:
