@@ -52,7 +52,7 @@ class Text:
         if self.clients is None and self.client is None:
             yield "clients", "set the number of clients, or give the separator between their parts in `client`"
         if self.client is not None and self._holds_ids:
-            yield "client", "is for texts; token ids are shared in parts of the same length, by `clients`"
+            yield "client", "is only for text files; with token ids, set `clients` instead"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if the file is missing."""
@@ -70,7 +70,7 @@ class Text:
         if self.clients not in (None, len(parts)):
             raise ScenarioError(
                 f"data.clients: {self.clients} given, but {path} has {len(parts)} parts with {self.client!r} between "
-                "them; clients may be left out here"
+                "them; remove `clients`"
             )
         return Windows(self.window, self.stride or self.window, self.test_fraction).cut(parts, size, str(path))
 
@@ -82,7 +82,7 @@ class Text:
         """Return the tokens of each client, and the vocabulary size."""
         text = _read_text(path)
         if self.client is not None and self.client not in text and not is_accepted():
-            raise ScenarioError(f"data.client: {self.client!r} is nowhere in {path}, whose line ends are read as '\\n'")
+            raise ScenarioError(f"data.client: {self.client!r} does not occur in {path}; line ends are read as '\\n'")
         # The line breaks around a separator are not part of the text.
         texts = [part.strip("\n") for part in text.split(self.client)] if self.client else [text]
         texts = [part for part in texts if part]
@@ -100,7 +100,7 @@ class Text:
             got = f"{ids.dtype} of shape {ids.shape}" if isinstance(ids, np.ndarray) else "several arrays"
             raise ScenarioError(f"data.path: {path} should hold token ids, whole numbers of shape (n,), got {got}")
         if ids.min() < 0:
-            raise ScenarioError(f"data.path: {path}: token ids start at 0, the least here is {ids.min()}")
+            raise ScenarioError(f"data.path: {path}: token ids start at 0, but the smallest is {ids.min()}")
         return self._shared(ids.astype(np.int64)), int(ids.max()) + 1
 
     def _shared(self, tokens: Ints) -> list[Ints]:

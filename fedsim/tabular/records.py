@@ -90,7 +90,7 @@ def worksheets(content: bytes, path: Path, only: str | None = None) -> dict[str,
             found = {}
             for sheet in book.worksheets:
                 if sheet.title == only or (only is None and sheet.sheet_state == "visible"):
-                    sheet.reset_dimensions()  # type: ignore[attr-defined]  # Some programs write a wrong size.
+                    sheet.reset_dimensions()  # Some programs write a wrong size.
                     rows = enumerate(sheet.iter_rows(values_only=True), start=1)
                     found[sheet.title] = [(number, list(map(_as_text, row))) for number, row in rows]
     except Exception as error:  # A damaged workbook raises errors of the zip, XML and openpyxl modules.

@@ -70,7 +70,7 @@ def test_the_pool_on_the_device_and_the_host_give_the_same_bits() -> None:
 @pytest.mark.parametrize(
     ("how", "message"),
     [
-        (Statistics(mean=(0.1, 0.2), std=(1.0, 1.0)), "data.normalise.mean: give one number a channel: there are 1"),
+        (Statistics(mean=(0.1, 0.2), std=(1.0, 1.0)), "data.normalise.mean: give one number per channel: expected 1"),
     ],
 )
 def test_other_channels_are_refused(how: Statistics, message: str) -> None:
@@ -81,7 +81,7 @@ def test_other_channels_are_refused(how: Statistics, message: str) -> None:
 def test_tokens_have_no_mean() -> None:
     data = Digits(clients=5).load(1)
     tokens = Partitioned(data.x.astype(np.int64), data.y, data.order, data.offsets, 10, None)
-    with pytest.raises(ScenarioError, match="features are tokens"):
+    with pytest.raises(ScenarioError, match=r"^data\.normalise: "):
         normalised(tokens, "channel")
 
 

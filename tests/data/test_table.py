@@ -76,7 +76,7 @@ def test_a_few_columns_of_whole_numbers_are_no_pixels(folder: str) -> None:
 def test_text_is_numbered_in_its_order(folder: str) -> None:
     data = Table(path="t.csv", label="kind", clients=4).load(1, folder)
     assert data.y[:4].tolist() == [1, 0, 2, 0]
-    with pytest.raises(ScenarioError, match="learns numbers, and the targets are text, such as"):
+    with pytest.raises(ScenarioError, match=r"task.loss: .* text"):
         as_numbers(data)
 
 

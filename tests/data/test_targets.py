@@ -81,7 +81,7 @@ def test_labels_learnt_as_numbers_are_what_they_stood_for() -> None:
 def test_numbers_beyond_0_and_1_answer_no_question() -> None:
     must_be_chances(dealt(np.linspace(0, 1, 30)))
     must_be_chances(dealt(np.arange(30) % 2 + 1))  # two labels
-    with pytest.raises(ScenarioError, match="learns yes or no, numbers from 0 to 1, and a target is"):
+    with pytest.raises(ScenarioError, match=r"task.loss: .* a target is"):
         must_be_chances(dealt(NUMBERS))
 
 
@@ -94,7 +94,7 @@ def test_partitions_by_label_are_refused_where_there_are_none(kind: str) -> None
     choices: dict[str, Any] = {kind: catalogue()[kind](**keys.get(kind, {}))}
     for y, told in ((NUMBERS, "the targets are numbers"), (np.arange(60).reshape(30, 2), "rows of classes")):
         if choices[kind].by_label:
-            with pytest.raises(ScenarioError, match=f"data.partition.kind: {kind} deals by label.*{told}"):
+            with pytest.raises(ScenarioError, match=f"data.partition.kind: {kind} .*{told}"):
                 dealt(y, choices[kind])
         else:
             assert dealt(y, choices[kind]).num_examples.sum() == (12 if kind == "fraction" else 24)

@@ -53,17 +53,17 @@ def test_token_ids_come_from_npy(tmp_path: Path) -> None:
     ("content", "options", "told"),
     [
         ("abc" * 5, {"clients": 5}, "data.window: client 0 has 3 tokens"),
-        ("abc" * 20, {"clients": 4, "test_fraction": 0.05}, "leaves none that holds a window of 8 tokens"),
+        ("abc" * 20, {"clients": 4, "test_fraction": 0.05}, "data.test_fraction: .* 8 tokens"),
         ("", {"clients": 1}, "is empty"),
         (b"\xff\xfe\x00", {"clients": 1}, "is not a text file"),
         ("abcdefghijk|" * 3, {"clients": 2, "client": "|"}, "data.clients: 2 given, but"),
         (
             "abcdefghijk|" * 3,
             {"client": "\r\n"},
-            r"data.client: '\\r\\n' is nowhere in .*, whose line ends are read as",
+            r"data.client: '\\r\\n' does not occur in",
         ),
         (np.zeros(9), {"clients": 1, "path": "ids.npy"}, "whole numbers of shape \\(n,\\), got float64"),
-        (np.array([3, -1]), {"clients": 1, "path": "ids.npy"}, "token ids start at 0, the least here is -1"),
+        (np.array([3, -1]), {"clients": 1, "path": "ids.npy"}, "data.path: .* is -1"),
     ],
 )
 def test_what_cannot_be_cut_is_told(tmp_path: Path, content: Any, options: dict[str, Any], told: str) -> None:

@@ -66,8 +66,7 @@ def deal(
     if isinstance(partition, Dealing) and partition.by_label and not known.labels:
         kind = "rows of classes" if known.classes else "numbers"
         raise ScenarioError(
-            f"data.partition.kind: {partition.kind} deals by label, and the targets are {kind}; iid and quantity "
-            "do not look at them"
+            f"data.partition.kind: {partition.kind} needs class labels, but the targets are {kind}; use iid or quantity"
         )
 
     train = np.arange(len(y))
@@ -76,8 +75,7 @@ def deal(
         found = int(owners.max()) + 1
         if clients not in (None, found):
             raise ScenarioError(
-                f"data.clients: {clients} given, but {column} in {source} has {found} distinct values; "
-                "clients may be left out here"
+                f"data.clients: {clients} given, but {column} in {source} has {found} distinct values; remove `clients`"
             )
         clients = found
         if test is None:

@@ -52,11 +52,11 @@ def normalised(data: Partitioned, how: Normalise) -> Partitioned:
     if how is None:
         return data
     if data.x.dtype == np.int64:
-        raise ScenarioError("data.normalise: features are tokens, which have no mean; leave it out")
+        raise ScenarioError("data.normalise: cannot be applied to token ids; remove it")
     channels = data.input_shape[0]
     if isinstance(how, Statistics):
         if len(how.mean) != channels:
-            text = f"give one number a channel: there are {channels}, got {len(how.mean)}"
+            text = f"give one number per channel: expected {channels}, got {len(how.mean)}"
             raise ScenarioError(f"data.normalise.mean: {text}")
         mean, std = np.array(how.mean), np.array(how.std)
     else:

@@ -179,7 +179,8 @@ class TableParser:
                 others.remove(index)
                 features.append(self._feature(self._column(index), key))
             return features, {main.names[index]: "not among `features`" for index in others}
-        features, dropped = [], {}
+        features = []
+        dropped: dict[str, str] = {}
         for index in others:
             name = main.names[index]
             find_column(main, name, "path")  # Rejects a name that occurs twice.

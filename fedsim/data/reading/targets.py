@@ -88,7 +88,7 @@ def as_numbers(data: Partitioned) -> Partitioned:
         return data
     stood = np.arange(data.num_classes) if data.values is None else data.values
     if stood.dtype.kind not in "iuf":
-        raise ScenarioError(f"task.loss: it learns numbers, and the targets are text, such as {str(stood[0])!r}")
+        raise ScenarioError(f"task.loss: needs numbers, but the targets are text, such as {str(stood[0])!r}")
     values = stood.astype(np.float32)
     y = values[data.y]
     test = None if data.test is None else Examples(data.test.x, values[data.test.y])
@@ -128,7 +128,7 @@ def must_be_chances(data: Partitioned) -> None:
     for part in (data.y, *(() if data.test is None else (data.test.y,))):
         beyond = part[(part < 0) | (part > 1)]
         if len(beyond):
-            raise ScenarioError(f"task.loss: it learns yes or no, numbers from 0 to 1, and a target is {beyond[0]:g}")
+            raise ScenarioError(f"task.loss: needs binary targets from 0 to 1, but a target is {beyond[0]:g}")
 
 
 def _column(y: Array) -> Array:

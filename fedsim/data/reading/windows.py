@@ -53,7 +53,7 @@ class Windows:
         )
         if not sum(map(len, held)):
             raise ScenarioError(
-                f"data.test_fraction: {self.test_fraction} of each client's part leaves none that holds a window of "
+                f"data.test_fraction: {self.test_fraction} of each client's part is too short for a window of "
                 f"{self.window} tokens and the one after it"
             )
         owners = np.repeat(np.arange(len(kept)), [len(windows) for windows in kept])
