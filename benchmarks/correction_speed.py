@@ -42,8 +42,8 @@ class Bench:
     def round(self, number: int) -> float:
         """Play a round as a run does; return what it took."""
         began = process_time()
-        replies = self.grid.collect(self.grid.deliver(self.strategy.invite(number, self.grid))).replies
-        self.strategy.conclude(number, replies)
+        replies = self.grid.collect(self.grid.send_work(self.strategy.choose(number, self.grid))).replies
+        self.strategy.step(number, replies)
         return process_time() - began
 
 

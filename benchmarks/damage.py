@@ -18,7 +18,7 @@ from pathlib import Path
 
 import fedsim
 from fedsim.cli import main as command
-from fedsim.engine.run.checksums import broken
+from fedsim.engine.run.checksums import find_damage
 
 SCENARIO = {
     "name": "damage",
@@ -100,7 +100,7 @@ def main() -> None:
             copy, kind, file = damaged(run.folder, place, source)
             row = table.setdefault(kind, Counter())
             try:
-                told = bool(broken(copy))
+                told = bool(find_damage(copy))
                 code = command(["verify", str(copy)]) if number < options.whole else int(told)
                 row[{0: "silent", 1: "told"}.get(code, f"exit {code}")] += 1
                 if code != 1 or not told:

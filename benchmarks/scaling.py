@@ -81,7 +81,7 @@ def measure(nodes: int, size: int) -> tuple[float, float, float]:
         asked = time.perf_counter()
         replies = list(grid.send_and_receive(sent))
         answered = time.perf_counter()
-        outcome = strategy.conclude(round, replies)
+        outcome = strategy.step(round, replies)
         seconds.append(time.perf_counter() - answered + asked - began)
         traffic = reply_bytes(outcome.replies) + len(replies) * 4 * size
     return 2.0 * nodes, float(traffic), float(np.median(seconds))

@@ -120,7 +120,7 @@ def run(
     from fedsim.backends.processes.prestart import started_ahead
     from fedsim.engine.round.callbacks import Callbacks
 
-    scenario, heard = read(source, overrides), Callbacks.of(callbacks)
+    scenario, listeners = read(source, overrides), Callbacks.of(callbacks)
     for warning in warnings(scenario, alone=True):
         log.warning("%s", warning)
     place = None if out is None else os.fspath(out)
@@ -128,7 +128,7 @@ def run(
         from fedsim.engine.run.run import execute
 
         sinks = [_progress()] if verbose else ()
-        return execute(scenario, out=place, overwrite=overwrite, sinks=sinks, heard=heard, zygote=zygote)
+        return execute(scenario, out=place, overwrite=overwrite, sinks=sinks, callbacks=listeners, zygote=zygote)
 
 
 def _console() -> Console:

@@ -1,4 +1,4 @@
-"""What both grids share: Flower's `Grid` interface over fixed nodes, in the order of their numbers."""
+"""The base classes of all back ends: Flower's `Grid` interface over a fixed set of numbered nodes."""
 
 from __future__ import annotations
 
@@ -19,31 +19,44 @@ from fedsim.core.errors import HostLostError as HostLostError
 from fedsim.core.sums import DELTA, Vector
 
 FIRST_NODE_ID = 1
-"""Flower's node ids are these plus the node's number; fixed, so that no order depends on chance."""
+"""A node's Flower id is this plus its number. The ids are fixed, so that the order of nodes is reproducible."""
 
 
 Notice = Callable[..., None]
-"""Told (text, kind, host, round) that something takes long, or that a host was lost."""
+"""A function (text, kind, host, round) that reports a long wait or a lost host."""
 
 
 Work = Mapping[int, Task] | Sequence[Message]
-"""What nodes are to do in a round: tasks by node where these are near, else messages."""
+"""The work of a round: tasks by node number if the grid is `near`, otherwise Flower messages."""
+
+
+@dataclass(frozen=True)
+class Sent:
+    """The work that a grid has accepted; `collect` takes it. `tasks` is None if the work was sent as messages."""
+
+    ids: Sequence[str] = ()
+    tasks: Mapping[int, Task] | None = None
 
 
 @dataclass(frozen=True)
 class Collected:
-    """What nodes replied, and how long each host worked on it; no host when there was nothing to do.
+    """The nodes' replies, and each host's working time (empty if there was no work).
 
-    `seconds` is a run's share of the time, where several runs were served at once.
+    `seconds` is this run's share of the time, if the clients of several runs trained in one batch.
     """
 
-    replies: Sequence[Any] = ()
+    replies: Sequence[Message | Reply] = ()
     host_seconds: Mapping[str, float] = field(default_factory=dict)
     seconds: float | None = None
 
 
+def as_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
+    """Narrow the type of the replies to a strategy's own messages. Only fedsim's tasks are answered with a `Reply`."""
+    return cast(Iterable[Message], replies)
+
+
 class FixedGrid(Grid):
-    """A Flower `Grid` over `num_nodes` nodes that are always connected, with numbers instead of chance for ids."""
+    """A Flower `Grid` over `num_nodes` nodes that are always connected and have consecutive ids."""
 
     _run_id: ClassVar[int] = 1
 
@@ -51,7 +64,7 @@ class FixedGrid(Grid):
         self.num_nodes = num_nodes
         self.available: Sequence[int] | None = None
         self._run = Run.create_empty(run_id=self._run_id)
-        # a Message cannot be made outside a Flower task; the engine is one
+        # Flower can create a Message only inside a task, so the engine presents itself as one.
         TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, self._run_id, 1
 
     @property
@@ -60,7 +73,7 @@ class FixedGrid(Grid):
         return self._run
 
     def set_run(self, run: Run) -> None:
-        """Take over another description."""
+        """Replace Flower's description of the run."""
         self._run = run
 
     def create_message(
@@ -80,23 +93,23 @@ class FixedGrid(Grid):
 
 
 class NodeGrid(FixedGrid):
-    """The grid of a run: its nodes answer in the order of the messages, when all that was asked is done.
+    """The grid of a run. It returns the replies in the order of the messages, once all of them have arrived.
 
-    They also do what is no message, such as saving their clients' memories. `notice` is told what is being waited for,
-    and of hosts that are lost.
+    It can also call the nodes' methods directly, for example to save the clients' memories. `notice` reports long waits
+    and lost hosts.
     """
 
     near: ClassVar[bool] = False
-    """Whether nodes are on this machine and of our own making, so that tasks and replies need not become messages."""
+    """Whether the nodes are fedsim's own and on this machine, so that tasks and replies need no Flower messages."""
 
     def __init__(self, num_nodes: int, notice: Notice | None = None) -> None:
         super().__init__(num_nodes)
-        self.notice: Notice = notice or unheard
+        self.notice: Notice = notice or ignore_notice
         self.chosen = ""
         self.device = "cpu"
         """Where the hosts compute: `cpu` or `cuda`."""
         self.emptied = False
-        """Whether a host is gone with what its clients keep, and the nodes have not been restored since."""
+        """Whether a host was lost with its clients' state, and the nodes have not been restored yet."""
         self.footprint: Mapping[int, int] = {}
         """The bytes that the run is predicted to hold, by the id of their owner."""
         self.host_seconds: dict[str, float] = {}
@@ -104,23 +117,24 @@ class NodeGrid(FixedGrid):
         self._sent: dict[str, Message] = {}
         self._count = 0
 
-    def deliver(self, work: Any) -> Any:
-        """Hand a round's work to the nodes; return what `collect` knows it by."""
-        return self.push_messages(work)
+    def send_work(self, work: Work) -> Sent:
+        """Send a round's work to the nodes, without waiting for the replies."""
+        assert not isinstance(work, Mapping), "only a `near` grid accepts tasks"
+        return Sent(list(self.push_messages(work)))
 
-    def collect(self, sent: Any) -> Collected:
-        """Wait for the replies to what was delivered, and say what they took."""
-        replies = self._replies(sent)
+    def collect(self, sent: Sent) -> Collected:
+        """Wait for the replies to the work that was sent, and return them with the hosts' timings."""
+        replies = self._replies(sent.ids)
         return Collected(replies, dict(self.host_seconds) if replies else {})
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Send messages off; return their ids."""
+        """Send messages and return their ids."""
         ids = []
         batch: dict[str, Message] = {}
         for message in messages:
             self._count += 1
             message_id = f"{self._count:x}"
-            # no setter; an id of Flower's own would differ from run to run
+            # The id has no setter, and an id generated by Flower would differ between runs.
             message.metadata.__dict__["_message_id"] = message_id
             batch[message_id] = message
             ids.append(message_id)
@@ -130,7 +144,7 @@ class NodeGrid(FixedGrid):
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         """Wait for the replies to some messages; return them in the order of the ids."""
-        return cast(list[Message], self._replies(message_ids))  # who sends no tasks of ours gets messages
+        return cast(list[Message], self._replies(message_ids))  # Only fedsim's tasks are answered with a `Reply`.
 
     def _replies(self, message_ids: Iterable[str]) -> list[Message | Reply]:
         wanted = [message_id for message_id in message_ids if message_id in self._sent]
@@ -143,7 +157,7 @@ class NodeGrid(FixedGrid):
         return found
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        """Push, then pull."""
+        """Send messages and wait for their replies."""
         return self.pull_messages(self.push_messages(messages))
 
     @abstractmethod
@@ -152,11 +166,11 @@ class NodeGrid(FixedGrid):
 
     @abstractmethod
     def gather(self, message_ids: Sequence[str]) -> Mapping[str, RecordDict | Reply]:
-        """Return the finished contents of the replies to some messages; a host may reply to a task without any."""
+        """Wait for the replies to some messages, and return their contents by id. Tasks may get a `Reply`."""
 
     @abstractmethod
     def describe(self) -> dict[str, Any]:
-        """Return what the summary says about where the work was done."""
+        """Describe the back end for the run's summary."""
 
     def place(self) -> dict[str, Any]:
         """Return `describe()` with the device and, for `engine.kind: auto`, the reason for the choice."""
@@ -179,12 +193,12 @@ class NodeGrid(FixedGrid):
         return []
 
     def refuse_emptied(self, method: str) -> None:
-        """Raise HostLostError for all but `restore` while a host is empty: a signal would have it saved as it is."""
+        """Raise HostLostError for any call but `restore` while a host lacks its state, so that it is never saved."""
         if self.emptied and method != "restore":
             raise HostLostError(f"a host was lost, and has nothing to {method}")
 
     def audit(self, weights: Vector, name: str = DELTA) -> Vector:
-        """Return sum_i weights_i m_i over all memories of a name, afresh, nodes ascending."""
+        """Recompute sum_i weights_i m_i over all clients' memories called `name`, in ascending order of nodes."""
         parts = self.each("audit", dict.fromkeys(range(self.num_nodes), (weights, name)))
         total: Vector = np.zeros_like(parts[0])
         for part in parts.values():
@@ -192,11 +206,11 @@ class NodeGrid(FixedGrid):
         return total
 
     def replace_lost(self) -> None:
-        """Start new hosts in place of lost ones, empty; and forget what was under way."""
+        """Replace the lost hosts with new, empty ones, and drop all pending work."""
 
     def hurry(self, limit_s: float) -> None:
-        """Wait no longer than this for any host from here on."""
+        """From now on, wait at most `limit_s` seconds for any host."""
 
 
-def unheard(text: str, kind: str = "waiting", host: str | None = None, round: int | None = None) -> None:
-    """Tell nobody."""
+def ignore_notice(text: str, kind: str = "waiting", host: str | None = None, round: int | None = None) -> None:
+    """Ignore a notice."""

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 from flwr.app import Message, RecordDict
 
-from fedsim.backends.grid import Collected, NodeGrid
+from fedsim.backends.grid import Collected, NodeGrid, Sent, Work
 from fedsim.backends.host import HostPlan, Publications
 from fedsim.backends.host_factory import create_host
 from fedsim.clients.node import Turn, finished, lanes
@@ -28,17 +28,17 @@ class SerialGrid(NodeGrid):
         self._waiting: dict[str, tuple[int, RecordDict]] = {}
         self._published: Publications = {}
 
-    def deliver(self, work: Any) -> Any:
-        """Leave tasks as they are: they are done when the replies are collected."""
-        return work if isinstance(work, Mapping) else super().deliver(work)
+    def send_work(self, work: Work) -> Sent:
+        """Accept a round's work. It is done in `collect`."""
+        return Sent(tasks=work) if isinstance(work, Mapping) else super().send_work(work)
 
-    def begin(self, sent: Any) -> list[Turn]:
-        """Take up tasks, whose clients may train together with those of other runs; none where messages were sent."""
-        return [self.host.nodes[node].begin(task) for node, task in sent.items()] if isinstance(sent, Mapping) else []
+    def begin(self, sent: Sent) -> list[Turn]:
+        """Start the tasks that were sent, so that their clients can train in one batch with those of other runs."""
+        return [self.host.nodes[node].begin(task) for node, task in (sent.tasks or {}).items()]
 
-    def collect(self, sent: Any) -> Collected:
-        """Do the work, and say what it took."""
-        if not isinstance(sent, Mapping):
+    def collect(self, sent: Sent) -> Collected:
+        """Do the work that was sent, and return the replies with the time it took."""
+        if sent.tasks is None:
             return super().collect(sent)
         began = perf_counter()
         turns = self.begin(sent)

@@ -16,7 +16,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, ClassVar, Literal, Protocol
+from typing import Annotated, Any, ClassVar, Literal, Protocol, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -36,6 +36,11 @@ __all__ = ["Asked", "Dot", "LinearSum", "Order", "Sums", "Vector"]
 Ids = npt.NDArray[np.int64]
 Parameters = npt.NDArray[np.float32]
 MemoryOf = Literal["update", "gradient"]
+RuleState: TypeAlias = Any
+"""The state of a rule or a correction: the value that its `start` returns and its `step` replaces.
+
+Each rule defines its own state type. The alias is `Any`, so that a subclass can annotate its methods with that type.
+"""
 
 
 class Constant:
@@ -172,7 +177,7 @@ class Strategy:
         """Return the name of an option that requires clients to participate independently, or None."""
         return None
 
-    def diagnostics(self, state: Any, cohort: Cohort) -> Diagnostics:
+    def diagnostics(self, state: RuleState, cohort: Cohort) -> Diagnostics:
         """Return the values to log for a round. Every round must report the same names.
 
         The engine reads a state only through this method and `memory_mean`.
@@ -184,7 +189,7 @@ class Strategy:
         """
         return SILENT
 
-    def memory_mean(self, state: Any) -> Vector | None:
+    def memory_mean(self, state: RuleState) -> Vector | None:
         """Return the running mean H = sum_i a_i h_i (d,) held in the state, or None if the state has none."""
         return None
 
@@ -234,11 +239,11 @@ class Correction(ClientHalf, ABC):
         """Yield (dotted scenario key, message) for each setting that this correction does not support."""
         yield from ()
 
-    def memory_means(self, state: Any) -> Mapping[str, Vector]:
+    def memory_means(self, state: RuleState) -> Mapping[str, Vector]:
         """Return the state's running means sum_i a_i m_i (d,) by memory name. An audit recomputes them."""
         return {}
 
-    def regrouped(self, state: Any, audit: Callable[[str, Vector], Vector]) -> Any:
+    def regrouped(self, state: RuleState, audit: Callable[[str, Vector], Vector]) -> RuleState:
         """Return the state after clients joined or left this model's cluster.
 
         Override this if the state depends on the set of clients beyond `memory_means`. `audit(name, weights)` returns
@@ -251,19 +256,21 @@ class Correction(ClientHalf, ABC):
         return False
 
     @abstractmethod
-    def start(self, params: Parameters, population: Population) -> Any:
+    def start(self, params: Parameters, population: Population) -> RuleState:
         """Return the state before round 1, given the initial parameters (d,) and all clients."""
 
-    def order(self, state: Any, cohort: Cohort) -> Order:
+    def order(self, state: RuleState, cohort: Cohort) -> Order:
         """Return the data to send to the clients along with the model."""
         return NOTHING
 
-    def ask(self, state: Any, cohort: Cohort) -> Mapping[str, Asked]:
+    def ask(self, state: RuleState, cohort: Cohort) -> Mapping[str, Asked]:
         """Request the sums that `step` needs, in addition to those of the rule. See `Rule.ask`."""
         return {}
 
     @abstractmethod
-    def step(self, state: Any, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Any, Vector | None]:
+    def step(
+        self, state: RuleState, cohort: Cohort, sums: Sums, update: Vector | None
+    ) -> tuple[RuleState, Vector | None]:
         """Update the state, and adjust the rule's update.
 
         Parameters
@@ -357,7 +364,7 @@ class Rule(Strategy, ClientHalf, ABC):
         return self.server_lr if self.server_schedule is None else self.server_schedule.rate(self.server_lr, round)
 
     @abstractmethod
-    def start(self, params: Parameters, population: Population) -> Any:
+    def start(self, params: Parameters, population: Population) -> RuleState:
         """Return the state before round 1.
 
         Parameters
@@ -370,12 +377,12 @@ class Rule(Strategy, ClientHalf, ABC):
         ScenarioError : an option is invalid for this population.
         """
 
-    def order(self, state: Any, cohort: Cohort) -> Order:
+    def order(self, state: RuleState, cohort: Cohort) -> Order:
         """Return the data to send to the clients along with the model. The rule's client-side hooks receive it."""
         return NOTHING
 
     @abstractmethod
-    def ask(self, state: Any, cohort: Cohort) -> Mapping[str, Asked]:
+    def ask(self, state: RuleState, cohort: Cohort) -> Mapping[str, Asked]:
         """Request the sums that `step` needs in this round.
 
         Parameters
@@ -389,7 +396,7 @@ class Rule(Strategy, ClientHalf, ABC):
         """
 
     @abstractmethod
-    def step(self, state: Any, cohort: Cohort, sums: Sums) -> tuple[Any, Vector | None]:
+    def step(self, state: RuleState, cohort: Cohort, sums: Sums) -> tuple[RuleState, Vector | None]:
         """Compute the round's model update from the requested sums.
 
         Parameters

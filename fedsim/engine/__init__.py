@@ -1,1 +1,1 @@
-"""Floor 3: the round loop, the grids, the run folder; where a scenario is put together and run."""
+"""One run: assemble it from a scenario, loop over its rounds, write checkpoints and results, and resume it."""

@@ -167,7 +167,7 @@ class ServerSide(RuleStrategy):
             # No training happens here, and `_ReceivedUpdates` has the only parts of a Trainer that a node uses.
             self._node = Node(0, _ReceivedUpdates(self.layout), {name: Memory(size, name=name) for name in names})  # type: ignore[arg-type]
         assert self.state is not None, "begun above"
-        self._task = self.tasks(server_round).get(0)
+        self._task = self.choose_tasks(server_round).get(0)
         config["server-round"] = server_round
         content = RecordDict({"arrays": self._model.record(self.state.params), "config": config})
         ids = {client: node for node, client in self._numbers.items()}
@@ -200,7 +200,7 @@ class ServerSide(RuleStrategy):
             arrived: Any = self._node.trainer
             arrived.deltas = deltas
             inner = [self._node.train(replace(self._task, struck=struck))]
-        self.conclude(server_round, inner)
+        self.step(server_round, inner)
         assert self.state is not None, "a round ends in a state"
         return model.record(self.state.params), aggregate_metricrecords(good, EXAMPLES) if good else None
 

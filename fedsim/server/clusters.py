@@ -1,8 +1,8 @@
-"""Several server models as one Flower strategy: each cluster is a population of its own, under an adapter of its own.
+"""Clustered federated learning: several server models in one Flower strategy.
 
-A node gets a message for each model that clients of its take part with. What one model's round comes to is what
-`RuleStrategy` says; here are only the clients' answers before the round, who moves where, and the sum of it all, as the
-mean over clients of the model that each has: x = sum_k A_k x_k, with A_k the weight of those who have model k.
+Each cluster is a separate population with its own `RuleStrategy`, called its adapter here. A node receives one message
+for each model that its participants use. This module queries the clients before a round, moves them between clusters,
+and combines the clusters' results. The combined model is x = sum_k A_k x_k, where A_k is the total weight of cluster k.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -18,40 +18,49 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.serverapp import Grid
 
 from fedsim.backends import arrays as records
+from fedsim.backends.grid import NodeGrid
+from fedsim.clients.sketch import Sketch
 from fedsim.core import Cohort, Diagnostics, Population, Reply
 from fedsim.core.clusters import ClusterRule, Placement, Question
 from fedsim.core.coefficients import Coefficients, swapped
-from fedsim.core.contracts import Constant, Ids, Parameters, Vector
-from fedsim.core.state import Growing, flatten, packed, restore
+from fedsim.core.contracts import Constant, Ids, Parameters, RuleState, Vector
+from fedsim.core.state import SAVED_AS, Growing, flatten, packed, restore
 from fedsim.core.sums import DELTA, by_node, total
 from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
 from fedsim.server.strategy import RuleStrategy
 
 Adapter = Callable[..., RuleStrategy]
-"""Makes the adapter of one model: (rule, population, choose, members=..., pace=...)."""
+"""Creates the adapter of one model: (rule, population, participation, members=..., pace=...)."""
 
 
 @dataclass(frozen=True)
 class Held(Growing):
-    """What the server keeps of several models: the strategy's own state, who has which (N,), and each one's state."""
+    """The server's state with several models. Checkpoints store the name of this class.
 
-    own: Any
+    Attributes
+    ----------
+    own : the state of the clustering rule.
+    of : (N,) the cluster of each client.
+    each : the server state of each cluster.
+    """
+
+    own: RuleState
     of: Ids
     each: tuple[ServerState, ...]
-    house: ClusterStrategy = field(repr=False, compare=False)
+    strategy: ClusterStrategy = field(repr=False, compare=False, metadata={SAVED_AS: "house"})
 
     def shaped(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Held:
-        """Return a state of as many models, over as many clients each, as were saved."""
-        # `flatten` calls the parts of model k each.k
+        """Return a template with the same number of clusters, and the same cluster sizes, as a saved state."""
+        # `flatten` names the parts of model k `each.k`.
         count = 1 + max(int(name.split(".")[1]) for name in arrays if name.startswith("each."))
         of, params = arrays["of"], self.each[0].params
-        each = (self.house.adapter(np.flatnonzero(of == model)).begin(params) for model in range(count))
+        each = (self.strategy.adapter(np.flatnonzero(of == model)).begin(params) for model in range(count))
         return replace(self, each=tuple(each))
 
 
 @dataclass(frozen=True)
-class _Turn:
-    """One model's part of a round: whose, by which adapter, and how many messages are out for it."""
+class _ClusterRound:
+    """One cluster's part of the current round: its members, its adapter, and the number of messages it sent."""
 
     model: int
     members: Ids
@@ -60,66 +69,67 @@ class _Turn:
 
 
 class ClusterStrategy(Coordinator, Constant):
-    """A `ClusterRule` as a Flower strategy, on grids whose nodes can be asked.
+    """Runs a `ClusterRule` as a Flower strategy. It needs a `NodeGrid`, because it calls the nodes directly.
 
     Parameters
     ----------
-    make : makes the adapter of one model. choose : round -> ids present, ascending.
-    first : the model of round 0, by its number where there are several.
-    sketch : how nodes shorten long vectors before they tell them.
+    participation : maps a round to the ids of its participants, in ascending order.
+    make : creates the adapter of one model.
+    first : returns the initial parameters of model k.
+    sketch : the random projection with which nodes shorten long vectors.
     """
 
     def __init__(
         self,
         rule: ClusterRule,
         population: Population,
-        choose: Callable[[int], Ids],
+        participation: Callable[[int], Ids],
         num_nodes: int,
         *,
         make: Adapter,
         first: Callable[[int], Parameters],
-        sketch: Any,
+        sketch: Sketch,
     ) -> None:
-        self.rule, self.population, self.choose, self.num_nodes = rule, population, choose, num_nodes
+        self.rule, self.population, self.participation, self.num_nodes = rule, population, participation, num_nodes
         self._make, self._first, self._sketch = make, first, sketch
-        self._turns: list[_Turn] = []
+        self._clusters: list[_ClusterRound] = []
         self._held: Held | None = None
         self._cohort = Cohort(0, np.zeros(0, np.int64))
         self._spread = 0
         self._shares: frozenset[str] | None = None
 
     def adapter(self, members: Ids, cohort: Cohort | None = None) -> RuleStrategy:
-        """Return the adapter of a model that `members` have."""
+        """Create the adapter for the cluster with the clients `members`."""
         present = np.zeros(0, np.int64) if cohort is None else np.intersect1d(cohort.clients, members)
         here = np.searchsorted(members, present)
         pace = 1.0 if cohort is None else self.rule.pace(cohort.round)
         return self._make(self.rule.rule, self.population.part(members), lambda _: here, members=members, pace=pace)
 
     def begin(self, params: Parameters) -> ServerState:
-        """Return the state before round 1, and keep it; everybody has the first model."""
+        """Initialize and return the state before round 1. All clients start in the first cluster."""
         of = np.zeros(self.population.num_clients, np.int64)
         starts = [params, *(self._first(number) for number in range(1, self.rule.starts))]
         each = tuple(self.adapter(np.flatnonzero(of == k)).begin(start) for k, start in enumerate(starts))
-        self.state = self._whole(Held(self.rule.start(self.population), of, each, self))
+        self.state = self._combined_state(Held(self.rule.start(self.population), of, each, self))
         return self.state
 
     def models(self, state: ServerState) -> tuple[tuple[Parameters, Ids | None], ...]:
-        """Return all models, each with who has it."""
+        """Return all models, each with the ids of its clients."""
         held: Held = state.rule
         if len(held.each) == 1:
             return ((held.each[0].params, None),)
         return tuple((one.params, np.flatnonzero(held.of == k)) for k, one in enumerate(held.each))
 
     def memory_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield those of each model, over the clients that have it."""
+        """Yield the running means of each cluster."""
         held: Held = state.rule
         for model, one in enumerate(held.each):
             members = np.flatnonzero(held.of == model)
             for name, mean, weights in self.adapter(members).memory_means(one, round):
-                yield name, mean, self._of_all(members, weights)
+                yield name, mean, self._expand(members, weights)
 
-    def _of_all(self, members: Ids, weights: Vector) -> Vector:
-        """Return the weights of some clients as weights of all (N,), 0 for the others."""
+    def _expand(self, members: Ids, weights: Vector) -> Vector:
+        """Expand the weights of some clients to a vector (N,) that is 0 for the others."""
         found = np.zeros(self.population.num_clients)
         found[members] = weights
         return found
@@ -127,32 +137,33 @@ class ClusterStrategy(Coordinator, Constant):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Ask, place, and let each model's rule ask on."""
+        """Query the clients and reassign them if the rule requests it, then return the messages of each cluster."""
+        nodes = cast(NodeGrid, grid)
         state = self.state or self.begin(arrays["params"].numpy())
-        cohort = Cohort(server_round, self.choose(server_round))
+        cohort = Cohort(server_round, self.participation(server_round))
         held: Held = state.rule
         question = self.rule.asks(held.own, cohort)
-        self._spread = self._compared(held, question)
+        self._spread = self._count_extra_models(held, question)
         if question is not None:
-            own, placement = self.rule.place(held.own, cohort, self._answers(question, held, server_round, grid))
+            own, placement = self.rule.place(held.own, cohort, self._query_clients(question, held, server_round, nodes))
             held = replace(held, own=own)
             if placement is not None:
-                held = self._placed(held, placement, server_round, grid)
-        self._held, self._cohort, self._turns = held, cohort, []
+                held = self._reassign(held, placement, server_round, nodes)
+        self._held, self._cohort, self._clusters = held, cohort, []
         messages: list[Message] = []
         for model, one in enumerate(held.each):
             members = np.flatnonzero(held.of == model)
             if not len(members):
                 continue
             adapter = self.adapter(members, cohort)
-            adapter.state = one  # adapters are made anew each round, as members change; the state is all that lasts
+            adapter.state = one  # Adapters are recreated in each round, because the members can change.
             its = list(adapter.configure_train(server_round, records.record(params=one.params), config, grid))
-            self._turns.append(_Turn(model, members, adapter, len(its)))
+            self._clusters.append(_ClusterRound(model, members, adapter, len(its)))
             messages += its
         return messages
 
-    def _answers(self, question: Question, held: Held, round: int, grid: Any) -> npt.NDArray[Any]:
-        """Return what clients tell, a row for each."""
+    def _query_clients(self, question: Question, held: Held, round: int, grid: NodeGrid) -> npt.NDArray[Any]:
+        """Return the clients' answers to the rule's question, one row per client."""
         asked = np.arange(len(held.of)) if question.clients is None else question.clients
         if question.what == "losses":
             models = np.stack([one.params for one in held.each])
@@ -168,20 +179,20 @@ class ClusterStrategy(Coordinator, Constant):
     def _training(self, params: Parameters, clients: Ids, round: int, here: Ids) -> tuple[Any, ...]:
         return "deltas", params, clients[here], round, self._sketch
 
-    def _rows(self, clients: Ids, ask: Callable[[Ids], tuple[Any, ...]], grid: Any) -> npt.NDArray[Any]:
-        """Call a method of the nodes where clients live; return a row for each client."""
+    def _rows(self, clients: Ids, ask: Callable[[Ids], tuple[Any, ...]], grid: NodeGrid) -> npt.NDArray[Any]:
+        """Call a method on the clients' nodes, and return one row per client."""
         places = dict(by_node(clients, self.num_nodes))
         calls = {node: ask(here) for node, here in places.items()}
-        told = grid.each(next(iter(calls.values()))[0], {node: call[1:] for node, call in calls.items()})
-        rows = np.concatenate([told[node] for node in places])
+        answers = grid.each(next(iter(calls.values()))[0], {node: call[1:] for node, call in calls.items()})
+        rows = np.concatenate([answers[node] for node in places])
         found = np.empty_like(rows)
-        found[np.concatenate([*places.values()])] = rows  # nodes answer by node; back into the order of `clients`
+        found[np.concatenate([*places.values()])] = rows  # From the order of nodes to the order of `clients`.
         return found
 
-    def _placed(self, held: Held, placement: Placement, round: int, grid: Any) -> Held:
-        """Let clients move, with what is kept of each; sum running means of memories anew where somebody came or went.
+    def _reassign(self, held: Held, placement: Placement, round: int, grid: NodeGrid) -> Held:
+        """Move clients and their per-client state between clusters, and recompute the affected running means.
 
-        Numbers of each client are told from other arrays of a state by their length, in one without parameters.
+        The per-client arrays of a state are found by their length, in a state that was built for a model of size 0.
         """
         count = self.population.num_clients
         if self._shares is None:
@@ -195,21 +206,20 @@ class ClusterStrategy(Coordinator, Constant):
         each = []
         for model, origin in enumerate(placement.origins.tolist()):
             members = np.flatnonzero(placement.of == model)
-            if np.array_equal(members, np.flatnonzero(held.of == origin)):  # nobody came or went: keep the bits
+            if np.array_equal(members, np.flatnonzero(held.of == origin)):  # Unchanged members: keep the state as is.
                 each.append(held.each[origin])
                 continue
             adapter = self.adapter(members)
             theirs = {name: one[members] for name, one in kept.items()}
             moved = restore(adapter.begin(held.each[origin].params), {**before[origin], **theirs})
-            each.append(self._remembering(adapter, moved, round, grid))
+            each.append(self._recompute_means(adapter, moved, round, grid))
         return replace(held, of=placement.of, each=tuple(each))
 
-    def _remembering(self, adapter: RuleStrategy, state: ServerState, round: int, grid: Any) -> ServerState:
-        """Return a state whose running means are those of its own clients' memories."""
+    def _recompute_means(self, adapter: RuleStrategy, state: ServerState, round: int, grid: NodeGrid) -> ServerState:
+        """Return the state with its running means recomputed from the memories of the cluster's clients."""
 
         def audit(name: str, shares: Vector) -> Vector:
-            found: Vector = grid.audit(self._of_all(adapter.members, shares), name)
-            return found
+            return grid.audit(self._expand(adapter.members, shares), name)
 
         if adapter.correction is not None:
             own = state.correction
@@ -219,67 +229,67 @@ class ClusterStrategy(Coordinator, Constant):
         held = adapter.rule.memory_mean(state.rule)
         if held is None:
             return state
-        scale = adapter.rescaling(state, round - 1)  # the state is still at the rate of the last round
+        scale = adapter.rescaling(state, round - 1)  # The state still has the previous round's learning rate.
         weights = adapter.population.weights if scale is None else adapter.population.weights * scale
         return replace(state, rule=swapped(state.rule, held, audit(DELTA, weights)))
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Step."""
-        outcome = self.conclude(server_round, replies)
-        assert self.state is not None, "a round ends in a state"
+        """Run `step`, and return the combined model as a Flower record."""
+        outcome = self.step(server_round, replies)
+        assert self.state is not None, "`step` sets the state"
         return records.record(params=self.state.params), MetricRecord({"cohort_size": len(outcome.cohort)})
 
-    def conclude(self, server_round: int, replies: Iterable[Any]) -> RoundResult:
-        """Let each model's rule step; replies come in the order of the messages."""
-        assert self._held is not None, "aggregate follows its configure"
+    def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
+        """Run the step of each cluster. The replies must be in the order of the messages."""
+        assert self._held is not None, "`configure_train` must be called first"
         waiting, found, each = list(replies), [], list(self._held.each)
-        assert len(waiting) == sum(turn.messages for turn in self._turns), "every message has its reply"
-        for turn in self._turns:
+        assert len(waiting) == sum(turn.messages for turn in self._clusters), "every message has its reply"
+        for turn in self._clusters:
             its, waiting = waiting[: turn.messages], waiting[turn.messages :]
-            found.append(turn.adapter.conclude(server_round, its))
-            assert turn.adapter.state is not None, "a round ends in a state"
+            found.append(turn.adapter.step(server_round, its))
+            assert turn.adapter.state is not None, "`step` sets the state"
             each[turn.model] = turn.adapter.state
         before, held = self._held, replace(self._held, each=tuple(each))
-        self.state = self._whole(held)
-        told = {"cluster": held.of, **self.rule.tells(held.own)}
-        alone = len(self._turns) == 1
-        whole = replace(found[0], before=before) if alone else self._together(before, found)
-        own = Diagnostics({"num_clusters": float(len(np.unique(held.of)))}, told)
-        both = Diagnostics({**whole.told.values, **own.values}, {**whole.told.vectors, **own.vectors})
-        return replace(whole, told=both, beside=self._beside(whole.beside, self._spread))
+        self.state = self._combined_state(held)
+        vectors = {"cluster": held.of, **self.rule.tells(held.own)}
+        alone = len(self._clusters) == 1
+        whole = replace(found[0], before=before) if alone else self._combine_results(before, found)
+        own = Diagnostics({"num_clusters": float(len(np.unique(held.of)))}, vectors)
+        both = Diagnostics({**whole.diagnostics.values, **own.values}, {**whole.diagnostics.vectors, **own.vectors})
+        return replace(whole, diagnostics=both, extra_bytes=self._with_extra_models(whole.extra_bytes, self._spread))
 
-    def beside(self, round: int) -> tuple[int, int] | None:
-        """Return the bytes that a round will have beside one model and one delta; see `Coordinator.beside`."""
-        assert self.state is not None, "a run begins with `begin`"
+    def extra_bytes(self, round: int) -> tuple[int, int] | None:
+        """Predict a round's `RoundResult.extra_bytes`."""
+        assert self.state is not None, "`begin` must be called first"
         held: Held = self.state.rule
-        spread = self._compared(held, self.rule.asks(held.own, Cohort(round, np.zeros(1, np.int64))))
-        one = self.adapter(np.arange(self.population.num_clients)).beside(round, held.each[0])
-        return self._beside(one, spread)
+        spread = self._count_extra_models(held, self.rule.asks(held.own, Cohort(round, np.zeros(1, np.int64))))
+        one = self.adapter(np.arange(self.population.num_clients)).extra_bytes(round, held.each[0])
+        return self._with_extra_models(one, spread)
 
-    def _compared(self, held: Held, question: Question | None) -> int:
-        """Return how many models go down to be compared, beside the one that would anyway."""
+    def _count_extra_models(self, held: Held, question: Question | None) -> int:
+        """Return how many additional models each client receives in order to compare their losses."""
         return len(held.each) - 1 if question is not None and question.what == "losses" else 0
 
-    def _beside(self, beside: tuple[int, int] | None, spread: int) -> tuple[int, int] | None:
-        """Return the bytes beside one model and one delta, where clients choose among all models."""
-        assert self.state is not None, "asked after a round"
-        return None if beside is None else (beside[0] + spread * self.state.params.nbytes, beside[1])
+    def _with_extra_models(self, extra_bytes: tuple[int, int] | None, spread: int) -> tuple[int, int] | None:
+        """Add the size of `spread` additional models to the extra bytes sent down."""
+        assert self.state is not None, "`begin` must be called first"
+        return None if extra_bytes is None else (extra_bytes[0] + spread * self.state.params.nbytes, extra_bytes[1])
 
-    def _whole(self, held: Held) -> ServerState:
-        """Return the state with the mean over clients of the model that each has; one model is its own mean."""
+    def _combined_state(self, held: Held) -> ServerState:
+        """Return the server state whose parameters are the weighted mean of the clusters' models."""
         if len(held.each) == 1:
             return ServerState(held.each[0].params, held, None)
         shares = np.bincount(held.of, self.population.weights, len(held.each))  # A_k (K,)
         mean = sum(share * one.params.astype(np.float64) for share, one in zip(shares, held.each, strict=True))
         return ServerState(np.asarray(mean).astype(np.float32), held, None)
 
-    def _together(self, before: Held, found: Sequence[RoundResult]) -> RoundResult:
-        """Return what the round came to for the mean over clients, of which model k is A_k."""
-        shares = [float(self.population.weights[turn.members].sum()) for turn in self._turns]
+    def _combine_results(self, before: Held, found: Sequence[RoundResult]) -> RoundResult:
+        """Combine the clusters' results into the result for the mean model, in which model k has the weight A_k."""
+        shares = [float(self.population.weights[turn.members].sum()) for turn in self._clusters]
         replies: tuple[Reply, ...] = tuple(reply for one in found for reply in one.replies)
-        ids = [turn.members[one.cohort.clients] for turn, one in zip(self._turns, found, strict=True)]
+        ids = [turn.members[one.cohort.clients] for turn, one in zip(self._clusters, found, strict=True)]
         clients = np.concatenate(ids)
         order = np.argsort(clients)
         moved = [share * one.update for share, one in zip(shares, found, strict=True) if one.update is not None]
@@ -288,44 +298,47 @@ class ClusterStrategy(Coordinator, Constant):
             invited=self._cohort,
             cohort=Cohort(self._cohort.round, clients[order], total(reply.statistics for reply in replies)),
             before=before,
-            update=_added(moved),
-            cohort_sum=_added(sums),
+            update=_sum_in_order(moved),
+            cohort_sum=_sum_in_order(sums),
             replies=replies,
             failures=tuple(failure for one in found for failure in one.failures),
-            used=self._used(shares, found, order),
-            told=self._told(shares, found),
-            beside=next((one.beside for one in found if one.beside is not None), None),
+            used=self._combine_coefficients(shares, found, order),
+            diagnostics=self._combine_diagnostics(shares, found),
+            extra_bytes=next((one.extra_bytes for one in found if one.extra_bytes is not None), None),
         )
 
-    def _used(self, shares: Sequence[float], found: Sequence[RoundResult], order: Ids) -> Coefficients | None:
-        """Return the coefficients of the mean's update, of deltas in the `order` of ids; None where one has none."""
+    def _combine_coefficients(
+        self, shares: Sequence[float], found: Sequence[RoundResult], order: Ids
+    ) -> Coefficients | None:
+        """Return the coefficients of the mean model's update, sorted by `order`; None if a cluster has none."""
         parts = [one.used for one in found if one.used is not None]
         if len(parts) < len(found):
             return None
         fresh = np.concatenate([share * part.fresh for share, part in zip(shares, parts, strict=True)])[order]
         stale = np.zeros(self.population.num_clients)
-        for share, turn, part in zip(shares, self._turns, parts, strict=True):
+        for share, turn, part in zip(shares, self._clusters, parts, strict=True):
             if part.stale is None:
                 return Coefficients(fresh)
             stale[turn.members] = share * part.stale
         return Coefficients(fresh, stale)
 
-    def _told(self, shares: Sequence[float], found: Sequence[RoundResult]) -> Diagnostics:
-        """Return what the rules tell of themselves: numbers as means over clients, vectors put together."""
-        names = found[0].told.values
+    def _combine_diagnostics(self, shares: Sequence[float], found: Sequence[RoundResult]) -> Diagnostics:
+        """Combine the clusters' diagnostics: numbers as weighted means, per-client vectors into one vector (N,)."""
+        names = found[0].diagnostics.values
         values = {
-            name: sum(share * one.told.values[name] for share, one in zip(shares, found, strict=True)) for name in names
+            name: sum(share * one.diagnostics.values[name] for share, one in zip(shares, found, strict=True))
+            for name in names
         }
         vectors: dict[str, npt.NDArray[Any]] = {}
-        for name, first in found[0].told.vectors.items():
+        for name, first in found[0].diagnostics.vectors.items():
             vectors[name] = np.zeros(self.population.num_clients, first.dtype)
-            for turn, one in zip(self._turns, found, strict=True):
-                vectors[name][turn.members] = one.told.vectors[name]
-        return Diagnostics(values, vectors, found[0].told.heuristics)
+            for turn, one in zip(self._clusters, found, strict=True):
+                vectors[name][turn.members] = one.diagnostics.vectors[name]
+        return Diagnostics(values, vectors, found[0].diagnostics.heuristics)
 
 
-def _added(vectors: Sequence[Vector]) -> Vector | None:
-    """Return the sum of vectors in their order, None of none."""
+def _sum_in_order(vectors: Sequence[Vector]) -> Vector | None:
+    """Add up vectors in order. Return None if there are none."""
     if not vectors:
         return None
     total = np.zeros(len(vectors[0]))

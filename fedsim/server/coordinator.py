@@ -1,9 +1,9 @@
-"""What the engine needs of a Flower strategy, whichever mathematics is behind it."""
+"""The interface between the training loop and a Flower strategy that has a server model."""
 
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,20 +12,22 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from fedsim.backends import arrays
-from fedsim.core import Cohort, Diagnostics, Failure, Reply, Task
+from fedsim.backends.grid import NodeGrid, Work
+from fedsim.core import Cohort, Diagnostics, Failure, Reply
 from fedsim.core.coefficients import Coefficients
-from fedsim.core.contracts import SILENT, Ids, Parameters, Vector
+from fedsim.core.contracts import SILENT, Ids, Parameters, RuleState, Vector
 
 
 @dataclass(frozen=True)
 class ServerState:
-    """All that the server knows after a round: the parameters, the states of rule, optimiser and correction.
+    """The server's state after a round: the parameters, and the states of the rule, optimizer and correction.
 
-    `written` is kept where memories of gradients meet a changing rate: the round of each client's memory (0: none).
+    `written` (N,) is the round in which each client's memory was stored; 0 means never. It is kept only if memories are
+    rescaled to a changing learning rate.
     """
 
     params: Parameters
-    rule: Any
+    rule: RuleState
     optimizer: Any
     written: Ids | None = None
     correction: Any = None
@@ -33,55 +35,65 @@ class ServerState:
 
 @dataclass(frozen=True)
 class RoundResult:
-    """What one round came to, for those who measure: nothing here feeds back into the run.
+    """The result of a round, for metrics only. Nothing here affects training.
 
-    `used` is the update as coefficients of deltas and memories, where the strategy is linear in them;
-    `told` is what it says of itself. `beside` are the
-    bytes that went down to each client beside the model, and up beside its delta; None when nothing travels at all.
+    Attributes
+    ----------
+    invited, cohort : the clients that were selected, and those whose updates arrived.
+    before : the rule's state before the round.
+    update : (d,) the rule's update, before the server optimizer.
+    cohort_sum : (d,) the unweighted sum of the cohort's deltas, if it is known.
+    used : the update as coefficients of the deltas and memories; None if the rule is not linear in them.
+    diagnostics : the rule's own metrics.
+    extra_bytes : the bytes per client in addition to the model (down) and the delta (up); None if nothing is sent.
     """
 
     invited: Cohort
     cohort: Cohort
-    before: Any
+    before: RuleState
     update: Vector | None
     cohort_sum: Vector | None
     replies: tuple[Reply, ...]
     failures: tuple[Failure, ...] = ()
     used: Coefficients | None = None
-    told: Diagnostics = SILENT
-    beside: tuple[int, int] | None = (0, 0)
+    diagnostics: Diagnostics = SILENT
+    extra_bytes: tuple[int, int] | None = (0, 0)
 
 
 class Coordinator(Strategy):
-    """A Flower strategy whose state the engine can see; it evaluates nothing on the nodes."""
+    """A Flower strategy whose state the training loop can read and restore. It evaluates nothing on the nodes.
+
+    `choose` and `step` are the phases of a round with these names. They do the same as Flower's `configure_train` and
+    `aggregate_train`, but can skip the conversion to Flower's records and return more detail.
+    """
 
     state: ServerState | None = None
 
     @abstractmethod
     def begin(self, params: Parameters) -> ServerState:
-        """Return the state before round 1, and keep it."""
+        """Initialize and return the state before round 1."""
 
-    def invite(self, server_round: int, grid: Any) -> Mapping[int, Task] | Sequence[Message]:
-        """Return what the nodes are to do in a round: messages, or their tasks by number where `grid` is `near`."""
-        assert self.state is not None, "a run begins with `begin`"
+    def choose(self, server_round: int, grid: NodeGrid) -> Work:
+        """Select the participants and return the nodes' work: messages, or tasks if the grid is `near`."""
+        assert self.state is not None, "`begin` must be called first"
         model = arrays.record(params=self.state.params)
         return list(self.configure_train(server_round, model, ConfigRecord(), grid))
 
-    def beside(self, round: int) -> tuple[int, int] | None:
-        """Return the bytes that a round will have beside model and delta, down and up; None when nothing travels."""
+    def extra_bytes(self, round: int) -> tuple[int, int] | None:
+        """Predict a round's `RoundResult.extra_bytes`."""
         return 0, 0
 
     def models(self, state: ServerState) -> tuple[tuple[Parameters, Ids | None], ...]:
-        """Return the server's models, each with the ids of the clients that have it; None stands for all clients."""
+        """Return the server's models, each with the ids of the clients that use it; None stands for all clients."""
         return ((state.params, None),)
 
     def memory_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield what an audit sums anew after a round: the name of memories, their running mean, their weights (N,)."""
+        """Yield each running mean that an audit recomputes: the memories' name, the mean, and the weights (N,)."""
         yield from ()
 
     @abstractmethod
-    def conclude(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
-        """Take in the replies of a round and move on: `aggregate_train` for those who measure."""
+    def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
+        """Aggregate a round's replies, update the state, and return the round's result."""
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -90,8 +102,8 @@ class Coordinator(Strategy):
         return []
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """Nothing was asked."""
+        """Return None, because no evaluation was requested."""
         return None
 
     def summary(self) -> None:
-        """Say nothing: the run's own log describes the strategy."""
+        """Log nothing, because the run's own log describes the strategy."""

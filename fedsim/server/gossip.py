@@ -1,8 +1,8 @@
-"""Gossip as a Flower strategy: it coordinates phases and mixing weights; models go from node to node, never through it.
+"""Gossip as a Flower strategy. It coordinates the nodes and computes mixing weights, but never handles a model.
 
-A round is two phases, training and merging, each with one message a node. Between them the nodes' hosts publish the
-trained models to each other; only who delivered comes back, and only who merges what, with which weights, goes out.
-An evaluation is two phases likewise: the nodes publish sums of their models, and judge their clients' models.
+A round takes two messages per node: one to train and one to merge. Between them, the hosts publish the trained models
+to each other. The strategy learns only which clients finished, and sends only the mixing weights. An evaluation also
+takes two messages: the nodes first publish the sums of their models, then evaluate their clients' models.
 """
 
 from __future__ import annotations
@@ -17,28 +17,29 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricReco
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
+from fedsim.backends.grid import as_messages
 from fedsim.backends.records import num_bytes, pack, unpack
-from fedsim.core import ClusterLostError, Cohort, Failure, World, rng
+from fedsim.core import ClusterLostError, Cohort, Failure, Reply, World, rng
 from fedsim.core.contracts import Ids
 from fedsim.strategies.gossip import Exchange, Gossip, GossipState
 
 MERGE = f"{MessageType.TRAIN}.merge"
-JUDGE = f"{MessageType.EVALUATE}.judge"
+EVALUATE_MODELS = f"{MessageType.EVALUATE}.judge"
 
 
 @dataclass(frozen=True)
 class PeerReply:
-    """What a node told in one phase."""
+    """A node's reply to one message: its plain values, its arrays, and its size in bytes."""
 
     node: int
-    told: Mapping[str, Any]
+    values: Mapping[str, Any]
     arrays: Mapping[str, npt.NDArray[Any]]
     nbytes: int
 
 
 @dataclass(frozen=True)
 class PeerOutcome:
-    """What one round of gossip came to, for those who measure."""
+    """The result of a gossip round, for metrics only."""
 
     invited: Cohort
     cohort: Cohort
@@ -51,7 +52,7 @@ class PeerOutcome:
 
 @dataclass
 class _Round:
-    """A round under way."""
+    """The round in progress."""
 
     present: Ids
     invited: Cohort
@@ -64,30 +65,30 @@ class _Round:
 
 
 class GossipStrategy(Strategy):
-    """Any `Gossip` as a Flower strategy.
+    """Runs a `Gossip` rule as a Flower strategy.
 
     Parameters
     ----------
-    choose : the participation process: round -> ids present, ascending.
-    num_nodes : client i lives on node i mod num_nodes.
+    participation : maps a round to the ids of its available clients, in ascending order.
+    num_nodes : the number of nodes. Client i is on node i mod num_nodes.
     """
 
-    def __init__(self, rule: Gossip, world: World, choose: Callable[[int], Ids], num_nodes: int) -> None:
-        self.rule, self.world, self.choose, self.num_nodes = rule, world, choose, num_nodes
+    def __init__(self, rule: Gossip, world: World, participation: Callable[[int], Ids], num_nodes: int) -> None:
+        self.rule, self.world, self.participation, self.num_nodes = rule, world, participation, num_nodes
         self.state: GossipState | None = None
         self._round: _Round | None = None
 
     def begin(self) -> GossipState:
-        """Return the state before round 1, and keep it."""
+        """Initialize and return the state before round 1."""
         self.state = self.rule.start(self.world)
         return self.state
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Tell the nodes which of their clients train; no model goes along."""
+        """Return messages that name the clients that train on each node. They carry no model."""
         state = self.state or self.begin()
-        present = self.choose(server_round)
+        present = self.participation(server_round)
         state, turns = self.rule.turns(state, self.world, server_round, present)
         self._round = _Round(present, Cohort(server_round, turns), state)
         home = turns % self.num_nodes
@@ -99,24 +100,24 @@ class GossipStrategy(Strategy):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Note who delivered."""
-        self.delivered(server_round, replies)
+        """Record which clients finished training."""
+        self.receive_trained(server_round, replies)
         cohort = self._current(server_round).cohort
         return None, MetricRecord({"cohort_size": 0 if cohort is None else len(cohort)})
 
-    def delivered(self, server_round: int, replies: Iterable[Message]) -> tuple[Failure, ...]:
-        """Note who delivered; return who failed, and so neither sends nor merges in this round."""
+    def receive_trained(self, server_round: int, replies: Iterable[Message | Reply]) -> tuple[Failure, ...]:
+        """Record which clients finished training, and return the failures. A failed client neither sends nor merges."""
         current = self._current(server_round)
-        current.trained = opened(replies)
+        current.trained = decode_replies(replies)
         clients = np.sort(np.concatenate([r.arrays["clients"] for r in current.trained] or [np.zeros(0, np.int64)]))
         current.cohort = Cohort(server_round, clients)
         current.failures = tuple(
-            Failure(int(client), kind, text) for r in current.trained for client, kind, text in r.told["failures"]
+            Failure(int(client), kind, text) for r in current.trained for client, kind, text in r.values["failures"]
         )
         return current.failures
 
     def configure_merge(self, server_round: int, grid: Grid) -> Iterable[Message]:
-        """Tell the nodes which of their clients merge whose models, with which weights."""
+        """Return messages that say which models each client merges, and with which weights."""
         current = self._current(server_round)
         assert current.cohort is not None
         failed = np.array([failure.client for failure in current.failures], np.int64)
@@ -128,24 +129,24 @@ class GossipStrategy(Strategy):
         for node in range(self.num_nodes):
             rows = current.exchange.rows.of(current.exchange.rows.clients % self.num_nodes == node)
             waiting = current.exchange.kept.senders[current.exchange.kept.receivers % self.num_nodes == node]
-            senders, uses = np.unique(waiting, return_counts=True)  # a model that several here wait for is kept once
+            senders, uses = np.unique(waiting, return_counts=True)  # A node stores each model only once.
             if len(rows.clients) or len(senders):
                 parts = {name: getattr(rows, name) for name in ROWS}
                 contents[node] = pack("merge", {"round": server_round}, **parts, kept=senders, uses=uses)
         return self._messages(contents, MERGE, server_round, grid)
 
-    def conclude(self, server_round: int, replies: Iterable[Message]) -> PeerOutcome:
-        """Return what the round came to, of which these are the replies to the merges; it is done."""
+    def step(self, server_round: int, replies: Iterable[Message | Reply]) -> PeerOutcome:
+        """Finish the round, given the replies to the merge messages, and return its result."""
         current = self._current(server_round)
-        assert current.cohort is not None, "the merge follows the training"
-        assert current.exchange is not None, "the merge follows its configure"
+        assert current.cohort is not None, "the training replies must be received first"
+        assert current.exchange is not None, "`configure_merge` must be called first"
         self.state = current.state
         return PeerOutcome(
             invited=current.invited,
             cohort=current.cohort,
             exchange=current.exchange,
             trained=current.trained,
-            merged=opened(replies),
+            merged=decode_replies(replies),
             failures=current.failures,
             bytes_down=current.bytes_down,
         )
@@ -156,23 +157,23 @@ class GossipStrategy(Strategy):
         """Have the nodes publish the sums of their models to each other."""
         return self._messages({node: pack("total", {}) for node in range(self.num_nodes)}, "evaluate", 0, grid)
 
-    def configure_judge(self, server_round: int, grid: Grid) -> Iterable[Message]:
-        """Have the nodes judge their clients' models, or a fresh sample of them, and node 0 the mean of all."""
+    def configure_evaluate_models(self, server_round: int, grid: Grid) -> Iterable[Message]:
+        """Have the nodes evaluate their clients' models, or a new sample of them. Node 0 evaluates the mean model."""
         sampled = self.sample(server_round)
         contents = {
             node: pack("judge", {}, clients=sampled[sampled % self.num_nodes == node]) for node in range(self.num_nodes)
         }
-        return self._messages(contents, JUDGE, server_round, grid)
+        return self._messages(contents, EVALUATE_MODELS, server_round, grid)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
-        """Nothing is drawn together here: nodes tell many numbers, and they are measured elsewhere."""
+        """Return None. `fedsim.engine.gossip.measure` computes the metrics from the replies."""
         return None
 
     def summary(self) -> None:
-        """Say nothing: the run's own log describes the strategy."""
+        """Log nothing, because the run's own log describes the strategy."""
 
     def sample(self, round: int) -> Ids:
-        """Return whose own models are evaluated after a round, ascending."""
+        """Return the ids of the clients whose models are evaluated after a round, in ascending order."""
         everyone = np.arange(self.world.num_clients, dtype=np.int64)
         size = self.rule.evaluate_nodes
         if size is None or size >= len(everyone):
@@ -180,8 +181,8 @@ class GossipStrategy(Strategy):
         return np.sort(rng.stream(self.world.seed, "gossip.sample", round).choice(everyone, size, replace=False))
 
     def _current(self, round: int) -> _Round:
-        assert self._round is not None, "a round begins with its configure"
-        assert self._round.invited.round == round, "phases belong to one round"
+        assert self._round is not None, "`configure_train` must be called first"
+        assert self._round.invited.round == round, "the call belongs to another round"
         return self._round
 
     def _messages(self, contents: Mapping[int, Any], kind: str, round: int, grid: Grid) -> list[Message]:
@@ -198,12 +199,12 @@ class GossipStrategy(Strategy):
 ROWS = ("clients", "starts", "senders", "sent", "weights", "targets")
 
 
-def opened(replies: Iterable[Message]) -> tuple[PeerReply, ...]:
-    """Return the replies of a phase, nodes ascending."""
+def decode_replies(replies: Iterable[Message | Reply]) -> tuple[PeerReply, ...]:
+    """Decode the nodes' replies, and sort them by node."""
     found = []
-    for message in replies:
+    for message in as_messages(replies):
         if message.has_error():
             raise ClusterLostError(f"node {message.metadata.src_node_id} replied with an error: {message.error.reason}")
-        _, told, arrays = unpack(message.content)
-        found.append(PeerReply(int(told["node"]), told, arrays, num_bytes(message.content)))
+        _, values, arrays = unpack(message.content)
+        found.append(PeerReply(int(values["node"]), values, arrays, num_bytes(message.content)))
     return tuple(sorted(found, key=lambda reply: reply.node))

@@ -18,10 +18,10 @@ def noise(scenario: Scenario, population: Population) -> SumNoise | None:
     if not isinstance(rule, FedAvg) or not rule.server_noise:
         return None
     assert bound is not None, "validation rejects noise without a bound"
-    return SumNoise(scenario.seed, rule.server_noise * largest(rule, population) * bound)
+    return SumNoise(scenario.seed, rule.server_noise * largest_coefficient(rule, population) * bound)
 
 
-def spent(scenario: Scenario, population: Population, rounds: int) -> dict[str, float]:
+def epsilon_spent(scenario: Scenario, population: Population, rounds: int) -> dict[str, float]:
     """Return `dp_epsilon` after a number of rounds, or an empty dict if the scenario sets no `dp_delta`.
 
     Under Bernoulli and full participation, neighboring datasets differ by adding or removing one client. Under uniform
@@ -41,7 +41,7 @@ def spent(scenario: Scenario, population: Population, rounds: int) -> dict[str, 
     return {"dp_epsilon": epsilon("poisson", share, sigma, rounds, rule.dp_delta)}
 
 
-def largest(rule: FedAvg, population: Population) -> float:
+def largest_coefficient(rule: FedAvg, population: Population) -> float:
     """Return max_i c_i over all clients, c_i being the coefficient of delta_i in the rule's sum.
 
     One client moves the sum by at most this times the bound of its delta.

@@ -30,7 +30,7 @@ from fedsim.clients.sketch import Sketch
 from fedsim.core import Cohort, Correction, Population, Rule, ScenarioError, World, rng
 from fedsim.core.coefficients import Coefficients, coefficients
 from fedsim.core.config.plain import in_short
-from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.contracts import Ids, Parameters, RuleState
 from fedsim.core.sums import DELTA, Vector
 from fedsim.participation.redraw import independent, redraws
 from fedsim.plugins.extension_point import given_to
@@ -56,11 +56,11 @@ def family(numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
         if not issubclass(rule, Rule) or not rule.linear or any(map(_required, fields(rule))):
             continue
         if rule().corrected_by() is None:  # A correction changes the clients' updates, which shadows cannot do.
-            found |= _forms(name, rule, numbers)
+            found |= _variants(name, rule, numbers)
     return found
 
 
-def shown(chosen: Sequence[Any] | None, betas: Sequence[float], population: Population) -> dict[str, Rule]:
+def compared_rules(chosen: Sequence[Any] | None, betas: Sequence[float], population: Population) -> dict[str, Rule]:
     """Return the strategies that a probe compares, by tag: those that were chosen, or the whole family.
 
     Raises
@@ -75,7 +75,7 @@ def shown(chosen: Sequence[Any] | None, betas: Sequence[float], population: Popu
     for tag, rule in zip(tags(chosen), chosen, strict=True):
         if rule.needs_probabilities() and not known:
             raise ScenarioError(
-                f"probe.family: {rule.name} needs the clients' p_i, which this participation does not know"
+                f"probe.family: {rule.name} needs the clients' p_i, which are unknown for this participation process"
             )
         found[tag] = replace(rule, server_optimizer=None)
     return found
@@ -91,7 +91,7 @@ def tags(rules: Sequence[Any]) -> list[str]:
     found: list[str] = []
     for rule in rules:
         own = (getattr(rule, option.name) for option in fields(rule) if option.init and option.name != "name")
-        usual = (_usual(option) for option in fields(rule) if option.init and option.name != "name")
+        usual = (_default(option) for option in fields(rule) if option.init and option.name != "name")
         words = (re.findall(r"[\w.+-]+", in_short(value)) for value, at in zip(own, usual, strict=True) if value != at)
         tag = "_".join((str(rule.name), *map("-".join, words)))
         count = sum(before.rpartition("-")[0] == tag or before == tag for before in found)
@@ -99,11 +99,11 @@ def tags(rules: Sequence[Any]) -> list[str]:
     return found
 
 
-def _usual(option: Field[Any]) -> Any:
+def _default(option: Field[Any]) -> Any:
     return option.default if option.default_factory is MISSING else option.default_factory()
 
 
-def _forms(name: str, rule: type[Any], numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
+def _variants(name: str, rule: type[Any], numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
     hints, forms = get_type_hints(rule), rule.forms
     found = {} if any(option in numbers for option in forms) else {name: rule()}
     for option in forms:
@@ -142,9 +142,9 @@ def combine(used: Coefficients, clients: Ids, fresh: Vector, stale: Vector) -> V
     return update if used.stale is None else update + used.stale @ stale
 
 
-def stepped(
+def nonlinear_update(
     rule: Rule,
-    state: Any,
+    state: RuleState,
     cohort: Cohort,
     fresh: Vector,
     stale: Vector,
@@ -230,13 +230,13 @@ class Prober:
         self.redraw = redraws(scenario.participation, world, faults)
         self.independent = there if there is None or faults is None else there * faults.replying
         self.chosen = scenario.probe.family is not None
-        self.rules = shown(scenario.probe.family, scenario.probe.betas, population)
+        self.rules = compared_rules(scenario.probe.family, scenario.probe.betas, population)
 
-    def start(self) -> dict[str, Any]:
+    def start(self) -> dict[str, RuleState]:
         """Return the shadows' states before round 1; they need coefficients only, so their vectors have length 0."""
         return {tag: rule.start(np.zeros(0, np.float32), self.population) for tag, rule in self.rules.items()}
 
-    def after(self, shadows: Mapping[str, Any], cohort: Cohort) -> dict[str, Any]:
+    def after(self, shadows: Mapping[str, RuleState], cohort: Cohort) -> dict[str, RuleState]:
         """Return the shadows' states after a round."""
         moved = {}
         for tag, rule in self._shadowed(shadows).items():
@@ -249,8 +249,8 @@ class Prober:
         grid: NodeGrid,
         params: Parameters,
         round: int,
-        own: Any,
-        shadows: Mapping[str, Any],
+        own: RuleState,
+        shadows: Mapping[str, RuleState],
         scale: Vector | None = None,
         correction: Any = None,
     ) -> Probed:
@@ -270,7 +270,7 @@ class Prober:
             altered = self._altered(correction) if tag == OWN else None
             plain = rule.linear and altered is None
 
-            def weigh(clients: Ids, rule: Rule = rule, state: Any = state) -> Coefficients:
+            def weigh(clients: Ids, rule: Rule = rule, state: RuleState = state) -> Coefficients:
                 return coefficients(rule, state, Cohort(round, clients), self.population.weights)
 
             exact = None
@@ -287,7 +287,9 @@ class Prober:
             if plain:
                 updates = [combine(weigh(clients), clients, fresh, stale) for clients in cohorts]
             else:
-                updates = [stepped(rule, state, Cohort(round, clients), fresh, stale, altered) for clients in cohorts]
+                updates = [
+                    nonlinear_update(rule, state, Cohort(round, clients), fresh, stale, altered) for clients in cohorts
+                ]
             if noise is not None:
                 drawn = (self._noise(noise, state, Cohort(round, clients), n) for n, clients in enumerate(cohorts))
                 updates = [update + one for update, one in zip(updates, drawn, strict=True)]
@@ -296,22 +298,24 @@ class Prober:
                 found[tag] = replace(found[tag], bias2_exact=exact[0], variance_exact=exact[1])
         return Probed(found, float(target @ target))
 
-    def _shadowed(self, shadows: Mapping[str, Any]) -> dict[str, Rule]:
+    def _shadowed(self, shadows: Mapping[str, RuleState]) -> dict[str, Rule]:
         """Return the rules that have a state. A checkpoint of an earlier version lacks the rules added since."""
         return {tag: rule for tag, rule in self.rules.items() if tag in shadows}
 
-    def _noise(self, noise: SumNoise, state: Any, cohort: Cohort, draw: int) -> Vector:
+    def _noise(self, noise: SumNoise, state: RuleState, cohort: Cohort, draw: int) -> Vector:
         """Draw the privacy noise for one cohort, and return the rule's step for that noise alone."""
         anew = replace(noise, seed=rng.digest(noise.seed, "probe noise", draw))
         _, step = self.rule.step(state, cohort, anew.added({"update": np.zeros(self.size)}, cohort.round))
         return np.zeros(self.sketch.width) if step is None else self.sketch.apply(step.astype(np.float32)[None])[0]
 
-    def _altered(self, state: Any) -> tuple[Correction, Any] | None:
+    def _altered(self, state: RuleState) -> tuple[Correction, Any] | None:
         """Return the correction of the run's rule with its state, if the correction changes the update."""
         correction = self.rule.corrected_by()
         return None if correction is None or correction.linear else (correction, state)
 
-    def _rows(self, grid: NodeGrid, params: Parameters, round: int, own: Any, corrected: Any) -> tuple[Vector, Vector]:
+    def _rows(
+        self, grid: NodeGrid, params: Parameters, round: int, own: RuleState, corrected: Any
+    ) -> tuple[Vector, Vector]:
         """Have the hosts compute the sketches of every client's delta and memory, (N, s) each."""
         count, nodes = self.population.num_clients, grid.num_nodes
         ids = {node: np.arange(node, count, nodes) for node in range(nodes)}

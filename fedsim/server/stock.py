@@ -1,4 +1,4 @@
-"""Flower's own strategies on fedsim's grids: their messages, their arithmetic, this world's participation."""
+"""Run Flower's built-in strategies on fedsim's back ends, with fedsim's participation."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from flwr.app.exception import AppExitException
 from flwr.serverapp import Grid
 
 from fedsim.backends import arrays, records
+from fedsim.backends.grid import as_messages
 from fedsim.backends.stock_messages import ARRAYS, METRICS, named_arrays
 from fedsim.core import Cohort, Failure, Layout, Reply, ScenarioError
 from fedsim.core.contracts import Ids, Parameters
@@ -27,26 +28,26 @@ from fedsim.strategies.stock import Stock
 
 
 class StockStrategy(Coordinator):
-    """A stock strategy between this engine's parameters and its own named arrays. Client i is node i.
+    """Adapts a built-in Flower strategy, converting between a parameter vector and named arrays. Client i is node i.
 
-    It sees the parameters that train. Buffers go beside them, and are averaged by the clients' `num-examples`, by which
-    Flower's averages weigh.
+    The Flower strategy sees only the trainable parameters. Buffers are sent separately and averaged by the clients'
+    `num-examples`, as in Flower's own averages.
     """
 
-    def __init__(self, config: Stock, layout: Layout, choose: Callable[[int], Ids], seed: int) -> None:
+    def __init__(self, config: Stock, layout: Layout, participation: Callable[[int], Ids], seed: int) -> None:
         logging.getLogger("flwr").setLevel(logging.WARNING)
         self.config, self.name = config, config.flower
         self.inner: Any = shipped.make(config)
         sampler: Any = getattr(self.inner, shipped.INNER, self.inner)
         self.wanted = max(1, sampler.min_train_nodes, sampler.min_available_nodes)
         self.layout = layout
-        self.choose = choose
+        self.participation = participation
         self.seed = seed
         self._cohort = Cohort(0, np.zeros(0, np.int64))
         self._first = 0
 
     def begin(self, params: Parameters) -> ServerState:
-        """Return the state before round 1: a stock strategy keeps its own to itself, and is made anew."""
+        """Return the state before round 1. The Flower strategy keeps its state internally, so it is created again."""
         self.inner = shipped.make(self.config)
         self.state = ServerState(params.astype(np.float32, copy=False), None, None)
         return self.state
@@ -54,17 +55,19 @@ class StockStrategy(Coordinator):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Let the stock strategy see the clients that are there, and write its messages."""
+        """Return the Flower strategy's messages. It sees only this round's available clients."""
         state = self.state
-        assert state is not None, "begin comes first"
-        self._cohort = Cohort(server_round, self.choose(server_round))
-        if len(self._cohort) < self.wanted:  # Flower would wait for ever for others to connect
+        assert state is not None, "`begin` must be called first"
+        self._cohort = Cohort(server_round, self.participation(server_round))
+        if len(self._cohort) < self.wanted:  # Flower would wait forever for more clients to connect.
             return []
         nodes = sorted(grid.get_node_ids())
         self._first = nodes[0]  # client i is node first + i
         named = named_arrays(self.layout, state.params)
         with _seeded(self.seed, server_round):
-            messages = list(self.inner.configure_train(server_round, named, config, _Seen(grid, self._cohort, nodes)))
+            messages = list(
+                self.inner.configure_train(server_round, named, config, _AvailableGrid(grid, self._cohort, nodes))
+            )
         for message in messages:
             _put_buffers(message.content, self.layout, state.params)
         return sorted(messages, key=lambda message: message.metadata.dst_node_id)
@@ -72,24 +75,24 @@ class StockStrategy(Coordinator):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Let the stock strategy aggregate; return what it returns."""
+        """Aggregate with the Flower strategy, and return its result unchanged."""
         _, averaged, metrics = self._aggregate(server_round, replies)
         return averaged, metrics
 
-    def conclude(self, server_round: int, replies: Iterable[Any]) -> RoundResult:
-        """Let the stock strategy aggregate; return what that came to."""
-        return self._aggregate(server_round, replies)[0]
+    def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
+        """Aggregate with the Flower strategy, and return the round's result."""
+        return self._aggregate(server_round, as_messages(replies))[0]
 
     def _aggregate(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[RoundResult, ArrayRecord | None, MetricRecord | None]:
-        """Hand over the replies in the order of the clients, so that float sums do not depend on who was first."""
+        """Aggregate the replies in the order of the clients, so that the sums do not depend on arrival order."""
         assert self.state is not None
         before = self.state.params
         answers = sorted(replies, key=lambda message: message.metadata.src_node_id)
         failed = [message.content for message in answers if records.RECORD in message.content]
         ordered = [message for message in answers if records.RECORD not in message.content]
-        held = [_taken_buffers(message.content) for message in ordered]
+        held = [_pop_buffers(message.content) for message in ordered]
         received = [self._read(server_round, message, before[: self.layout.size]) for message in ordered]
         averaged, metrics = (None, None)
         if ordered:
@@ -97,7 +100,7 @@ class StockStrategy(Coordinator):
                 with _seeded(self.seed, server_round):
                     averaged, metrics = self.inner.aggregate_train(server_round, ordered)
             except AppExitException as error:
-                raise ScenarioError(f"strategy.flower: {self.name} gave up in round {server_round}: {error}") from error
+                raise ScenarioError(f"strategy.flower: {self.name} failed in round {server_round}: {error}") from error
         params, buffers = np.split(before, [self.layout.size])
         old = params
         if averaged is not None:
@@ -121,7 +124,7 @@ class StockStrategy(Coordinator):
         return outcome, averaged, metrics
 
     def _read(self, round: int, message: Message, before: Parameters) -> Reply:
-        """Return a reply as this engine measures it."""
+        """Convert a Flower reply to a `Reply`, for the round's metrics."""
         content = message.content
         local = {name: array.numpy() for name, array in content.array_records[ARRAYS].items()}
         delta = self.layout.flatten(local).astype(np.float64) - before
@@ -132,8 +135,8 @@ class StockStrategy(Coordinator):
         return Reply(client, round, np.array([client]), {"delta": delta}, statistics)
 
 
-class _Seen(Grid):
-    """The grid as a stock strategy sees it in one round: only the clients that are there are connected."""
+class _AvailableGrid(Grid):
+    """A view of the grid in which only this round's available clients are connected."""
 
     def __init__(self, grid: Grid, cohort: Cohort, nodes: list[int]) -> None:
         self._grid = grid
@@ -164,21 +167,21 @@ class _Seen(Grid):
 
 @contextmanager
 def _seeded(seed: int, round: int) -> Iterator[None]:
-    """Seed the global generators for one call and put them back: stock strategies draw from them."""
+    """Seed the global random generators, which Flower's strategies use, and restore them afterward."""
     number = digest(seed, "stock", round)
     with lent():
         random.seed(number)
-        np.random.seed(number % 2**32)  # noqa: NPY002 - it is where Flower's noise for privacy comes from
+        np.random.seed(number % 2**32)  # noqa: NPY002 - Flower draws its privacy noise from this generator
         yield
 
 
 def _put_buffers(content: RecordDict, layout: Layout, params: Parameters) -> None:
-    """Put the buffers of a model (d + b,) beside what a stock strategy sends."""
+    """Add the buffers of a model (d + b,) to a message of the Flower strategy."""
     if layout.buffers.size:
         content[BUFFERS] = arrays.record(**{BUFFERS: params[layout.size :]})
 
 
-def _taken_buffers(content: RecordDict) -> Parameters | None:
-    """Take a client's buffers out of its reply, which the stock strategy then reads as it knows it."""
+def _pop_buffers(content: RecordDict) -> Parameters | None:
+    """Remove and return the buffers in a client's reply, because the Flower strategy does not expect them."""
     found: Any = content.pop(BUFFERS, None)
     return None if found is None else found[BUFFERS].numpy()

@@ -1,13 +1,14 @@
-"""One Flower `Strategy` wraps any rule: `configure_train` asks, `aggregate_train` steps.
+"""The Flower `Strategy` that wraps any aggregation rule.
 
-It runs on fedsim's grids and under Flower's own engine alike. All mathematics is in the rule; here are only the
-framework's formalities: which node hosts which client, the messages, the fixed order of reduction (nodes ascending,
-float64, cast once), the server optimiser, and the parameters.
+`configure_train` calls the rule's `ask`, and `aggregate_train` calls its `step`. The strategy runs on fedsim's back
+ends and on Flower's own engine. The rule holds the algorithm. This module assigns clients to nodes, builds the
+messages, and adds up the replies in a fixed order (ascending nodes, in float64). `fedsim.server.model_update` applies
+the update.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
 from zlib import adler32
@@ -17,19 +18,20 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, MetricReco
 from flwr.serverapp import Grid
 
 from fedsim.backends import arrays, records
+from fedsim.backends.grid import NodeGrid, Work
 from fedsim.core import ClusterLostError, Cohort, Layout, Population, Reply, Rule, Task
 from fedsim.core.client_hooks import NOTHING, Order
 from fedsim.core.coefficients import Coefficients, coefficients, swapped
-from fedsim.core.contracts import Asked, Ids, LinearSum, Parameters, Sums, Vector
+from fedsim.core.contracts import Asked, Ids, LinearSum, Parameters, RuleState, Sums, Vector
 from fedsim.core.messages import BUFFERS
 from fedsim.core.state import flatten
 from fedsim.core.sums import BUFFERS as MOVED
 from fedsim.core.sums import CORRECTION, DELTA, SumPlan, by_node, plan, reduce, share, total
-from fedsim.optimizers.server import Server
 from fedsim.plugins.errors import ForeignError
 from fedsim.plugins.extension_point import Foreign, given_to
 from fedsim.privacy.noise import SumNoise
 from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
+from fedsim.server.model_update import update_model
 from fedsim.strategies.rates import Rates, factors, ratio
 
 
@@ -42,31 +44,30 @@ class _Round:
 
 
 class RuleStrategy(Coordinator):
-    """Any rule as a Flower strategy.
+    """Runs an aggregation rule as a Flower strategy.
 
     Parameters
     ----------
-    rule : the mathematics.
-    population : N clients with objective weights and, when known, probabilities.
-    choose : the participation process: round -> ids present, ascending.
-    num_nodes : client i lives on node i mod num_nodes.
-    coarse : memories are kept below float32.
-    variance : also learn sum_S delta_i, for the update variance.
-    remember : clients keep their deltas; None leaves it to the rule (a probe wants memories with every rule).
-    rates : the learning rate by round, where memories of gradients are used at another rate than they were made with.
-    layout : which parameters are one tensor, for transforms of the server that want to know; and how many entries of
-        the model behind the parameters are buffers: averaged over who came by the objective weights, whatever the rule,
-        which does not see them.
-    noise : what the server adds to the sum of the rule.
-    members : the ids of the population's clients, ascending, where it is a part of all; its places are theirs.
-    pace : the server's rate is multiplied by it.
+    rule : the aggregation rule.
+    population : the N clients, with their objective weights and, if known, their participation probabilities.
+    participation : maps a round to the ids of its participants, in ascending order.
+    num_nodes : the number of nodes. Client i is on node i mod num_nodes.
+    coarse : whether memories are stored with less precision than float32.
+    variance : whether to also request sum_S delta_i, for the `update_variance` metric.
+    remember : whether clients store their deltas. None leaves it to the rule. A probe needs them with every rule.
+    rates : the learning rate by round, if memories must be rescaled to the current learning rate.
+    layout : the model's tensors, which some server optimizers need, and its buffers. The buffers follow the parameters.
+        The rule does not see them; they are averaged over the participants with the objective weights.
+    noise : the privacy noise that the server adds to the rule's sum.
+    members : the run's ids of the population's clients, in ascending order, if the population is a subset (a cluster).
+    pace : a factor for the server's learning rate.
     """
 
     def __init__(
         self,
         rule: Rule,
         population: Population,
-        choose: Callable[[int], Ids],
+        participation: Callable[[int], Ids],
         num_nodes: int,
         *,
         coarse: bool = False,
@@ -81,7 +82,7 @@ class RuleStrategy(Coordinator):
         self.rule = rule
         self.correction = rule.corrected_by()
         self.population = population
-        self.choose = choose
+        self.participation = participation
         self.num_nodes = num_nodes
         self.coarse = coarse
         self.variance = variance
@@ -95,7 +96,7 @@ class RuleStrategy(Coordinator):
         self._round: _Round | None = None
 
     def begin(self, params: Parameters) -> ServerState:
-        """Return the state before round 1, and keep it."""
+        """Initialize and return the state before round 1."""
         optimizer, trained = self.rule.server_optimizer, params[: len(params) - self.buffers]  # `[:-0]` would be empty
         self.state = ServerState(
             params.astype(np.float32, copy=False),
@@ -107,13 +108,13 @@ class RuleStrategy(Coordinator):
         return self.state
 
     def rescaling(self, state: ServerState, round: int) -> Vector | None:
-        """Return what each client's memory is multiplied by in a round (N,); None when all are used as they are."""
+        """Return the factors (N,) that rescale the memories to a round's learning rate, or None without rescaling."""
         if self.rates is None or state.written is None:
             return None
         return factors(self.rates, state.written, round)
 
     def memory_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
-        """Yield the means that the correction holds, and the rule's."""
+        """Yield the running means of the correction, then that of the rule."""
         weights, scale = self.population.weights, self.rescaling(state, round)
         if self.correction is not None:
             for name, mean in self.correction.memory_means(state.correction).items():
@@ -122,9 +123,9 @@ class RuleStrategy(Coordinator):
         if held is not None:
             yield DELTA, held, weights if scale is None else weights * scale
 
-    def _at_rate(self, rates: Rates, state: ServerState, round: int) -> ServerState:
-        """Return the state at the rate of a round: the running mean of memories follows the memories."""
-        if round == 1:  # no round before it, and nothing remembered
+    def _rescale_mean(self, rates: Rates, state: ServerState, round: int) -> ServerState:
+        """Return the state with the running mean of the memories rescaled to a round's learning rate."""
+        if round == 1:  # There are no memories yet.
             return state
         factor, mean = ratio(rates(round), rates(round - 1)), self.rule.memory_mean(state.rule)
         return state if factor == 1.0 or mean is None else replace(state, rule=swapped(state.rule, mean, factor * mean))
@@ -132,11 +133,11 @@ class RuleStrategy(Coordinator):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
-        """Ask: one message per node that has participants, all sharing one model record."""
+        """Select the participants and return one message for each of their nodes. All share one model record."""
         if self.state is None:
             self.begin(arrays[records.PARAMS].numpy())
-        tasks = self.tasks(server_round)
-        assert self._round is not None, "whoever gives tasks is in a round"
+        tasks = self.choose_tasks(server_round)
+        assert self._round is not None, "`choose_tasks` starts a round"
         model, node_ids = records.model(arrays, self._round.order), sorted(grid.get_node_ids())
         return [
             Message(
@@ -148,19 +149,19 @@ class RuleStrategy(Coordinator):
             for node, task in tasks.items()
         ]
 
-    def invite(self, server_round: int, grid: Any) -> Mapping[int, Task] | Sequence[Message]:
-        """Ask: tasks as they are for nodes in this process, messages for all others."""
-        return self.tasks(server_round) if grid.near else super().invite(server_round, grid)
+    def choose(self, server_round: int, grid: NodeGrid) -> Work:
+        """Select the participants and return the nodes' work: tasks if the grid is `near`, otherwise messages."""
+        return self.choose_tasks(server_round) if grid.near else super().choose(server_round, grid)
 
-    def tasks(self, server_round: int) -> dict[int, Task]:
-        """Ask: a task for each node that has participants, nodes ascending."""
+    def choose_tasks(self, server_round: int) -> dict[int, Task]:
+        """Select the participants, call the rule's `ask`, and return a task for each of their nodes, in node order."""
         state = self.state
-        assert state is not None, "a run begins with `begin`"
+        assert state is not None, "`begin` must be called first"
         if self.rates is not None:
-            # before the rule asks: H and the h_i must be at one rate
-            state = self._at_rate(self.rates, state, server_round)
-        cohort = Cohort(server_round, self.choose(server_round))
-        asked, scale = self._asked(state, cohort), self.rescaling(state, server_round)
+            # This precedes `ask`, because the running mean H and the memories h_i must have the same learning rate.
+            state = self._rescale_mean(self.rates, state, server_round)
+        cohort = Cohort(server_round, self.participation(server_round))
+        asked, scale = self._requests(state, cohort), self.rescaling(state, server_round)
         if scale is not None:
             asked = {name: one.rescaled(scale, cohort.clients) for name, one in asked.items()}
         planned = plan(asked, len(cohort), coarse=self.coarse, variance=self.variance)
@@ -169,13 +170,14 @@ class RuleStrategy(Coordinator):
             planned = replace(planned, sent={**planned.sent, BUFFERS: mean})
         order, everywhere = self.order(state, cohort), planned.everywhere
         if order is not NOTHING:
-            # rounded to float32 here too, so that a node in this process computes what a far one does
+            # Round to float32 here too, so that local and remote nodes compute the same result.
             order = order.sent()
         self._round = _Round(cohort, planned, order, state)
         tasks = {}
         clients = self.members[cohort.clients]
         for node, places in by_node(clients, self.num_nodes, everywhere=everywhere):
-            living = np.flatnonzero(self.members % self.num_nodes == node) if everywhere else None  # places, not ids
+            # Indices into `members`.
+            living = np.flatnonzero(self.members % self.num_nodes == node) if everywhere else None
             tasks[node] = Task(
                 round=server_round,
                 params=state.params,
@@ -190,44 +192,50 @@ class RuleStrategy(Coordinator):
             )
         return tasks
 
-    def _asked(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
-        """Return the sums of the rule, and those of its correction under names of their own."""
+    def _requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
+        """Return the sums that the rule and its correction request. The correction's names get a prefix."""
         asked = dict(self.rule.ask(state.rule, cohort))
         if self.correction is not None:
             asked |= {CORRECTION + name: one for name, one in self.correction.ask(state.correction, cohort).items()}
         return asked
 
     def order(self, state: ServerState, cohort: Cohort) -> Order:
-        """Return what goes down beside the model, for the rule and for its correction."""
+        """Return what the rule and its correction send to the clients in addition to the model."""
         own = self.rule.order(state.rule, cohort)
         return own if self.correction is None else own.beside(self.correction.order(state.correction, cohort))
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Step."""
-        outcome = self.conclude(server_round, replies)
-        assert self.state is not None, "a round ends in a state"
+        """Run `step`, and return the new model as a Flower record."""
+        outcome = self.step(server_round, replies)
+        assert self.state is not None, "`step` sets the state"
         return arrays.record(params=self.state.params), MetricRecord({"cohort_size": len(outcome.cohort)})
 
-    def conclude(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
-        """Step: add the nodes' sums in ascending order, let the rule speak, move the parameters."""
+    def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
+        """Add up the nodes' sums in ascending order, call the rule's `step`, and update the model."""
         current = self._round
         assert current is not None
-        assert current.invited.round == server_round, "aggregate follows its configure"
-        # they come in any order, and float sums would show it
-        received = sorted(_opened(replies), key=lambda reply: reply.node)
+        assert current.invited.round == server_round, "`step` must follow `choose` of the same round"
+        # Replies arrive in any order, and floating-point sums depend on the order.
+        received = sorted(_decode_replies(replies), key=lambda reply: reply.node)
         clients = np.sort(np.concatenate([reply.clients for reply in received] or [np.zeros(0, np.int64)]))
-        here = np.searchsorted(self.members, clients)  # ids of the run -> places in this population
+        here = np.searchsorted(self.members, clients)  # From the run's ids to indices into this population.
         cohort = Cohort(server_round, here, total(reply.statistics for reply in received))
         size = len(current.state.params) - self.buffers
         sums = reduce([reply.sums for reply in received], current.plan.sent, size, self.buffers)
         own, corrected = current.plan.asked(sums)
         asked: Sums = own if self.noise is None else self.noise.added(own, server_round)
-        rule_state, update = _stepped(self.rule, current.state.rule, cohort, asked, size)
-        noted = current.state if current.state.written is None else _noted(current.state, current.state.written, cohort)
-        noted, update = self._corrected(noted, cohort, corrected, update)
-        self.state = self._move(self._averaged(noted, cohort, sums), rule_state, update, server_round)
+        rule_state, update = _step_rule(self.rule, current.state.rule, cohort, asked, size)
+        noted = (
+            current.state
+            if current.state.written is None
+            else _mark_written(current.state, current.state.written, cohort)
+        )
+        noted, update = self._apply_correction(noted, cohort, corrected, update)
+        averaged = replace(self._average_buffers(noted, cohort, sums), rule=rule_state)
+        rate = self.pace * self.rule.server_rate(server_round)
+        self.state = update_model(averaged, update, self.rule, rate, server_round, self.layout)
         proportional = current.plan.cohort
         return RoundResult(
             invited=current.invited,
@@ -237,30 +245,30 @@ class RuleStrategy(Coordinator):
             cohort_sum=sums[proportional[0]] * proportional[1] if proportional else None,
             replies=tuple(received),
             failures=tuple(failure for reply in received for failure in reply.failures),
-            used=self._used(current.state, cohort),
-            told=self.rule.diagnostics(current.state.rule, cohort),
-            beside=_beside(current.order, current.plan, size),
+            used=self._coefficients(current.state, cohort),
+            diagnostics=self.rule.diagnostics(current.state.rule, cohort),
+            extra_bytes=_extra_bytes(current.order, current.plan, size),
         )
 
-    def beside(self, round: int, state: ServerState | None = None) -> tuple[int, int] | None:
-        """Return the bytes that a round will have beside model and delta; see `Coordinator.beside`."""
+    def extra_bytes(self, round: int, state: ServerState | None = None) -> tuple[int, int] | None:
+        """Predict a round's `RoundResult.extra_bytes`."""
         state = state or self.state
-        assert state is not None, "a run begins with `begin`"
-        anybody = Cohort(round, np.zeros(1, np.int64))  # it is the same for all
-        planned = plan(self._asked(state, anybody), 1, coarse=self.coarse, variance=self.variance)
-        return _beside(self.order(state, anybody), planned, len(state.params) - self.buffers)
+        assert state is not None, "`begin` must be called first"
+        anybody = Cohort(round, np.zeros(1, np.int64))  # The size is the same for every client.
+        planned = plan(self._requests(state, anybody), 1, coarse=self.coarse, variance=self.variance)
+        return _extra_bytes(self.order(state, anybody), planned, len(state.params) - self.buffers)
 
-    def _corrected(
+    def _apply_correction(
         self, state: ServerState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[ServerState, Vector | None]:
-        """Let the correction speak after the rule."""
+        """Pass the rule's update through the correction's `step`, if there is a correction."""
         if self.correction is None:
             return state, update
         after, update = self.correction.step(state.correction, cohort, *given_to(self.correction, (sums, update)))
         return replace(state, correction=after), update
 
-    def _averaged(self, state: ServerState, cohort: Cohort, sums: Sums) -> ServerState:
-        """Return the state with sum_S a_i b_i / sum_S a_i for buffers; without anybody they stay."""
+    def _average_buffers(self, state: ServerState, cohort: Cohort, sums: Sums) -> ServerState:
+        """Set the buffers to the participants' weighted mean, sum_S a_i b_i / sum_S a_i. An empty round keeps them."""
         mass = float(self.population.weights[cohort.clients].sum())
         if not self.buffers or mass == 0.0:
             return state
@@ -268,81 +276,62 @@ class RuleStrategy(Coordinator):
         params[-self.buffers :] = sums[BUFFERS] / mass
         return replace(state, params=params)
 
-    def _used(self, before: ServerState, cohort: Cohort) -> Coefficients | None:
+    def _coefficients(self, before: ServerState, cohort: Cohort) -> Coefficients | None:
+        """Return the update as coefficients of the deltas and memories, or None if it is not linear in them."""
         if not self.rule.linear or (self.correction is not None and not self.correction.linear):
             return None
         try:
             found = coefficients(self.rule, before.rule, cohort, self.population.weights)
         except ForeignError as error:
-            cure = (
-                "asked by unit vectors for its coefficients; a rule with none (a norm, a momentum) says linear = False"
+            advice = (
+                "fedsim called the rule with unit vectors to find its coefficients. If the rule is not linear (for "
+                "example, it uses a norm or momentum), set linear = False"
             )
-            raise ForeignError(f"{error}; {cure}", error.details) from error
+            raise ForeignError(f"{error}; {advice}", error.details) from error
         return found if self.rates is None else found.rescaled(self.rescaling(before, cohort.round))
 
-    def _move(self, state: ServerState, rule_state: Any, update: Vector | None, round: int) -> ServerState:
-        """Params' = params + rate (T(update) - decay params), in float64, cast once; of None only what T does then."""
-        rule, optimizer, rate = self.rule, state.optimizer, self.pace * self.rule.server_rate(round)
-        size = len(state.params) - self.buffers
-        trained, held = state.params[:size], state.params[size:]  # no server step touches buffers
-        if rule.server_optimizer is not None:
-            update, server = given_to(rule.server_optimizer, (update, Server(round, trained, rate, self.layout)))
-            if update is None:
-                optimizer, update = rule.server_optimizer.rest(optimizer, server)
-            else:
-                optimizer, update = rule.server_optimizer.apply(optimizer, update, server)
-        if update is None:
-            return replace(state, rule=rule_state, optimizer=optimizer)
-        if rule.server_weight_decay:
-            update = update - rule.server_weight_decay * trained.astype(np.float64)
-        moved = trained + rate * update
-        with np.errstate(over="ignore"):  # an overflow becomes inf here and is reported as divergence by the engine
-            params = moved.astype(np.float32)
-        whole = np.concatenate([params, held]) if self.buffers else params
-        return replace(state, params=whole, rule=rule_state, optimizer=optimizer)
 
-
-def _beside(order: Order, planned: SumPlan, size: int) -> tuple[int, int] | None:
-    """Return the bytes that travel beside model and delta, down and up: vectors of length d as float32."""
+def _extra_bytes(order: Order, planned: SumPlan, size: int) -> tuple[int, int] | None:
+    """Return the bytes sent down and up in addition to the model and the delta. Each vector is d float32 values."""
     return None if order.silent else (4 * size * len(order.shared), 4 * size * (planned.vectors - 1))
 
 
-def _stepped(rule: Rule, state: Any, cohort: Cohort, sums: Sums, size: int) -> tuple[Any, Vector | None]:
-    """Let a rule speak; refuse one of a user's own that changes the state it is given, or fits no model of a size.
+def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: int) -> tuple[RuleState, Vector | None]:
+    """Call a rule's `step`. Reject a custom rule that modifies its state in place or returns the wrong shape.
 
-    That state is looked at again, for coefficients and by a probe.
+    The old state must stay intact, because the coefficients and the probe read it again.
     """
     if not isinstance(rule, Foreign):
         return rule.step(state, cohort, sums)
-    before, whose = _marks(state), f"{rule.thing.text}: {rule.thing.place}: step"
+    before, where = _checksums(state), f"{rule.thing.text}: {rule.thing.place}: step"
     after, update = rule.step(state, cohort, given_to(rule, sums))
-    if _marks(state) != before:
-        raise ForeignError(f"{whose} changed the state that it was given; it returns a new one")
+    if _checksums(state) != before:
+        raise ForeignError(f"{where} changed the state that it was given; return a new state instead")
     if update is not None and np.shape(update) != (size,):
-        raise ForeignError(f"{whose}: the update must be of shape ({size},) or None, got shape {np.shape(update)}")
+        raise ForeignError(f"{where}: the update must be of shape ({size},) or None, got shape {np.shape(update)}")
     return after, update
 
 
-def _marks(state: Any) -> dict[str, tuple[Any, ...]]:
-    """Return a checksum of each array and number in a state, by name; nothing where numpy cannot read them."""
+def _checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
+    """Return a checksum of each array and number in a state, by name; empty if NumPy cannot read them."""
     try:
         flat = {name: (one.shape, np.ascontiguousarray(one).reshape(-1)) for name, one in flatten(state).items()}
         return {name: (shape, adler32(row.view(np.uint8).data)) for name, (shape, row) in flat.items()}
-    except (TypeError, ValueError, RuntimeError):  # tensors of other dtypes, or in the midst of a graph
+    except (TypeError, ValueError, RuntimeError):  # Tensors with other dtypes, or that require grad.
         return {}
 
 
-def _noted(state: ServerState, before: Ids, cohort: Cohort) -> ServerState:
-    """Note whose memories are of this round."""
+def _mark_written(state: ServerState, before: Ids, cohort: Cohort) -> ServerState:
+    """Record that the cohort's memories were stored in this round."""
     written = before.copy()
     written[cohort.clients] = cohort.round
     return replace(state, written=written)
 
 
-def _opened(replies: Iterable[Message | Reply]) -> list[Reply]:
+def _decode_replies(replies: Iterable[Message | Reply]) -> list[Reply]:
     received = []
     for message in replies:
-        if isinstance(message, Reply):  # of a node in this process
+        if isinstance(message, Reply):  # From a node in this process.
             received.append(message)
             continue
         if message.has_error():

@@ -18,7 +18,7 @@ from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import Input, changes, hold, place_of
 from fedsim.core.config.plain import plain_value
 from fedsim.core.formats import KEY, Format, NewerFormatError
-from fedsim.engine.round.suspension import Play, alone
+from fedsim.engine.round.suspension import Suspendable, run_to_end
 from fedsim.engine.run.folder import LOCK, NOTE_ERRORS, SCENARIO, FrozenWeights, Note, RunFolder, wait_for_writers
 from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import read_summary
@@ -348,9 +348,9 @@ class Batch:
         A `FedsimError` is reported in the result instead of being raised; only an interrupt propagates. `inputs` are
         the file hashes from planning time. The run fails if a file has changed since.
         """
-        return alone(self.play(scenario, folder, anew=anew, inputs=inputs))
+        return run_to_end(self.play(scenario, folder, anew=anew, inputs=inputs))
 
-    def job(self, job: RunJob) -> Play[RunResult]:
+    def job(self, job: RunJob) -> Suspendable[RunResult]:
         """Run a job. An internal error becomes a failed result, and its traceback is printed to stderr."""
         try:
             return (
@@ -371,7 +371,7 @@ class Batch:
         anew: bool = False,
         inputs: Sequence[Input] | None = None,
         bound_for: Path | None = None,
-    ) -> Play[RunResult]:
+    ) -> Suspendable[RunResult]:
         """The generator form of `run`. It yields while it waits for each round's replies."""
         try:
             held = read_inputs(scenario) if inputs is None else inputs
@@ -388,8 +388,8 @@ class Batch:
 
     def _run(
         self, scenario: Scenario, folder: Path, anew: bool, inputs: Sequence[Input], bound_for: Path | None
-    ) -> Play[Run]:
-        from fedsim.engine.run.run import Run, begun, continued
+    ) -> Suspendable[Run]:
+        from fedsim.engine.run.run import Run, open_existing_run, open_new_run
 
         data = self.data(scenario, inputs)
         common: Any = {"signals": self._signals, "data": data, "ray": self._ray(scenario), "bound_for": bound_for}
@@ -399,10 +399,10 @@ class Batch:
                 with ExitStack() as stack:
                     # Python objects are resolved only while the scenario is being read.
                     with given(objects(scenario)):
-                        found = stack.enter_context(continued(folder, **common))
+                        found = stack.enter_context(open_existing_run(folder, **common))
                     if isinstance(found, Run):
                         return found
-                    return Run.of(found, (yield from found.play()))
+                    return Run.of(found, (yield from found.run_suspendable()))
             except NewerFormatError:
                 raise
             except (NoCheckpointError, ScenarioError):
@@ -410,9 +410,9 @@ class Batch:
         scenario = in_common_store(scenario, folder)
         if folder.is_dir() and not there and [item.name for item in folder.iterdir()] == [LOCK]:
             (folder / LOCK).unlink()  # the run was killed right after it took the lock
-        with begun(scenario, out=folder, overwrite=there, inputs=inputs, **common) as session:
+        with open_new_run(scenario, out=folder, overwrite=there, inputs=inputs, **common) as session:
             keep(session.run_id, scenario)
-            return Run.of(session, (yield from session.play()))
+            return Run.of(session, (yield from session.run_suspendable()))
 
     def _ray(self, scenario: Scenario) -> RaySession | None:
         engine = scenario.engine

@@ -72,7 +72,7 @@ class StoredRun:
     def can_be_reused(self, planned: PlannedRun) -> bool:
         """Return whether the run has the planned settings and input files, and still gives the same results."""
         scenario, inputs = planned.scenario, planned.inputs
-        then = self.note.in_its_time(self._as_stored(scenario))
+        then = self.note.as_recorded(self._as_stored(scenario))
         return (
             self.has_settings(planned)
             and not changes(self.note.inputs or (), inputs)

@@ -16,7 +16,7 @@ from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import place_of
 from fedsim.core.contracts import Parameters
 from fedsim.engine.experiment import Experiment, build
-from fedsim.engine.run.folder import params_sha256, read_past
+from fedsim.engine.run.folder import params_sha256, read_previous_run
 from fedsim.metrics.scalars_csv import SCALARS, read_scalars
 from fedsim.metrics.summary import read_summary
 from fedsim.study.verify import Known, Verified
@@ -30,7 +30,7 @@ def replay(path: str | Path, rounds: int | None = None) -> Verified:
     ScenarioError : the folder holds no run, the run's clients send vectors, or its scalars cannot be read.
     """
     folder = place_of(path)
-    past, summary = read_past(folder), read_summary(folder)
+    past, summary = read_previous_run(folder), read_summary(folder)
     if not past.scenario.client.work.restores:
         text = "cannot be replayed, because its clients send vectors instead of scalars; remove --replay-scalars"
         raise ScenarioError(f"{folder}: {text}")
@@ -57,6 +57,6 @@ def _replay_rounds(experiment: Experiment, rounds: int) -> Parameters:
     strategy.begin(experiment.trainer.initial())
     grid = SerialGrid(experiment.host_plan(), experiment.data, experiment.num_nodes)
     for round in range(1, rounds + 1):
-        strategy.conclude(round, grid.collect(grid.deliver(strategy.invite(round, grid))).replies)
+        strategy.step(round, grid.collect(grid.send_work(strategy.choose(round, grid))).replies)
     assert strategy.state is not None, "a run has begun"
     return strategy.state.params

@@ -24,8 +24,8 @@ from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.checkpoint.local import Saved
 from fedsim.engine.checkpoint.place import checkpoints_of
 from fedsim.engine.experiment import build
-from fedsim.engine.run.checksums import broken, is_sealed
-from fedsim.engine.run.folder import NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, RunFolder, read_past
+from fedsim.engine.run.checksums import checksums_apply, find_damage
+from fedsim.engine.run.folder import NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, RunFolder, read_previous_run
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.session import Session
 from fedsim.metrics.registry import metric_of
@@ -101,7 +101,7 @@ def verify(path: str | Path, rounds: int | None = None, signals: Signals | None 
     folder = possible(place_of(path), "the run's folder")
     if not any((folder / name).is_file() for name in (SCENARIO, NOTE, SUMMARY)):
         raise ScenarioError(f"{folder}: no run is in this folder ({SCENARIO} is missing)")
-    files = broken(folder)
+    files = find_damage(folder)
     try:
         found = _repeat_rounds(folder, rounds, signals)
     except InputsChangedError as error:
@@ -110,12 +110,12 @@ def verify(path: str | Path, rounds: int | None = None, signals: Signals | None 
         if not files or isinstance(error, NewerFormatError):
             raise
         return Verified(None, None, (), (*files, f"cannot be trained again: {error}"))
-    looked = ("files",) if is_sealed(folder, read_summary(folder)) else ()
+    looked = ("files",) if checksums_apply(folder, read_summary(folder)) else ()
     return replace(found, compared=(*looked, *found.compared), differences=(*files, *found.differences))
 
 
 def _repeat_rounds(folder: Path, rounds: int | None, signals: Signals | None) -> Verified:
-    past = read_past(folder)
+    past = read_previous_run(folder)
     if not is_deterministic(past.scenario.engine):
         raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")
     summary = read_summary(folder)
@@ -168,7 +168,7 @@ def _find_known_states(
     found = {0: Known(0)}
     if summary.get("params_sha256") and summary.get("rounds"):
         found[summary["rounds"]] = Known(summary["rounds"], None, summary["params_sha256"])
-    for place in checkpoint.found_in(checkpoints_of(scenario, folder, run)):
+    for place in checkpoint.list_checkpoints(checkpoints_of(scenario, folder, run)):
         try:
             saved = checkpoint.check(place, run, hash)
         except NoCheckpointError as error:
@@ -207,7 +207,9 @@ def _compare(first: Known, last: Known, done: Mapping[str, Any], folder: Path, o
     if last.saved is not None:
         compared.append("server state and what nodes keep")
         run = done["run"]
-        again = checkpoint.check(out / checkpoint.FOLDER / checkpoint.name_of(last.round), run, done["scenario_hash"])
+        again = checkpoint.check(
+            out / checkpoint.FOLDER / checkpoint.folder_name(last.round), run, done["scenario_hash"]
+        )
         differences += _diff_checkpoints(last.saved, again, is_old=is_old)
     if last.params_sha256 is not None:
         differences += _diff_parameters(folder / PARAMS, out / PARAMS)

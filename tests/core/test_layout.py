@@ -32,13 +32,8 @@ def _files() -> dict[str, Path]:
 
 
 def _statements(node: ast.AST) -> Iterator[ast.Import | ast.ImportFrom]:
-    """Yield the imports of a file that are carried out, wherever they stand; those for types only are not."""
-    for child in ast.iter_child_nodes(node):
-        if isinstance(child, ast.If) and "TYPE_CHECKING" in ast.unparse(child.test):
-            continue
-        if isinstance(child, ast.Import | ast.ImportFrom):
-            yield child
-        yield from _statements(child)
+    """Return the imports of a file at any depth, including those inside functions and those for type checking."""
+    return (child for child in ast.walk(node) if isinstance(child, ast.Import | ast.ImportFrom))
 
 
 def _imported(path: Path, modules: Mapping[str, Path]) -> set[str]:

@@ -13,7 +13,7 @@ from fedsim.api import read
 from fedsim.backends.serial import SerialGrid
 from fedsim.clients.evaluation import Evaluator
 from fedsim.engine.experiment import build, host_evaluation
-from fedsim.engine.experiment.client_evaluation import evaluated
+from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import HostEvaluation
 from fedsim.plugins.errors import ForeignError
 
@@ -83,7 +83,7 @@ def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, HostEvaluation, l
 
 def evaluate(experiment: Any, run: Any = None) -> dict[str, float]:
     models = [(experiment.trainer.initial(), None)]
-    return evaluated(experiment.evaluator, experiment.judge, experiment.population, models, 1, run)
+    return evaluate_models(experiment.evaluator, experiment.judge, experiment.population, models, 1, run)
 
 
 @pytest.mark.parametrize(("hosts", "calls"), [(2, [2, 2, 2]), (8, [5, 4, 3])])

@@ -169,7 +169,7 @@ def test_sums_over_all_memories_and_products_are_as_by_hand(nodes: int) -> None:
     seen = []
     _, strategy, grid = play(Asks(), population(4), [[]], delta, size=2, nodes=nodes)
     for number, clients in enumerate(cohorts, start=2):
-        strategy.choose = lambda round, clients=clients: np.array(clients, np.int64)
+        strategy.participation = lambda round, clients=clients: np.array(clients, np.int64)
         play_on(strategy, grid, number)
         assert strategy.state is not None
         seen.append(strategy.state.rule)

@@ -23,7 +23,7 @@ from fedsim.api import read
 from fedsim.clients.batches import draw
 from fedsim.core import ScenarioError, rng
 from fedsim.engine.experiment import build as experiment_of
-from fedsim.engine.run.checksums import FILES, seal
+from fedsim.engine.run.checksums import FILES, file_checksums
 from fedsim.engine.run.run import resume
 from fedsim.metrics.summary import write_summary
 from fedsim.models import Model
@@ -185,10 +185,10 @@ def test_a_run_of_a_version_that_saved_only_what_trains_is_verified(tmp_path: Pa
     told = fedsim.run(WORLD, model=Tied, out=tmp_path / "run", rounds=1)
     arrays = {name: value for name, value in saved(told.folder).items() if not name.startswith("base")}
     np.savez(told.folder / "params.npz", **arrays)
-    write_summary(told.folder / "summary.json", {**told.summary, FILES: seal(told.folder)})
+    write_summary(told.folder / "summary.json", {**told.summary, FILES: file_checksums(told.folder)})
     assert not verify(told.folder).differences
     np.savez(told.folder / "params.npz", **arrays | {"scale": arrays["scale"] + 1})
-    write_summary(told.folder / "summary.json", {**told.summary, FILES: seal(told.folder)})
+    write_summary(told.folder / "summary.json", {**told.summary, FILES: file_checksums(told.folder)})
     assert verify(told.folder).differences == ("params.npz: scale differs",)
 
 

@@ -15,7 +15,7 @@ from benchmarks.damage import SCENARIO, damaged
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.core import DiskError, LockedError, ScenarioError
-from fedsim.engine.run.checksums import broken
+from fedsim.engine.run.checksums import find_damage
 from fedsim.engine.run.run import execute
 from fedsim.store.database import Store
 
@@ -55,7 +55,7 @@ def test_no_random_damage_is_silent(whole: Path, tmp_path: Path) -> None:
     silent = []
     for number in range(60):
         copy, kind, file = damaged(whole, tmp_path / str(number), source)
-        silent += [] if broken(copy) else [(kind, file)]
+        silent += [] if find_damage(copy) else [(kind, file)]
     assert silent == []
 
 

@@ -152,7 +152,7 @@ def play_on(strategy: RuleStrategy, grid: NodeGrid, round: int) -> RoundResult:
     assert strategy.state is not None
     model = arrays.record(params=strategy.state.params)
     messages = strategy.configure_train(round, model, ConfigRecord(), grid)
-    return strategy.conclude(round, grid.send_and_receive(messages))
+    return strategy.step(round, grid.send_and_receive(messages))
 
 
 def from_table(table: Mapping[int, Mapping[int, float]]) -> Deltas:

@@ -101,7 +101,7 @@ def test_two_rounds_and_two_more_are_four_through_the_encoded_state(rule: Rule) 
     saved = {name: array.copy() for name, array in flatten(strategy.state).items()}
     fresh = copy.copy(strategy)
     fresh.state = restore(fresh.begin(np.zeros(D, np.float32)), saved)
-    fresh.choose = lambda round: np.array(COHORTS[round - 1], np.int64)
+    fresh.participation = lambda round: np.array(COHORTS[round - 1], np.int64)
     rest = advance(fresh, grid, range(4, len(COHORTS) + 1))
     assert [p.tobytes() for p in (*first, *rest)] == [p.tobytes() for p in whole]
 
@@ -116,7 +116,7 @@ def test_a_linear_rule_moves_by_its_coefficients_of_deltas_and_memories(rule: Ru
     _, strategy, grid = play(plain, crowd, [[]], noise, size=D)
     memories = np.zeros((N, D))
     for number, clients in enumerate(COHORTS, start=2):
-        strategy.choose = lambda round, clients=clients: np.array(clients, np.int64)
+        strategy.participation = lambda round, clients=clients: np.array(clients, np.int64)
         outcome = play_on(strategy, grid, number)
         used = coefficients(plain, outcome.before, outcome.cohort, crowd.weights)
         deltas = np.array([noise(number, c) for c in clients], np.float32).reshape(-1, D)

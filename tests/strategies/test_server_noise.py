@@ -17,7 +17,7 @@ from fedsim.core.config.accepted import accepted
 from fedsim.engine.run.run import resume
 from fedsim.privacy.accountant import epsilon
 from fedsim.scenario import from_dict, scenario_hash
-from fedsim.server.privacy import largest
+from fedsim.server.privacy import largest_coefficient
 from fedsim.strategies.fedavg import FedAvg
 
 D, CLIP, SIGMA = 64 * 32 + 32 + 32 * 10 + 10, 0.5, 3.0
@@ -110,13 +110,13 @@ def test_the_probe_sees_the_noise(normalise: str, clients: int, times: float, tm
 def test_unequal_weights_are_accounted_by_the_largest() -> None:
     weights = np.array([0.1, 0.6, 0.3])
     people = Population(np.array([1, 6, 3]), weights, np.array([0.1, 1.0, 0.5]))
-    assert largest(FedAvg(server_noise=1.0, weights="examples"), people) == 0.6
+    assert largest_coefficient(FedAvg(server_noise=1.0, weights="examples"), people) == 0.6
     inverse = FedAvg(server_noise=1.0, weights="examples", normalise="inverse_probability")
-    assert largest(inverse, people) == 1.0
+    assert largest_coefficient(inverse, people) == 1.0
     # whoever is taken away moves the sum by at most its coefficient times a delta of length 1
     for rule in (FedAvg(weights="examples"), inverse):
         asked = rule.ask(rule.start(np.zeros(1, np.float32), people), Cohort(1, np.arange(3)))["update"].fresh
-        assert asked.max() == largest(rule, people)
+        assert asked.max() == largest_coefficient(rule, people)
 
 
 def test_the_noise_is_the_same_whoever_comes_and_another_in_every_round(tmp_path: Path) -> None:

@@ -146,7 +146,7 @@ def test_flowers_adam_and_ours_move_alike_at_its_corrected_rate() -> None:
     _, strategy, grid = play(
         FedAvg(server_optimizer=Adam(beta1=beta1, beta2=beta2, tau=0.01)), population(3), [[]], noise, size=D
     )
-    strategy.choose = lambda round: np.arange(3, dtype=np.int64)
+    strategy.participation = lambda round: np.arange(3, dtype=np.int64)
     x = np.zeros(D, np.float32)
     for round in range(2, 7):
         rate = eta * np.sqrt(1 - beta2 ** (round + 1)) / (1 - beta1 ** (round + 1))

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 from flwr.app import RecordDict
 
 from fedsim.backends import records
-from fedsim.backends.grid import Collected
+from fedsim.backends.grid import Collected, Sent, Work
 from fedsim.backends.host import HostPlan
 from fedsim.backends.hosted_grid import HostedGrid, NodeJob
 from fedsim.backends.processes.fork_server import Zygote
@@ -44,10 +44,10 @@ class ProcessGrid(HostedGrid):
         self._cost = cost
         self.hosts = Hosts(self.worker_type, plan, data, self.held_by, zygote, self.notice)
 
-    def deliver(self, work: Any) -> Any:
-        """Hand out tasks as they are, and what speaks in messages as messages."""
+    def send_work(self, work: Work) -> Sent:
+        """Send a round's work to the hosts. Tasks are sent directly, without Flower messages."""
         if not isinstance(work, Mapping):
-            return super().deliver(work)
+            return super().send_work(work)
         host_of = self.dealt(work.items())
         if self._cost is None:
             pieces = [(host_of[node], node, task) for node, task in work.items()]
@@ -55,13 +55,13 @@ class ProcessGrid(HostedGrid):
             pieces = evened(work, host_of, len(self.nodes_of), self._cost)
         sent = {str(number): piece for number, piece in enumerate(pieces)}
         self.hand_to(next((task.round for task in work.values()), 0), sent)
-        return sent
+        return Sent([*sent], work)
 
-    def collect(self, sent: Any) -> Collected:
-        """Wait for the replies to what was delivered, and say what they took."""
-        if not isinstance(sent, Mapping):
+    def collect(self, sent: Sent) -> Collected:
+        """Wait for the replies to the work that was sent, and return them with the hosts' timings."""
+        if sent.tasks is None:
             return super().collect(sent)
-        replies: Any = self.gather([*sent]).values()  # to tasks, and so no messages
+        replies: Any = self.gather(sent.ids).values()  # Tasks are answered with `Reply` objects.
         return Collected(rejoined(replies), self.host_seconds)
 
     def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[NodeJob]:

@@ -1,1 +1,1 @@
-"""Checkpoints, on this machine's disk and behind a URL."""
+"""Checkpoints, on the local disk or at a URL."""

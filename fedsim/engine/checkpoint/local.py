@@ -1,13 +1,15 @@
-"""Checkpoints: a folder written under a temporary name, checked by sha256, committed by one rename. No pickle.
+"""Write, verify and find checkpoints.
+
+A checkpoint is a folder. It is written under a temporary name and committed by one rename. It contains no pickles.
 
     checkpoints/round-00000020/
-        state.npz       parameters, rule state, server optimiser, totals, shadows: arrays by dotted name
+        state.npz       parameters, rule state, server optimizer, totals, shadows: arrays by dotted name
         node-K.ids.npy  clients of node K that have a memory        (written by the node's host)
         node-K.rows.npy their memories, as stored                   (written by the node's host)
         manifest.json   format, run, round, scenario hash, versions, sha256 and size of every file; written last
 
-Everything else is a function of the seed. A checkpoint that fails its checks is passed over for the one before it,
-and said so; nothing is ever taken from it.
+Everything else follows from the seed. If a checkpoint fails verification, fedsim warns, uses nothing from it, and tries
+the previous one.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ MANIFEST, STATE = "manifest.json", "state.npz"
 
 @dataclass(frozen=True)
 class Manifest:
-    """What a checkpoint says of itself; `found` is what the summary of a run that goes on from it would have lost."""
+    """A checkpoint's metadata. `found` holds the latest evaluation and probe, for the summary of a resumed run."""
 
     format: int
     run: str
@@ -60,7 +62,7 @@ class Manifest:
 
 @dataclass(frozen=True)
 class Saved:
-    """A checkpoint that passed its checks."""
+    """A checkpoint that passed verification."""
 
     place: Path | CheckpointURL
     manifest: Manifest
@@ -68,7 +70,7 @@ class Saved:
 
     @property
     def round(self) -> int:
-        """The last round it holds."""
+        """The last round that the checkpoint includes."""
         return self.manifest.round
 
     def read_arrays(self) -> Mapping[str, npt.NDArray[Any]]:
@@ -90,7 +92,7 @@ class Saved:
             arrays = self.read_arrays()
             return restore(template if OUTLINE in arrays else _with_stored_shadows(template, arrays), arrays, modules)
         except KeyError as error:
-            text = f"{self.place}: holds no {error.args[0]}; another version of fedsim wrote it: start anew"
+            text = f"{self.place}: holds no {error.args[0]}; another version of fedsim wrote it, so start a new run"
             raise NoCheckpointError(text) from error
         except (OSError, ValueError, TypeError, AttributeError, EOFError, BadZipFile) as error:
             raise NoCheckpointError(f"{self.place}: {STATE} holds no state of this run ({error})") from error
@@ -112,8 +114,8 @@ def _with_stored_shadows(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) 
     return replace(template, progress=replace(progress, shadows=shadows))
 
 
-def name_of(round: int) -> str:
-    """Return the folder's name; names sort by round."""
+def folder_name(round: int) -> str:
+    """Return the name of a checkpoint's folder. The names sort by round."""
     return f"round-{round:08d}"
 
 
@@ -130,21 +132,21 @@ def write(
     found: Mapping[str, Any],
     at: Callable[[str], None] = lambda step: None,
 ) -> None:
-    """Write one checkpoint and let go of all but the last `keep`.
+    """Write a checkpoint, and delete all but the latest `keep`.
 
-    `write_nodes` has the hosts write their nodes' files into the folder it is given; of a remote one they tell the
-    sha256. `at` is told of every step.
+    `write_nodes` makes the hosts write their nodes' files into a folder. For a remote folder it returns the files'
+    hashes. `at` is called before each step.
 
     Raises
     ------
-    DiskError : when it cannot be written; what was there before is untouched.
+    DiskError : the checkpoint cannot be written. Earlier checkpoints are not affected.
     """
     if isinstance(base, CheckpointURL):
         about: dict[str, Any] = {"run": run, "round": round, "scenario_hash": scenario_hash, "versions": versions}
         _write_remote(base, state, write_nodes, **about, keep=keep, found=found, at=at)
         return
-    final = base / name_of(round)
-    if final.exists():  # of this very round, written before a rollback: the same bits, when it is whole
+    final = base / folder_name(round)
+    if final.exists():  # It was written before a rollback. If it is intact, its content is identical.
         try:
             check(final, run, scenario_hash)
             return
@@ -156,15 +158,15 @@ def write(
         save_arrays(folder / STATE, _arrays(state))
         at("checkpoint.nodes")
         write_nodes(folder)
-        # read back from disk, so that it covers what the hosts wrote
+        # The hashes are computed from the disk, so that they cover the hosts' files too.
         manifest = Manifest(FORMAT, run, round, scenario_hash, versions, digests_of(folder), found)
         at("checkpoint.manifest")
         (folder / MANIFEST).write_text(json.dumps(asdict(manifest), indent=1))
         at("checkpoint.rename")
     at("checkpoint.prune")
-    # later ones may stand there from before the run went back; they hold the same bits and stay
+    # Later checkpoints may exist from before a rollback. They are still valid, so they stay.
     earlier = sorted(path for path in base.glob("round-*") if path.name < final.name)
-    for old in earlier[: max(0, len(earlier) - (keep - 1))]:  # the new one is among those to keep
+    for old in earlier[: max(0, len(earlier) - (keep - 1))]:  # The new one counts toward `keep`.
         shutil.rmtree(old)
 
 
@@ -172,9 +174,9 @@ def _arrays(state: Any) -> Mapping[str, npt.NDArray[Any]]:
     """Return a run's state as arrays."""
     try:
         return packed(state)
-    except UnsavableError as error:  # of a rule, a correction or a server optimiser that is not ours
+    except UnsavableError as error:  # The state of a custom rule, correction or server optimizer.
         raise ForeignError(
-            f"no checkpoint can hold this state: {error}; states are made of numbers, text, arrays and None in "
+            f"no checkpoint can hold this state: {error}; build the state from numbers, strings, arrays and None, in "
             "dataclasses, mappings, tuples and lists"
         ) from error
 
@@ -192,22 +194,22 @@ def _write_remote(
     found: Mapping[str, Any],
     at: Callable[[str], None],
 ) -> None:
-    """Write one checkpoint where nothing can be renamed: the manifest comes last, and goes first."""
-    final = base / name_of(round)
-    final.remove(MANIFEST)  # with what an interrupted attempt left there
+    """Write a checkpoint to a store without atomic renames. The manifest is written last and deleted first."""
+    final = base / folder_name(round)
+    final.remove(MANIFEST)  # This also removes the files of an interrupted attempt.
     with TemporaryDirectory(prefix="fedsim-") as name:
         folder = Path(name)
         save_arrays(folder / STATE, _arrays(state))
         at("checkpoint.nodes")
         files = final.upload(folder) | write_nodes(final)
         at("checkpoint.manifest")
-        (folder / STATE).unlink()  # it is there already; only the manifest is still to go
+        (folder / STATE).unlink()  # It is already uploaded, and only the manifest remains.
         manifest = Manifest(FORMAT, run, round, scenario_hash, versions, files, found)
         (folder / MANIFEST).write_text(json.dumps(asdict(manifest), indent=1))
         final.upload(folder)
     at("checkpoint.prune")
-    earlier = [name for name in base.names() if name < name_of(round)]
-    whole = [name for name in earlier if (base / name).has(MANIFEST)]  # others are what interrupted writes left
+    earlier = [name for name in base.names() if name < folder_name(round)]
+    whole = [name for name in earlier if (base / name).has(MANIFEST)]  # The others were interrupted.
     kept = whole[max(0, len(whole) - (keep - 1)) :]
     for name in earlier:
         if name not in kept:
@@ -215,7 +217,7 @@ def _write_remote(
 
 
 def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> Saved:
-    """Return a checkpoint after checking every byte of it.
+    """Verify a checkpoint's manifest and the hash of every file, and return the checkpoint.
 
     Raises
     ------
@@ -224,7 +226,7 @@ def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> S
     """
     if isinstance(place, CheckpointURL):
         with TemporaryDirectory(prefix="fedsim-") as name:
-            # the check below compares the folder's name with the round in the manifest
+            # Keep the folder's name, because it is compared with the round in the manifest.
             path = Path(name) / str(place).rpartition("/")[2]
             path.mkdir()
             place.download(path)
@@ -233,7 +235,7 @@ def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> S
                 return Saved(place, saved.manifest, dict(arrays))
     path = place
 
-    def refuse(reason: str) -> NoCheckpointError:
+    def rejection(reason: str) -> NoCheckpointError:
         return NoCheckpointError(f"checkpoint {path.name} rejected: {reason}")
 
     try:
@@ -245,23 +247,23 @@ def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> S
         versions = {str(name): str(value) for name, value in raw["versions"].items()}
         manifest = replace(manifest, versions=versions, found=dict(manifest.found))
     except (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
-        raise refuse(f"its manifest cannot be read ({type(error).__name__})") from error
+        raise rejection(f"its manifest cannot be read ({type(error).__name__})") from error
     if run is not None and manifest.run != run:
-        raise refuse(f"it belongs to run {manifest.run}, not to {run}")
+        raise rejection(f"it belongs to run {manifest.run}, not to {run}")
     if manifest.scenario_hash != scenario_hash:
-        raise refuse("it belongs to another scenario")
-    if STATE not in manifest.files or name_of(manifest.round) != path.name:
-        raise refuse("its manifest does not describe it")
+        raise rejection("it belongs to another scenario")
+    if STATE not in manifest.files or folder_name(manifest.round) != path.name:
+        raise rejection(f"its manifest does not match the folder: wrong round, or no entry for {STATE}")
     for name, (digest, size) in manifest.files.items():
-        if "/" in name or "\0" in name or len(name) > 255:  # a manifest could name a file outside the folder
-            raise refuse(f"its manifest names {name[:40]!r}, which is no file of it")
+        if "/" in name or "\0" in name or len(name) > 255:  # A manifest must not name a file outside the folder.
+            raise rejection(f"its manifest names {name[:40]!r}, which is not a valid file name")
         file = path / name
         if not file.is_file():
-            raise refuse(f"{name} is missing")
+            raise rejection(f"{name} is missing")
         if file.stat().st_size != size:
-            raise refuse(f"{name} has {file.stat().st_size} bytes instead of {size}")
+            raise rejection(f"{name} has {file.stat().st_size} bytes instead of {size}")
         if _sha256(file) != digest:
-            raise refuse(f"sha256 of {name} differs")
+            raise rejection(f"sha256 of {name} differs")
     return Saved(path, manifest)
 
 
@@ -269,37 +271,39 @@ def newest(
     base: Path | CheckpointURL,
     run: str | None,
     scenario_hash: str,
-    tell: Callable[[str], None],
+    warn: Callable[[str], None],
     before: int | None = None,
 ) -> Saved | None:
-    """Return the newest good checkpoint, None when none was ever written.
+    """Return the newest valid checkpoint, or None if there is none.
+
+    `warn` receives the reason for each rejected checkpoint. If `before` is given, only earlier rounds count.
 
     Raises
     ------
-    NoCheckpointError : when there are checkpoints and not one of them is good.
+    NoCheckpointError : a checkpoint was rejected, and no other one can be used.
     """
-    found = reversed(found_in(base))
+    found = reversed(list_checkpoints(base))
     reasons = []
     for path in found:
         try:
             saved = check(path, run, scenario_hash)
         except NoCheckpointError as error:
             reasons.append(str(error))
-            tell(str(error))
+            warn(str(error))
             continue
-        if before is None or saved.round < before:  # else it is whole, but rows up to its round are lost
+        if before is None or saved.round < before:  # A later checkpoint is valid, but cannot be used.
             return saved
     if reasons:
         raise NoCheckpointError("; ".join(reasons) + "; no good checkpoint is left")
     return None
 
 
-def possible_base(base: Path) -> Path:
-    """Return a folder for checkpoints, when there can be one of this name.
+def check_base_folder(base: Path) -> Path:
+    """Check that a path can be a folder for checkpoints, and return it.
 
     Raises
     ------
-    ScenarioError : the system takes no such name.
+    ScenarioError : the operating system rejects the name.
     """
     try:
         os.stat(possible(base, "checkpoint.path"))
@@ -310,8 +314,8 @@ def possible_base(base: Path) -> Path:
     return base
 
 
-def found_in(base: Path | CheckpointURL) -> list[Path | CheckpointURL]:
-    """Return the places of all checkpoints, good or not, ascending by round."""
+def list_checkpoints(base: Path | CheckpointURL) -> list[Path | CheckpointURL]:
+    """Return the locations of all checkpoints in ascending order of rounds, without verifying them."""
     if isinstance(base, CheckpointURL):
         return [base / name for name in base.names() if name.startswith("round-") and (base / name).has(MANIFEST)]
     return [*sorted(base.glob("round-*"))] if base.is_dir() else []

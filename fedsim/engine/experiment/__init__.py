@@ -1,4 +1,4 @@
-"""What a run is made of, apart from where it runs, and the probe that looks at its updates."""
+"""Assemble the components of a run from its scenario, independently of the back end."""
 
 from fedsim.engine.experiment.assembly import build, objective_weights
 from fedsim.engine.experiment.components import Experiment

@@ -1,4 +1,4 @@
-"""The composition root: a validated scenario becomes data, population and participation, or is refused."""
+"""Build an `Experiment` from a validated scenario, and reject what turns out not to fit the data."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from fedsim.data.reading.arrays import channels_last
 from fedsim.data.reading.targets import as_numbers, must_be_chances
 from fedsim.engine.experiment import uplink
 from fedsim.engine.experiment.components import Experiment, world_of
-from fedsim.engine.experiment.reported_metrics import unmeasured
+from fedsim.engine.experiment.reported_metrics import why_unmeasured
 from fedsim.models import Model
 from fedsim.participation.devices import environment
 from fedsim.participation.environment import local_steps
@@ -40,7 +40,16 @@ from fedsim.task import Loss, usual_loss
 
 
 def objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.int64]]) -> Vector:
-    """Return a_i: uniform 1/N, or in proportion to examples; they sum to 1."""
+    """Return the clients' objective weights a_i (N,), which sum to 1.
+
+    Parameters
+    ----------
+    weights : "uniform" for 1/N; otherwise the weights are proportional to the numbers of examples.
+    num_examples : (N,) the number of training examples of each client.
+
+    >>> objective_weights("uniform", np.array([1, 3]))
+    array([0.5, 0.5])
+    """
     if weights == "uniform":
         return np.full(len(num_examples), 1.0 / len(num_examples))
     shares: Vector = num_examples / num_examples.sum()
@@ -48,14 +57,23 @@ def objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.in
 
 
 def build(scenario: Scenario, data: ClientData | None = None, inputs: Sequence[Input] | None = None) -> Experiment:
-    """Load the data and put a scenario together; what cannot work is refused here, before anything is started.
+    """Load the data and assemble the components of a run. Nothing is trained, and no host is started.
 
-    `data` is what the scenario's own data section gives for its seed, where it has been loaded before; `inputs` what
-    the scenario's files are to hold. Hosts read no files: what the driver has read here is what everybody trains on.
+    Only the driver reads files. The hosts train on the data that is loaded here.
+
+    Parameters
+    ----------
+    scenario : a validated scenario.
+    data : the scenario's data for its seed, if the caller has already loaded it.
+    inputs : the expected hashes of the scenario's input files, if they were recorded earlier.
+
+    Returns
+    -------
+    The experiment.
 
     Raises
     ------
-    ScenarioError : data that are not there, parts that do not fit together, or files that change meanwhile.
+    ScenarioError : the data is missing, the components are incompatible, or an input file has changed.
     """
     try:
         refuse_edited(scenario)
@@ -63,7 +81,7 @@ def build(scenario: Scenario, data: ClientData | None = None, inputs: Sequence[I
         if inputs is not None:
             hold(inputs, held, "since this run was planned")
         experiment = _build(scenario, data, held)
-        hold(held)  # and once more, as a file may have changed while it was read
+        hold(held)  # Check again, because a file may have changed while it was read.
         return experiment
     except ScenarioError as error:
         raise placed(scenario, error) from error
@@ -73,8 +91,8 @@ def build(scenario: Scenario, data: ClientData | None = None, inputs: Sequence[I
         raise blamed(scenario, error) from None
 
 
-def _meant(scenario: Scenario, data: ClientData) -> ClientData:
-    """Return the data as model and task take them: labels as numbers where numbers are learnt, tokens as whole ones."""
+def _convert_data(scenario: Scenario, data: ClientData) -> ClientData:
+    """Convert the data for the model and the task: labels to floats for regression, integer features to floats."""
     if not isinstance(data, Partitioned):
         return data
     loss = None if scenario.task is None else scenario.task.loss
@@ -85,26 +103,26 @@ def _meant(scenario: Scenario, data: ClientData) -> ClientData:
     if scenario.model.tokens and data.x.dtype != np.int64:
         raise ScenarioError(
             f"model.name: {scenario.model.name} takes token ids (int64), and the features of {scenario.data.dataset} "
-            "are numbers"
+            "are floats"
         )
     if scenario.model.tokens:
-        _must_know(scenario.model, data, loss)
+        _check_vocabulary(scenario.model, data, loss)
     looks_at_channels = scenario.model.convolves or scenario.client.augment or getattr(scenario.data, "normalise", None)
-    # what stands in a file was looked at before
+    # The data of a stored run was already accepted when the run began.
     unsaid = getattr(scenario.data, "layout", "given") is None and not is_accepted()
     if looks_at_channels and unsaid and channels_last(data.input_shape):
         text = (
             f"examples of shape {data.input_shape} look like images with channels last; write `layout: channels_last`"
         )
-        raise ScenarioError(f"data.layout: {text}, or `layout: channels_first` if they are as they should be")
+        raise ScenarioError(f"data.layout: {text}, or `layout: channels_first` if the first axis is the channels")
     if data.x.dtype != np.int64 or scenario.model.tokens or scenario.model.brought:
         return data
-    # whole numbers, and no tokens: they are plain features
+    # The features are integers, but not tokens.
     test = None if data.test is None else replace(data.test, x=data.test.x.astype(np.float32))
     return replace(data, x=data.x.astype(np.float32), test=test)
 
 
-def _must_know(model: Model, data: Partitioned, loss: Loss | None) -> None:
+def _check_vocabulary(model: Model, data: Partitioned, loss: Loss | None) -> None:
     """Reject tokens outside the model's vocabulary. Of lazy data, only the first examples are checked."""
     targets = Targets.of(data)
     known = getattr(model, "vocabulary", None) or (loss or usual_loss(targets)).outputs(targets)
@@ -112,9 +130,10 @@ def _must_know(model: Model, data: Partitioned, loss: Loss | None) -> None:
     parts = [x[:256] for x in parts] if isinstance(data, LazyData) else parts
     least, most = min(int(x.min(initial=0)) for x in parts), max(int(x.max(initial=0)) for x in parts)
     if least < 0:
-        raise ScenarioError(f"model.name: {model.name} takes tokens from 0 on, and one is {least}")
+        raise ScenarioError(f"model.name: {model.name} needs token ids of at least 0, but the data contains {least}")
     if most >= known:
-        raise ScenarioError(f"model.vocabulary: there are tokens up to {most}, and {known} are known; write {most + 1}")
+        text = f"the data has token ids up to {most}, but the vocabulary size is {known}; set it to {most + 1}"
+        raise ScenarioError(f"model.vocabulary: {text}")
 
 
 def _in_main_thread() -> bool:
@@ -123,10 +142,10 @@ def _in_main_thread() -> bool:
 
 def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...]) -> Experiment:
     if scenario.client.timeout_s is not None and scenario.engine.kind == "serial" and not _in_main_thread():
-        raise ScenarioError("client.timeout_s: only the main thread can be interrupted; run there, or leave it out")
+        raise ScenarioError("client.timeout_s: only the main thread can be interrupted; run in it, or remove the key")
     if data is None:
         data = scenario.load_data()
-    data = _meant(scenario, data)
+    data = _convert_data(scenario, data)
     world = world_of(scenario, data, inputs)
     scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
     process, clock = environment(scenario.participation, scenario.devices, world)
@@ -134,53 +153,54 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
     if strategy.name == "stock" and (nodes := scenario.nodes_for(data.num_clients)) != data.num_clients:
         text = f"a stock Flower strategy needs one client per node: write nodes: {data.num_clients}, got {nodes}"
         raise ScenarioError(f"engine.nodes: {text}")
-    # who is too slow is absent, too, and nobody knows how often
+    # If the clock excludes slow clients, the participation probabilities are unknown.
     known = None if clock is not None and clock.selects else process.probabilities
     if known is not None and scenario.faults is not None:
-        known = known * scenario.faults.replying  # p_i is how often a client replies
+        known = known * scenario.faults.replying  # p_i is the probability that a client replies.
     weights = objective_weights(strategy.weights, data.num_examples)
     by_coins = coins(scenario.participation) and (clock is None or not clock.selects)
-    # an app takes as many as it likes
+    # A Flower app decides its own number of local steps.
     steps = None if scenario.client.app is not None else local_steps(scenario.client, data)
     population = Population(data.num_examples, weights, known, steps, scenario.seed, by_coins, scenario.client)
     divides = (strategy.rule or strategy).needs_probabilities()
     if divides and population.probabilities is None:
         raise ScenarioError(
-            "strategy.probabilities: 'known' needs a process that knows its own p_i, which this one does not; "
+            "strategy.probabilities: 'known' needs the participation probabilities p_i, but they are unknown here; "
             "give a list of probabilities or 'estimated'"
         )
     if divides and population.probabilities is not None and not population.probabilities.all():
         never = np.flatnonzero(population.probabilities == 0)
         raise ScenarioError(
-            f"participation: client {never[0]} never comes ({len(never)} in all), and the strategy divides by p_i"
+            f"participation: client {never[0]} has p_i = 0 ({len(never)} such clients in all), but the strategy "
+            "divides by p_i; give every client a positive probability"
         )
     if scenario.probe is not None:
         if clock is not None and clock.selects:
             raise ScenarioError(
-                "probe: with `devices.deadline_s` or `invite` the cohort's law is not the process's own"
+                "probe: cannot be used with `devices.deadline_s` or `invite`, which change the cohort's distribution"
             )
         redraws(scenario.participation, world, scenario.faults)
     if inputs and isinstance(strategy, Gossip):
-        strategy.graph(world, 1)  # read while its file is watched
+        strategy.graph(world, 1)  # Read the graph's file now, while `build` checks for changes.
     experiment = Experiment(scenario, data, process, population, clock, inputs)
     if scenario.stop is not None and scenario.stop.metric is not None:
-        why = unmeasured(experiment, scenario.stop.metric)
+        why = why_unmeasured(experiment, scenario.stop.metric)
         if why is not None:
             raise ScenarioError(f"stop.metric: {why}")
     if experiment.task is not None:
         experiment.evaluator.try_out()
-    size = experiment.trainer.layout.size  # a model that does not fit the data is refused here, not in round 1
+    size = experiment.trainer.layout.size  # This rejects a model that does not fit the data before round 1.
     if experiment.uplink is not None:
         changes = uplink.changes(strategy.rule, population)
         uplink.check(experiment.uplink.codec, uplink.length(scenario, size), changes=changes)
-    _ = experiment.judge  # who cannot be judged is told here
+    _ = experiment.judge  # This raises an error if per-client evaluation is not possible.
     if scenario.probe is not None:
-        _probeable(strategy, population, size, strategy.name)
+        _check_probe(strategy, population, size, strategy.name)
     return experiment
 
 
-def _probeable(rule: Rule, population: Population, size: int, name: str) -> None:
-    """Refuse to probe what cannot be put together from deltas and memories, or not from short projections of them."""
+def _check_probe(rule: Rule, population: Population, size: int, name: str) -> None:
+    """Reject a probe if the rule's update cannot be computed from deltas and memories, or from their sketches."""
     text = ungathered(rule, population)
     if text is not None:
         raise ScenarioError(f"probe: {text}")
@@ -188,6 +208,6 @@ def _probeable(rule: Rule, population: Population, size: int, name: str) -> None
     linear = rule.linear and (correction is None or correction.linear)
     if not linear and size > EXACT:
         raise ScenarioError(
-            f"probe: {name} is not linear in what clients send, so that its update cannot be formed from short "
-            f"projections; a model of at most {EXACT} parameters is probed without them, this one has {size}"
+            f"probe: {name} is not linear in the clients' updates, so it cannot be probed with random "
+            f"projections; use a model with at most {EXACT} parameters (this one has {size}), or remove `probe`"
         )

@@ -30,7 +30,7 @@ Models = Sequence[tuple[Parameters, Ids | None]]
 
 
 @dataclass(frozen=True)
-class Judge:
+class ClientEvaluation:
     """Computes the metrics of per-client evaluation.
 
     `probabilities` (M,) are the participation probabilities of the evaluated clients. They are None if they are unknown
@@ -43,15 +43,15 @@ class Judge:
 
     def evaluate(self, models: Models, round: int, run: Runner | None = None) -> dict[str, float]:
         """Return the per-client metrics by name. Each client is evaluated with the model that it uses."""
-        metric, judged = self.clients.metric, self._each(models, partial(ClientEvaluator.evaluate, run=run))
-        found = spread(f"client_{metric.name}", judged, metric.better)
+        metric, values = self.clients.metric, self._each(models, partial(ClientEvaluator.evaluate, run=run))
+        found = spread(f"client_{metric.name}", values, metric.better)
         if self.probabilities is not None:
-            found |= by_presence(f"client_{metric.name}", judged, self.probabilities)
+            found |= by_presence(f"client_{metric.name}", values, self.probabilities)
         if self.clients.personal is not None:
             own = self._each(models, partial(ClientEvaluator.personalized, round=round, run=run))
             found |= spread(f"personal_{metric.name}", own, metric.better)
         for number, (_, members) in enumerate(models):
-            if members is not None and len(theirs := judged[np.isin(self.clients.clients, members)]):
+            if members is not None and len(theirs := values[np.isin(self.clients.clients, members)]):
                 found[f"cluster_client_{metric.name}.{number}"] = float(np.nanmean(theirs))
         return found
 
@@ -76,9 +76,9 @@ class Judge:
         return (*spreads, *(f"client_{name}_p{tenth}" for tenth in tenths))
 
 
-def evaluated(
+def evaluate_models(
     evaluator: Evaluator,
-    judge: Judge | None,
+    per_client: ClientEvaluation | None,
     population: Population,
     models: Models,
     round: int,
@@ -101,12 +101,12 @@ def evaluated(
             whole = {name: whole.get(name, 0.0) + share * value for name, value in each.items()}
             found |= {f"cluster_{name}.{number}": value for name, value in each.items()}
         found |= reported(whole)
-    return found | (judge.evaluate(models, round, run) if judge else {})
+    return found | (per_client.evaluate(models, round, run) if per_client else {})
 
 
-def judge(
+def create_client_evaluation(
     scenario: Scenario, data: ClientData, population: Population, task: LearningTask | None, evaluator: Evaluator
-) -> Judge | None:
+) -> ClientEvaluation | None:
     """Return the per-client evaluation of a scenario, or None if it has none.
 
     Raises
@@ -119,7 +119,7 @@ def judge(
     if not task.metrics:
         raise ScenarioError("evaluate.clients: per-client evaluation uses the first of task.metrics, which is empty")
     if isinstance(wanted, int) and wanted > data.num_clients:
-        raise ScenarioError(f"evaluate.clients: there are {data.num_clients} clients, got {wanted}; `all` takes them")
+        raise ScenarioError(f"evaluate.clients: there are {data.num_clients} clients, got {wanted}; use `all`")
     own, epochs = own_part(data), scenario.evaluate.personal_epochs
     counts = data.num_examples if own is None else own.num_examples
     chosen = judged_clients(counts, wanted if isinstance(wanted, int) else None, scenario.seed)
@@ -130,4 +130,4 @@ def judge(
     clients = ClientEvaluator(evaluator, task.metrics[0], chosen, personal)
     on = "the training examples of each client" if own is None else "the own test part of each client"
     told = {"metric": task.metrics[0].name, "clients": len(chosen), "on": on}
-    return Judge(clients, likely, told)
+    return ClientEvaluation(clients, likely, told)

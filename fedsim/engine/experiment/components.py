@@ -1,8 +1,8 @@
-"""What a run is made of: strategy, trainer, evaluator, memories and plans, put together as they are asked for."""
+"""The components of a run (strategy, trainer, evaluator, host plan), each built when it is first needed."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
@@ -14,8 +14,10 @@ from fedsim.backends import records
 from fedsim.backends.host import HostPlan
 from fedsim.clients import gpu, numerics
 from fedsim.clients.custom.kernel import Opens
+from fedsim.clients.custom.work import ClassWork
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.node import PeerPlan
+from fedsim.clients.sketch import Sketch
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import UplinkPlan
 from fedsim.core import (
@@ -30,30 +32,49 @@ from fedsim.core import (
     Task,
     World,
 )
+from fedsim.core.client_work import OwnWork
 from fedsim.core.clusters import ClusterRule
-from fedsim.core.config.inputs import Input
-from fedsim.core.contracts import WEIGHT
+from fedsim.core.config.inputs import Input, place_of
+from fedsim.core.contracts import WEIGHT, Ids, RuleState
+from fedsim.core.flower_project import read_project
 from fedsim.core.sums import DELTA
 from fedsim.data import QuadraticData
-from fedsim.engine.experiment import uplink as sending
-from fedsim.engine.experiment.client_evaluation import Judge, judge
-from fedsim.engine.experiment.coordination import coordinator
-from fedsim.engine.experiment.custom_work import Recorded, work_of
+from fedsim.engine.experiment import uplink as compression
+from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
 from fedsim.metrics import Fact
 from fedsim.participation.clock import Clock
 from fedsim.participation.environment import Environment, local_steps
 from fedsim.scenario import Scenario
 from fedsim.scenario.sections import is_deterministic, requested_device
+from fedsim.server import privacy
+from fedsim.server.clusters import ClusterStrategy
 from fedsim.server.coordinator import Coordinator
 from fedsim.server.gossip import GossipStrategy
 from fedsim.server.probe import Prober
+from fedsim.server.stock import StockStrategy
+from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.gossip import Gossip
+from fedsim.strategies.stock import Stock
 from fedsim.task import LearningTask
+
+Recorded = Mapping[tuple[int, int], Any]
+"""The float32 scalars (n,) that the clients sent in a run, by round and client."""
 
 
 @dataclass(frozen=True)
 class Experiment:
-    """What a run is made of, apart from where it runs; `recorded` is what its clients sent, where it is repeated."""
+    """The components of a run, independent of the back end. Create one with `build`.
+
+    Attributes
+    ----------
+    scenario : the validated scenario.
+    data : the clients' data.
+    process : the participation process.
+    population : the clients' sizes, objective weights and participation probabilities.
+    clock : the simulated devices' clock, or None if the scenario has no `devices`.
+    inputs : the input files with their hashes.
+    recorded : the scalars that the clients sent in an earlier run, if this run replays it.
+    """
 
     scenario: Scenario
     data: ClientData
@@ -65,18 +86,18 @@ class Experiment:
 
     @property
     def rule(self) -> Rule:
-        """What moves a server's model."""
+        """The aggregation rule that updates a server model."""
         rule: Rule = self.scenario.strategy.rule
         return rule
 
-    def told(self) -> tuple[Any, Diagnostics]:
-        """Return the rule's first state, with vectors of no length, and what it has to tell of a round."""
+    def told(self) -> tuple[RuleState, Diagnostics]:
+        """Return the rule's initial state for a model of size 0, and its diagnostics for an empty round."""
         strategy, rule = self.scenario.strategy, self.scenario.strategy.rule
         state = None if rule is None else rule.start(np.zeros(0, np.float32), self.population)
         return state, (rule or strategy).diagnostics(state, Cohort(0, np.zeros(0, np.int64)))
 
     def facts(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
-        """Return what holds of this run, on which it depends which metrics it reports, and those its strategy tells."""
+        """Return the run's properties that decide which metrics it reports, and the names of its additional metrics."""
         scenario, (state, told) = self.scenario, self.told()
         mean = (scenario.strategy.rule or scenario.strategy).memory_mean(state)
         held: dict[Fact, bool] = {
@@ -95,33 +116,33 @@ class Experiment:
             "checkpoints": scenario.checkpoint is not None,
         }
         measured = () if self.task is None else (f"test_{name}" for name in self.task.names)
-        judged = () if self.judge is None else self.judge.names
-        return frozenset(fact for fact, holds in held.items() if holds), (*told.values, *measured, *judged)
+        per_client = () if self.judge is None else self.judge.names
+        return frozenset(fact for fact, holds in held.items() if holds), (*told.values, *measured, *per_client)
 
     @cached_property
     def task(self) -> LearningTask | None:
-        """What is learnt, with what the scenario leaves to the targets; None on quadratics."""
+        """The learning task, with defaults inferred from the targets; None for quadratic objectives."""
         if isinstance(self.data, QuadraticData):
             return None
         return (self.scenario.task or LearningTask()).filled(Targets.of(self.data))
 
     @property
     def remembers(self) -> bool:
-        """Whether clients keep their last delta: for the strategy, for ef21, or as a probe compares with such rules."""
+        """Whether clients store their last delta: for the strategy, for EF21, or for a probe."""
         scenario = self.scenario
         coded = scenario.uplink is not None and scenario.uplink.feedback == "ef21"
         return scenario.strategy.remembers or scenario.probe is not None or coded
 
     @cached_property
     def halves(self) -> tuple[ClientHalf, ...]:
-        """What clients do beside plain training: for the rule, and for its correction."""
+        """The client-side hooks of the rule and of its correction."""
         rule = self.scenario.strategy.rule
         parts = () if rule is None else (rule, rule.corrected_by())
         return tuple(part for part in parts if part is not None and not part.idle)
 
     @property
     def _controlled(self) -> bool:
-        """Whether a correction says what the means of its memories are."""
+        """Whether the rule's correction keeps running means of its memories."""
         rule = self.scenario.strategy.rule
         correction = None if rule is None else rule.corrected_by()
         if correction is None:
@@ -130,35 +151,35 @@ class Experiment:
 
     @property
     def memories(self) -> tuple[str, ...]:
-        """The names of what clients keep."""
+        """The names of the vectors that each client stores."""
         kept = (*((DELTA,) if self.remembers else ()), *(name for half in self.halves for name in half.memories))
         return kept if self.uplink is None else (*kept, *self.uplink.memories)
 
     @cached_property
     def uplink(self) -> UplinkPlan | None:
-        """How clients send; None where vectors travel as they are."""
-        return sending.uplink_plan(self.scenario, self.data, self.population)
+        """The compression of the clients' uploads; None if they are sent uncompressed."""
+        return compression.uplink_plan(self.scenario, self.data, self.population)
 
     @property
     def keeps(self) -> bool:
-        """Whether clients keep anything where they live, so that a lost host takes it along."""
+        """Whether clients have state on their host, which is lost if the host fails."""
         held = self.trainer.layout.buffers
         kept = self.memories or self.trainer.carries or self.foreign is not None
         return bool(kept) or (held.local and held.size > 0)
 
     @property
     def separable(self) -> bool:
-        """Whether each client adds a term of its own to its node's sums, which any host could work out."""
+        """Whether each client's contribution is independent of its node, so that any host can compute it."""
         return self.trainer.group == 1 and not self.keeps and self.uplink is None
 
     @property
     def rescales(self) -> bool:
-        """Whether memories are used at another learning rate than they were made with."""
+        """Whether memories are rescaled from the learning rate at which they were stored to the current one."""
         return self.remembers and self.scenario.rescales
 
     @property
     def world(self) -> World:
-        """What participation may know of the run."""
+        """The information about the run that a participation process may use."""
         return world_of(self.scenario, self.data, self.inputs)
 
     def prober(self) -> Prober | None:
@@ -169,12 +190,12 @@ class Experiment:
 
     @property
     def num_nodes(self) -> int:
-        """Flower nodes: a constant of the scenario, at most one per client."""
+        """The number of Flower nodes. It depends only on the scenario, and is at most the number of clients."""
         return self.scenario.nodes_for(self.population.num_clients)
 
     @cached_property
     def trainer(self) -> Trainer:
-        """The driver's own trainer: the layout, the first parameters, predicted costs."""
+        """The driver's trainer. It supplies the parameter layout, the initial parameters and cost estimates."""
         numerics.pin()
         scenario, loss = self.scenario, self.task.loss if self.task else None
         # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
@@ -183,44 +204,74 @@ class Experiment:
 
     @cached_property
     def foreign(self) -> Opens | None:
-        """Local work that is not ours: a user's class, or a Flower app's; None where clients train by SGD."""
-        return work_of(self.scenario, self.recorded)
+        """Custom local training (a user's class or a Flower app); None if clients use the built-in training."""
+        scenario, client = self.scenario, self.scenario.client
+        if client.app is not None:
+            from fedsim.backends.flower.app_work import AppWork
+
+            project = read_project(place_of(client.app, scenario.folder).absolute())
+            return AppWork.of(project, client.run_config, client.train_config)
+        if isinstance(client.work, OwnWork):
+            return None
+        codec = scenario.uplink if client.work.restores else None
+        return ClassWork(client.work, scenario.folder, codec, self.recorded)
 
     @cached_property
     def evaluator(self) -> Evaluator:
-        """What judges the global model."""
+        """The evaluator of the global model."""
         scenario = self.scenario
         return Evaluator(scenario.model, self.data, self.population.weights, task=self.task, seed=scenario.seed)
 
     @cached_property
-    def judge(self) -> Judge | None:
-        """What judges the global model client by client, when the scenario asks for it."""
+    def judge(self) -> ClientEvaluation | None:
+        """The per-client evaluation, or None if the scenario does not request it."""
         if self.scenario.evaluate.clients is None:
             return None
-        return judge(self.scenario, self.data, self.population, self.task, self.evaluator)
+        return create_client_evaluation(self.scenario, self.data, self.population, self.task, self.evaluator)
 
     def environment(self) -> Environment:
-        """Return the world as the server meets it."""
+        """Create the environment, which decides in each round which clients are available and which reply in time."""
         steps = local_steps(self.scenario.client, self.data)
         layout = self.trainer.layout
-        up = sending.up_bytes(self.scenario, layout.size, layout.nbytes)
+        up = compression.up_bytes(self.scenario, layout.size, layout.nbytes)
         faults = self.scenario.faults
         silent = None if faults is None else partial(faults.silent, self.scenario.seed)
         return Environment(self.process, self.clock, steps, layout.nbytes, up, silent)
 
     def strategy(self, environment: Environment) -> Coordinator:
-        """Return what coordinates the rounds."""
-        found = coordinator(self, environment)
-        environment.beside = found.beside
-        return found
+        """Create the Flower strategy of a run with a server: for one rule, for clusters, or for a Flower built-in."""
+        strategy = self._create_strategy(environment.present)
+        environment.beside = strategy.extra_bytes
+        return strategy
+
+    def _create_strategy(self, participation: Callable[[int], Ids]) -> Coordinator:
+        scenario, population, trainer = self.scenario, self.population, self.trainer
+        config, nodes = scenario.strategy, self.num_nodes
+        if isinstance(config, Stock):
+            return StockStrategy(config, trainer.layout, participation, scenario.seed)
+        adapter = partial(
+            RuleStrategy,
+            num_nodes=nodes,
+            coarse=bool(self.memories) and scenario.memory.dtype != "float32",
+            remember=self.remembers,
+            rates=scenario.client.rate if self.rescales else None,
+            layout=trainer.layout,
+            noise=privacy.noise(scenario, population),
+        )
+        if isinstance(config, ClusterRule):
+            sketch = Sketch(scenario.seed, trainer.layout.size)
+            return ClusterStrategy(
+                config, population, participation, nodes, make=adapter, first=trainer.initial, sketch=sketch
+            )
+        return adapter(self.rule, population, participation)
 
     def peers(self, environment: Environment) -> GossipStrategy:
-        """Return gossip as a Flower strategy over this population."""
+        """Create the Flower strategy of a gossip run."""
         return GossipStrategy(self.scenario.strategy, self.world, environment.present, self.num_nodes)
 
     @cached_property
     def peer_plan(self) -> PeerPlan | None:
-        """What nodes of gossip must know; None where there is a server model."""
+        """The settings that the nodes need for gossip; None if the run has a server model."""
         rule = self.scenario.strategy
         if not isinstance(rule, Gossip):
             return None
@@ -262,7 +313,7 @@ class Experiment:
         )
 
     def node_costs(self) -> dict[int, float]:
-        """Predict each node's work: the expected examples of its clients' rounds."""
+        """Estimate each node's work per round, as the expected number of examples that its clients process."""
         clients = np.arange(self.population.num_clients, dtype=np.int64)
         expected = self.process.probabilities
         costs = self.trainer.cost(clients) * (1.0 if expected is None else expected)
@@ -270,14 +321,14 @@ class Experiment:
         return dict(enumerate(np.bincount(clients % self.num_nodes, costs, self.num_nodes).tolist()))
 
     def cost(self, node: int, asked: Task | RecordDict) -> float:
-        """Predict the work of one task or message: the examples that its clients will go through."""
-        # a stock strategy's message: there, client i is node i
+        """Estimate the work of one task or message, as the number of examples that its clients process."""
+        # In a message of a built-in Flower strategy, client i is node i.
         clients = records.clients(asked) if records.is_task(asked) else np.array([node])
         return float(self.trainer.cost(clients).sum())
 
 
 def world_of(scenario: Scenario, data: ClientData, inputs: Sequence[Input]) -> World:
-    """Return what participation may know of a run of a scenario."""
-    # so that what is cached for a world is not taken for one whose files hold something else
+    """Return the information about a run that a participation process may use."""
+    # Worlds are cache keys, so they must differ if the input files differ.
     content = "".join(one.sha256 for one in inputs)
     return World(scenario.seed, data.num_clients, data.label_counts, scenario.folder, content)

@@ -1,9 +1,9 @@
-"""The smoothness L_i of each client's objective, where it is known in closed form: the weights of EF21-W.
+"""The smoothness constant L_i of each client's objective, where it has a closed form. EF21-W uses it for its weights.
 
-f_i is L_i-smooth: its gradient changes at most by L_i times what the model changes by. A quadratic's L_i is its
-curvature. For logistic regression it is the largest eigenvalue of X_i^T X_i / (4 n_i) (Richtarik et al., ICLR 2024),
-X_i (n_i, d) with a column of ones for the bias that the model has; with more classes, and for least squares, the factor
-1/4 is another one, the same for all clients, so that the weights w_i = L_i / sum_j L_j are the same.
+f_i is L_i-smooth if its gradient is L_i-Lipschitz. For a quadratic, L_i is the curvature. For logistic regression it is
+the largest eigenvalue of X_i^T X_i / (4 n_i) (Richtarik et al., ICLR 2024), where X_i (n_i, d) has a column of ones for
+the bias. With more classes, and for least squares, another factor replaces 1/4. It is the same for all clients, so the
+weights w_i = L_i / sum_j L_j do not change.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from fedsim.data import Partitioned, QuadraticData
 LINEAR = ("linear", "linear-regression")
 
 
-def of(data: ClientData, model: Any) -> Vector:
-    """Return L_i (N,).
+def smoothness_constants(data: ClientData, model: Any) -> Vector:
+    """Return the smoothness constants L_i (N,).
 
     Raises
     ------
-    ScenarioError : neither the data are quadratic nor the model linear.
+    ScenarioError : the data is not quadratic and the model is not linear.
     """
     if isinstance(data, QuadraticData):
         return np.asarray(data.curvature, np.float64)
@@ -35,13 +35,13 @@ def of(data: ClientData, model: Any) -> Vector:
         )
     counts = data.num_examples.tolist()
     held = (data.rows(np.array([client]), np.arange(count)[None]).x[0] for client, count in enumerate(counts))
-    return np.array([_largest(x) for x in held])
+    return np.array([_logistic_smoothness(x) for x in held])
 
 
-def _largest(x: Any) -> float:
+def _logistic_smoothness(x: Any) -> float:
     flat = np.asarray(x, np.float64).reshape(len(x), -1)
     rows = np.concatenate([flat, np.ones((len(flat), 1))], axis=1)
-    # both have the same largest eigenvalue; the smaller one is quicker
+    # Both Gram matrices have the same largest eigenvalue, so use the smaller one.
     gram = rows @ rows.T if len(rows) < rows.shape[1] else rows.T @ rows
     return float(np.linalg.eigvalsh(gram)[-1] / (4 * len(rows)))
 
@@ -49,10 +49,10 @@ def _largest(x: Any) -> float:
 def scales(
     given: Literal["smoothness"] | tuple[float, ...] | None, data: ClientData, weights: Vector, model: Any
 ) -> tuple[float, ...] | None:
-    """Return s_i = a_i / w_i by which EF21-W's clients multiply what they code; None where all are 1."""
+    """Return the factors s_i = a_i / w_i that EF21-W's clients apply before compressing; None if all are 1."""
     if given is None:
         return None
-    found = of(data, model) if given == "smoothness" else np.array(given, np.float64)
+    found = smoothness_constants(data, model) if given == "smoothness" else np.array(given, np.float64)
     if len(found) != len(weights):
         raise ScenarioError(f"uplink.weights: has {len(found)} entries for {len(weights)} clients")
     return tuple((weights * found.sum() / found).tolist())

@@ -1,4 +1,4 @@
-"""How the clients of a scenario send, and what cannot be sent so."""
+"""Set up and check the compression of the clients' uploads."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from fedsim.scenario import Scenario
 
 
 def uplink_plan(scenario: Scenario, data: ClientData, population: Population) -> UplinkPlan | None:
-    """Return what nodes must know of the uplink; None where vectors travel as they are."""
+    """Return the nodes' compression settings, or None if uploads are not compressed."""
     codec = scenario.uplink
-    if scenario.client.work.restores:  # the work itself reads them, and nodes only count
+    if scenario.client.work.restores:  # The client's code handles the codec itself, and the nodes only count bytes.
         return UplinkPlan(codec or Nothing(), scenario.seed)
     if codec is None:
         return None
@@ -26,26 +26,28 @@ def uplink_plan(scenario: Scenario, data: ClientData, population: Population) ->
 
 
 def check(codec: Codec, size: int, *, changes: bool = False) -> None:
-    """Refuse a codec that cannot take vectors of this length, or that has no contraction where it needs one.
+    """Reject a codec that cannot encode vectors of length `size`, or that must be contractive and cannot be made so.
 
-    `changes` says that clients send how something changed that they remember, which needs one whatever the feedback.
+    Error feedback needs a contractive codec. So do clients that send changes to their memories, which `changes`
+    indicates.
 
     Raises
     ------
-    ScenarioError : with the key and the reason.
+    ScenarioError : the codec is unsuitable. The message names the key and the reason.
     """
     wrong = codec.fits(size)
     if wrong is not None:
         raise ScenarioError(f"uplink.{wrong}")
     if codec.feedback != "none" and codec.unbiased and codec.variance(size) is None:
-        raise ScenarioError("uplink.feedback: divides an unbiased codec by 1 + variance(size), and this one has none")
+        text = "error feedback divides an unbiased codec by 1 + variance(size), but the codec defines no variance"
+        raise ScenarioError(f"uplink.feedback: {text}")
     if changes and codec.unbiased and codec.variance(size) is None:
-        text = "changes of what clients remember divide an unbiased codec by 1 + variance(size), and this one has none"
+        text = "this strategy divides an unbiased codec by 1 + variance(size), but the codec defines no variance"
         raise ScenarioError(f"uplink.codec: {text}")
 
 
 def changes(rule: Rule, population: Population) -> bool:
-    """Return whether clients send vectors that they remember, for a rule or its correction."""
+    """Return whether the rule or its correction has clients send vectors that they also store."""
     empty, nobody = np.zeros(0, np.float32), Cohort(1, np.zeros(0, np.int64))
     for part in (rule, rule.corrected_by()):
         if part is not None and part.memories:
@@ -56,12 +58,12 @@ def changes(rule: Rule, population: Population) -> bool:
 
 
 def length(scenario: Scenario, size: int) -> int:
-    """Return how many numbers a client sends, of a model with `size` parameters."""
+    """Return how many numbers a client sends, for a model with `size` parameters."""
     known = scenario.client.work.scalars(scenario.client)
     return size if known is None else known
 
 
 def up_bytes(scenario: Scenario, size: int, nbytes: int) -> int:
-    """Return the bytes that one client sends, where the model takes `nbytes` with its buffers."""
+    """Return the bytes of one client's upload. `nbytes` is the size of the model including its buffers."""
     sent, codec = length(scenario, size), scenario.uplink or Nothing()
-    return codec.nbytes(sent) + nbytes - VALUE_BYTES * size  # buffers are not coded: they travel as they are
+    return codec.nbytes(sent) + nbytes - VALUE_BYTES * size  # Buffers are not compressed.

@@ -1,1 +1,1 @@
-"""Rounds without a server: models live at the nodes and go from host to host."""
+"""Decentralized training: the models stay on the nodes, and the hosts exchange them directly."""

@@ -1,4 +1,4 @@
-"""The rounds of gossip: train, exchange from host to host, merge. The driver sees who and how much, never a model."""
+"""The training loop of gossip: train, exchange models between hosts, merge. Models do not pass through the driver."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from flwr.app import ArrayRecord, ConfigRecord, Message
 
 from fedsim.backends.grid import Collected
 from fedsim.core.contracts import Parameters
-from fedsim.engine.gossip.measure import judged_values, peer_values
-from fedsim.engine.round.rounds import Played, Rounds
+from fedsim.engine.gossip.measure import evaluation_metrics, gossip_metrics
+from fedsim.engine.round.rounds import CompletedRound, Rounds
 from fedsim.metrics.events import Notice
-from fedsim.server.gossip import GossipStrategy, opened
+from fedsim.server.gossip import GossipStrategy, PeerOutcome, decode_replies
 from fedsim.strategies.gossip import GossipState
 from fedsim.strategies.peers.mixing import Rows, spectral_gap
 
 
 @dataclass(frozen=True)
 class PeerProgress:
-    """Where a run of gossip stands after a round, besides the models, which the nodes save themselves.
+    """The state of a gossip run after a round, except the models, which the nodes save themselves.
 
-    `window` holds the mixing of the last rounds, as many as the spectral gap looks at; before round 1 empty rows.
+    `window` holds the mixing weights of the latest rounds, for the spectral gap. It starts with empty rows.
     """
 
     round: int
@@ -35,43 +35,42 @@ class PeerProgress:
 
 
 @dataclass(kw_only=True)
-class GossipLoop(Rounds):
-    """Trains the clients' own models; a round has a second exchange with the nodes, in which they merge."""
+class GossipLoop(Rounds[PeerProgress, PeerOutcome]):
+    """Trains one model per client. The step sends the nodes a second message, on which they merge their models."""
 
     strategy: GossipStrategy
     mean_is_finite: bool = True
 
-    def first(self) -> PeerProgress:
-        """Return where a run stands before round 1."""
+    def initial_progress(self) -> PeerProgress:
+        """Return the state before round 1."""
         return PeerProgress(0, self.strategy.begin(), (Rows.empty(),) * self.strategy.rule.spectral_window)
 
-    def go_on_from(self, progress: PeerProgress) -> None:
-        """Go on with the messages and clocks of a round."""
-        self.progress = progress
+    def restore_strategy(self, progress: PeerProgress) -> None:
+        """Give the strategy its pending messages and the clients' clocks."""
         self.strategy.state = progress.gossip
 
     def choose(self, round: int) -> Sequence[Message]:
-        """Ask the world who is there, and the clocks whose turn it is."""
+        """Select the available clients whose turn it is to train, and build their nodes' messages."""
         return list(self.strategy.configure_train(round, ArrayRecord(), ConfigRecord(), self.grid))
 
-    def step(self, round: int, replies: Collected) -> Played:
-        """Note who delivered, tell the nodes who merges what, and have them do it."""
+    def step(self, round: int, replies: Collected) -> CompletedRound[PeerOutcome]:
+        """Find out which clients finished training, then have the nodes merge their neighbors' models."""
         strategy, busy = self.strategy, replies.host_seconds
-        failures = self.timed("step_s", strategy.delivered, round, replies.replies)
-        self.refuse(round, failures)
+        failures = self.timed("step_s", strategy.receive_trained, round, replies.replies)
+        self.check_failures(round, failures)
         messages = self.timed("step_s", lambda: list(strategy.configure_merge(round, self.grid)))
-        sent = self.timed("send_s", self.grid.push_messages, messages)
+        sent = self.timed("send_s", self.grid.send_work, messages)
         merged = self.timed("collect_s", self.grid.collect, sent)
-        outcome = self.timed("step_s", strategy.conclude, round, merged.replies)
+        outcome = self.timed("step_s", strategy.step, round, merged.replies)
         again = merged.host_seconds
         both = {host: busy.get(host, 0.0) + again.get(host, 0.0) for host in {**busy, **again}}
-        return Played(self.environment.attend(round), outcome, both)
+        return CompletedRound(self.environment.attend(round), outcome, both)
 
-    def account(self, round: int, played: Played) -> dict[str, float]:
-        """Move on messages and clocks; return the round's metrics."""
+    def advance(self, round: int, completed: CompletedRound[PeerOutcome]) -> dict[str, float]:
+        """Advance the pending messages and the clocks, and return the round's metrics."""
         assert self.strategy.state is not None
-        before, outcome, arrivals = self.progress, played.outcome, played.there.arrivals
-        self.progress = PeerProgress(
+        before, outcome, arrivals = self.progress, completed.outcome, completed.attendance.arrivals
+        self._progress = PeerProgress(
             round,
             self.strategy.state,
             (*before.window[1:], outcome.exchange.rows),
@@ -79,37 +78,37 @@ class GossipLoop(Rounds):
         )
         plan = self.experiment.peer_plan
         assert plan is not None
-        values = peer_values(outcome, played.there, self.experiment.trainer.layout, plan)
+        values = gossip_metrics(outcome, completed.attendance, self.experiment.trainer.layout, plan)
         if arrivals is not None:
             values["virtual_s"] = self.progress.virtual_s
         if values.get("num_degenerate"):
-            text = "averages without variance (such as A and -A) were left as they are"
+            text = "variance correction was skipped for averages with zero variance (such as the mean of A and -A)"
             self.emit(Notice(run=self.run, round=round, kind="degenerate", text=text))
-        return {**values, **self.phases(played.host_seconds)}
+        return {**values, **self.phase_seconds(completed.host_seconds)}
 
-    def finite(self) -> bool:
-        """Return whether the mean model was finite when it was last looked at."""
+    def is_finite(self) -> bool:
+        """Return whether the mean model was finite at the latest evaluation."""
         return self.mean_is_finite
 
     def evaluate(self, round: int) -> None:
-        """Have the nodes judge their clients' models, and the mean of all."""
+        """Have the nodes evaluate their clients' models and the mean model."""
         began = perf_counter()
         strategy = self.strategy
         self._exchange(strategy.configure_evaluate(round, ArrayRecord(), ConfigRecord(), self.grid))
-        judged = opened(self._exchange(strategy.configure_judge(round, self.grid)))
-        values = judged_values(judged, self.experiment.population.num_clients)
-        # early on, the window still begins with the empty rows of before round 1
+        replies = decode_replies(self._exchange(strategy.configure_evaluate_models(round, self.grid)))
+        values = evaluation_metrics(replies, self.experiment.population.num_clients)
+        # In the first rounds, the window still starts with empty rows.
         window = self.progress.window[-round:] if round else ()
         if window:
             values["spectral_gap"] = spectral_gap(window, self.experiment.population.num_clients)
         self.mean_is_finite = bool(np.isfinite(values["consensus_distance"]))
-        self.evaluated(round, values, perf_counter() - began)
+        self.report_evaluation(round, values, perf_counter() - began)
 
     def _exchange(self, messages: Iterable[Message]) -> Sequence[Message]:
         return list(self.grid.send_and_receive(list(messages)))
 
     def results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        """Return all models (N, d) as `nodes` beside their mean by name, and all models for the sha256."""
+        """Return the arrays for params.npz (all models (N, d) as `nodes`, and their mean), and the models to hash."""
         count, layout = self.experiment.population.num_clients, self.experiment.trainer.layout
         nodes = np.empty((count, layout.total), np.float32)  # (N, d + b)
         asked = dict.fromkeys(range(self.grid.num_nodes), (self.progress.round,))

@@ -1,9 +1,8 @@
-"""From what a round of gossip came to, to the numbers that are reported. Reads only; feeds nothing back."""
+"""Compute the metrics of a gossip round. Nothing here affects training."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
@@ -11,24 +10,25 @@ from fedsim.clients.evaluation import reported
 from fedsim.clients.gossip.merge import Tensors
 from fedsim.clients.gossip.node import PeerPlan
 from fedsim.core import Layout
+from fedsim.core.contracts import Vector
 from fedsim.core.sums import total
 from fedsim.engine.round.measure import CRASHES
 from fedsim.participation.environment import Attendance
 from fedsim.server.gossip import PeerOutcome, PeerReply
 
-TAGGED = (
+TENSOR_MEANS = (
     ("variance_before", "clients", "variance_before"),
     ("variance_trained", "clients", "variance_trained"),
     ("variance_merged", "merged", "variance_merged"),
     ("factor", "merged", "correction_factor"),
 )
-"""What nodes sum up per tensor, over how many clients, and the metric it becomes: a mean."""
+"""The per-tensor means: the key of the nodes' sums, the count to divide by, and the metric's name."""
 
 
-def peer_values(outcome: PeerOutcome, there: Attendance, layout: Layout, plan: PeerPlan) -> dict[str, float]:
+def gossip_metrics(outcome: PeerOutcome, attendance: Attendance, layout: Layout, plan: PeerPlan) -> dict[str, float]:
     """Return the metrics of one round of gossip."""
-    counted = total(reply.told["statistics"] for reply in outcome.trained)
-    clients = counted.get("clients", 0.0)
+    statistics = total(reply.values["statistics"] for reply in outcome.trained)
+    clients = statistics.get("clients", 0.0)
     crashed = sum(failure.kind in CRASHES for failure in outcome.failures)
     exchange = outcome.exchange
     posted = exchange.attempted - exchange.dropped
@@ -37,7 +37,7 @@ def peer_values(outcome: PeerOutcome, there: Attendance, layout: Layout, plan: P
     values = {
         "cohort_size": float(len(outcome.cohort)),
         "empty_round": float(len(outcome.cohort) == 0),
-        "num_invited": float(len(there.scheduled)),
+        "num_invited": float(len(attendance.scheduled)),
         "num_crashed": float(crashed),
         "num_lost": float(len(outcome.failures) - crashed),
         "messages": float(2 * (len(outcome.trained) + len(outcome.merged))),
@@ -50,34 +50,34 @@ def peer_values(outcome: PeerOutcome, there: Attendance, layout: Layout, plan: P
         "bytes_exchanged": float(posted * (layout.nbytes + moments)),
     }
     if clients:
-        values["train_loss"] = counted["loss"] / clients
-    if there.arrivals is not None:
-        values["num_late"] = float(len(there.arrivals.late))
-        values["num_surplus"] = float(len(there.arrivals.surplus))
-    return values | _layers(outcome, tensors, int(clients))
+        values["train_loss"] = statistics["loss"] / clients
+    if attendance.arrivals is not None:
+        values["num_late"] = float(len(attendance.arrivals.late))
+        values["num_surplus"] = float(len(attendance.arrivals.surplus))
+    return values | _tensor_metrics(outcome, tensors, int(clients))
 
 
-def _layers(outcome: PeerOutcome, tensors: Tensors, clients: int) -> dict[str, float]:
-    """Return the means over clients of what was measured per tensor, and the largest factor."""
+def _tensor_metrics(outcome: PeerOutcome, tensors: Tensors, clients: int) -> dict[str, float]:
+    """Return the per-tensor metrics: the means over clients, and the largest correction factor."""
     replies = (*outcome.trained, *outcome.merged)
-    counts = {"clients": clients, "merged": sum(int(reply.told["merged"]) for reply in outcome.merged)}
+    counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merged)}
     values: dict[str, float] = {}
-    for told, over, metric in TAGGED:
-        sums = _column_sums([reply.told[told] for reply in replies if told in reply.told])
+    for told, over, metric in TENSOR_MEANS:
+        sums = _column_sums([reply.values[told] for reply in replies if told in reply.values])
         if sums is not None and counts[over]:
             values |= {f"{metric}.{name}": float(v) / counts[over] for name, v in zip(tensors.names, sums, strict=True)}
-    largest = [reply.told["factor_max"] for reply in outcome.merged if "factor_max" in reply.told]
+    largest = [reply.values["factor_max"] for reply in outcome.merged if "factor_max" in reply.values]
     if largest and counts["merged"]:
         most = np.max(np.array(largest), axis=0)
         values |= {f"correction_factor_max.{name}": float(v) for name, v in zip(tensors.names, most, strict=True)}
-    vanished = _column_sums([reply.told["vanished"] for reply in outcome.merged if "vanished" in reply.told])
+    vanished = _column_sums([reply.values["vanished"] for reply in outcome.merged if "vanished" in reply.values])
     if vanished is not None:
         values["num_degenerate"] = float(vanished.sum())
     return values
 
 
-def _column_sums(parts: Sequence[Sequence[float]]) -> Any:
-    """Add the nodes' sums in their order; None when nobody told any."""
+def _column_sums(parts: Sequence[Sequence[float]]) -> Vector | None:
+    """Add up the nodes' sums in order. Return None if there are none."""
     if not parts:
         return None
     sums = np.zeros(len(parts[0]))
@@ -86,11 +86,11 @@ def _column_sums(parts: Sequence[Sequence[float]]) -> Any:
     return sums
 
 
-def judged_values(replies: Sequence[PeerReply], num_clients: int) -> dict[str, float]:
-    """Return the metrics of an evaluation: of the mean model, and of the clients' own."""
-    mean = next(reply.told["mean"] for reply in replies if "mean" in reply.told)
+def evaluation_metrics(replies: Sequence[PeerReply], num_clients: int) -> dict[str, float]:
+    """Return the evaluation metrics of the mean model and of the clients' own models."""
+    mean = next(reply.values["mean"] for reply in replies if "mean" in reply.values)
     values = reported(mean)
-    values["consensus_distance"] = sum(float(reply.told["distance"]) for reply in replies) / num_clients
+    values["consensus_distance"] = sum(float(reply.values["distance"]) for reply in replies) / num_clients
     accuracy = np.concatenate([reply.arrays.get("accuracy", np.zeros(0)) for reply in replies])
     loss = np.concatenate([reply.arrays.get("loss", np.zeros(0)) for reply in replies])
     if len(loss):

@@ -1,1 +1,1 @@
-"""The round in six verbs, and what is measured of it."""
+"""The training loop: the phases of a round, early stopping, callbacks and per-round metrics."""

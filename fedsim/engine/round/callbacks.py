@@ -1,4 +1,4 @@
-"""What the caller of a run wants to be told after each round: functions that look on, and may end the run."""
+"""User callbacks, which receive the metrics of each round and may stop the run."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from fedsim.core.errors import FedsimError, ScenarioError
 from fedsim.plugins.errors import failed
 
 Callback = Callable[..., Any]
-"""f(round, metrics): True ends the run, whatever else it returns does not."""
+"""A function f(round, metrics). Returning True stops the run; any other return value is ignored."""
 
 
 @dataclass
 class Callbacks:
-    """Functions that are told of every round once, in order: of an evaluated one when it is recorded and saved.
+    """Calls the user's callbacks once per round, in order. An evaluated round is reported after it has been saved.
 
-    They are given numbers of their own, no part of a run's state: those of the round, and of the last evaluation,
-    with its round as `evaluated`. `reason` is why the run should end.
+    Each callback receives a copy of the round's metrics and of the latest evaluation, whose round is under the key
+    `evaluated`. `reason` is set when a callback asks to stop the run.
     """
 
     functions: Sequence[Callback] = ()
     reason: str | None = None
-    waiting: dict[int, dict[str, float]] = field(default_factory=dict)
+    queue: dict[int, dict[str, float]] = field(default_factory=dict)
     evaluation: dict[str, float] = field(default_factory=dict)
-    told: int = -1
+    last_reported: int = -1
     error: FedsimError | None = None
 
     @classmethod
     def of(cls, given: Callback | Sequence[Callback]) -> Callbacks:
-        """Return one function, or several, as callbacks. Raises ScenarioError for what cannot be called."""
+        """Wrap one function or a sequence of functions. Raise ScenarioError if one of them is not callable."""
         functions = [given] if callable(given) else list(given)
         for one in functions:
             if not callable(one):
@@ -42,40 +42,40 @@ class Callbacks:
     def __bool__(self) -> bool:
         return bool(self.functions)
 
-    def await_turn(self, round: int, metrics: Mapping[str, float]) -> None:
-        """Keep a round until `tell`. One that a run comes to again, after it went back, is not told twice."""
-        if self.functions and round > self.told:
-            self.waiting[round] = {name: float(value) for name, value in metrics.items()}
+    def enqueue(self, round: int, metrics: Mapping[str, float]) -> None:
+        """Queue a round's metrics for `dispatch`. A round that is repeated after a rollback is not reported twice."""
+        if self.functions and round > self.last_reported:
+            self.queue[round] = {name: float(value) for name, value in metrics.items()}
 
-    def evaluated(self, round: int, metrics: Mapping[str, float]) -> None:
-        """Keep what an evaluation found, of the round that waits or of the initial model."""
+    def store_evaluation(self, round: int, metrics: Mapping[str, float]) -> None:
+        """Store the results of an evaluation. The evaluation of the initial model is queued as round 0."""
         self.evaluation = {"evaluated": float(round)} | {name: float(value) for name, value in metrics.items()}
         if round == 0:
-            self.await_turn(round, {})
+            self.enqueue(round, {})
 
-    def ask(self) -> None:
-        """Call the functions with what waits, to know whether the run ends; what one raises waits for `tell`."""
+    def dispatch_early(self) -> None:
+        """Call the callbacks now, to learn whether the run stops. An error is held back until the next `dispatch`."""
         try:
-            self.tell()
+            self.dispatch()
         except FedsimError as error:
             self.error = error
 
-    def tell(self) -> None:
-        """Call the functions with what waits. Raises ForeignError with the file and line of one that raises."""
+    def dispatch(self) -> None:
+        """Call the callbacks for every queued round. If one raises, raise ForeignError with its file and line."""
         if self.error is not None:
             raise self.error
-        while self.waiting:
-            round = min(self.waiting)
-            metrics = self.evaluation | self.waiting.pop(round)
-            self.told = round
+        while self.queue:
+            round = min(self.queue)
+            metrics = self.evaluation | self.queue.pop(round)
+            self.last_reported = round
             for one in self.functions:
                 name = getattr(one, "__name__", type(one).__name__)
                 try:
-                    answer = one(round, dict(metrics))  # a copy for each: none can edit what the next one hears
+                    answer = one(round, dict(metrics))  # A copy, so that no callback affects the next one.
                 except FedsimError:
                     raise
                 except Exception as error:
                     raise failed(f"round {round}, callback {name}", error) from error
-                # only a true bool: a number or a list that a function happens to return ends nothing
+                # Only a real bool counts. A number or a list that a function happens to return does not stop the run.
                 if isinstance(answer, bool | np.bool_) and answer and self.reason is None:
-                    self.reason = f"the callback {name} said so after round {round}"
+                    self.reason = f"the callback {name} returned True after round {round}"

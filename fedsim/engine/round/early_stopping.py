@@ -1,4 +1,4 @@
-"""Why a run ends before its last round: what must be kept of the rounds so far, and what it amounts to."""
+"""Early stopping: the state behind a scenario's `stop` conditions, and the decision to stop."""
 
 from __future__ import annotations
 
@@ -13,10 +13,14 @@ NAN = float("nan")
 
 @dataclass(frozen=True)
 class EarlyStopping:
-    """What a run's end depends on, a value that checkpoints hold: a resumed run ends where it would have ended.
+    """The state of the stop conditions. It is checkpointed, so a resumed run stops in the same round.
 
-    `last` and `best` are of the watched metric (NaN before there is one), `since` counts its values since the best.
-    `sent_bytes` and `virtual_s` are of the whole run so far; `finite` says whether the model was.
+    Attributes
+    ----------
+    last, best : the latest and the best value of the monitored metric; NaN before the first value.
+    since : the number of values since the best one.
+    sent_bytes, virtual_s : the bytes sent and the simulated seconds of the whole run so far.
+    finite : whether the model is finite.
     """
 
     last: float = NAN
@@ -27,33 +31,33 @@ class EarlyStopping:
     finite: bool = True
 
     def after_round(self, values: Mapping[str, float]) -> EarlyStopping:
-        """Return the watch after one more round: what was sent (between nodes, or down and up), the clock."""
+        """Return the state after a round, with updated byte count and simulated time."""
         down_and_up = values.get("bytes_down", 0.0) + values.get("bytes_up", 0.0)
-        # gossip tells bytes_exchanged instead: it has no server, so no down and up
+        # Gossip has no server, so it reports `bytes_exchanged` instead of `bytes_down` and `bytes_up`.
         sent = self.sent_bytes + values.get("bytes_exchanged", down_and_up)
-        # the clock comes as a sum over the run already, the bytes as those of one round
+        # `virtual_s` is already cumulative, but the bytes are per round.
         return replace(self, sent_bytes=sent, virtual_s=values.get("virtual_s", self.virtual_s))
 
-    def seeing(self, stop: Stop | None, values: Mapping[str, float]) -> EarlyStopping:
-        """Return the watch after a look at some values, which may hold the watched metric.
+    def observe(self, stop: Stop | None, values: Mapping[str, float]) -> EarlyStopping:
+        """Return the state after observing some metrics, which may include the monitored one.
 
         >>> watch = EarlyStopping()
         >>> for loss in (3.0, 2.0, 2.5):
-        ...     watch = watch.seeing(Stop(metric="test_loss", patience=2), {"test_loss": loss})
+        ...     watch = watch.observe(Stop(metric="test_loss", patience=2), {"test_loss": loss})
         >>> watch.best, watch.last, watch.since
         (2.0, 2.5, 1)
         """
         if stop is None or stop.metric is None or stop.metric not in values:
             return self
         value = float(values[stop.metric])
-        first = self.best != self.best  # NaN: nothing seen yet
+        first = self.best != self.best  # `best` is NaN before the first value.
         better = value > self.best if higher_is_better(stop.metric) else value < self.best
         if first or better:
             return replace(self, last=value, best=value, since=0)
         return replace(self, last=value, since=self.since + 1)
 
     def gives_up(self, stop: Stop, round: int) -> bool:
-        """Return whether the run ends since it does not get better: not at a target, or for what it has used up.
+        """Return whether the run stops for lack of progress, rather than for reaching a target or a budget.
 
         >>> EarlyStopping(last=0.3, since=5).gives_up(Stop(metric="test_accuracy", patience=5), round=20)
         True
@@ -61,7 +65,7 @@ class EarlyStopping:
         return self.reason(replace(stop, target=None, max_virtual_s=None, max_bytes=None), round) is not None
 
     def reason(self, stop: Stop | None, round: int | None = None) -> str | None:
-        """Return why the run should stop now, None when it should go on; `round` is the one that has been evaluated.
+        """Return why the run should stop now, or None to continue. `round` is the round that was just evaluated.
 
         >>> EarlyStopping(last=0.91).reason(Stop(metric="test_accuracy", target=0.9))
         'test_accuracy has reached 0.91, the target is 0.9'
@@ -71,7 +75,7 @@ class EarlyStopping:
         if stop is None:
             return None
         if stop.metric is not None and stop.target is not None:
-            # both are false of NaN: before the first evaluation no target is reached
+            # Both comparisons are false for NaN, so no target is reached before the first evaluation.
             reached = self.last >= stop.target if higher_is_better(stop.metric) else self.last <= stop.target
             if reached:
                 return f"{stop.metric} has reached {self.last:g}, the target is {stop.target:g}"

@@ -1,7 +1,6 @@
-"""From what a round came to, to the numbers that are reported. Reads only; draws nothing; feeds nothing back.
+"""Compute the metrics of a round and the per-client totals of a run.
 
-First what is reported of one round; then what accumulates over a run, per client: who was seen when, and with what
-weight its vectors entered the updates.
+Nothing here draws random numbers or affects training.
 """
 
 from __future__ import annotations
@@ -26,73 +25,75 @@ Arrays = dict[str, npt.NDArray[Any]]
 CRASHES = ("raised", "non-finite", "shape", "timeout", "crash", "host")
 
 
-def round_values(
+def round_metrics(
     outcome: RoundResult,
     totals: RunTotals,
     sent: Mapping[str, float],
-    there: Attendance,
+    attendance: Attendance,
     rule: Strategy,
     population: Population,
     params: Parameters,
 ) -> dict[str, float]:
     """Return the metrics of one training round."""
-    counted = outcome.cohort.statistics
-    clients = counted.get("clients", 0.0)
+    statistics = outcome.cohort.statistics
+    clients = statistics.get("clients", 0.0)
     crashed = sum(failure.kind in CRASHES for failure in outcome.failures)
     values = {
         "cohort_size": float(len(outcome.cohort)),
         "empty_round": float(len(outcome.cohort) == 0),
-        "num_invited": float(len(there.scheduled)),
+        "num_invited": float(len(attendance.scheduled)),
         "num_crashed": float(crashed),
         "num_lost": float(len(outcome.failures) - crashed),
-        # squares in float32 overflow long before the model does
+        # In float32, the squares overflow long before the parameters do.
         "params_norm": sqrt(square_norm(params.astype(np.float64))),
         "update_norm": 0.0 if outcome.update is None else sqrt(square_norm(outcome.update)),
     }
-    if outcome.used is not None:  # None where the rule is not linear in what clients send
+    if outcome.used is not None:  # `used` is None if the rule is not linear in the clients' updates.
         values["objective_tv"] = totals.total_variation(population.weights)
     if clients:
-        if not isnan(counted["loss"]):  # what foreign work does not tell
-            values["train_loss"] = counted["loss"] / clients
-        values |= told_values(counted)
+        if not isnan(statistics["loss"]):  # Custom client code may not report a loss.
+            values["train_loss"] = statistics["loss"] / clients
+        values |= custom_client_metrics(statistics)
         if outcome.cohort_sum is not None:
-            values["update_variance"] = update_variance(clients, counted["delta_square"], outcome.cohort_sum / clients)
+            values["update_variance"] = update_variance(
+                clients, statistics["delta_square"], outcome.cohort_sum / clients
+            )
     values |= sent
-    values["messages"] = 2.0 * len(outcome.replies)  # a task and a reply for each node
-    # the model goes down once a node, however many of its clients train
+    values["messages"] = 2.0 * len(outcome.replies)  # One task and one reply per node.
+    # The model is sent once per node, regardless of how many of its clients train.
     values["wire_bytes"] = float(reply_bytes(outcome.replies) + len(outcome.replies) * params.nbytes)
-    if there.arrivals is not None:
-        values["num_late"] = float(len(there.arrivals.late))
-        values["num_surplus"] = float(len(there.arrivals.surplus))
+    if attendance.arrivals is not None:
+        values["num_late"] = float(len(attendance.arrivals.late))
+        values["num_surplus"] = float(len(attendance.arrivals.surplus))
         values["virtual_s"] = totals.virtual_s
     if rule.remembers:
         ages = totals.ages(outcome.cohort.round)
         values["memory_age_mean"] = float(ages.mean()) if len(ages) else 0.0
         values["memory_age_max"] = float(ages.max(initial=0))
-    values |= outcome.told.values
-    return values | weight_values(outcome.told, population) if WEIGHT in outcome.told.vectors else values
+    values |= outcome.diagnostics.values
+    return values | weight_metrics(outcome.diagnostics, population) if WEIGHT in outcome.diagnostics.vectors else values
 
 
-def told_values(counted: Mapping[str, float]) -> dict[str, float]:
-    """Return what clients of foreign work tell: the mean of each number over those who tell it.
+def custom_client_metrics(statistics: Mapping[str, float]) -> dict[str, float]:
+    """Return the metrics that custom client code reports, each averaged over the clients that report it.
 
-    >>> told_values({"told.accuracy": 1.5, "telling.accuracy": 2.0, "loss": 1.0})
+    >>> custom_client_metrics({"told.accuracy": 1.5, "telling.accuracy": 2.0, "loss": 1.0})
     {'client.accuracy': 0.75}
     """
-    names = [name.removeprefix(TOLD) for name in counted if name.startswith(TOLD)]
-    return {f"client.{name}": counted[f"{TOLD}{name}"] / counted[f"{TELLING}{name}"] for name in names}
+    names = [name.removeprefix(TOLD) for name in statistics if name.startswith(TOLD)]
+    return {f"client.{name}": statistics[f"{TOLD}{name}"] / statistics[f"{TELLING}{name}"] for name in names}
 
 
 def reply_bytes(replies: Iterable[Reply]) -> int:
-    """Return the bytes of the arrays in some nodes' replies."""
+    """Return the total size of the arrays in the nodes' replies, in bytes."""
     return sum(array.nbytes for reply in replies for array in (*reply.sums.values(), reply.clients))
 
 
-def weight_values(told: Diagnostics, population: Population) -> dict[str, float]:
-    """Return how a strategy's estimate compares with 1/p_i, where both are known."""
+def weight_metrics(diagnostics: Diagnostics, population: Population) -> dict[str, float]:
+    """Return the bias and variance of a strategy's estimates relative to 1/p_i; empty if p_i is unknown."""
     if population.probabilities is None:
         return {}
-    relative = told.vectors[WEIGHT] * population.probabilities
+    relative = diagnostics.vectors[WEIGHT] * population.probabilities
     return {
         "weight_bias": float(relative.mean() - 1.0),
         "weight_variance": float(((relative - relative.mean()) ** 2).mean()),
@@ -101,7 +102,7 @@ def weight_values(told: Diagnostics, population: Population) -> dict[str, float]
 
 @dataclass(frozen=True)
 class WeightTotals:
-    """Of an estimate of 1/p_i, per client over the rounds so far: sum of w_i, sum of w_i^2, and cutoff hits."""
+    """Per-client totals of a strategy's estimates w_i of 1/p_i: the sums of w_i and w_i^2, and the cutoff hits."""
 
     rounds: int
     total: Vector
@@ -118,7 +119,7 @@ class WeightTotals:
         mean = self.total / count
         found: Arrays = {
             "weight_mean": mean,
-            "weight_variance": np.maximum(0.0, self.square / count - mean**2),  # rounding can leave it just below zero
+            "weight_variance": np.maximum(0.0, self.square / count - mean**2),  # Rounding can make it negative.
             "cutoff_hits": self.cutoffs,
         }
         return found if probabilities is None else found | {"weight_bias": mean - 1.0 / probabilities}
@@ -126,11 +127,15 @@ class WeightTotals:
 
 @dataclass(frozen=True)
 class RunTotals:
-    """What accumulates over a run: per client the last round seen (0: never) and the weight its vectors have had.
+    """The totals that accumulate over a run.
 
-    `effective` adds up the coefficients with which client i's deltas entered updates, fresh and remembered, also
-    inside a running mean: which objective did this run optimise? `virtual_s` and `traffic_bytes` are the simulated
-    time and the bytes between server and clients so far; `weights` is kept for rules that estimate 1/p_i.
+    Attributes
+    ----------
+    last_seen : (N,) the last round in which each client took part; 0 means never.
+    effective : (N,) the sum of the coefficients with which each client's deltas entered the updates, whether fresh,
+        stored or part of a running mean. It shows which objective the run really optimized.
+    virtual_s, traffic_bytes : the simulated time, and the bytes sent between server and clients.
+    weights : the totals of a rule that estimates 1/p_i, otherwise None.
     """
 
     last_seen: npt.NDArray[np.int64]
@@ -140,49 +145,49 @@ class RunTotals:
     weights: WeightTotals | None = None
 
     @staticmethod
-    def start(num_clients: int, told: Diagnostics) -> RunTotals:
-        """Return the totals before round 1; `told` is what the strategy says of its first state."""
+    def start(num_clients: int, diagnostics: Diagnostics) -> RunTotals:
+        """Return the totals before round 1. `diagnostics` are those of the strategy's initial state."""
         zeros, counts = np.zeros(num_clients), np.zeros(num_clients, np.int64)
         return RunTotals(
-            counts, zeros, weights=WeightTotals(0, zeros, zeros, counts) if WEIGHT in told.vectors else None
+            counts, zeros, weights=WeightTotals(0, zeros, zeros, counts) if WEIGHT in diagnostics.vectors else None
         )
 
-    def after(self, outcome: RoundResult, there: Attendance, sent: Mapping[str, float]) -> RunTotals:
-        """Return the totals after one more round, in which so many bytes were `sent` either way."""
+    def after(self, outcome: RoundResult, attendance: Attendance, sent: Mapping[str, float]) -> RunTotals:
+        """Return the totals after one more round. `sent` holds the round's bytes in each direction."""
         cohort = outcome.cohort
-        effective = self.effective.copy()  # a copy: a run that goes back still needs the totals of before
+        effective = self.effective.copy()  # States are immutable, because a rollback needs the earlier totals.
         if outcome.used is not None:
             if outcome.used.stale is not None:
-                # who was never seen has no memory, so its coefficient moved nothing
+                # A client that never took part has no memory, so its coefficient had no effect.
                 effective += np.where(self.last_seen > 0, outcome.used.stale, 0.0)
-            effective[cohort.clients] += outcome.used.fresh  # each client is there once, so that += misses none
+            effective[cohort.clients] += outcome.used.fresh  # The ids are unique, so `+=` adds every term.
         last_seen = self.last_seen.copy()
         last_seen[cohort.clients] = cohort.round
-        weights, told = self.weights, outcome.told.vectors
+        weights, diagnostics = self.weights, outcome.diagnostics.vectors
         if weights is not None:
-            weights = weights.after(told[WEIGHT], told.get(CUTOFF, np.zeros(len(last_seen), bool)))
+            weights = weights.after(diagnostics[WEIGHT], diagnostics.get(CUTOFF, np.zeros(len(last_seen), bool)))
         return RunTotals(
             last_seen,
             effective,
-            self.virtual_s + (there.arrivals.seconds if there.arrivals else 0.0),
+            self.virtual_s + (attendance.arrivals.seconds if attendance.arrivals else 0.0),
             self.traffic_bytes + sum(sent.values()),
             weights,
         )
 
     def ages(self, round: int) -> npt.NDArray[np.int64]:
-        """Return the ages of the memories that exist: rounds since each was written."""
+        """Return the age, in rounds, of each existing memory."""
         seen = self.last_seen[self.last_seen > 0]
         return round - seen
 
     def total_variation(self, target: Vector) -> float:
-        """Return half the sum of |effective share - a_i|: 0 when the run optimised the objective it was given."""
+        """Return half the sum of |effective share - a_i|. It is 0 if the run optimized the intended objective."""
         mass = self.effective.sum()
         if mass <= 0:
             return 0.0
         return float(0.5 * np.abs(self.effective / mass - target).sum())
 
     def vectors(self, rule: Strategy, population: Population, round: int) -> Arrays:
-        """Return what is told per client now and then: effective objective weights, ages of memory, estimates."""
+        """Return the per-client vectors for an evaluated round: effective weights, memory ages, estimates of 1/p_i."""
         mass = self.effective.sum()
         found: Arrays = {"effective_weight": self.effective / mass if mass > 0 else self.effective}
         if rule.remembers:
@@ -190,22 +195,22 @@ class RunTotals:
         return found | (self.weights.vectors(population.probabilities) if self.weights is not None else {})
 
 
-def traffic(outcome: RoundResult, there: Attendance) -> dict[str, float]:
-    """Return what server and clients would exchange: the model to everyone invited, a delta from all who delivered.
+def traffic(outcome: RoundResult, attendance: Attendance) -> dict[str, float]:
+    """Return a round's simulated traffic: the model to each invited client, and a delta from each participant.
 
-    A correction's vectors go beside them; what a codec makes of either is counted where it was sent. In a round in
-    which clients only work for themselves nothing travels.
+    The vectors of a correction are included. Compressed uploads are counted by the nodes that encode them. A round of
+    purely local training has no traffic.
     """
-    if outcome.beside is None:
+    if outcome.extra_bytes is None:
         return {"bytes_down": 0.0, "bytes_up": 0.0}
-    down, up = (there.model_bytes + more for more in outcome.beside)
-    counted = outcome.cohort.statistics.get(PAYLOAD)
-    sent = len(outcome.cohort) * up if counted is None else counted
-    return {"bytes_down": float(len(there.scheduled) * down), "bytes_up": float(sent)}
+    down, up = (attendance.model_bytes + more for more in outcome.extra_bytes)
+    statistics = outcome.cohort.statistics.get(PAYLOAD)
+    sent = len(outcome.cohort) * up if statistics is None else statistics
+    return {"bytes_down": float(len(attendance.scheduled) * down), "bytes_up": float(sent)}
 
 
 def square_norm(vector: npt.NDArray[np.float64]) -> float:
-    """Return ||vector||^2 as a plain sum in one thread: the bits of a BLAS product depend on its number of threads.
+    """Return ||vector||^2. This avoids BLAS, whose rounding depends on the number of threads.
 
     >>> square_norm(np.array([3.0, 4.0]))
     25.0
@@ -228,4 +233,4 @@ def update_variance(count: float, square_norms: float, mean: npt.NDArray[np.floa
     mean_square = square_norms / count
     variance = mean_square - square_norm(mean)
     noise = (8 + count + len(mean) ** 0.5) * float_info.epsilon * mean_square
-    return float(variance) if not variance <= noise else 0.0  # `not <=` is no `>`: what is not a number stays so
+    return float(variance) if not variance <= noise else 0.0  # `not <=` preserves NaN, unlike `>`.

@@ -1,4 +1,4 @@
-"""The round, in six verbs: choose, send, collect, step, record, save. What every kind of strategy shares."""
+"""The training loop that all strategies share. `Rounds` describes the six phases of a round."""
 
 from __future__ import annotations
 
@@ -7,18 +7,19 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from time import perf_counter
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 
 import numpy.typing as npt
 
 from fedsim.backends.grid import Collected, NodeGrid, Work
-from fedsim.core import ClientError, Failure, NonFiniteError
+from fedsim.core import ClientError, Cohort, Failure, NonFiniteError
 from fedsim.core.contracts import Parameters
 from fedsim.core.messages import LAST_OF_ONE
+from fedsim.core.state import SAVED_AS
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
-from fedsim.engine.round.suspension import Play, Wanted
+from fedsim.engine.round.suspension import PendingRound, Suspendable
 from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone
 from fedsim.metrics.metric import Metric, Round
 from fedsim.metrics.rounds_csv import RoundsCsv
@@ -30,42 +31,79 @@ from fedsim.system.signals import Signals
 P = ParamSpec("P")
 T = TypeVar("T")
 
-NOTED = 10_000
-"""The medians of the summary are over at most so many of the last rounds."""
+MAX_TIMINGS = 10_000
+"""The timing medians in the summary cover at most this many of the latest rounds."""
 
 
-def nowhere(point: str, round: int) -> None:
-    """Pass a point of a round and do nothing."""
+class Progress(Protocol):
+    """The state of a loop after a round. It is stored in checkpoints."""
+
+    @property
+    def round(self) -> int:
+        """The last completed round."""
+
+
+class Outcome(Protocol):
+    """The result of a strategy's step."""
+
+    @property
+    def cohort(self) -> Cohort:
+        """The clients hint updates arrived."""
+
+    @property
+    def failures(self) -> Sequence[Failure]:
+        """The clients that failed."""
+
+
+ProgressT = TypeVar("ProgressT", bound=Progress)
+OutcomeT = TypeVar("OutcomeT", bound=Outcome)
+
+
+def no_hook(point: str, round: int) -> None:
+    """Do nothing. This is the default for the `at` hook."""
 
 
 @dataclass(frozen=True)
-class RunState:
-    """All that a checkpoint holds besides what the nodes save: the strategy's own progress, and what ends the run."""
+class RunState(Generic[ProgressT]):
+    """The driver's part of a checkpoint. The nodes save the clients' state themselves."""
 
-    progress: Any
-    watch: EarlyStopping
+    progress: ProgressT
+    early_stopping: EarlyStopping = field(metadata={SAVED_AS: "watch"})
 
 
 @dataclass(frozen=True)
-class Played:
-    """A round as it was played: who was there, what it came to (`cohort`, `failures`), how long each host worked."""
+class CompletedRound(Generic[OutcomeT]):
+    """A round after its step: the invited clients, the strategy's result, and each host's working time."""
 
-    there: Attendance
-    outcome: Any
+    attendance: Attendance
+    outcome: OutcomeT
     host_seconds: Mapping[str, float]
 
 
 @dataclass(kw_only=True)
-class Rounds(ABC):
-    """Trains round after round and tells what happened.
+class Rounds(ABC, Generic[ProgressT, OutcomeT]):
+    """Runs the rounds of a run and reports their metrics.
+
+    A round has six phases. Each has one name, which its methods and its timing metric (`choose_s`, ...) share:
+
+    1. choose: select the participants and build the nodes' tasks. This is Flower's `configure_train`, and it calls the
+       rule's `ask`.
+    2. send: pass the tasks to the nodes.
+    3. collect: wait while the clients train, and receive one reply per node.
+    4. step: add up the replies and update the model. This is Flower's `aggregate_train`, and it calls the rule's
+       `step`.
+    5. record: compute and report the round's metrics, and evaluate the model if that is due.
+    6. save: write a checkpoint if one is due.
 
     Parameters
     ----------
-    emit : where events go. csv : the rows. checkpoint : writes one; it is asked every `checkpoint.every` rounds.
-    at : is told of every phase of a round before it begins; tests stop the process there.
-    metrics : those of this run that say themselves how they follow from a round.
-    heard : is told of every round, once it is saved where it was evaluated, and may end the run.
-    ready : looks before every round whether all is still in order; raises when it is not.
+    emit : receives the run's events.
+    csv : the run's rounds.csv.
+    checkpoint : writes a checkpoint. It is called every `checkpoint.every` rounds.
+    at : is called before each phase with the phase's name and the round. The profiler and the fault tests use it.
+    before_round : is called before each round, and raises an error if the run cannot continue.
+    metrics : the custom metrics, which compute their own value from a round.
+    callbacks : the user's callbacks, which may stop the run.
     """
 
     experiment: Experiment
@@ -77,261 +115,288 @@ class Rounds(ABC):
     csv: RoundsCsv
     signals: Signals
     checkpoint: Callable[[], None] | None = None
-    at: Callable[[str, int], None] = nowhere
-    ready: Callable[[int], None] | None = None
+    at: Callable[[str, int], None] = no_hook
+    before_round: Callable[[int], None] | None = None
     metrics: Sequence[Metric] = ()
-    heard: Callbacks = field(default_factory=Callbacks)
-    progress: Any = None
-    watch: EarlyStopping = field(default_factory=EarlyStopping)
+    callbacks: Callbacks = field(default_factory=Callbacks)
+    early_stopping: EarlyStopping = field(default_factory=EarlyStopping)
     seconds: dict[str, deque[float]] = field(default_factory=dict)
-    found: dict[str, Any] = field(default_factory=lambda: {"final": {}, "probe": {}})
-    """What the last evaluation and the last probe have found, as the summary tells it."""
+    latest: dict[str, Any] = field(default_factory=lambda: {"final": {}, "probe": {}})
+    """The results of the latest evaluation and the latest probe, for the summary."""
     status: str = "completed"
     reason: str | None = None
     empty: bool = True
-    """Whether nobody has taken part since this process trains."""
+    """Whether no client has taken part in any round that this process ran."""
     clock: dict[str, float] = field(default_factory=dict)
-    played: Played | None = None
+    completed: CompletedRound[OutcomeT] | None = None
+    _progress: ProgressT | None = None
 
-    def train(self, rounds: int, until: int | None = None) -> Play[None]:
-        """Train until `rounds` rounds are done, or a condition of the scenario stops the run; wait for each round.
+    @property
+    def progress(self) -> ProgressT:
+        """The loop's state after the last recorded round."""
+        assert self._progress is not None, "`restore` must be called first"
+        return self._progress
 
-        With `until` training ends after that round, of the `rounds` that the run has.
+    @property
+    def is_restored(self) -> bool:
+        """Whether the loop has a state, initial or from a checkpoint."""
+        return self._progress is not None
+
+    @property
+    def last_round(self) -> int:
+        """The last recorded round; 0 if there is none."""
+        return 0 if self._progress is None else self._progress.round
+
+    def train(self, rounds: int, until: int | None = None) -> Suspendable[None]:
+        """Train until `rounds` rounds are done or a stop condition holds. Yield in each round to wait for the replies.
+
+        If `until` is given, training ends after that round, although the run has `rounds` rounds.
         """
         end = rounds if until is None else until
-        if self.progress.round == 0:  # a resumed run has told of round 0 already
+        if self.progress.round == 0:  # A resumed run has already reported round 0.
             self.evaluate(0)
-            self.settle(wait=True)
-            self.heard.tell()
-        self.status = self._verdict(rounds)  # before any round, too: a resumed run may stand where it was to end
+            self.report_evaluations(wait=True)
+            self.callbacks.dispatch()
+        self.status = self._status(rounds)  # A resumed run may already meet a stop condition.
         while self.status == "completed" and self.progress.round < end:
             round = self.progress.round + 1
             self.clock = {}
             probe = self.experiment.scenario.probe
             probed = {} if probe is None else self.probe(round)
-            if self.ready is not None:
-                self.ready(round)
+            if self.before_round is not None:
+                self.before_round(round)
             self.at("choose", round)
             work = self.timed("choose_s", self.choose, round)
             self.at("send", round)
-            sent = self.timed("send_s", self.grid.deliver, work)
+            sent = self.timed("send_s", self.grid.send_work, work)
             self.at("collect", round)
             began = perf_counter()
-            # whoever drives the run trains the clients now, perhaps with those of other runs
-            replies = yield Wanted(self.grid, sent)
+            # The caller trains the clients now, possibly in one batch with those of other runs.
+            replies = yield PendingRound(self.grid, sent)
             self.clock["collect_s"] = perf_counter() - began if replies.seconds is None else replies.seconds
             self.at("step", round)
-            # a signal waits: a round moves the models, is recorded and saved, or it never was
+            # Signals are deferred here, so that the step, the record and the checkpoint happen together or not at all.
             with self.signals.shielded():
-                self.played = played = self.step(round, replies)
+                self.completed = completed = self.step(round, replies)
                 self.at("record", round)
-                self.record(round, played, probed, last=round == rounds)
+                self.record(round, completed, probed, last=round == rounds)
                 self.at("save", round)
                 self.save(round)
-            if self.heard.functions:
-                self.heard.tell()  # only now: what a callback raises costs no round
-            self.status = self._verdict(rounds)
-        self.settle(wait=True)  # evaluations may still be under way in the other thread
-        self.heard.tell()
+            if self.callbacks.functions:
+                self.callbacks.dispatch()  # After saving, so that an error in a callback does not lose the round.
+            self.status = self._status(rounds)
+        self.report_evaluations(wait=True)  # The background thread may still be evaluating.
+        self.callbacks.dispatch()
 
     @property
-    def standing(self) -> RunState:
-        """Where the run stands after the last recorded round."""
-        return RunState(self.progress, self.watch)
+    def state(self) -> RunState[ProgressT]:
+        """The state after the last recorded round, for a checkpoint."""
+        return RunState(self.progress, self.early_stopping)
 
-    def stand(self, standing: RunState) -> None:
-        """Go back, or on, to where a run stood."""
-        self.go_on_from(standing.progress)
-        self.watch = standing.watch
+    def restore(self, state: RunState[ProgressT]) -> None:
+        """Continue from a state: the initial one, or one from a checkpoint."""
+        self._progress, self.early_stopping = state.progress, state.early_stopping
+        self.restore_strategy(state.progress)
 
-    def _verdict(self, rounds: int) -> str:
-        """Return how a run of so many rounds stands: diverged, stopped (with the reason), else completed."""
+    def _status(self, rounds: int) -> str:
+        """Return the run's status: "diverged", "stopped" or "completed". Set `reason` for the first two."""
         scenario = self.experiment.scenario
-        if not self.watch.finite and scenario.on_divergence == "stop":
-            whose = told_of(scenario.strategy)
-            self.reason = f"round {self.progress.round}: the global model is no longer finite{whose}"
+        if not self.early_stopping.finite and scenario.on_divergence == "stop":
+            hint = told_of(scenario.strategy)
+            self.reason = f"round {self.progress.round}: the global model is no longer finite{hint}"
             return "diverged"
-        if self.progress.round >= rounds:  # a condition that is first met in the last round has stopped nothing
+        if self.progress.round >= rounds:  # A condition that is first met in the last round does not stop anything.
             return "completed"
-        why = None if scenario.stop is None else self.watch.reason(scenario.stop, self.progress.round)
-        self.reason = why or self.heard.reason
+        why = None if scenario.stop is None else self.early_stopping.reason(scenario.stop, self.progress.round)
+        self.reason = why or self.callbacks.reason
         return "completed" if self.reason is None else "stopped"
 
     @abstractmethod
-    def first(self) -> Any:
-        """Return the progress before round 1: `round`, and all else that a checkpoint must hold."""
+    def initial_progress(self) -> ProgressT:
+        """Return the loop's state before round 1."""
 
     @abstractmethod
-    def go_on_from(self, progress: Any) -> None:
-        """Put the loop where it was at some progress."""
+    def restore_strategy(self, progress: ProgressT) -> None:
+        """Give the strategy its part of a state."""
 
     def probe(self, round: int) -> dict[str, float]:
-        """Measure what this round could bring, before it is known who comes."""
+        """Measure the bias and variance of this round's update, before the participants are drawn."""
         return {}
 
     @abstractmethod
     def choose(self, round: int) -> Work:
-        """Ask the world who is there and the strategy what it needs of the nodes."""
+        """Select the participants and build the nodes' tasks."""
 
     @abstractmethod
-    def step(self, round: int, replies: Collected) -> Played:
-        """Let the strategy speak and the models move; return what the round came to."""
+    def step(self, round: int, replies: Collected) -> CompletedRound[OutcomeT]:
+        """Aggregate the replies and update the models."""
 
-    def record(self, round: int, played: Played, probed: Mapping[str, float], *, last: bool) -> None:
-        """Take note of the round: it is done from here on. Evaluate when it is due."""
-        began, outcome = perf_counter(), played.outcome
-        values = {**self.account(round, played), **probed}
+    def record(
+        self, round: int, completed: CompletedRound[OutcomeT], probed: Mapping[str, float], *, last: bool
+    ) -> None:
+        """Report the round's metrics, and evaluate if that is due. After this the round counts as done."""
+        began, outcome = perf_counter(), completed.outcome
+        values = {**self.advance(round, completed), **probed}
         if self.metrics:
-            values |= self.computed(self.seen(Round(round, outcome.cohort.clients, values), played))
-        # who was invited, not who delivered: the hash is the same whatever fails
-        self.schedule.update(played.there.scheduled)
+            values |= self.custom_metrics(self.with_models(Round(round, outcome.cohort.clients, values), completed))
+        # The hash covers the invited clients, so client failures do not change it.
+        self.schedule.update(completed.attendance.scheduled)
         self.empty = self.empty and not len(outcome.cohort)
-        self.settle(wait=False)  # evaluations that ended meanwhile are told before this round is
-        scenario, finite = self.experiment.scenario, self.finite()
+        self.report_evaluations(wait=False)  # Report the evaluations that have finished before reporting this round.
+        scenario, finite = self.experiment.scenario, self.is_finite()
         if scenario.stop is not None:
-            self.watch = self.watch.after_round(values).seeing(scenario.stop, values)
-            # a run that ends here is evaluated here, due or not
-            # the round is not given: `worse_than` is judged after an evaluation, which its rounds have
-            last = last or self.watch.reason(scenario.stop) is not None
-        due = finite and (last or self._due(round))
-        if self.heard.functions:
-            self.heard.await_turn(round, values)
-            if not due:  # where the run ends is evaluated: whether it ends here must be known now
-                self.heard.ask()
-                due = finite and self.heard.reason is not None
-        # before the row is written: it cannot hold what writing itself takes
+            self.early_stopping = self.early_stopping.after_round(values).observe(scenario.stop, values)
+            # If the run stops in this round, the round is evaluated even if no evaluation is due. `reason` gets no
+            # round here, because `worse_than` is checked after the evaluation.
+            last = last or self.early_stopping.reason(scenario.stop) is not None
+        due = finite and (last or self._is_evaluation_due(round))
+        if self.callbacks.functions:
+            self.callbacks.enqueue(round, values)
+            if not due:  # The last round is always evaluated, so we must know now whether a callback stops the run.
+                self.callbacks.dispatch_early()
+                due = finite and self.callbacks.reason is not None
+        # This excludes the time to write the row, which the row itself cannot contain.
         values["record_s"] = perf_counter() - began
         self.csv.add(round, values, awaits_evaluation=due)
         vectors = {"participants": outcome.cohort.clients}
         if due:
-            vectors |= self.vectors(round, played)
+            vectors |= self.vectors(round, completed)
         self.emit(RoundDone(run=self.run, round=round, values=values, vectors=vectors))
         for failure in outcome.failures:
-            self.emit(notice(self.run, round, failure))
+            self.emit(failure_notice(self.run, round, failure))
         if due:
             self.evaluate(round)
-            # what may end the run must be known before the next round begins; all else can wait
-            self.settle(wait=bool(self.heard) or (scenario.stop is not None and scenario.stop.metric is not None))
-        self.watch = replace(self.watch, finite=finite and (not due or self.finite()))  # gossip learns it by evaluating
+            # Wait only if the evaluation could stop the run before the next round.
+            self.report_evaluations(
+                wait=bool(self.callbacks) or (scenario.stop is not None and scenario.stop.metric is not None)
+            )
+        # Checked again, because gossip learns only from an evaluation whether its models are finite.
+        self.early_stopping = replace(self.early_stopping, finite=finite and (not due or self.is_finite()))
         took = {name: value for name, value in values.items() if name.endswith("_s")}
-        self.took({**took, "updates_per_s": len(outcome.cohort) / values["round_s"]})
+        self.add_timings({**took, "updates_per_s": len(outcome.cohort) / values["round_s"]})
 
-    def _due(self, round: int) -> bool:
-        """Return whether a round is evaluated wherever the run ends."""
+    def _is_evaluation_due(self, round: int) -> bool:
+        """Return whether a round is scheduled for evaluation, regardless of where the run ends."""
         scenario = self.experiment.scenario
-        judged = () if scenario.stop is None else scenario.stop.worse_than or ()
-        return round % scenario.evaluate.every == 0 or any(round == at for at, _ in judged)
+        replies = () if scenario.stop is None else scenario.stop.worse_than or ()
+        return round % scenario.evaluate.every == 0 or any(round == at for at, _ in replies)
 
-    def seen(self, round: Round, played: Played) -> Round:
-        """Return a round for metrics to look at, with the models that this kind of loop has."""
+    def with_models(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
+        """Add this loop's models to the view of a round that custom metrics receive."""
         return round
 
-    def computed(self, round: Round) -> dict[str, float]:
-        """Return the metrics that say themselves how they follow from a round."""
+    def custom_metrics(self, round: Round) -> dict[str, float]:
+        """Compute the custom metrics of a round."""
         return {metric.name: float(metric.of(round)) for metric in self.metrics if metric.of is not None}
 
     @abstractmethod
-    def account(self, round: int, played: Played) -> dict[str, float]:
-        """Move on the progress and return the round's metrics."""
+    def advance(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, float]:
+        """Advance the loop's state by one round, and return the round's metrics."""
 
-    def vectors(self, round: int, played: Played) -> dict[str, npt.NDArray[Any]]:
-        """Return what is told per client in rounds that are evaluated."""
+    def vectors(self, round: int, completed: CompletedRound[OutcomeT]) -> dict[str, npt.NDArray[Any]]:
+        """Return the per-client vectors that are reported in evaluated rounds."""
         return {}
 
     @abstractmethod
-    def finite(self) -> bool:
+    def is_finite(self) -> bool:
         """Return whether the model is still finite."""
 
     @abstractmethod
     def evaluate(self, round: int) -> None:
         """Evaluate the model after a round, now or while the next one trains."""
 
-    def settle(self, *, wait: bool) -> None:
-        """Hand on the evaluations that are finished, in the order of rounds."""
+    def report_evaluations(self, *, wait: bool) -> None:
+        """Report the finished evaluations in the order of their rounds. With `wait`, wait for all of them."""
         return
 
-    def evaluated(self, round: int, values: Mapping[str, float], seconds: float) -> None:
-        """Tell what an evaluation found."""
-        self.found["final"] = {"round": round, **values}
-        self.heard.evaluated(round, values)
-        if self._due(round):  # else a run to which rounds are added would end by what only its old end has shown
-            self.watch = self.watch.seeing(self.experiment.scenario.stop, values)
+    def report_evaluation(self, round: int, values: Mapping[str, float], seconds: float) -> None:
+        """Report the results of one evaluation."""
+        self.latest["final"] = {"round": round, **values}
+        self.callbacks.store_evaluation(round, values)
+        # Early stopping ignores an extra evaluation of the last round. Otherwise an extended run could stop in a
+        # different round than a run that was planned longer from the start.
+        if self._is_evaluation_due(round):
+            self.early_stopping = self.early_stopping.observe(self.experiment.scenario.stop, values)
         values = {**values, "evaluate_s": seconds}
-        self.took({"evaluate_s": seconds})
+        self.add_timings({"evaluate_s": seconds})
         self.csv.evaluated(round, values)
         self.emit(Evaluated(run=self.run, round=round, values=values))
 
-    def forget_evaluations(self) -> None:
-        """Let go of evaluations under way: the run goes back."""
+    def cancel_evaluations(self) -> None:
+        """Drop the pending evaluations, because the run returns to a checkpoint."""
         return
 
     def save(self, round: int) -> None:
         """Write a checkpoint when one is due."""
         every = self.experiment.scenario.checkpoint and self.experiment.scenario.checkpoint.every
         if self.checkpoint is not None and every and round % every == 0:
-            self.settle(wait=True)  # a resumed run would not evaluate these rounds again
+            self.report_evaluations(wait=True)  # A resumed run would not evaluate these rounds again.
             began = perf_counter()
             self.checkpoint()
-            self.took({"save_s": perf_counter() - began})
+            self.add_timings({"save_s": perf_counter() - began})
 
     @abstractmethod
     def results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
-        """Return what params.npz holds, by name, and the parameters that the summary's sha256 is over."""
+        """Return the arrays for params.npz by name, and the parameters that `params_sha256` covers."""
 
-    def refuse(self, round: int, failures: Sequence[Failure]) -> None:
-        """Raise the error of a failed client, unless the scenario drops it."""
+    def check_failures(self, round: int, failures: Sequence[Failure]) -> None:
+        """Raise an error if a client failed and the scenario has `on_client_error: fail`."""
         if failures and self.experiment.scenario.on_client_error == "fail":
-            raise refused(round, failures)
+            raise client_error(round, failures)
 
-    def took(self, seconds: Mapping[str, float]) -> None:
-        """Note how long things took, of the last rounds only: a run of a million needs no more memory for it."""
+    def add_timings(self, seconds: Mapping[str, float]) -> None:
+        """Store timings for the summary. Only the latest rounds are kept, so that memory use is bounded."""
         for name, value in seconds.items():
-            self.seconds.setdefault(name, deque(maxlen=NOTED)).append(value)
+            self.seconds.setdefault(name, deque(maxlen=MAX_TIMINGS)).append(value)
 
     def timed(self, phase: str, work: Callable[P, T], *given: P.args, **named: P.kwargs) -> T:
-        """Do a piece of the round under way, and add the seconds that it takes to a phase."""
+        """Call a function, and add the time it takes to a phase of the current round."""
         began = perf_counter()
         done = work(*given, **named)
         self.clock[phase] = self.clock.get(phase, 0.0) + perf_counter() - began
         return done
 
-    def phases(self, host_seconds: Mapping[str, float]) -> dict[str, float]:
-        """Split the round's wall time: what the slowest host trained, what shipping cost, how long hosts idled."""
+    def phase_seconds(self, host_seconds: Mapping[str, float]) -> dict[str, float]:
+        """Return the round's timings: its phases, the slowest host's training, the transfer, and idle time."""
         clock, hosts = dict(self.clock), list(host_seconds.values())
         slowest = max(hosts, default=0.0)
         clock["train_s"] = slowest
-        clock["ship_s"] = max(0.0, clock["collect_s"] - slowest)  # two clocks: their difference may fall below zero
+        clock["ship_s"] = max(0.0, clock["collect_s"] - slowest)  # Two clocks may give a negative difference.
         clock["reduce_s"] = clock["step_s"]
         clock["idle_s"] = sum(slowest - host for host in hosts)
-        # of the phases as measured: train_s and ship_s are parts of collect_s
+        # This sums only the measured phases, because `train_s` and `ship_s` are parts of `collect_s`.
         clock["round_s"] = sum(self.clock.values())
         return clock
 
 
-def notice(run: str, round: int, failure: Failure) -> Notice:
-    """Return the event of a client that did not deliver."""
-    last = _line(failure.text) or failure.kind
+AnyRounds = Rounds[Any, Any]
+"""A loop with or without a server, for callers that do not look inside its state."""
+
+
+def failure_notice(run: str, round: int, failure: Failure) -> Notice:
+    """Return the event that reports a failed client."""
+    last = _main_line(failure.text) or failure.kind
     return Notice(run=run, round=round, kind=failure.kind, text=last, client=failure.client)
 
 
-def _line(text: str) -> str:
-    """Return the one line that says most: what stands before a traceback, else its last."""
+def _main_line(text: str) -> str:
+    """Return the most useful line of an error: the line before its traceback, or else the last line."""
     lines = text.splitlines() or [""]
     return lines[0] if lines[1:] and lines[1].startswith("Traceback ") else lines[-1]
 
 
-def refused(round: int, failures: Sequence[Failure]) -> Exception:
-    """Return the error that stops a run whose scenario says `on_client_error: fail`."""
+def client_error(round: int, failures: Sequence[Failure]) -> Exception:
+    """Return the error that stops a run hint scenario says `on_client_error: fail`."""
     first = failures[0]
     others = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
-    advice = "`on_client_error: drop` counts such clients as crashed and goes on"
+    advice = "`on_client_error: drop` counts such clients as crashed and continues"
     line, _, trace = first.text.partition("\n")
     if first.kind in ("non-finite", "shape"):
         return NonFiniteError(f"round {round}, client {first.client}{others}: {line}; {advice}")
-    if trace.startswith("Traceback "):  # it begins with the user's own line
+    if trace.startswith("Traceback "):  # The first line names the location in the user's code.
         line = line if LAST_OF_ONE in line else f"{line}; {advice}"
         error = ClientError(f"round {round}, client {first.client}{others}: {line}")
         error.details = trace
         return error
-    told = f"{first.kind}: {first.text}\n" if trace else f"{first.text}; "
-    return ClientError(f"round {round}, client {first.client}{others}: {told}{advice}")
+    detail = f"{first.kind}: {first.text}\n" if trace else f"{first.text}; "
+    return ClientError(f"round {round}, client {first.client}{others}: {detail}{advice}")

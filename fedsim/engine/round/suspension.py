@@ -1,41 +1,41 @@
-"""A run as something that can wait: it says what it needs from its nodes, and goes on once that is there.
+"""Runs as generators that pause while their clients train.
 
-Who drives a single run collects the replies and hands them in. Who drives many at once may have all of their clients
-trained together before each goes on with its own.
+A run yields a `PendingRound` and continues when it is sent the replies. `run_to_end` drives a single run. A study can
+drive many runs at once, and train all their clients in one batch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-if TYPE_CHECKING:  # who only deals out runs need not load Flower
-    from fedsim.backends.grid import Collected, NodeGrid
+if TYPE_CHECKING:  # A process that only dispatches runs need not import Flower.
+    from fedsim.backends.grid import Collected, NodeGrid, Sent
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, eq=False)
-class Wanted:
-    """What a run waits for: the replies to what was delivered over its grid."""
+class PendingRound:
+    """A round that waits for the replies to the work it sent over its grid."""
 
     grid: NodeGrid
-    sent: Any
+    sent: Sent
 
 
-Play = Generator[Wanted, "Collected", T]
-"""A run, or a part of one: it yields what it waits for, is sent what came, and returns what it comes to."""
+Suspendable = Generator[PendingRound, "Collected", T]
+"""A run, or a part of one, as a generator: it yields pending rounds, receives their replies, and returns a result."""
 
 
-def alone(play: Play[T]) -> T:
-    """Drive a run by itself, to its end; what collecting raises, it raises inside the run."""
+def run_to_end(play: Suspendable[T]) -> T:
+    """Drive one run to its end and return its result. An error while collecting replies is raised inside the run."""
     try:
         wanted = next(play)
         while True:
             try:
                 collected = wanted.grid.collect(wanted.sent)
-            except BaseException as error:  # the run itself saves and closes
+            except BaseException as error:  # The run saves its state and cleans up.
                 wanted = play.throw(error)
             else:
                 wanted = play.send(collected)
@@ -43,6 +43,6 @@ def alone(play: Play[T]) -> T:
         found: T = end.value
         return found
     except KeyboardInterrupt as stop:
-        # it may have come between two steps, where the run has not heard of it; one that has ended raises it as it is
+        # The interrupt may have arrived while the run was paused. A run that has already ended re-raises it unchanged.
         play.throw(stop)
         raise

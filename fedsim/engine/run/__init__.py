@@ -1,1 +1,1 @@
-"""One run from its first line to its exit code: the folder, the session, how it is resumed."""
+"""The life cycle of a run: its folder, its session, and how it is resumed."""

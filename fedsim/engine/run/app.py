@@ -1,4 +1,4 @@
-"""A run of somebody else's Flower app that is written down: a folder, rows, and the store that the page shows."""
+"""Run a user's Flower app and record it like any other run: in a run folder and in the database."""
 
 from __future__ import annotations
 
@@ -32,18 +32,20 @@ from fedsim.store.sink import Database
 from fedsim.system.files import atomic_write
 from fedsim.system.versions import versions
 
-NUMBERS = {"accuracy": "test_accuracy", "acc": "test_accuracy", "loss": "test_loss"}
-"""Names under which apps tell how good the global model is, and ours for the same."""
+METRIC_NAMES = {"accuracy": "test_accuracy", "acc": "test_accuracy", "loss": "test_loss"}
+"""Maps the names that apps use for the global model's metrics to fedsim's names."""
 ROUNDS_NAMES = ("num-server-rounds", "num_server_rounds", "num-rounds", "rounds")
-FORM = ("cohort_size", "empty_round", "num_invited", "num_crashed", "train_loss", "test_loss", "test_accuracy")
+COLUMNS = ("cohort_size", "empty_round", "num_invited", "num_crashed", "train_loss", "test_loss", "test_accuracy")
 
 
 def process_of(participation: str, num_nodes: int, seed: int) -> tuple[Scenario, Process]:
-    """Return the process that a text names, such as `{kind: bernoulli, probabilities: 0.5}`.
+    """Parse a participation setting such as `{kind: bernoulli, probabilities: 0.5}`, and return its process.
+
+    The result also has the placeholder scenario that was used to validate the setting.
 
     Raises
     ------
-    ScenarioError : it is none, in the words of a scenario.
+    ScenarioError : the setting is invalid.
     """
     base = {
         "name": "app",
@@ -57,8 +59,8 @@ def process_of(participation: str, num_nodes: int, seed: int) -> tuple[Scenario,
 
 
 @dataclass
-class _Written:
-    """What is written of an app's run while it goes on."""
+class _AppRecorder:
+    """Records the rounds of an app while it runs."""
 
     run: str
     csv: RoundsCsv
@@ -69,16 +71,16 @@ class _Written:
     began: float = field(default_factory=time.perf_counter)
     seconds: list[float] = field(default_factory=list)
 
-    def over(self, heard: Heard) -> None:
-        """Write a round down. Rounds that the app passed over had nobody."""
+    def record_round(self, heard: Heard) -> None:
+        """Record a finished round. Rounds that the app skipped are recorded as empty."""
         if heard.round == 0:
-            self._judged(heard)
+            self._record_evaluation(heard)
         while self.rounds < heard.round - 1:
-            self._row(Heard(self.rounds + 1, np.zeros(0, np.int64)))
+            self._write_row(Heard(self.rounds + 1, np.zeros(0, np.int64)))
         if heard.round > self.rounds:
-            self._row(heard)
+            self._write_row(heard)
 
-    def _row(self, heard: Heard) -> None:
+    def _write_row(self, heard: Heard) -> None:
         self.rounds = heard.round
         self.schedule.update(heard.present)
         clients = np.array(sorted(heard.answered), np.int64)
@@ -95,25 +97,25 @@ class _Written:
         now = time.perf_counter()
         self.seconds.append(now - self.began)
         self.began = now
-        judged = judged_numbers(heard)
-        self.csv.add(heard.round, values | {name: judged[name] for name in FORM if name in judged})
+        metrics = evaluation_metrics(heard)
+        self.csv.add(heard.round, values | {name: metrics[name] for name in COLUMNS if name in metrics})
         self.recorder.emit(RoundDone(run=self.run, round=heard.round, values=values, vectors={"participants": clients}))
         for node, reason in sorted(heard.failed.items()):
             text = reason.strip().splitlines()[-1] if reason.strip() else "raised"
             self.recorder.emit(Notice(run=self.run, round=heard.round, kind="raised", text=text, client=node))
-        self._judged(heard)
+        self._record_evaluation(heard)
 
-    def _judged(self, heard: Heard) -> None:
-        judged = judged_numbers(heard)
-        if judged:
-            self.final = {"round": heard.round, **judged}
-            self.recorder.emit(Evaluated(run=self.run, round=heard.round, values=judged))
+    def _record_evaluation(self, heard: Heard) -> None:
+        metrics = evaluation_metrics(heard)
+        if metrics:
+            self.final = {"round": heard.round, **metrics}
+            self.recorder.emit(Evaluated(run=self.run, round=heard.round, values=metrics))
 
 
-def judged_numbers(heard: Heard) -> dict[str, float]:
-    """Return what was told of how good the model is, under our names where an app's mean the same."""
+def evaluation_metrics(heard: Heard) -> dict[str, float]:
+    """Return the app's evaluation metrics. Well-known names, such as `accuracy`, also appear under fedsim's names."""
     told = heard.told
-    found = {NUMBERS[name]: number for name, number in told.get("server", {}).items() if name in NUMBERS}
+    found = {METRIC_NAMES[name]: number for name, number in told.get("server", {}).items() if name in METRIC_NAMES}
     return found | {f"{kind}.{n}": v for kind in ("evaluate", "server") for n, v in told.get(kind, {}).items()}
 
 
@@ -128,11 +130,11 @@ def record_app(
     out: str | None = None,
     overwrite: bool = False,
 ) -> tuple[Path, float]:
-    """Run an app in a world where nodes come and go, and write it down; return its folder and the seconds it took.
+    """Run a Flower app with simulated node availability and record it. Return the run folder and the seconds taken.
 
     Raises
     ------
-    ScenarioError : participation that is none, an app that cannot be loaded, a folder that is taken.
+    ScenarioError : `participation` is invalid, the app cannot be loaded, or the output folder is in use.
     """
     scenario, process = process_of(participation, num_nodes, seed)
     told = {
@@ -148,17 +150,17 @@ def record_app(
         }
     except ValueError as error:
         raise ScenarioError(str(error)) from error
-    # sources by what they hold and participation as it was understood: neither a path nor a space makes another run
+    # The hash covers the sources' content and the parsed participation, so paths and whitespace do not change it.
     identity = {**told, "flower_app": sources, "participation": repr(scenario.participation)}
     hash = sha256(json.dumps(identity, sort_keys=True, default=str).encode()).hexdigest()
     folder = create(out, f"{slug(app.folder.name)}-{hash[:8]}", overwrite=overwrite)
     try:
-        return folder.path, _recorded(app, num_nodes, process, folder, hash, told, hosts=hosts, address=address)
+        return folder.path, _run_and_record(app, num_nodes, process, folder, hash, told, hosts=hosts, address=address)
     finally:
         folder.release()
 
 
-def _recorded(
+def _run_and_record(
     app: App,
     num_nodes: int,
     process: Process,
@@ -170,7 +172,7 @@ def _recorded(
     address: str,
 ) -> float:
     run, store = new_run_id(), str(folder.path.absolute().parent / "fedsim.db")
-    text = "# a Flower app run by fedsim flower-app; this is no scenario\n" + json.dumps(told, indent=1, default=str)
+    text = "# a Flower app run by fedsim flower-app; this is not a scenario\n" + json.dumps(told, indent=1, default=str)
     atomic_write(folder.path / SCENARIO, f"{text}\n".encode())
     given = (app.config.get(name) for name in ROUNDS_NAMES)
     expected = next((count for count in given if isinstance(count, int) and count > 0), 1)
@@ -190,17 +192,17 @@ def _recorded(
     )
     status, seconds = "failed", 0.0
     error: BaseException | None = None
-    with RoundsCsv(folder.path / ROUNDS, columns(FORM)) as csv:
-        written = _Written(run, csv, recorder, ScheduleHash(num_nodes))
-        world = AppWorld(process, written.over)
+    with RoundsCsv(folder.path / ROUNDS, columns(COLUMNS)) as csv:
+        app_recorder = _AppRecorder(run, csv, recorder, ScheduleHash(num_nodes))
+        world = AppWorld(process, app_recorder.record_round)
         try:
             seconds = run_app(app, num_nodes, hosts=hosts, address=address, seed=int(told["seed"]), world=world)
             status = "completed"
         except KeyboardInterrupt as stop:
             status, error = "interrupted", stop
-        except Exception as failure:  # whatever somebody else's ServerApp raises
+        except Exception as failure:  # The user's ServerApp may raise anything.
             error = failure
-        world.close()  # tells the last round, which no other ends
+        world.close()  # This records the last round, which has no successor to end it.
     flat = b"".join(np.ascontiguousarray(values).tobytes() for values in world.params.values())
     if world.params:
         folder.write_params(world.params)
@@ -209,12 +211,12 @@ def _recorded(
         "status": status,
         "reason": None if error is None else str(error),
         "clients": num_nodes,
-        "rounds": written.rounds,
+        "rounds": app_recorder.rounds,
         "scenario_hash": hash,
-        "schedule_hash": written.schedule.hexdigest(),
+        "schedule_hash": app_recorder.schedule.hexdigest(),
         "params_sha256": sha256(flat).hexdigest() if world.params else None,
-        "final": written.final,
-        "timing": timing({"round_s": written.seconds}, 0.0),
+        "final": app_recorder.final,
+        "timing": timing({"round_s": app_recorder.seconds}, 0.0),
         "peak_rss_bytes": peak_rss_bytes(),
         "engine": {"kind": "flower-app", "nodes": num_nodes, "hosts": hosts},
         "versions": versions(),

@@ -14,17 +14,17 @@ from fedsim.scenario.sections import as_serial
 from fedsim.system.portable import cores_here
 
 START_S = 3.0
-"""What it takes to start host processes, about."""
+"""The approximate time to start the host processes, in seconds."""
 ROUND_S = 0.001
-"""What a round's messages to and from hosts take, about."""
+"""The approximate time for one round's messages to and from the hosts."""
 STEP_S = 15e-6
-"""A client-step's overhead in a lane, about."""
+"""The approximate overhead of one local step of one client in a lane."""
 ALONE_S = {"sequential": 2e-4, "foreign": 4e-4}
-"""The same of kernels that train one client after the other."""
+"""The same overhead for the kernels that train one client at a time."""
 APP_S = 0.05
-"""What a ClientApp takes for a client, at least: it reads its own data."""
+"""The minimum time that a ClientApp takes per client, because it loads its own data."""
 FLOPS = 5e9
-"""What a core does a second in products of usual sizes, about."""
+"""The approximate floating-point operations per second of one core, for matrix products of typical sizes."""
 
 
 def choose(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ray, str]:
@@ -34,14 +34,14 @@ def choose(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ra
         ray = replace(asked.on_ray, nodes=nodes)
         if asked.address is None:
             return ray, "ray on this machine, because engine.gpus_per_host is set"
-        return ray, f"ray at {asked.address}, as there is an address; without one it is this machine"
+        return ray, f"ray at {asked.address}, because engine.address is set; without it the run uses this machine"
     on_gpu = experiment.device == "cuda"
     unit, units = ("GPU", len(gpu.visible())) if on_gpu else ("core", cores_here())
     hosts = min(nodes, asked.hosts if isinstance(asked.hosts, int) else units)
     serial = replace(as_serial(asked), nodes=nodes)
     several = Processes(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)
     if experiment.scenario.client.timeout_s is not None and not in_main_thread():
-        return several, f"processes x {hosts}: client.timeout_s can only interrupt a main thread, and this is none"
+        return several, f"processes x {hosts}: client.timeout_s needs a main thread, and this run is in another thread"
     if hosts == 1:
         only = unit if units == 1 else "node" if nodes == 1 else "host"
         return serial, f"serial: there is one {only}; with more of them it may be processes"
@@ -56,15 +56,15 @@ def choose(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ra
 
 
 def training_s(experiment: Experiment) -> float:
-    """Predict the seconds that a run's training takes on one core, roughly: within a factor of three or so."""
+    """Estimate the seconds that a run's training takes on one core, to within a factor of about three."""
     scenario, data = experiment.scenario, experiment.data
     present = experiment.process.probabilities
-    share = np.full(data.num_clients, 0.5) if present is None else present  # no closed form: half of them is a guess
+    share = np.full(data.num_clients, 0.5) if present is None else present  # If p_i is unknown, assume 0.5.
     examples = experiment.trainer.cost(np.arange(data.num_clients)).astype(float)
     steps = np.maximum(1.0, examples / max(1, scenario.client.batch_size))
     each = (
         steps * ALONE_S.get(experiment.trainer.plan.kernel, STEP_S)
-        # forward once, and backward, which costs about twice as much
+        # One forward pass, and a backward pass that costs about twice as much.
         + examples * 3 * experiment.trainer.example_flops / FLOPS
     )
     visit = 0.0 if scenario.client.app is None else APP_S
@@ -72,5 +72,5 @@ def training_s(experiment: Experiment) -> float:
 
 
 def in_main_thread() -> bool:
-    """Return whether this is the thread that timers can interrupt."""
+    """Return whether this is the main thread, the only one that a timer can interrupt."""
     return threading.current_thread() is threading.main_thread()

@@ -27,7 +27,7 @@ from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import Input, here, place_of
-from fedsim.engine.checkpoint.local import found_in
+from fedsim.engine.checkpoint.local import list_checkpoints
 from fedsim.engine.run.folder import NOTE, NOTE_ERRORS, ROUNDS, SCENARIO, Note
 from fedsim.metrics.rounds_csv import whole_rounds
 from fedsim.metrics.scalars_csv import SCALARS
@@ -122,7 +122,7 @@ def _find_run(place: CheckpointURL) -> CheckpointURL:
         return place
     if place.name.startswith("round-"):
         return place.parent
-    runs = [place / name for name in names if name != INPUTS and found_in(place / name)]
+    runs = [place / name for name in names if name != INPUTS and list_checkpoints(place / name)]
     if not runs:
         raise NoCheckpointError(f"{place}: no checkpoint is there; give the `checkpoint.path` of the run")
     if len(runs) > 1:
@@ -132,7 +132,7 @@ def _find_run(place: CheckpointURL) -> CheckpointURL:
 
 def _newest_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, bytes]]:
     """Return the newest checkpoint with an intact archive, and the archive's files."""
-    for checkpoint in reversed(found_in(run)):
+    for checkpoint in reversed(list_checkpoints(run)):
         assert isinstance(checkpoint, CheckpointURL)
         if not checkpoint.has(ARCHIVE):
             continue

@@ -1,4 +1,4 @@
-"""What a run's folder held when the run ended: the sha256 of its files, kept in summary.json, and what differs now."""
+"""Record the sha256 of a run's files in summary.json when the run ends, and detect later changes."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from fedsim.metrics.spool import SPOOL, read_header
 from fedsim.metrics.summary import altered, read_summary
 
 FILES = "files"
-"""The key of summary.json under which the sha256 of the folder's files stand."""
+"""The key in summary.json that holds the sha256 of the folder's files."""
 
 
-def seal(folder: Path) -> dict[str, str]:
-    """Return the sha256 of every file by which a run is known: all but logs, and the summary itself."""
+def file_checksums(folder: Path) -> dict[str, str]:
+    """Return the sha256 of the run's files by relative path. Logs and the summary itself are excluded."""
     names = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS, PREPROCESSING)
     found = [path for name in names if (path := folder / name).is_file()]
     found += sorted(path for name in (CODE, checkpoint.FOLDER) for path in (folder / name).rglob("*") if path.is_file())
@@ -28,18 +28,18 @@ def seal(folder: Path) -> dict[str, str]:
 
 
 def rows_altered(folder: Path, summary: Mapping[str, Any]) -> bool:
-    """Return whether the rows of a run that ended are not those that its summary was written with."""
+    """Return whether rounds.csv has changed since the summary was written."""
     sealed, rows = summary.get(FILES), folder / ROUNDS
     known = sealed.get(ROUNDS) if isinstance(sealed, Mapping) else None
     return known is not None and rows.is_file() and _sha256(rows) != known
 
 
-def broken(folder: Path) -> list[str]:
-    """Return a line for every file of a run's folder that is missing, or not as the run left it."""
-    lines = [*_spool(folder / SPOOL)]
+def find_damage(folder: Path) -> list[str]:
+    """Return a message for each file of a run folder that is missing or has changed since the run ended."""
+    lines = [*_check_spool(folder / SPOOL)]
     try:
         summary = read_summary(folder)
-        if not summary and (folder / LOCK).exists():  # killed, or under way, before there was an end
+        if not summary and (folder / LOCK).exists():  # The run is still in progress, or was killed.
             return lines
         if not summary:
             return [f"{SUMMARY}: is missing", *lines]
@@ -47,20 +47,20 @@ def broken(folder: Path) -> list[str]:
             lines.append(f"{SUMMARY}: was altered after the run ended")
     except (ScenarioError, OSError, ValueError) as error:
         return [f"{SUMMARY}: {error}", *lines]
-    return [*lines, *_differing(folder, summary.get(FILES))] if is_sealed(folder, summary) else lines
+    return [*lines, *_changed_files(folder, summary.get(FILES))] if checksums_apply(folder, summary) else lines
 
 
-def is_sealed(folder: Path, summary: Mapping[str, Any]) -> bool:
-    """Return whether a summary tells what the folder's files should hold: not once a session went on from there."""
-    # version 0.1 kept nothing aside, and noted no folder: only its lock tells of a session that was killed
+def checksums_apply(folder: Path, summary: Mapping[str, Any]) -> bool:
+    """Return whether the summary's checksums apply. They do not if a later session has begun to change the files."""
+    # Release 0.1 wrote neither `KEPT` nor "folder", so only its lock file shows that a session was killed.
     killed = (folder / KEPT).exists() or ("folder" not in summary and (folder / LOCK).exists())
     return FILES in summary and not killed
 
 
-def _differing(folder: Path, sealed: Any) -> Iterator[str]:
+def _changed_files(folder: Path, sealed: Any) -> Iterator[str]:
     if not isinstance(sealed, Mapping):
         if sealed is not None:
-            yield f"{SUMMARY}: {FILES} is no table of files"
+            yield f"{SUMMARY}: `{FILES}` must be a mapping from file names to hashes"
         return
     for name, digest in sealed.items():
         path = folder / name
@@ -73,21 +73,21 @@ def _differing(folder: Path, sealed: Any) -> Iterator[str]:
         else:
             if now != digest:
                 yield f"{name}: was altered after the run ended (sha256 was {digest}, is {now})"
-    for name in seal(folder).keys() - sealed.keys():
+    for name in file_checksums(folder).keys() - sealed.keys():
         yield f"{name}: was not there when the run ended"
 
 
-def _spool(path: Path) -> Iterator[str]:
+def _check_spool(path: Path) -> Iterator[str]:
     if not path.is_file():
         return
     for number, line in enumerate(path.read_bytes().splitlines(keepends=True), start=1):
-        # a last line without an end: the process died while it wrote
+        # An unterminated last line means that the process died while writing it.
         if not line.endswith(b"\n") or (number == 1 and read_header(line, path)):
             continue
         try:
             from_json(line)
         except ValueError as error:
-            yield f"{path.name}: line {number} is no event ({error})"
+            yield f"{path.name}: line {number} is not a valid event ({error})"
 
 
 def _sha256(path: Path) -> str:

@@ -1,4 +1,4 @@
-"""Flower's own simulation engine, kept running beside a run: a ServerApp that lends its grid and waits."""
+"""Run Flower's simulation engine in a background thread, with a ServerApp that hands its grid to the run."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from fedsim.system.signals import listener
 
 @dataclass
 class Simulation:
-    """A running simulation: its grid, and how it ended if it has."""
+    """A running simulation: its grid, its thread, and the error that ended it, if any."""
 
     link: Grid
     thread: threading.Thread
     failure: list[BaseException]
 
     def check(self) -> None:
-        """Raise when the simulation has ended by itself."""
+        """Raise ClusterLostError if the simulation has ended unexpectedly."""
         if not self.thread.is_alive():
             raise ClusterLostError(f"Flower's simulation ended: {_reason(self.failure)}")
 
@@ -43,7 +43,7 @@ class Simulation:
 def open_flower(
     experiment: Experiment, folder: Path, link: Grid | None, notice: Callable[..., None] | None
 ) -> Iterator[FlowerGrid]:
-    """Open a run's nodes behind Flower's grid `link`, or, without one, behind a simulation of Flower's own."""
+    """Open a run's nodes on the Flower grid `link`. If `link` is None, start a Flower simulation for them."""
     num_nodes, stateful = experiment.num_nodes, experiment.keeps
     training = experiment.trainer.describe()
     if link is not None:
@@ -59,20 +59,21 @@ def open_flower(
 def simulation(
     plan: HostPlan, data: Any, num_nodes: int, log: Path, notice: Callable[..., None] | None
 ) -> Iterator[Simulation]:
-    """Run Flower's simulation over `num_nodes` SuperNodes while the block runs, in a Ray session of its own.
+    """Run Flower's simulation with `num_nodes` SuperNodes for the duration of the `with` block.
 
-    Flower takes the session that is open, and with it its token and its place on the loopback interface.
+    This starts a Ray session first. Flower reuses it, so Ray keeps its authentication token and listens only on
+    loopback.
 
     Raises
     ------
-    ClusterLostError : it did not come up.
+    ClusterLostError : the simulation did not start.
     """
     with _quiet(), session("local", min(num_nodes, cores_here()), log, notice):
         import ray
         from flwr.simulation import run_simulation
         from flwr.supercore import telemetry
 
-        # where Flower was imported before fedsim, it has not seen the variable
+        # If Flower was imported before fedsim, it has not seen this variable.
         telemetry.FLWR_TELEMETRY_ENABLED = os.environ.get("FLWR_TELEMETRY_ENABLED", "0")
         lent: Queue[Grid] = Queue()
         done = threading.Event()
@@ -82,14 +83,14 @@ def simulation(
         @server.main()
         def lend(grid: Grid, context: Context) -> None:
             lent.put(grid)
-            done.wait()  # the simulation lives as long as its ServerApp
+            done.wait()  # The simulation ends when its ServerApp returns.
 
         client = NodeApp(StoredHost(ray.put(plan), ray.put(data), num_nodes))
 
         def work() -> None:
             try:
                 run_simulation(server, client, num_nodes, backend_config={"client_resources": {"num_cpus": 1}})
-            except BaseException as error:  # carried over to the run's own thread
+            except BaseException as error:  # The run's own thread reports it.
                 failure.append(error)
 
         thread = threading.Thread(target=work, name="flower-simulation", daemon=True)
@@ -97,7 +98,7 @@ def simulation(
         try:
             yield Simulation(_borrow(lent, thread, failure), thread, failure)
         finally:
-            with listener().shielded(), no_collection():  # in that thread, Flower shuts Ray down
+            with listener().shielded(), no_collection():  # Flower shuts Ray down in that thread.
                 done.set()
                 thread.join()
 
@@ -118,7 +119,7 @@ def _reason(failure: list[BaseException]) -> str:
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Keep Flower's log to itself meanwhile: what matters comes back as an error."""
+    """Silence Flower's log. Failures are reported as exceptions instead."""
     logger = logging.getLogger("flwr")
     level = logger.level
     logger.setLevel(logging.CRITICAL)

@@ -1,4 +1,4 @@
-"""The run folder: what a run leaves behind, locked while somebody writes into it."""
+"""The run folder: create it, lock it, and read it back to resume the run."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ LOCK, NOTE, CODE, ERROR_LOG = ".lock", outputs.NOTE, "code", "error.log"
 PREPROCESSING = "preprocessing.json"
 """The class names of a data table, and how its columns were imputed, encoded and scaled."""
 KEPT = ".earlier"
-"""Holds the files of a run's last end while a session goes on from there."""
+"""The subfolder with a backup of the previous result, while a resumed session overwrites it."""
 OWN = (
     SCENARIO,
     ROUNDS,
@@ -65,34 +65,34 @@ OWN = (
 
 
 class RunFolder:
-    """A folder with a run in it, held by this process until `release`."""
+    """A run's folder, locked by this process until `release`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._lock_file = os.fspath(path / LOCK)  # made once, as `held` is asked in every round
-        self._lock = _locked(path)
-        while not self.held():  # the one before removed the file between opening and locking
+        self._lock_file = os.fspath(path / LOCK)  # Computed once, because `held` is called in every round.
+        self._lock = _acquire_lock(path)
+        while not self.held():  # The previous owner removed the file between our open and our lock.
             os.close(self._lock)
-            self._lock = _locked(path)
+            self._lock = _acquire_lock(path)
         os.ftruncate(self._lock, 0)
         os.write(self._lock, str(os.getpid()).encode())
 
     def clear(self) -> None:
-        """Remove what a run writes, but for the lock: other files in the folder are somebody's."""
+        """Remove the files that a run writes, except the lock. The user's other files stay."""
         for name in OWN:
             if name != LOCK:
                 _remove(self.path / name)
         remove_temporaries(self.path)
 
     def release(self) -> None:
-        """Let go of the folder."""
+        """Unlock the folder."""
         if self.held():
-            # before it is closed: once it is free, the file there may be the next one's
+            # Remove the file before closing it. Afterward, it may already belong to the next owner.
             (self.path / LOCK).unlink(missing_ok=True)
         os.close(self._lock)
 
     def held(self) -> bool:
-        """Return whether the lock in the folder is still this one: two calls to the system, for every round."""
+        """Return whether this process still holds the folder's lock. It takes two system calls."""
         try:
             there = os.stat(self._lock_file)
         except OSError:
@@ -101,34 +101,34 @@ class RunFolder:
         return (there.st_dev, there.st_ino) == (ours.st_dev, ours.st_ino)
 
     def check_held(self) -> None:
-        """Raise when the folder is no longer this process's to write into.
+        """Raise an error if this process may no longer write to the folder.
 
         Raises
         ------
-        DiskError : the folder was removed or moved away.
-        LockedError : the lock was removed or replaced; another process may be writing.
+        DiskError : the folder was removed or moved.
+        LockedError : the lock was removed or replaced, so another process may be writing.
         """
         if self.held():
             return
         if not self.path.is_dir():
-            raise DiskError(f"{self.path}: the run's folder was removed while the run went on")
-        raise LockedError(f"{self.path / LOCK}: was removed or replaced while the run went on; nothing more is written")
+            raise DiskError(f"{self.path}: the run's folder was removed during the run")
+        raise LockedError(f"{self.path / LOCK}: was removed or replaced during the run; nothing more is written")
 
     def file(self, name: str) -> Path:
         """Return the path of a file in the folder."""
         return self.path / name
 
     def write_params(self, arrays: Mapping[str, npt.NDArray[Any]]) -> None:
-        """Write params.npz: the final model by name, each array in its own shape, also one without an axis."""
+        """Write the final model to params.npz. Each array keeps its name and shape, including scalars."""
         buffer = io.BytesIO()
         save_arrays(buffer, {name: np.asarray(value, order="C") for name, value in arrays.items()})
         atomic_write(self.file(PARAMS), buffer.getvalue())
 
 
-def _locked(path: Path) -> int:
-    """Return the number of a folder's lock file, which is taken for this process."""
+def _acquire_lock(path: Path) -> int:
+    """Lock a folder's lock file, and return its file descriptor."""
     with told_plainly(path):
-        # opened without O_TRUNC: until it is locked, the number in it is another process's
+        # No O_TRUNC: until we hold the lock, the file contains the id of the process that does.
         file = os.open(path / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
         lock(file)
@@ -140,18 +140,18 @@ def _locked(path: Path) -> int:
 
 
 def wait_for_writers(locks: Iterable[Path], patience_s: float) -> None:
-    """Wait until nobody holds these lock files, or for so long in all."""
+    """Wait until no process holds these lock files, for at most `patience_s` seconds in total."""
     until = time.monotonic() + patience_s
     for path in locks:
-        while _taken(path) and time.monotonic() < until:
+        while _is_locked(path) and time.monotonic() < until:
             time.sleep(0.05)
 
 
-def _taken(path: Path) -> bool:
+def _is_locked(path: Path) -> bool:
     try:
         with path.open("r+b") as file:
             lock(file.fileno())
-    except OSError as error:  # any other: the file went with its holder, or the run will tell what is wrong with it
+    except OSError as error:  # Other errors mean that the file is gone, or the run will report them.
         return isinstance(error, BlockingIOError)
     return False
 
@@ -162,10 +162,10 @@ def params_sha256(params: Parameters) -> str:
 
 
 def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> RunFolder:
-    """Make and lock the folder of a new run.
+    """Create and lock the folder of a new run.
 
-    Without `out` it is `runs/<default>`, or with -2, -3, ... when that is taken. A given folder that is taken is
-    refused, unless `overwrite` is said and what is there is a run.
+    Without `out`, the folder is `runs/<default>`, with a suffix -2, -3, ... if that exists. A given folder must be
+    empty, unless `overwrite` is set and the folder holds a run.
     """
     if out is None:
         with told_plainly(Path("runs")):
@@ -174,7 +174,7 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
             while True:
                 path = Path("runs") / (default if number == 1 else f"{default}-{number}")
                 try:
-                    path.mkdir()  # of two runs that start at once, only one makes the folder
+                    path.mkdir()  # If two runs start at once, only one succeeds.
                 except FileExistsError:
                     number += 1
                 else:
@@ -184,7 +184,7 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
         raise ScenarioError(f"--out {path}: is a file, not a folder")
     taken = path.is_dir() and any(path.iterdir())
     if taken and not overwrite:
-        raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or say --overwrite")
+        raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or add --overwrite")
     if taken and not (path / SCENARIO).exists():
         raise ScenarioError(f"--out {path}: --overwrite replaces runs only, and no run is in this folder")
     with told_plainly(path):
@@ -195,7 +195,7 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
 
 
 def reopen(path: str | Path) -> RunFolder:
-    """Lock the folder of a run that began earlier."""
+    """Lock the folder of an existing run."""
     folder = possible(place_of(path), "the run's folder")
     if not (folder / SCENARIO).is_file():
         raise ScenarioError(f"{folder}: no run is in this folder ({SCENARIO} is missing)")
@@ -204,7 +204,7 @@ def reopen(path: str | Path) -> RunFolder:
 
 def _remove(path: Path) -> None:
     with told_plainly(path):
-        if path.is_dir() and not path.is_symlink():  # a link is removed, never what it leads to
+        if path.is_dir() and not path.is_symlink():  # Remove a link, never its target.
             shutil.rmtree(path)
         else:
             path.unlink(missing_ok=True)
@@ -212,7 +212,7 @@ def _remove(path: Path) -> None:
 
 @dataclass(frozen=True)
 class PreviousRun:
-    """A run that began earlier, with `planned` rounds."""
+    """An existing run, as read from its folder. `planned` is the number of rounds it had before any were added."""
 
     run: str
     scenario: Scenario
@@ -232,24 +232,24 @@ class PreviousRun:
         """Return the scenario with more rounds."""
         if rounds < self.scenario.rounds:
             raise ScenarioError(
-                f"--rounds {rounds}: rounds can be added, not taken away; the run has {self.scenario.rounds}"
+                f"--rounds {rounds}: the run already has {self.scenario.rounds} rounds, and rounds can only be added"
             )
         return replace(self.scenario, rounds=rounds)
 
-    def lost(self, folder: Path) -> bool:
-        """Return whether its rows tell of more rounds than it would have trained without saving."""
+    def expects_checkpoint(self, folder: Path) -> bool:
+        """Return whether rounds.csv has so many rounds that a checkpoint must have been written."""
         every = self.scenario.checkpoint and self.scenario.checkpoint.every
         rows = folder / ROUNDS
         return bool(every and rows.is_file() and whole_rounds(rows) > every)
 
-    def unrepeatable(self, longer: Scenario) -> int | None:
-        """Return a round that may not be gone on from: it was evaluated only because it was to be the last one."""
+    def round_to_repeat(self, longer: Scenario) -> int | None:
+        """Return the round that had an extra evaluation as the last one, if any. A longer run must repeat it."""
         was_last = longer.rounds > self.planned and self.planned % longer.evaluate.every
         return self.planned if was_last else None
 
 
-def listed(one: Input) -> dict[str, Any]:
-    """Return an input as summary.json lists it."""
+def input_entry(one: Input) -> dict[str, Any]:
+    """Return an input file's entry in summary.json."""
     role = {"what": one.role} if one.role else {}
     return {"key": ".".join(one.key), **role, "path": one.path, "sha256": one.sha256}
 
@@ -272,7 +272,7 @@ class FrozenWeights:
     built_with: str
 
 
-def remember(
+def write_note(
     folder: Path,
     run: str,
     scenario: Scenario,
@@ -352,22 +352,22 @@ class Note:
         """Return a sentence for each correction of results that was made after this run began and that affects it."""
         return corrected_results(scenario, self.first_format)
 
-    def in_its_time(self, scenario: Scenario) -> Scenario:
+    def as_recorded(self, scenario: Scenario) -> Scenario:
         """Return the scenario with the meaning it had when the run began. Release 0.1 never rescaled memories."""
         if "of" in self.scenario["memory"]:
             return scenario
         return replace(scenario, memory=replace(scenario.memory, of="update"))
 
-    def refuse_changes(self, folder: Path, now: Sequence[Input]) -> None:
-        """Raise InputsChangedError when files hold something else than was noted."""
+    def reject_changed_inputs(self, folder: Path, now: Sequence[Input]) -> None:
+        """Raise InputsChangedError if the content of an input file differs from the recorded hash."""
         lines = changes(self.inputs or (), now)
         if lines:
-            text = "it changed since the run began; `fedsim run` starts another"
+            text = "it changed since the run began; restore it, or start a new run with `fedsim run`"
             raise InputsChangedError("\n".join(f"{folder}: {line}; {text}" for line in lines))
 
     def moved_to(self, scenario: Scenario, inputs: Sequence[Input]) -> Mapping[str, Any]:
-        """Return the noted scenario with its input files where they are now: names are no part of what a run is."""
-        # a copy down to the last mapping, as keys inside are written to
+        """Return the recorded scenario with the current paths of its input files. Paths do not identify a run."""
+        # A deep copy, because nested keys are overwritten.
         moved: dict[str, Any] = json.loads(json.dumps(self.scenario))
         if not self.inputs:
             return moved
@@ -386,7 +386,7 @@ def _input(noted: Mapping[str, Any]) -> Input:
     return Input(key, str(noted["role"]), path, digest, (size, changed, touched, inode) if signature else None)
 
 
-def read_past(folder: Path) -> PreviousRun:
+def read_previous_run(folder: Path) -> PreviousRun:
     """Read a run folder, which may have been moved. Rounds may have been added to its scenario.yaml.
 
     Raises
@@ -405,22 +405,22 @@ def read_past(folder: Path) -> PreviousRun:
     except ScenarioError:
         moved = _load_moved(folder, note)
         if moved is None:
-            _blame_inputs(folder, note)
+            _check_inputs(folder, note)
             raise
         now, inputs, note = moved
-    note.refuse_changes(folder, inputs if note.inputs is not None else ())
-    now = note.in_its_time(now)
+    note.reject_changed_inputs(folder, inputs if note.inputs is not None else ())
+    now = note.as_recorded(now)
     try:
         where = now.folder if note.inputs else note.scenario["folder"]
         with accepted():
             before = from_dict(note.moved_to(now, inputs), folder=where)
-        before = note.in_its_time(before)
+        before = note.as_recorded(before)
     except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
         raise ScenarioError(f"{folder}: cannot be resumed, its {NOTE} is damaged") from error
     changed = list(differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds))))
     if changed or now.rounds < before.rounds:
         changed += [f"rounds: was {before.rounds}, now {now.rounds}"] if now.rounds < before.rounds else []
-        text = "only more rounds may be added to a run; `fedsim run` starts another"
+        text = "only more rounds may be added to a run; undo the change, or start a new run with `fedsim run`"
         raise ScenarioError("\n".join(f"{path}: {line}; {text}" for line in changed))
     current, *earlier = known_hashes(now, inputs)
     # A run and its checkpoints keep the hash with which the run began. Only release 0.1 did not record it.
@@ -472,22 +472,24 @@ def _possible_homes(before: Path, run_before: str | None, run_now: Path) -> Iter
         yield from filter(Path.is_dir, endings)
 
 
-def refuse_others(folder: Path, scenario: Scenario, again: Overrides) -> None:
-    """Raise ScenarioError when parts of a run's scenario that are given again are not what they were."""
+def reject_changed_overrides(folder: Path, scenario: Scenario, again: Overrides) -> None:
+    """Raise ScenarioError if the overrides `again` would change the run's scenario."""
     if not again:
         return
     lines = list(differences(to_mapping(scenario), to_mapping(override(scenario, again))))
     if lines:
-        raise ScenarioError("\n".join(f"{folder}: {line}; give what the run was given" for line in lines))
+        raise ScenarioError(
+            "\n".join(f"{folder}: {line}; pass the same value as in the original run" for line in lines)
+        )
 
 
-def _blame_inputs(folder: Path, note: Note) -> None:
-    """Refuse by the file that changed, where a scenario cannot be read any more because of it."""
+def _check_inputs(folder: Path, note: Note) -> None:
+    """Raise InputsChangedError if an input file has changed, which may be why the scenario no longer loads."""
     try:
         inputs = renewed(note.inputs or ())
-    except ScenarioError:  # it is gone, which is said already
+    except ScenarioError:  # The file is missing, and the original error says so.
         return
-    note.refuse_changes(folder, inputs)
+    note.reject_changed_inputs(folder, inputs)
 
 
 def differences(one: Mapping[str, Any], other: Mapping[str, Any], path: str = "") -> Iterator[str]:
@@ -500,5 +502,5 @@ def differences(one: Mapping[str, Any], other: Mapping[str, Any], path: str = ""
         left, right, where = one.get(key), other.get(key), f"{path}.{key}" if path else key
         if isinstance(left, Mapping) and isinstance(right, Mapping):
             yield from differences(left, right, where)
-        elif left != right and repr(left) != repr(right):  # nan is not nan
+        elif left != right and repr(left) != repr(right):  # Comparing `repr` makes NaN equal to NaN.
             yield f"{where}: was {left!r}, now {right!r}"

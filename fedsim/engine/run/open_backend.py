@@ -10,11 +10,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.backends.grid import NodeGrid, Notice, unheard
+from fedsim.backends.grid import NodeGrid, Notice, ignore_notice
 from fedsim.clients import gpu, numerics
 from fedsim.core import PeerRule
 from fedsim.engine.experiment import Experiment
-from fedsim.engine.round.rounds import Rounds
+from fedsim.engine.round.rounds import AnyRounds
 from fedsim.engine.run.auto_engine import choose
 from fedsim.engine.run.capacity import CLUSTER_RAM, check_machines, check_memory, footprint
 from fedsim.engine.run.gpu_hosts import place_locally, place_on_ray, report_idle_gpus, require_device, suggest_gpu
@@ -44,20 +44,24 @@ def open_grid(
     flower: FlowerGrid | None = None,
     zygote: Zygote | None = None,
 ) -> Iterator[NodeGrid]:
-    """Open the grid that the scenario asks for, and close it on the way out. `folder` is the run's.
+    """Open the back end that the scenario selects, and close it when the `with` block ends.
 
-    A Ray grid opens its hosts in the session `ray`, which stays open; without one it has a session of its own.
-    `flower` is the grid of a Flower app that this run is part of, `zygote` the parent of host processes, started ahead.
-    `notice` is told what is being waited for, and of hosts that are lost.
+    Parameters
+    ----------
+    folder : the run folder.
+    ray : an open Ray session to use, which stays open. Without one, a Ray back end starts its own.
+    notice : reports long waits and lost hosts.
+    flower : the grid of the Flower app that contains this run.
+    zygote : a fork server for host processes that is already running.
     """
     require_device(experiment.scenario.engine)
-    suggest_gpu(experiment, notice or unheard)
+    suggest_gpu(experiment, notice or ignore_notice)
     need = check_memory(experiment, folder)
     engine, why = experiment.scenario.engine, ""
     if isinstance(engine, Auto):
         engine, why = choose(experiment, engine)
         log.info("engine: %s", why)
-    with _open(experiment, engine, folder, ray, notice or unheard, flower, zygote) as grid:
+    with _open(experiment, engine, folder, ray, notice or ignore_notice, flower, zygote) as grid:
         if need is not None and need.tier == CLUSTER_RAM:
             from fedsim.backends.ray.grid import RayGrid
 
@@ -79,7 +83,7 @@ def _open(
 ) -> Iterator[NodeGrid]:
     memory_folder = None
     if experiment.memories and experiment.scenario.memory.tier == "disk":
-        memory_folder = folder.absolute() / "memory"  # hosts may have another working folder
+        memory_folder = folder.absolute() / "memory"  # Hosts may have another working directory.
         memory_folder.mkdir(exist_ok=True)
     opened: AbstractContextManager[NodeGrid]
     if isinstance(engine, Serial):
@@ -189,13 +193,13 @@ def _open_ray(
             yield grid
 
 
-def open_loop(experiment: Experiment, environment: Environment, overlap: Executor | None, **common: Any) -> Rounds:
-    """Return the loop of a scenario's strategy.
+def open_loop(experiment: Experiment, environment: Environment, overlap: Executor | None, **common: Any) -> AnyRounds:
+    """Create the training loop for the scenario's strategy.
 
     Parameters
     ----------
-    overlap : a thread for evaluations while the next round trains, used where the driver evaluates.
-    common : what every loop needs; see `Rounds`.
+    overlap : a thread in which the driver evaluates while the next round trains.
+    common : the arguments of `Rounds`.
     """
     if isinstance(experiment.scenario.strategy, PeerRule):
         from fedsim.engine.gossip.loop import GossipLoop
@@ -211,20 +215,20 @@ def open_loop(experiment: Experiment, environment: Environment, overlap: Executo
         strategy=strategy,
         prober=experiment.prober(),
         overlap=overlap,
-        **{**common, "grid": in_blocks(experiment, strategy, common["grid"])},
+        **{**common, "grid": with_round_blocks(experiment, strategy, common["grid"])},
     )
 
 
-def in_blocks(experiment: Experiment, strategy: Coordinator, grid: NodeGrid) -> NodeGrid:
-    """Return a grid that has blocks of rounds played on one host, where clients come in turn and keep nothing."""
+def with_round_blocks(experiment: Experiment, strategy: Coordinator, grid: NodeGrid) -> NodeGrid:
+    """Wrap the grid to run blocks of rounds on one host, if stateless clients train one at a time."""
     from fedsim.backends.hosted_grid import HostedGrid
 
     scenario = experiment.scenario
     alone = scenario.participation.in_turn and not experiment.keeps and not isinstance(scenario.strategy, Foreign)
     if not alone or not isinstance(grid, HostedGrid) or not isinstance(strategy, RuleStrategy):
         return grid
-    from fedsim.server.round_blocks import AheadGrid
+    from fedsim.server.round_blocks import BlockGrid
 
-    ahead = AheadGrid(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
+    ahead = BlockGrid(grid, strategy, scenario.rounds, experiment.trainer.layout.size)
     ahead.device = grid.device
     return ahead

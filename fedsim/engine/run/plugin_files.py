@@ -1,4 +1,4 @@
-"""What a run keeps of foreign code: copies of its files, and the traceback where it raised."""
+"""Save copies of a run's plugin files, and the traceback if a plugin raises an error."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from fedsim.system.files import atomic_write, told_plainly
 
 
 def keep_code(folder: RunFolder, scenario: Scenario) -> None:
-    """Copy the Python files of a run's references into its folder, where they stay whatever becomes of them."""
-    folder.file(ERROR_LOG).unlink(missing_ok=True)  # of a session before this one
+    """Copy the Python files of the scenario's plugins into the run folder, as a record of the code that ran."""
+    folder.file(ERROR_LOG).unlink(missing_ok=True)  # From an earlier session.
     for name, path in code(scenario).items():
         place = folder.file(CODE) / name
         with told_plainly(folder.path):
@@ -23,9 +23,9 @@ def keep_code(folder: RunFolder, scenario: Scenario) -> None:
 
 
 def keep_traceback(folder: RunFolder, error: FedsimError, bound_for: Path | None = None) -> None:
-    """Write the whole traceback of foreign code that raised beside the results, and have the error say where it is.
+    """Write the traceback of a plugin's error to error.log, and add that path to the error's message.
 
-    `bound_for` is where the folder will lie in the end, when that is not here.
+    `bound_for` is the folder's final location, if the run is on another machine.
     """
     if error.details and folder.held():
         atomic_write(folder.file(ERROR_LOG), error.details.encode("utf-8", "replace"))

@@ -1,4 +1,4 @@
-"""What a run had come to before this session: kept, so that one that comes to nothing takes nothing away."""
+"""Back up a run's previous result, so that a resumed session that makes no progress loses nothing."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.engine.checkpoint import local as checkpoint
-from fedsim.engine.run.checksums import FILES, rows_altered, seal
+from fedsim.engine.run.checksums import FILES, file_checksums, rows_altered
 from fedsim.engine.run.folder import KEPT, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, Note
 from fedsim.metrics import RoundDone, RunEnded, RunStarted
 from fedsim.metrics.scalars_csv import SCALARS
@@ -23,31 +23,31 @@ log = logging.getLogger(__name__)
 
 
 FINISHED = ("completed", "stopped", "diverged")
-"""How a run can end so that nothing is left to resume."""
+"""The statuses of a run that has nothing left to resume."""
 REWRITTEN = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS)
 
 
 @dataclass(frozen=True)
-class Earlier:
-    """The last end of a run, and the files that a session that goes on from it writes anew.
+class PreviousResult:
+    """The previous result of a run: its summary, and a backup of the files that a resumed session overwrites.
 
-    They lie in the folder `KEPT` until that session has ended: one that is killed can put nothing back, and the next
-    one finds them there.
+    The backup stays in the folder `KEPT` until that session ends. If the session is killed, the next one finds it
+    there.
     """
 
     summary: Mapping[str, Any]
     kept: Path
 
     @classmethod
-    def of(cls, folder: Path) -> Earlier | None:
-        """Keep what is in a folder, and return it; None when no run has come to an end there."""
+    def of(cls, folder: Path) -> PreviousResult | None:
+        """Back up the result in a folder and return it. Return None if the folder has no result yet."""
         summary, kept = read_summary(folder), folder / KEPT
         if not summary:
             return None
         now = (folder / SUMMARY).read_bytes()
         if not (kept / SUMMARY).is_file() or (kept / SUMMARY).read_bytes() != now:
-            let_go(folder)
-            # version 0.1 noted no folder, and kept nothing of an end that a killed session had written over
+            remove_backup(folder)
+            # Release 0.1 (no "folder" key) made no backup, so a killed session may have overwritten its result.
             if "folder" not in summary and rows_altered(folder, summary):
                 return None
             with atomic_folder(kept) as new:
@@ -58,62 +58,62 @@ class Earlier:
 
     @property
     def rounds(self) -> int:
-        """How many rounds it had."""
+        """The number of rounds that were completed."""
         return int(self.summary.get("rounds", 0))
 
     @property
     def planned(self) -> int:
-        """How many rounds its scenario asked for."""
+        """The number of rounds in its scenario."""
         return int(Note.read(self.kept).scenario["rounds"])
 
     def is_further_than(self, rounds: int, status: str) -> bool:
-        """Return whether another end has fewer rounds, or as many where this one is finished and that is not."""
+        """Return whether this result has more rounds than another, or as many and only this one is finished."""
         return (rounds, status in FINISHED) < (self.rounds, self.summary.get("status") in FINISHED)
 
-    def put_back(self, folder: Path) -> dict[str, Any]:
-        """Write the files as they were, and return the summary; checkpoints made since stay, and are sealed with it."""
+    def restore(self, folder: Path) -> dict[str, Any]:
+        """Restore the backup and return its summary. Newer checkpoints stay, and are added to its checksums."""
         for name in REWRITTEN:
             if (self.kept / name).is_file():
                 atomic_write(folder / name, (self.kept / name).read_bytes())
         sealed = self.summary.get(FILES)
-        if not isinstance(sealed, Mapping) or altered(folder / SUMMARY):  # a new seal would hide that
+        if not isinstance(sealed, Mapping) or altered(folder / SUMMARY):  # A new checksum would hide the alteration.
             return dict(self.summary)
         saved = f"{checkpoint.FOLDER}/"
         files = {name: digest for name, digest in sealed.items() if not name.startswith(saved)}
-        files |= {name: digest for name, digest in seal(folder).items() if name.startswith(saved)}
+        files |= {name: digest for name, digest in file_checksums(folder).items() if name.startswith(saved)}
         return write_summary(folder / SUMMARY, {**self.summary, FILES: files})
 
 
-def let_go(folder: Path) -> None:
-    """Remove what was kept of an earlier end: another one is written, or it is back in its place."""
+def remove_backup(folder: Path) -> None:
+    """Remove the backup of the previous result."""
     shutil.rmtree(folder / KEPT, ignore_errors=True)
 
 
-def lost(store: str | Path, count: int) -> str:
-    """Say what a store lacked and what cannot be told again."""
+def lost_rounds_warning(store: str | Path, count: int) -> str:
+    """Return the warning for a database that has lost some rounds of a run."""
     return (
-        f"the store {store} had lost {count} rounds (removed, damaged or replaced?); they are told again from "
-        f"{ROUNDS}, without vectors per client and the evaluation before round 1"
+        f"the store {store} had lost {count} rounds (removed, damaged or replaced?); they were restored from "
+        f"{ROUNDS}, without the per-client vectors and the evaluation before round 1"
     )
 
 
-def tell_again(
-    store: str, started: RunStarted, rounds: Sequence[RoundDone], ended: RunEnded, *, stands: bool = False
+def resend_rounds(
+    store: str, started: RunStarted, rounds: Sequence[RoundDone], ended: RunEnded, *, rewrite_all: bool = False
 ) -> int:
-    """Fill in what a store lacks of a run that has ended, with one warning; return how many rounds that were.
+    """Write the rounds of a finished run that the database lacks, with a warning. Return their number.
 
-    `stands` says that an earlier end was put back: all of it is told again over what was told since.
+    With `rewrite_all`, the previous result was restored, and all its rounds replace what was reported since.
     """
-    again = rounds if stands else lacking(store, started.run, rounds)
+    again = rounds if rewrite_all else lacking(store, started.run, rounds)
     if not again:
         return 0
     try:
         with Store(store) as opened:
             opened.write([started, *again, ended])
-    except Exception as error:  # whatever a database can raise: the run itself is whole
+    except Exception as error:  # No database error should fail a finished run.
         rows = Path(started.folder) / ROUNDS
         log.warning("the store %s lacks %d rounds of %s and cannot be written (%s)", store, len(again), rows, error)
     else:
-        if not stands:
-            log.warning("%s", lost(store, len(again)))
+        if not rewrite_all:
+            log.warning("%s", lost_rounds_warning(store, len(again)))
     return len(again)

@@ -1,4 +1,4 @@
-"""One run, from a validated scenario to a folder of results."""
+"""Start or resume one run, and return its result as a `Run`."""
 
 from __future__ import annotations
 
@@ -14,17 +14,25 @@ from fedsim.backends.processes.prestart import started_ahead
 from fedsim.core import FedsimError, NoCheckpointError
 from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import Input, place_of
-from fedsim.engine.checkpoint.local import found_in, newest
+from fedsim.engine.checkpoint.local import list_checkpoints, newest
 from fedsim.engine.checkpoint.place import check_checkpoint_path
 from fedsim.engine.experiment import build
 from fedsim.engine.round.callbacks import Callbacks
-from fedsim.engine.round.rounds import nowhere
+from fedsim.engine.round.rounds import no_hook
 from fedsim.engine.run.checksums import rows_altered
-from fedsim.engine.run.folder import LOCK, ROUNDS, PreviousRun, create, read_past, refuse_others, reopen
+from fedsim.engine.run.folder import (
+    LOCK,
+    ROUNDS,
+    PreviousRun,
+    create,
+    read_previous_run,
+    reject_changed_overrides,
+    reopen,
+)
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_device
 from fedsim.engine.run.plugin_files import keep_traceback
-from fedsim.engine.run.previous_result import FINISHED, let_go, tell_again
+from fedsim.engine.run.previous_result import FINISHED, remove_backup, resend_rounds
 from fedsim.engine.run.session import Session
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.outputs import store_in, store_of
@@ -50,13 +58,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Run:
-    """A finished run: where it is, how it ended, and its numbers.
+    """The result of a run, as returned by `fedsim.run` and `fedsim.resume`.
 
     Attributes
     ----------
-    id : by which the store knows it.
-    folder : where its files are, absolute.
-    store : absolute file or URL of the database with its metrics.
+    id : the run's id in the database.
+    folder : the absolute path of the run folder.
+    store : the absolute path or URL of the database that holds its metrics.
     summary : the content of summary.json.
     """
 
@@ -67,12 +75,12 @@ class Run:
 
     @classmethod
     def of(cls, session: Session, summary: Mapping[str, Any]) -> Run:
-        """Return the run that a session has finished."""
+        """Create the result of a finished session."""
         return cls(session.run_id, session.folder.path.absolute(), session.store, summary)
 
     @property
     def status(self) -> str:
-        """Return completed, stopped, diverged, interrupted or failed."""
+        """How the run ended: "completed", "stopped", "diverged", "interrupted" or "failed"."""
         return str(self.summary["status"])
 
     @property
@@ -89,7 +97,7 @@ class Run:
         return load(self.store, runs=[self.id])
 
     def plot(self) -> Figure:
-        """Return a figure of the run's main metrics over the rounds, each with its unit along its axis."""
+        """Return a Matplotlib figure of the run's main metrics over the rounds."""
         from fedsim.analysis.notebook import plot_run
 
         return plot_run(self.summary, self.rounds)
@@ -118,24 +126,29 @@ def execute(
     ray: RaySession | None = None,
     flower: Grid | None = None,
     zygote: Zygote | None = None,
-    at: Callable[[str, int], None] = nowhere,
-    heard: Callbacks | None = None,
+    at: Callable[[str, int], None] = no_hook,
+    callbacks: Callbacks | None = None,
 ) -> Run:
     """Run a scenario from round 1 to its end.
 
-    `data`, `inputs` and `ray` are for many runs in a row: what the scenario's data section gives, what its files held
-    when the runs were planned, and an open Ray session.
-    `flower` is the grid of a Flower app that this run is part of, `zygote` what the caller has `started_ahead`.
-    `at` is told of every phase of every round before it begins, `heard` of every evaluation.
+    Parameters
+    ----------
+    out, overwrite : the run folder, and whether to replace a run in it.
+    sinks : additional receivers of the run's events.
+    data, inputs, ray : let many runs share the loaded data, the hashes of the input files, and an open Ray session.
+    flower : the grid of the Flower app that contains this run.
+    zygote : a fork server for host processes that is already running.
+    at : is called before each phase of each round.
+    callbacks : the user's callbacks.
 
     Raises
     ------
-    FedsimError : with the exit code of its kind, after the folder has been left in order.
-    Stopped : after a signal, likewise.
+    FedsimError : the run failed. If it had started, its summary has been written.
+    Stopped : a signal interrupted the run. Its summary has been written.
     """
     with (
         started_ahead(scenario) if zygote is None else nullcontext(zygote) as parent,
-        begun(
+        open_new_run(
             scenario,
             out=out,
             overwrite=overwrite,
@@ -147,14 +160,14 @@ def execute(
             flower=flower,
             at=at,
             zygote=parent,
-            heard=heard,
+            callbacks=callbacks,
         ) as session,
     ):
         return Run.of(session, session.run())
 
 
 @contextmanager
-def begun(
+def open_new_run(
     scenario: Scenario,
     *,
     out: str | Path | None = None,
@@ -164,7 +177,7 @@ def begun(
     signals: Signals | None = None,
     **options: Any,
 ) -> Iterator[Session]:
-    """Open a run that begins at round 1, in a folder that is held meanwhile; who drives it is left to the caller."""
+    """Create and lock the folder of a new run, and yield its session. The caller runs the session."""
     require_device(scenario.engine)
     experiment = build(scenario, data, inputs)
     check_checkpoint_path(scenario)  # before the run folder is created
@@ -188,28 +201,33 @@ def resume(
     signals: Signals | None = None,
     data: ClientData | None = None,
     ray: RaySession | None = None,
-    at: Callable[[str, int], None] = nowhere,
+    at: Callable[[str, int], None] = no_hook,
     unchanged: Overrides = (),
 ) -> Run:
-    """Continue the run in a folder after any stop; it ends as if it had never stopped.
+    """Resume the run in a folder. The result is the same as if the run had never stopped.
 
-    `rounds` may add rounds; any other change of the scenario is refused with what differs. A finished run is returned
-    as it is. Software or a machine that may give other bits are told of, or refused when `strict`. `data`, `ray` and
-    `at` as for `execute`. `unchanged` are parts of the scenario that are given again, and must be what they were.
+    A finished run is returned unchanged.
+
+    Parameters
+    ----------
+    rounds : a larger number of rounds. No other change to the scenario is allowed.
+    strict : whether to reject, rather than warn about, software or hardware that may change the results.
+    unchanged : overrides that the caller passes again, and that must match the run's scenario.
+    sinks, data, ray, at : as for `execute`.
 
     Raises
     ------
-    ScenarioError : no run is there, its scenario or a file that it reads was changed, or `strict` and it ran elsewhere.
-    NoCheckpointError : it has checkpoints, and none is good.
+    ScenarioError : there is no run, its scenario or an input file has changed, or `strict` found a difference.
+    NoCheckpointError : the run has checkpoints, but none can be used.
     """
-    with continued(
+    with open_existing_run(
         path, rounds=rounds, strict=strict, sinks=sinks, signals=signals, data=data, ray=ray, at=at, unchanged=unchanged
     ) as session:
         return session if isinstance(session, Run) else Run.of(session, session.run())
 
 
 @contextmanager
-def continued(
+def open_existing_run(
     path: str | Path,
     *,
     rounds: int | None = None,
@@ -219,22 +237,22 @@ def continued(
     unchanged: Overrides = (),
     **options: Any,
 ) -> Iterator[Session | Run]:
-    """Open a run that goes on where it was, or say what it came to when it is finished; see `resume`."""
-    # looked for first: to lock the folder makes the file
-    killed = os.path.exists(place_of(path) / LOCK)  # its summary may be of an earlier end
+    """Lock a run's folder, and yield a session that resumes it, or its `Run` if it is finished. See `resume`."""
+    # Check this first, because locking creates the file.
+    killed = os.path.exists(place_of(path) / LOCK)  # If so, the summary may be that of a previous result.
     folder = reopen(path)
     try:
-        remove_temporaries(folder.path)  # only now: nobody else can be in the middle of writing them
-        past = read_past(folder.path)
-        refuse_others(folder.path, past.scenario, unchanged)
+        remove_temporaries(folder.path)  # With the lock held, no other process is writing them.
+        past = read_previous_run(folder.path)
+        reject_changed_overrides(folder.path, past.scenario, unchanged)
         scenario = past.scenario if rounds is None else past.with_rounds(rounds)
         summary = read_summary(folder.path)
         finished = summary.get("status") in FINISHED and summary.get("rounds", 0) >= scenario.rounds
         if finished or summary.get("status") in ("stopped", "diverged"):
             store = store_of(folder.path, summary) or store_in(folder.path, scenario.metrics.store)
             if summary.get("store") and options.get("bound_for") is None:
-                tell_again(store, *_told(past, folder.path, store, summary))
-            let_go(folder.path)  # a process that was killed once all was written
+                resend_rounds(store, *_events_of(past, folder.path, store, summary))
+            remove_backup(folder.path)  # A process may have been killed just before it removed the backup.
             yield Run(past.run, folder.path.absolute(), store, summary)
             return
         require_device(scenario.engine)
@@ -255,31 +273,31 @@ def continued(
             remove_temporaries(session.checkpoints)
         else:
             check_checkpoint_path(scenario)
-        # of one that keeps its state to itself a checkpoint, which earlier versions wrote, holds too little
-        barred = past.unrepeatable(scenario) if scenario.strategy.resumable else 0
+        # A strategy with internal state cannot use a checkpoint, although earlier releases wrote them.
+        barred = past.round_to_repeat(scenario) if scenario.strategy.resumable else 0
         known = whole_rounds(folder.path / ROUNDS)
-        # exclusive: a checkpoint is no use without the rows up to its round
+        # `before` is exclusive. A checkpoint can be used only if rounds.csv reaches its round.
         before = known + 1 if barred is None else min(known + 1, barred)
         session.saved = newest(session.checkpoints, past.run, past.hash, session.warn, before)
-        if session.saved is None and barred is None and found_in(session.checkpoints):
+        if session.saved is None and barred is None and list_checkpoints(session.checkpoints):
             raise NoCheckpointError(
-                f"{folder.path}: {ROUNDS} holds {known} whole rounds, fewer than any checkpoint goes on from; "
-                "put the file back, or `fedsim run --overwrite` starts anew"
+                f"{folder.path}: {ROUNDS} holds {known} whole rounds, fewer than any checkpoint needs; "
+                "restore the file, or start again with `fedsim run --overwrite`"
             )
-        if session.saved is None and barred is None and past.lost(folder.path):
-            raise NoCheckpointError(f"{folder.path}: its checkpoints are gone; `fedsim run --overwrite` starts anew")
+        if session.saved is None and barred is None and past.expects_checkpoint(folder.path):
+            raise NoCheckpointError(
+                f"{folder.path}: its checkpoints are gone; start again with `fedsim run --overwrite`"
+            )
         if session.saved is None and known:
             can = scenario.strategy.resumable and not scenario.checkpoint
-            every = "; `checkpoint: {every: N}` in a scenario has runs go on from there" if can else ""
-            session.warn(f"there is no checkpoint to go on from: the run begins again at round 1{every}")
+            every = "; set `checkpoint: {every: N}` to let future runs resume where they stopped" if can else ""
+            session.warn(f"there is no checkpoint to resume from: the run begins again at round 1{every}")
         if not killed and rows_altered(folder.path, summary):
-            session.warn(
-                f"{ROUNDS} was altered after the run ended; its rows before this resume stay as they stand there"
-            )
+            session.warn(f"{ROUNDS} was altered after the run ended; its existing rows are kept as they are")
         for line in (*past.corrected, *doubts):
             session.warn(line)
         if past.unhashed:
-            session.warn(f"{', '.join(past.unhashed)}: not hashed when the run began, so nobody knows if it changed")
+            session.warn(f"{', '.join(past.unhashed)}: not hashed when the run began, so changes cannot be detected")
         session.check_machine()
         yield session
     except FedsimError as error:
@@ -289,10 +307,10 @@ def continued(
         folder.release()
 
 
-def _told(
+def _events_of(
     past: PreviousRun, folder: Path, store: str, summary: Mapping[str, Any]
 ) -> tuple[RunStarted, list[RoundDone], RunEnded]:
-    """Return a finished run as its folder tells it: how it began, its rounds, and its end."""
+    """Rebuild the events of a finished run from its folder: its start, its rounds and its end."""
     scenario = past.scenario
     started = RunStarted(
         run=past.run,

@@ -1,9 +1,10 @@
-"""A run in the making: opens what it needs, trains, saves, rolls back, and leaves the folder in order."""
+"""Execute one run: open its back end, train, write checkpoints, roll back after failures, and write the results."""
 
 from __future__ import annotations
 
 import json
 import logging
+import os
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +17,7 @@ import numpy.typing as npt
 
 from fedsim.backends.grid import HostLostError
 from fedsim.backends.hosted_grid import HostedGrid
-from fedsim.clients import gpu
+from fedsim.clients import gpu, numerics
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
 from fedsim.core.config.inputs import changes, renewed
 from fedsim.core.contracts import Parameters
@@ -31,17 +32,25 @@ from fedsim.engine.checkpoint.place import checkpoints_of
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
-from fedsim.engine.round.rounds import Rounds, RunState, nowhere
-from fedsim.engine.round.suspension import Play, alone
+from fedsim.engine.round.rounds import AnyRounds, RunState, no_hook
+from fedsim.engine.round.suspension import Suspendable, run_to_end
 from fedsim.engine.run.bucket import upload_run_files
-from fedsim.engine.run.checksums import FILES, seal
-from fedsim.engine.run.description import head, how_far, machine, started, summary_of
-from fedsim.engine.run.empty_run import nobody_took_part
-from fedsim.engine.run.folder import PREPROCESSING, ROUNDS, SCENARIO, SUMMARY, RunFolder, remember
+from fedsim.engine.run.checksums import FILES, file_checksums
+from fedsim.engine.run.description import explain_empty_run, machine, scenario_header, start_event, timing
+from fedsim.engine.run.folder import (
+    PREPROCESSING,
+    ROUNDS,
+    SCENARIO,
+    SUMMARY,
+    RunFolder,
+    input_entry,
+    params_sha256,
+    write_note,
+)
 from fedsim.engine.run.frozen_weights import frozen_weights
 from fedsim.engine.run.open_backend import open_grid, open_loop
 from fedsim.engine.run.plugin_files import keep_code
-from fedsim.engine.run.previous_result import Earlier, let_go, lost, tell_again
+from fedsim.engine.run.previous_result import PreviousResult, lost_rounds_warning, remove_backup, resend_rounds
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, appearing, columns
 from fedsim.metrics.outputs import store_in
 from fedsim.metrics.recorder import Recorder
@@ -53,12 +62,13 @@ from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import hash_so_far
 from fedsim.scenario import dump, scenario_hash
 from fedsim.scenario.plugins import blamed, foreign, unhashed
-from fedsim.scenario.sections import requested_device
+from fedsim.scenario.sections import is_deterministic, requested_device
 from fedsim.store.completeness import lacking, rounds_of
 from fedsim.store.sink import Database, Later
 from fedsim.system.files import atomic_write
 from fedsim.system.remote_folder import CHECK_ACCESS, CheckpointURL, Digests
 from fedsim.system.signals import Signals, Stopped
+from fedsim.system.versions import versions
 
 if TYPE_CHECKING:
     from flwr.serverapp import Grid
@@ -69,20 +79,24 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 HURRY_S = 4.0
-"""How long a host may take to save its nodes after a signal; who sent it may kill us after ten seconds."""
+"""The seconds that a host gets to save its nodes after a signal. The sender may kill the process after ten seconds."""
 MAX_ROLLBACKS = 5
-"""Rollbacks without a single new round in between, after which the run gives up."""
+"""The run fails after this many rollbacks without reaching a new round."""
 
 
 class Session:
-    """One run, from its first or a saved round to its end.
+    """One execution of a run, from round 1 or from a checkpoint to its end.
 
-    `saved` is the checkpoint to go on from; None starts at round 1. `fresh` says that this run has not begun before.
-    `at` is told of every phase of every round, and of the steps of writing a checkpoint: tests stop the process there.
-    `until` ends the session after a round, without touching the scenario.
-    `hash` is the scenario's, where an earlier version hashed it in another way.
-    `bound_for` is the folder in which the run will lie on another machine: what it tells waits in its spool till then.
-    `strict` rejects software or hardware other than that which wrote the checkpoint, where the default is to warn.
+    Parameters
+    ----------
+    saved : the checkpoint to continue from; None starts at round 1.
+    fresh : whether the run is new, rather than resumed.
+    at : is called before each phase of a round and each step of a checkpoint. The profiler and the fault tests use it.
+    until : ends the session after this round, without changing the scenario.
+    hash : the scenario's hash, if an earlier release computed it differently.
+    callbacks : the user's callbacks.
+    bound_for : the folder's final location on another machine. Events stay in the spool until it arrives there.
+    strict : whether to reject, rather than warn about, software or hardware that differs from the checkpoint's.
     """
 
     def __init__(
@@ -98,10 +112,10 @@ class Session:
         ray: RaySession | None = None,
         flower: Grid | None = None,
         zygote: Zygote | None = None,
-        at: Callable[[str, int], None] = nowhere,
+        at: Callable[[str, int], None] = no_hook,
         until: int | None = None,
         hash: str | None = None,
-        heard: Callbacks | None = None,
+        callbacks: Callbacks | None = None,
         bound_for: Path | None = None,
         strict: bool = False,
     ) -> None:
@@ -119,7 +133,7 @@ class Session:
         self.zygote = zygote
         self.at = at
         self.until = until
-        self.heard = heard or Callbacks()
+        self.callbacks = callbacks or Callbacks()
         self.bound_for = bound_for
         self.strict = strict
         self.device: str = requested_device(self.scenario.engine)
@@ -127,34 +141,34 @@ class Session:
         self.store = store_in(folder.path, self.scenario.metrics.store, bound_for and bound_for.absolute().parent)
         rows = (Database if bound_for is None else Later)(self.store, folder.path / SPOOL)
         self.recorder = Recorder([rows, *sinks, *self.scenario.metrics.open(folder.path)])
-        self.loop: Rounds | None = None
+        self.loop: AnyRounds | None = None
         self.results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None = None
         self.startup_s, self.peak = 0.0, 0
         self.empty: str | None = None
         self.rollbacks = self.notices = 0
         self.place: dict[str, Any] = {}
         self.checkpoints = checkpoints_of(self.scenario, folder.path.absolute(), run)
-        """Where this run's checkpoints are, absolute: hosts may have another working folder."""
-        self.earlier: Earlier | None = None
+        """The location of the run's checkpoints. It is absolute, because hosts may have another working directory."""
+        self.previous: PreviousResult | None = None
         self.csv: RoundsCsv | None = None
         self.started: RunStarted | None = None
 
     @property
     def done(self) -> int:
-        """How many rounds are done; none until the loop stands somewhere."""
-        return self.loop.progress.round if self.loop and self.loop.progress else 0
+        """The number of completed rounds."""
+        return self.loop.last_round if self.loop else 0
 
     def run(self) -> dict[str, Any]:
-        """Train to the end and return the summary; raise what stopped the run once the folder is in order."""
-        return alone(self.play())
+        """Train to the end and return the summary. If the run fails, write its summary first and then raise."""
+        return run_to_end(self.run_suspendable())
 
-    def play(self) -> Play[dict[str, Any]]:
-        """Train to the end as `run` does, waiting for each round's replies."""
-        self.earlier = Earlier.of(self.folder.path)  # before anything in the folder is written anew
+    def run_suspendable(self) -> Suspendable[dict[str, Any]]:
+        """Do the same as `run`, but as a generator that yields in each round to wait for the replies."""
+        self.previous = PreviousResult.of(self.folder.path)  # This must happen before any file is overwritten.
         text = dump(self.scenario)
-        atomic_write(self.folder.path / SCENARIO, (head(self.experiment, self.hash) + text).encode())
+        atomic_write(self.folder.path / SCENARIO, (scenario_header(self.experiment, self.hash) + text).encode())
         inputs, frozen = self.experiment.inputs, frozen_weights(self.experiment)
-        remember(self.folder.path, self.run_id, self.scenario, self.hash, inputs, self.bound_for, frozen)
+        write_note(self.folder.path, self.run_id, self.scenario, self.hash, inputs, self.bound_for, frozen)
         keep_code(self.folder, self.scenario)
         data = self.experiment.data
         if isinstance(data, EncodedTable):
@@ -162,10 +176,10 @@ class Session:
         status = "failed"
         error: BaseException | None = None
         place = self.bound_for or self.folder.path
-        self.started = started(self.experiment, self.run_id, self.hash, place, self.store, text)
+        self.started = start_event(self.experiment, self.run_id, self.hash, place, self.store, text)
         self.recorder.emit(self.started)
         for one in unhashed(self.scenario):
-            self._notice(f"{one}: is unhashed: it has no source, so nobody can tell if it changes", kind="unhashed")
+            self._notice(f"{one}: is unhashed: it has no source, so changes cannot be detected", kind="unhashed")
         # Validation warns about the labels of a table. It does not load the user's arrays.
         if isinstance(self.scenario.data, Npz | ForeignData) and isinstance(data, Partitioned):
             for line in target_warnings(data):
@@ -177,22 +191,22 @@ class Session:
                     status = yield from self._train(ending)
             except Stopped as stop:
                 status, error = "interrupted", stop
-                stop.args = (f"{stop.word} {how_far(self)}",)
+                stop.args = (f"{stop.word} {self._describe_interruption()}",)
             except FedsimError as failure:
                 status, error = "diverged" if isinstance(failure, NonFiniteError) else "failed", failure
             except Exception as failure:
                 error = blamed(self.scenario, failure)
             finally:
-                with self.signals.shielded():  # a signal now would leave the folder without a summary
-                    self._watch_inputs()
-                    summary = summary_of(self, status, str(error) if error else None)
-                    summary = self._leave(summary, status)
+                with self.signals.shielded():  # A signal here would leave the folder without a summary.
+                    self._report_changed_inputs()
+                    summary = self._summarize(status, str(error) if error else None)
+                    summary = self._finish(summary, status)
         if error is not None:
             raise error
         return summary
 
-    def _train(self, ending: ExitStack) -> Play[str]:
-        """Train and return the status; behind the last round a signal waits until `ending` is left."""
+    def _train(self, ending: ExitStack) -> Suspendable[str]:
+        """Train and return the status. After the last round, signals are deferred until `ending` exits."""
         with ExitStack() as stack:
             grid = stack.enter_context(
                 open_grid(self.experiment, self.folder.path, self.ray, self._notice, self.flower, self.zygote)
@@ -204,7 +218,7 @@ class Session:
             self.csv = csv = RoundsCsv(self.folder.path / ROUNDS, columns(reported))
             stack.callback(csv.close)
             overlap = None
-            if isinstance(grid, HostedGrid):  # the driver has nothing to do while hosts train
+            if isinstance(grid, HostedGrid):  # The driver is idle while the hosts train, so it can evaluate.
                 overlap = stack.enter_context(ThreadPoolExecutor(1, "fedsim-evaluate"))
             environment = self.experiment.environment()
             self.loop = loop = open_loop(
@@ -219,113 +233,117 @@ class Session:
                 signals=self.signals,
                 checkpoint=self._save,
                 at=self.at,
-                ready=self._ready,
-                heard=self.heard,
+                before_round=self._check_folder,
+                callbacks=self.callbacks,
                 metrics=[metric for metric in map(find, reported) if metric.of is not None],
             )
             if isinstance(self.checkpoints, CheckpointURL) and isinstance(grid, HostedGrid):
                 # Hosts upload their own files, and their machines may lack the driver's credentials.
                 grid.each(CHECK_ACCESS, {nodes[0]: (self.checkpoints.parent,) for nodes in grid.nodes_of})
-            self._go_back(loop, self.saved, told=not self.fresh)
+            self._restore(loop, self.saved, discard_later=not self.fresh)
             self.place = grid.place()
             log.info("training: %s", self.place.get("training"))
             self.startup_s = time.perf_counter() - self.began
             try:
-                yield from self._train_on(loop)
-                ending.enter_context(self.signals.shielded())  # hosts take a while to end, and no round is saved
+                yield from self._train_with_rollback(loop)
+                # Shutting down hosts takes a while, and a signal could save nothing more.
+                ending.enter_context(self.signals.shielded())
             except KeyboardInterrupt:
-                if loop.progress.round > 0:
-                    with self.signals.shielded(), suppress(FedsimError):  # who stops us may have stopped the hosts too
+                if loop.last_round > 0:
+                    with self.signals.shielded(), suppress(FedsimError):  # The signal may have stopped the hosts too.
                         grid.hurry(HURRY_S)
-                        loop.settle(wait=True)
+                        loop.report_evaluations(wait=True)
                         if self.scenario.strategy.resumable:
                             self._save()
                 raise
             finally:
-                self.peak = peak_rss_bytes()  # while the hosts still live
+                self.peak = peak_rss_bytes()  # Measured while the hosts are still running.
                 if self.results is None:
-                    with suppress(FedsimError):  # of a run cut short: models of hosts that are lost cannot be had
+                    with suppress(FedsimError):  # If a host was lost, its models are unavailable.
                         self.results = loop.results()
-            if loop.empty and loop.progress.round:
+            if loop.empty and loop.last_round:
                 rows, count = self.folder.path / ROUNDS, self.experiment.population.num_clients
-                self.empty = nobody_took_part(rows, self.scenario, count)
+                self.empty = explain_empty_run(rows, self.scenario, count)
                 if self.empty is not None:
-                    self._notice(self.empty, kind="empty", round=loop.progress.round)
+                    self._notice(self.empty, kind="empty", round=loop.last_round)
             if loop.reason is not None:
-                self._notice(loop.reason, kind=loop.status, round=loop.progress.round)
+                self._notice(loop.reason, kind=loop.status, round=loop.last_round)
             return loop.status
 
-    def _worth_saving(self, last: int) -> bool:
+    def _needs_final_checkpoint(self, last: int) -> bool:
         """Return whether a finished run needs one more checkpoint, so that rounds can be added to it."""
         every = self.scenario.checkpoint and self.scenario.checkpoint.every
         return bool(every and last % every and last % self.scenario.evaluate.every == 0)
 
-    def _train_on(self, loop: Rounds) -> Play[None]:
-        """Train and fetch the models; when a host is lost with its clients' memories, train again from a checkpoint."""
-        reached = -1  # the farthest round in which a host was lost
+    def _train_with_rollback(self, loop: AnyRounds) -> Suspendable[None]:
+        """Train and fetch the final models. If a host is lost with its clients' state, roll back to a checkpoint."""
+        reached = -1  # The latest round in which a host was lost.
         while True:
             try:
-                if reached >= 0:  # inside the `try`: one more host may be lost while the others are brought back
+                if reached >= 0:  # Inside the `try`, because another host may be lost during the restore.
                     loop.grid.replace_lost()
-                    self._go_back(loop, self.saved, told=True)
+                    self._restore(loop, self.saved, discard_later=True)
                 yield from loop.train(self.scenario.rounds, self.until)
-                if loop.status == "completed" and self._worth_saving(loop.progress.round):
+                if loop.status == "completed" and self._needs_final_checkpoint(loop.last_round):
                     self._save()
                 self.results = loop.results()
                 return
             except HostLostError as error:
-                # a new farthest round is progress, and the count begins again
-                self.rollbacks = self.rollbacks + 1 if loop.progress.round <= reached else 1
-                reached = max(reached, loop.progress.round)
+                # Reaching a new round resets the count.
+                self.rollbacks = self.rollbacks + 1 if loop.last_round <= reached else 1
+                reached = max(reached, loop.last_round)
                 if self.rollbacks > MAX_ROLLBACKS:
                     raise
-                if self.scenario.strategy.resumable:  # there may be newer ones than this session began with
+                if self.scenario.strategy.resumable:  # This session may have written newer checkpoints.
                     self.saved = checkpoint.newest(self.checkpoints, self.run_id, self.hash, self.warn)
                 back = self.saved.round if self.saved else 0
-                self._notice(f"{error}; going back to round {back}", kind="rollback", round=loop.progress.round + 1)
+                self._notice(f"{error}; going back to round {back}", kind="rollback", round=loop.last_round + 1)
 
-    def _go_back(self, loop: Rounds, saved: Saved | None, *, told: bool) -> None:
-        """Put everything where it was after a checkpoint's round, or before round 1."""
-        # also the template: it says which arrays a checkpoint must hold
-        first = RunState(loop.first(), EarlyStopping())
+    def _restore(self, loop: AnyRounds, saved: Saved | None, *, discard_later: bool) -> None:
+        """Restore the loop and the nodes to a checkpoint, or to the initial state if `saved` is None.
+
+        `discard_later` says that later rounds may already have been run and reported.
+        """
+        # The initial state is also the template for reading a checkpoint.
+        first = RunState(loop.initial_progress(), EarlyStopping())
         plugins = [plugin.module for plugin in foreign(self.scenario).values()]
-        loop.stand(first if saved is None else saved.state(first, plugins))
-        loop.found = {"final": {}, "probe": {}, **(saved.manifest.found if saved else {})}
-        round = loop.progress.round
-        loop.schedule = hash_so_far(self.experiment.process, round)  # a hash cannot forget rounds: it is made anew
-        if saved is not None or told:  # nodes of a fresh run are empty already
+        loop.restore(first if saved is None else saved.state(first, plugins))
+        loop.latest = {"final": {}, "probe": {}, **(saved.manifest.found if saved else {})}
+        round = loop.last_round
+        loop.schedule = hash_so_far(self.experiment.process, round)  # A hash cannot be rewound, so recompute it.
+        if saved is not None or discard_later:  # The nodes of a new run are already empty.
             path = saved.place if saved else None
             path = path.absolute() if isinstance(path, Path) else path
             loop.grid.each("restore", dict.fromkeys(range(loop.grid.num_nodes), (path, round)))
-        if told:
-            loop.forget_evaluations()
-            # what was told of later rounds is told again; those of an earlier end stay till then, as it may be put back
-            self.recorder.discard_after(self.run_id, max(round, self.earlier.rounds if self.earlier else 0))
+        if discard_later:
+            loop.cancel_evaluations()
+            # Later rounds will be reported again. The rounds of a previous result are kept, because it may be restored.
+            self.recorder.discard_after(self.run_id, max(round, self.previous.rounds if self.previous else 0))
             loop.csv.cut(round)
 
     def _save(self) -> None:
-        """Write a checkpoint; what it covers is durable in rows and store before it is committed."""
+        """Write a checkpoint. The metrics up to its round are flushed to rounds.csv and the database first."""
         assert self.loop is not None
         self.recorder.flush()
         self.loop.csv.sync()
-        round, grid = self.loop.progress.round, self.loop.grid
+        round, grid = self.loop.last_round, self.loop.grid
 
         def nodes(folder: Path | CheckpointURL) -> Digests:
             if isinstance(folder, CheckpointURL):
                 upload_run_files(folder, self.folder.path, self.experiment.inputs)
-            told = grid.each("save", dict.fromkeys(range(grid.num_nodes), (folder, round)))
+            replies = grid.each("save", dict.fromkeys(range(grid.num_nodes), (folder, round)))
             return {
                 name: digest
-                for digests in told.values()
+                for digests in replies.values()
                 if isinstance(digests, dict)
                 for name, digest in digests.items()
             }
 
         checkpoint.write(
             self.checkpoints,
-            self.loop.standing,
+            self.loop.state,
             nodes,
-            found=self.loop.found,
+            found=self.loop.latest,
             run=self.run_id,
             round=round,
             scenario_hash=self.hash,
@@ -334,33 +352,33 @@ class Session:
             at=lambda step: self.at(step, round),
         )
 
-    def _ready(self, round: int) -> None:
-        """Look, before every round, whether the folder is still ours and the rows are still where they belong."""
+    def _check_folder(self, round: int) -> None:
+        """Check before each round that this process still holds the folder's lock and that rounds.csv exists."""
         assert self.csv is not None
         self.folder.check_held()
-        if self.earlier is not None and round == self.earlier.rounds:
-            self.recorder.discard_after(self.run_id, round - 1)  # evaluated, perhaps, only because it was the last one
+        if self.previous is not None and round == self.previous.rounds:
+            self.recorder.discard_after(self.run_id, round - 1)  # The round may have had an extra, final evaluation.
         if self.csv.mend():
             self._notice(f"{ROUNDS} was removed or replaced; it was written again", kind="folder", round=round)
 
     def _notice(self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None) -> None:
-        now = round if round is not None else (self.loop.progress.round + 1 if self.loop and self.loop.progress else 0)
+        now = round if round is not None else (self.done + 1 if self.loop and self.loop.is_restored else 0)
         self.notices += 1
         self.recorder.emit(Notice(run=self.run_id, round=now, kind=kind, text=text, host=host, attempt=self.notices))
 
-    def _watch_inputs(self) -> None:
-        """Tell of input files that are others now than those that were read: the run has not seen the change."""
+    def _report_changed_inputs(self) -> None:
+        """Warn about input files that changed after the run read them."""
         for one in self.experiment.inputs:
             try:
                 now = renewed([one])
-            except ScenarioError:  # gone: that is no reason to spoil a finished run
+            except ScenarioError:  # A missing file does not invalidate a finished run.
                 self._notice(f"{one}: cannot be read any more; the run used what it read at its start", kind="input")
                 continue
             for line in changes([one], now):
                 self._notice(f"{line}; it changed during the run, which used what it read at its start", kind="input")
 
     def warn(self, text: str) -> None:
-        """Tell something about this run's past."""
+        """Emit a warning about the run's checkpoints or history."""
         self._notice(text, kind="checkpoint")
 
     def check_machine(self) -> None:
@@ -377,39 +395,89 @@ class Session:
         before, now = self.saved.manifest.versions if self.saved else {}, machine(self.device)
         for name in names if before else ():
             if before.get(name) != now.get(name):
-                text = f"{name} was {before.get(name, 'unknown')}, is {now.get(name, 'unknown')}; the bits may differ"
+                was, value = before.get(name, "unknown"), now.get(name, "unknown")
+                text = f"{name} was {was}, is {value}; the results may not be bitwise identical"
                 if self.strict:
                     raise ScenarioError(f"{self.folder.path}: {text}; leave out --strict to resume anyway")
                 self.warn(text)
 
-    def _leave(self, summary: dict[str, Any], status: str) -> dict[str, Any]:
-        """Leave parameters and summary; what went further before, and another's folder, stay as they were."""
+    def _summarize(self, status: str, error: str | None) -> dict[str, Any]:
+        """Return the content of summary.json. `error` is the message of the error that ended the run."""
+        loop, experiment, scenario = self.loop, self.experiment, self.scenario
+        heuristics = experiment.told()[1].heuristics if loop else ()
+        stop = scenario.stop if loop and status == "stopped" else None
+        return {
+            "status": status,
+            "reason": (loop.reason if loop else None) or error,
+            **({"gave_up": True} if loop and stop and loop.early_stopping.gives_up(stop, self.done) else {}),
+            **({"heuristics": [f"strategy.{option}" for option in heuristics]} if heuristics else {}),
+            **({} if self.empty is None else {"empty": self.empty}),
+            "run": self.run_id,
+            "name": scenario.name,
+            "strategy": scenario.strategy.name,
+            "seed": scenario.seed,
+            "clients": experiment.population.num_clients,
+            "rounds": self.done,
+            "scenario_hash": self.hash,
+            **({"frozen_sha256": frozen} if (frozen := experiment.trainer.frozen_sha256) else {}),
+            "inputs": [input_entry(one) for one in experiment.inputs],
+            **({"unhashed": list(bare)} if (bare := unhashed(scenario)) else {}),
+            "schedule_hash": loop.schedule.hexdigest() if loop else None,
+            "params_sha256": params_sha256(self.results[1]) if self.results else None,
+            "final": loop.latest["final"] if loop else {},
+            **({"judged": dict(per_client.told)} if (per_client := experiment.judge) else {}),
+            "probe": loop.latest["probe"] if loop else {},
+            "timing": timing(loop.seconds if loop else {}, self.startup_s),
+            "peak_rss_bytes": self.peak or peak_rss_bytes(),
+            "engine": {**self.place, "deterministic": is_deterministic(scenario.engine)},
+            "machine": {**numerics.pin(), "device": self.device},
+            "versions": versions(),
+            "store": self.store,
+            "folder": os.path.abspath(self.bound_for or self.folder.path),
+        }
+
+    def _describe_interruption(self) -> str:
+        """Return how far an interrupted run got, and the command that resumes it."""
+        done = self.done
+        when = f"after round {done} of {self.scenario.rounds}" if done else "before the first round was done"
+        if self.previous is None or not self.previous.is_further_than(done, "interrupted"):
+            effect = "continues the run" if self.scenario.strategy.resumable else "begins again at round 1"
+            return f"{when}; fedsim resume {self.folder.path} {effect}"
+        previous = f"{self.previous.summary['status']} after {self.previous.rounds} rounds"
+        command = f"fedsim resume {self.folder.path} --rounds {self.scenario.rounds}"
+        return f"{when}; the previous result was restored ({previous}); {command} continues the run"
+
+    def _finish(self, summary: dict[str, Any], status: str) -> dict[str, Any]:
+        """Write the final parameters and the summary, report the run's end, and return the summary.
+
+        If a previous result got further, it is restored instead. If the folder's lock was lost, no file is written.
+        """
         path, left = self.folder.path, None
         held = self.folder.held()
-        back = held and self.earlier is not None and self.earlier.is_further_than(summary["rounds"], status)
-        if back and self.earlier is not None and self.started is not None:
-            before = replace(self.scenario, rounds=self.earlier.planned)
+        back = held and self.previous is not None and self.previous.is_further_than(summary["rounds"], status)
+        if back and self.previous is not None and self.started is not None:
+            before = replace(self.scenario, rounds=self.previous.planned)
             self.started = replace(self.started, rounds=before.rounds, scenario=dump(before))
-            summary = self.earlier.put_back(path)
+            summary = self.previous.restore(path)
             status = str(summary["status"])
         elif held:
             summary, left = self._write(summary)
         self.recorder.emit(RunEnded(run=self.run_id, status=status, summary=summary))
         self.recorder.close()
-        # only now is it settled what the store has; a spool that is still there holds what it is yet to be told
+        # Only now is the database's content final. If the spool still exists, it holds the events that are missing.
         if self.started is not None and (path / ROUNDS).is_file() and not (path / SPOOL).exists():
             left = rounds_of(self.run_id, path / ROUNDS) if left is None else left
             if left:
                 ended = RunEnded(run=self.run_id, status=status, summary=summary)
-                tell_again(self.store, self.started, left, ended, stands=back)
+                resend_rounds(self.store, self.started, left, ended, rewrite_all=back)
         if held:
-            let_go(path)
+            remove_backup(path)
         return summary
 
     def _write(self, summary: dict[str, Any]) -> tuple[dict[str, Any], list[RoundDone]]:
-        """Write the parameters, tell the store again what it lost, and write the summary.
+        """Write the parameters, resend the rounds that the database lost, and write the summary.
 
-        Return that, and the rounds that must be looked for in the store once more.
+        Return the summary, and the rounds whose presence in the database must be checked again.
         """
         path = self.folder.path
         try:
@@ -420,11 +488,11 @@ class Session:
             found = lacking(self.store, self.run_id, known) if self.bound_for is None else []
             again = found or []
             if again:
-                self._notice(lost(self.store, len(again)), kind="store")
+                self._notice(lost_rounds_warning(self.store, len(again)), kind="store")
                 for event in again:
                     self.recorder.emit(event)
-            summary = write_summary(path / SUMMARY, {**summary, "told_again": len(again), FILES: seal(path)})
-        except BaseException:  # a full disk, say: the store at least hears of the end
+            summary = write_summary(path / SUMMARY, {**summary, "told_again": len(again), FILES: file_checksums(path)})
+        except BaseException:  # For example a full disk. The database still learns that the run has ended.
             self.recorder.emit(RunEnded(run=self.run_id, status=str(summary["status"]), summary=summary))
             self.recorder.close()
             raise

@@ -14,7 +14,7 @@ from math import ceil
 
 from fedsim.analysis.outcome import RunResult
 from fedsim.clients.kernels.update import Update
-from fedsim.engine.round.suspension import Play
+from fedsim.engine.round.suspension import Suspendable
 from fedsim.scenario import Scenario, to_mapping
 from fedsim.scenario.sections import is_deterministic, requested_device
 from fedsim.strategies.gossip import Gossip
@@ -108,7 +108,7 @@ def grouping(scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool
     return Grouping(tuple(groups), max(1, min(count, len(groups))))
 
 
-def run_together(plays: Mapping[int, Play[RunResult]], done: Done) -> None:
+def run_together(plays: Mapping[int, Suspendable[RunResult]], done: Done) -> None:
     """Advance runs together until all have finished, and call `done` with each run's index and result.
 
     Runs start in order, as many at a time as fit in `ROOM_BYTES`, and always at least one.

@@ -14,22 +14,22 @@ from fedsim.backends.grid import Collected
 from fedsim.backends.serial import SerialGrid
 from fedsim.clients.kernels.stream import Lane, Streams
 from fedsim.clients.node import Turn, finished, lanes
-from fedsim.engine.round.suspension import Play, Wanted
+from fedsim.engine.round.suspension import PendingRound, Suspendable
 from fedsim.system.signals import Stopped
 
-Step = Callable[[], Wanted]
+Step = Callable[[], PendingRound]
 
 
 class RunGroup:
     """Runs that advance together, each with the training request that it is waiting for."""
 
     def __init__(self, done: Callable[[int, RunResult], None]) -> None:
-        self._plays: dict[int, Play[RunResult]] = {}
+        self._plays: dict[int, Suspendable[RunResult]] = {}
         self._done = done
-        self._waiting: dict[int, Wanted] = {}
+        self._waiting: dict[int, PendingRound] = {}
         self._streams = Streams()
 
-    def drive(self, queue: deque[tuple[int, Play[RunResult]]], room_bytes: int) -> int:
+    def drive(self, queue: deque[tuple[int, Suspendable[RunResult]]], room_bytes: int) -> int:
         """Start queued runs up to the memory budget, and run them to completion. Return the bytes that they held."""
         held: dict[int, int] = {}
         try:

@@ -94,10 +94,10 @@ class Profiler(Sink):
         marks.times[point] = perf_counter()
         loop = None if self.session is None else self.session.loop
         if point == "record" and loop is not None:
-            played = loop.played
-            assert played is not None, "a round is recorded only after it has run"
-            marks.hosts = dict(played.host_seconds)
-            replies = played.outcome.replies if isinstance(loop, Loop) else ()
+            completed = loop.completed
+            assert completed is not None, "a round is recorded only after it has run"
+            marks.hosts = dict(completed.host_seconds)
+            replies = completed.outcome.replies if isinstance(loop, Loop) else ()
             nodes = {reply.node: reply.seconds["train"] for reply in replies}
             for host, served in loop.grid.served.items():
                 whole = marks.hosts.get(host, 0.0)  # can be less than its nodes' time if another host shared their work

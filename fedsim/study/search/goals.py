@@ -28,12 +28,12 @@ def require_metric(option: str, metric: str, scenarios: Iterable[Scenario]) -> N
     Other errors in the scenarios are ignored here. They are reported when the runs are built.
     """
     from fedsim.engine.experiment import build
-    from fedsim.engine.experiment.reported_metrics import unmeasured
+    from fedsim.engine.experiment.reported_metrics import why_unmeasured
 
     why = None
     for one in scenarios:
         try:
-            why = unmeasured(build(one), metric)
+            why = why_unmeasured(build(one), metric)
         except ScenarioError:
             return
         if why is None:

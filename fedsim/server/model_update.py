@@ -1,0 +1,47 @@
+"""The server's model update: x <- x + rate * (T(update) - weight_decay * x), where T is the server optimizer."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+
+from fedsim.core import Layout, Rule
+from fedsim.core.contracts import Vector
+from fedsim.optimizers.server import Server
+from fedsim.plugins.extension_point import given_to
+from fedsim.server.coordinator import ServerState
+
+
+def update_model(
+    state: ServerState, update: Vector | None, rule: Rule, rate: float, round: int, layout: Layout | None
+) -> ServerState:
+    """Apply a rule's update to the global model, and return the state with the new parameters and optimizer state.
+
+    The arithmetic is in float64, and the result is rounded to float32 once. Buffers are not changed.
+
+    Parameters
+    ----------
+    state : the server's state, with `params` (d + b,): the parameters followed by the buffers.
+    update : (d,) the result of the rule's `step`. If it is None, the model moves only if the server optimizer moves it.
+    rule : supplies `server_optimizer` and `server_weight_decay`.
+    rate : the server's learning rate in this round.
+    round : the number of the round.
+    layout : the model's tensors and buffers; None for a plain vector without buffers.
+    """
+    size = len(state.params) - (0 if layout is None else layout.buffers.size)
+    params, buffers, optimizer = state.params[:size], state.params[size:], state.optimizer
+    if rule.server_optimizer is not None:
+        update, server = given_to(rule.server_optimizer, (update, Server(round, params, rate, layout)))
+        if update is None:
+            optimizer, update = rule.server_optimizer.rest(optimizer, server)
+        else:
+            optimizer, update = rule.server_optimizer.apply(optimizer, update, server)
+    if update is None:
+        return replace(state, optimizer=optimizer)
+    if rule.server_weight_decay:
+        update = update - rule.server_weight_decay * params.astype(np.float64)
+    updated = params + rate * update
+    with np.errstate(over="ignore"):  # An overflow becomes inf, which the loop reports as divergence.
+        params = updated.astype(np.float32)
+    return replace(state, params=np.concatenate([params, buffers]) if len(buffers) else params, optimizer=optimizer)
