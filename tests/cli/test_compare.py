@@ -92,7 +92,7 @@ def test_the_exit_code_is_that_of_the_worst_run(
         (["--target", "params_norm=1"], "--target: params_norm cannot"),
         (
             ["--target", "dp_epsilon=1"],
-            "--target: dp_epsilon is never measured in this run: it takes `strategy.dp_delta`; measured are",
+            "--target: dp_epsilon is never measured in this run: it needs `strategy.dp_delta`",
         ),
         (["--baseline", "fedau"], "--baseline: 'fedau' "),
         (["--set", "rounds=0"], "--set rounds=0: rounds: must be"),

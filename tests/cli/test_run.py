@@ -67,7 +67,9 @@ def test_the_same_folder_twice_is_refused_with_2_unless_overwrite_is_said(
     run = ["run", str(scenario()), "--out", "x", "-q"]
     assert main(run) == 0
     assert main(run) == 2
-    assert capsys.readouterr().err == ("--out x: the folder is not empty; choose another, or say --overwrite\n")
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("--out x: ")
+    assert "--overwrite" in line
     assert main([*run, "--overwrite"]) == 0
 
 

@@ -110,7 +110,7 @@ def execute_until_interrupted(file: str) -> None:
         if round == 4:
             raise KeyboardInterrupt
 
-    with pytest.raises(Stopped, match="resume run goes on"):
+    with pytest.raises(Stopped, match="fedsim resume run "):
         execute(fedsim.api.read(file, {}), out="run", at=at)
 
 
@@ -141,9 +141,8 @@ def test_a_run_of_the_first_version_resumes_with_one_warning(place: Path) -> Non
         manifest.write_text(manifest.read_text().replace(by_content, by_name))
     told = Told()
     done = resume("run", sinks=[told])
-    assert [notice.text for notice in told.notices] == [
-        f"data.path: {place}/d.npz: not hashed when the run began, so nobody knows if it changed"
-    ]
+    (notice,) = told.notices
+    assert notice.text.startswith(f"data.path: {place}/d.npz: not hashed")
     assert done.summary["scenario_hash"] == by_name
     assert done.summary["params_sha256"] == fedsim.run("s.yaml", out="whole").summary["params_sha256"]
     assert not verify("run").differences

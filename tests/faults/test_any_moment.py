@@ -23,7 +23,7 @@ from fedsim.backends.processes.hosts import Hosts
 from fedsim.engine.checkpoint.local import FOLDER, found_in
 from fedsim.engine.round import suspension
 from fedsim.engine.round.server_loop import Loop
-from fedsim.engine.round.suspension import Play
+from fedsim.engine.round.suspension import Suspendable
 from fedsim.engine.run import session
 from fedsim.engine.run.run import begun, execute, resume
 from fedsim.engine.run.session import Session
@@ -44,7 +44,7 @@ SCENARIO: dict[str, Any] = {
     "engine": {"kind": "serial", "nodes": 1},
 }
 ON_HOSTS = ["engine.kind=processes", "engine.hosts=2"]
-Plays = Mapping[int, Play[RunResult]]
+Plays = Mapping[int, Suspendable[RunResult]]
 
 
 class Moment:
@@ -65,21 +65,21 @@ class Moment:
 @pytest.mark.parametrize(
     ("drive", "file", "runs"),
     [
-        pytest.param(lambda plays: suspension.alone(plays[0]), suspension.__file__, 1, id="alone"),
+        pytest.param(lambda plays: suspension.run_to_end(plays[0]), suspension.__file__, 1, id="alone"),
         pytest.param(lambda plays: run_together(plays, lambda *_: None), batched_runs.__file__, 2, id="together"),
     ],
 )
 def test_a_signal_between_a_run_and_its_driver_costs_no_round(
     drive: Callable[[Plays], object], file: str, runs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ready, scenario = Session._ready, from_dict(SCENARIO)
+    ready, scenario = Session._check_folder, from_dict(SCENARIO)
 
     def watched(self: Session, round: int) -> None:
         if self.folder.path.name == str(runs - 1):  # the last one: all others have a round behind them, too
             sys.setprofile(moment if round in (2, 3) else None)
         ready(self, round)
 
-    monkeypatch.setattr(Session, "_ready", watched)
+    monkeypatch.setattr(Session, "_check_folder", watched)
     for number in count(1):
         moment, folders = Moment(file, number), [tmp_path / str(number) / str(run) for run in range(runs)]
         plays = {run: Batch(listener()).play(scenario, folder) for run, folder in enumerate(folders)}
@@ -121,7 +121,7 @@ def test_a_signal_behind_the_last_round_lets_the_run_complete(
 
 
 def test_a_signal_before_a_loop_stands_anywhere_is_told_as_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Loop, "first", lambda _: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(Loop, "initial_progress", lambda _: signal.raise_signal(signal.SIGINT))
     with pytest.raises(Stopped, match="interrupted before the first round was done"):
         execute(from_dict(SCENARIO), out=tmp_path / "cut")
     assert read_summary(tmp_path / "cut")["status"] == "interrupted"

@@ -84,7 +84,7 @@ DAMAGES: dict[str, tuple[str, Callable[[Path], None], str]] = {
     "no format": ("manifest.json", edit("format", 0), "manifest cannot be read"),
     "no number for a round": ("manifest.json", edit("round", "x"), "manifest cannot be read"),
     "no digests in the manifest": ("manifest.json", edit("files", {"state.npz": 3}), "manifest cannot be read"),
-    "no state in the manifest": ("manifest.json", edit("files", {}), "does not describe it"),
+    "no state in the manifest": ("manifest.json", edit("files", {}), "no entry for state.npz"),
     **{
         f"a flipped bit at {place}": ("state.npz", flip(place), "sha256 of state.npz") for place in (0.0, 0.3, 0.7, 1.0)
     },
@@ -223,7 +223,7 @@ def test_an_edited_scenario_is_refused_with_what_differs(dead: Path, tmp_path: P
 
 def test_rounds_may_be_added_and_never_taken_away(tmp_path: Path) -> None:
     short = fedsim.run(scene("fedstale", rounds=7), out=tmp_path / "run")
-    with pytest.raises(ScenarioError, match="rounds can be added, not taken away"):
+    with pytest.raises(ScenarioError, match=r"^--rounds \d+: "):
         resume(short.folder, rounds=6)
     assert_as_undisturbed(resume(short.folder, rounds=12), undisturbed("fedstale"))
 

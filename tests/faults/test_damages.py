@@ -167,7 +167,7 @@ def test_a_lock_or_a_folder_that_is_removed_meanwhile_ends_the_run(
     tmp_path: Path, damage: Damage, error: type[Exception]
 ) -> None:
     folder = tmp_path / "run"
-    with pytest.raises(error, match="while the run went on"):
+    with pytest.raises(error, match="was removed"):
         execute(read({**SCENARIO, "checkpoint": None}, {}), out=folder, at=meddling(folder, damage))
 
 

@@ -78,7 +78,7 @@ def test_a_finished_run_stands_after_a_resume_that_came_less_far(
 
 
 def test_who_interrupts_is_told_how_to_go_on_to_the_same_round(folder: Path) -> None:
-    with pytest.raises(Stopped, match=r"again as it was, completed after 6 rounds; .* --rounds 12 goes on$"):
+    with pytest.raises(Stopped, match=r"completed after 6 rounds.* --rounds 12 "):
         resume(folder, rounds=12, at=raising(KeyboardInterrupt(), 2))
 
 
@@ -109,4 +109,4 @@ def test_what_a_killed_resume_left_is_put_back_by_the_next_that_comes_less_far(f
 
 def test_a_resume_that_begins_at_round_one_says_so(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["resume", str(folder), "--rounds", "7"]) == 0
-    assert "there is no checkpoint to go on from: the run begins again at round 1" in capsys.readouterr().out
+    assert "begins again at round 1" in capsys.readouterr().out

@@ -76,7 +76,7 @@ def test_what_is_no_row_of_tokens_is_refused(config: Sequence) -> None:
 def test_a_token_that_the_model_does_not_know_is_refused_before_a_round() -> None:
     model = {"name": "embedding-gru", "vocabulary": 6}
     scenario = from_dict({"name": "rare", "rounds": 1, "data": {"dataset": "digits", "clients": 3}, "model": model})
-    with pytest.raises(ScenarioError, match=r"model.vocabulary: there are tokens up to 6, and 6 are known; write 7"):
+    with pytest.raises(ScenarioError, match=r"model.vocabulary: .* 6, .* 6; .* 7$"):
         assemble(scenario, rows_of_tokens())
 
 

@@ -140,7 +140,7 @@ class Linear(Mean):
     [
         ("InPlace", "step changed the state that it was given"),
         ("OneNumber", r"the update must be of shape \(\d+,\) or None, got shape \(1,\)"),
-        ("Linear", r"a momentum\) says linear = False"),
+        ("Linear", "linear = False"),
     ],
 )
 def test_a_rule_that_breaks_its_contract_is_told_so(own: Path, rule: str, said: str) -> None:

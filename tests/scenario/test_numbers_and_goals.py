@@ -80,10 +80,10 @@ def test_goals_that_cannot_be_reached_are_refused(stop: dict[str, Any], message:
     [
         (
             "memory_drift",
-            "it takes `memory.audit` and a running mean of the stored updates; measured are test_loss, test_acc",
+            "needs `memory.audit` and a running mean of the stored updates; the run measures test_loss, test_acc",
         ),
-        ("dp_epsilon", "it takes `strategy.dp_delta`"),
-        ("probe_variance.fedavg", "it takes `probe`"),
+        ("dp_epsilon", "needs `strategy.dp_delta`"),
+        ("probe_variance.fedavg", "needs `probe`"),
         ("probe_variance.mimic", "the probe shows this, "),
     ],
 )

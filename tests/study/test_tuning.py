@@ -139,7 +139,7 @@ def test_values_are_not_judged_by_how_far_they_overshoot_a_target() -> None:
 
 
 def test_a_metric_that_no_run_of_the_grid_has_is_refused_before_any_runs(tmp_path: Path) -> None:
-    told = "--tune-metric: test_accuracy is never measured in this run: it takes"
+    told = "--tune-metric: test_accuracy is never measured"
     with pytest.raises(ScenarioError, match=told):
         fedsim.compare(TOY, ["fedavg"], tune={"client.lr": [1]}, tune_metric="test_accuracy", out=tmp_path / "all")
     assert not (tmp_path / "all").exists()

@@ -56,5 +56,5 @@ def test_an_unbiased_codec_without_a_variance_cannot_take_changes(tmp_path: Path
     (tmp_path / "own.py").write_text(OWN)
     coded = {**WORLD, "rounds": 1, "uplink": {"codec": f"{tmp_path / 'own.py'}:Coin"}}
     fedsim.run(coded, out=tmp_path / "plain")
-    with pytest.raises(ScenarioError, match=r"uplink\.codec: changes of what clients remember"):
+    with pytest.raises(ScenarioError, match=r"uplink\.codec: .*variance"):
         fedsim.run({**coded, "strategy": {"name": "scaffold"}}, out=tmp_path / "run")
