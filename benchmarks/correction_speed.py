@@ -1,8 +1,9 @@
-"""Client updates per second of whole rounds with and without a correction: `python -m benchmarks.correction_speed`.
+"""Measure client updates per second with and without a drift correction: `python -m benchmarks.correction_speed`.
 
-One node in this process, W1 and W2 of `benchmarks/results.md`: asking, training, sums, memories, the server's step. The
-strategies take turns round by round, once every client has a memory. Rounds are measured in processor time, which
-others disturb less; the last column is fedavg's time as a share of the rule's own, the median over the turns.
+It runs whole rounds of the workloads W1 and W2 (see `benchmarks/results.md`) on one node in this process, including
+training, sums, stored updates and the server step. Once every client has a stored update, the strategies alternate
+round by round. Rounds are measured in CPU time, which other processes disturb less. The last column is the median ratio
+of FedAvg's time to the strategy's time.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ def main() -> None:
     """Print the table."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("workloads", nargs="*", metavar="W1 W2 W3")
-    parser.add_argument("--seconds", type=float, default=10.0, help="of processor time per strategy")
+    parser.add_argument("--seconds", type=float, default=10.0, help="seconds of CPU time per strategy")
     chosen = parser.parse_args()
     for name in chosen.workloads or ("W1", "W2"):
         workload = WORKLOADS[name]

@@ -1,9 +1,10 @@
-"""Damage the files of a finished run, one at a time, and see whether `fedsim verify` says so.
+"""Corrupt the files of a finished run, one at a time, and check that `fedsim verify` detects it.
 
     python benchmarks/damage.py [--damages 500] [--seed 0] [--whole 20]
 
-Prints one row per kind of damage: how often, told (exit 1), silent (exit 0), other exits, tracebacks. Every damage is
-held against the seals; `--whole` of them go through the whole command, which also trains again.
+For each kind of damage, it prints how often it was detected (`told`, exit code 1), was missed (`silent`, exit code 0),
+or caused another exit code or a traceback. Every damaged run is checked against its checksums. The first `--whole` of
+them also go through the complete command, which trains again.
 """
 
 from __future__ import annotations

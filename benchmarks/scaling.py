@@ -1,10 +1,9 @@
-"""What one round costs the driver as nodes and parameters grow: messages, bytes and seconds.
+"""Measure the driver's cost per round (messages, bytes and seconds) as the numbers of nodes and parameters grow.
 
     python -m benchmarks.scaling
 
-The nodes are there in name only: their replies are made beforehand, so that what is timed is the driver's own work,
-writing the messages of a round and adding up what comes back. That is what must fit beside the training of all hosts.
-A second table is of real runs on one, two and three hosts with three nodes.
+The nodes' replies are prepared in advance, so only the driver's work is timed: writing a round's messages and summing
+the replies. A second table shows real runs with three nodes on one, two and three hosts.
 """
 
 from __future__ import annotations

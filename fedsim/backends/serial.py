@@ -1,4 +1,4 @@
-"""The serial grid: every node in this process, one after the other. It is the specification."""
+"""The serial grid: all nodes run in this process, one after the other. Every other back end must match its results."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from fedsim.core import ClientData
 
 
 class SerialGrid(NodeGrid):
-    """Nodes answer in ascending order, in the caller's process. Tasks reach them as they are; so do replies."""
+    """Runs nodes in ascending order in the caller's process. Tasks and replies are passed without serialization."""
 
     host_type: ClassVar[Callable[..., Any]] = staticmethod(create_host)
     near: ClassVar[bool] = True
@@ -46,11 +46,11 @@ class SerialGrid(NodeGrid):
         return Collected(replies, {"serial": perf_counter() - began} if replies else {})
 
     def submit(self, batch: dict[str, Message]) -> None:
-        """Note messages, of strategies that speak in these."""
+        """Queue Flower messages until `gather` is called."""
         self._waiting.update({key: (self.node_of(message), message.content) for key, message in batch.items()})
 
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
-        """Answer messages, nodes ascending."""
+        """Handle the queued messages in ascending order of nodes."""
         ordered = sorted(message_ids, key=lambda key: self._waiting[key][0])
         calls = [self._waiting.pop(key) for key in ordered]
         contents, seconds, self._published = self.host.handle_all(calls, [self._published])
@@ -67,7 +67,7 @@ class SerialGrid(NodeGrid):
         return [0]
 
     def describe(self) -> dict[str, Any]:
-        """Return the place and the training path."""
+        """Describe the grid and the training kernel."""
         return {"kind": "serial", "nodes": self.num_nodes, "training": self.host.trainer.describe()}
 
     def close(self) -> None:

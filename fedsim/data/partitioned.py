@@ -90,7 +90,8 @@ class Partitioned:
     def index_of(self, clients: Ints, positions: Ints) -> Ints:
         """Return the rows of the pool (C, B) that hold the `positions` (C, B) of some clients (C,)."""
         starts, ends = self.offsets[clients], self.offsets[clients + 1]
-        return self.order[np.minimum(positions + starts[:, None], ends[:, None] - 1)]
+        index: Ints = self.order[np.minimum(positions + starts[:, None], ends[:, None] - 1)]
+        return index
 
     def take(self, index: Ints) -> Examples:
         """Return some rows of the pool in new arrays, scaled and normalized."""

@@ -1,4 +1,4 @@
-"""The grid of plain processes: long-lived hosts on this machine, forked from a clean parent, without Ray."""
+"""The grid for the `processes` engine: long-lived hosts on this machine, started by a fork server, without Ray."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from fedsim.backends.processes.worker import Worker
 
 
 class ProcessGrid(HostedGrid):
-    """Nodes in processes of this machine; see `HostedGrid`.
+    """Runs nodes in worker processes on this machine; see `HostedGrid`.
 
-    Tasks and replies go to and fro as they are, so that hosts need not load Flower; only its own strategies' messages
-    are messages there too. With a `cost`, hosts may take over single clients of each other's nodes; see `sharing`.
+    Tasks and replies are pickled directly, so hosts load Flower only for the messages of its built-in strategies. If
+    `cost` is given, a host may take over single clients from another host's nodes; see `work_stealing`.
     """
 
     kind = "processes"
@@ -65,28 +65,28 @@ class ProcessGrid(HostedGrid):
         return Collected(rejoined(replies), self.host_seconds)
 
     def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[NodeJob]:
-        """Order each host's calls by their nodes."""
+        """Build one job for each host, with its calls in node order."""
         for host, (round, contents) in shares.items():
             keys = sorted(contents, key=lambda key: contents[key][0])
             yield NodeJob(host, round, keys, [contents[key] for key in keys])
 
     def send_all(self, jobs: Sequence[NodeJob]) -> None:
-        """Pack all calls of a round together, so that what they share is written once."""
-        for job, packed in zip(jobs, self.hosts.packer.write([self._given(job) for job in jobs]), strict=True):
+        """Serialize all calls of a round together, so that shared arrays are written to shared memory only once."""
+        for job, packed in zip(jobs, self.hosts.packer.write([self._arguments(job) for job in jobs]), strict=True):
             job.reference = self.hosts.send(job.host, "handle_all", packed)
 
     def send(self, job: NodeJob) -> Any:
-        """Pack one job's call again."""
-        return self.hosts.call(job.host, "handle_all", *self._given(job))
+        """Send one job again, for a retry."""
+        return self.hosts.call(job.host, "handle_all", *self._arguments(job))
 
-    def _given(self, job: NodeJob) -> tuple[Any, ...]:
-        return [(node, _plain(asked)) for node, asked in job.calls], self.published
+    def _arguments(self, job: NodeJob) -> tuple[Any, ...]:
+        return [(node, _decode_if_task(asked)) for node, asked in job.calls], self.published
 
     def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
         """Have the host train one client; see `HostedGrid.alone`."""
-        return self.hosts.call(job.host, "alone", call[0], _plain(call[1]), client)
+        return self.hosts.call(job.host, "alone", call[0], _decode_if_task(call[1]), client)
 
 
-def _plain(asked: Any) -> Any:
-    """Return a task as it is, also of a strategy that writes messages, such as one with several models."""
+def _decode_if_task(asked: Any) -> Any:
+    """Decode a task that arrives as Flower records, as from a rule with several models. Leave other messages as is."""
     return records.decode_task(asked) if isinstance(asked, RecordDict) and records.is_task(asked) else asked
