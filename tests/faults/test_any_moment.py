@@ -20,7 +20,7 @@ import pytest
 from fedsim.analysis.outcome import RunResult
 from fedsim.backends.hosted_grid import HostedGrid
 from fedsim.backends.processes.hosts import Hosts
-from fedsim.engine.checkpoint.local import FOLDER, found_in
+from fedsim.engine.checkpoint.local import FOLDER, list_checkpoints
 from fedsim.engine.round import suspension
 from fedsim.engine.round.server_loop import Loop
 from fedsim.engine.round.suspension import Suspendable
@@ -86,7 +86,7 @@ def test_a_signal_between_a_run_and_its_driver_costs_no_round(
         try:
             drive(plays)
         except Stopped:
-            ends = [(read_summary(one).get("status"), bool(found_in(one / FOLDER))) for one in folders]
+            ends = [(read_summary(one).get("status"), bool(list_checkpoints(one / FOLDER))) for one in folders]
             assert ends == [("interrupted", True)] * runs, moment.place
         else:
             break
@@ -180,7 +180,7 @@ def test_a_signal_in_the_middle_of_an_answer_costs_no_round(tmp_path: Path, monk
     monkeypatch.setattr(Connection, "_recv", signalling(vars(Connection)["_recv"], lambda: 3 in rounds))
     with pytest.raises(Stopped):
         execute(scenario, out=tmp_path / "cut", at=lambda _, round: rounds.append(round))
-    assert [place.name for place in found_in(tmp_path / "cut" / FOLDER)] == ["round-00000002"]
+    assert [place.name for place in list_checkpoints(tmp_path / "cut" / FOLDER)] == ["round-00000002"]
 
 
 def test_a_signal_inside_a_finaliser_stops_the_run_all_the_same(tmp_path: Path) -> None:
