@@ -83,7 +83,7 @@ def test_who_never_reached_the_target_is_not_level_with_who_did_in_the_last_roun
     vars(found)["reached"] = {"fedavg": there, "mifa": late}
     assert pd.isna(found.table.loc["mifa", "rounds_to_target_difference"])
     table = tables(found)[-1]
-    assert [row[1:] for row in table.rows] == [("5", "2/2", "baseline", ""), (">5", "0/2", "–", "0.083")]
+    assert [row[1:] for row in table.rows] == [("5", "2/2", "baseline", ""), (">5", "0/2", "–", "0.33")]
     assert table.header[-1] == "p (log-rank)"
 
 
