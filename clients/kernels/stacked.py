@@ -62,6 +62,9 @@ class Stacked:
             for weight, gradient in zip(self.weights, gradients, strict=True):
                 weight.add_(gradient, alpha=-update.rate)
             return
+        if not update.heavy_ball or update.work.weight_decay or update.work.proximal_mu or self.shift:
+            # Of all steps, only SGD with momentum can use the sparse gradients of `nn.Embedding(sparse=True)`.
+            gradients = [gradient.to_dense() if gradient.is_sparse else gradient for gradient in gradients]
         if self.pacing is not None:
             # Read the gradients before `apply` overwrites them, then rescale the common step for each client.
             factor, before = self.pacing.follow(gradients), [weight.clone() for weight in self.weights]

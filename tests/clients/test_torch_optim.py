@@ -283,6 +283,32 @@ def test_a_parameter_without_gradient_does_not_decay_under_fedprox(optimizer: An
     assert updates["1.layer.weight"].all()
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"weight_decay": 0.0},
+        {"weight_decay": 0.0, "momentum": 0.5},
+        {"weight_decay": 0.0, "momentum": 0.5, "nesterov": True},
+        {"weight_decay": 0.0, "proximal_mu": 0.1},
+        {"weight_decay": 0.0, "clip_norm": 0.5},
+        {"weight_decay": 0.0, "optimizer": "adagrad", "eps": 1e-2},
+        {"weight_decay": 0.05},
+    ],
+    ids=str,
+)
+def test_sparse_gradients_train_like_dense_ones(options: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
+    def updates(*, sparse: bool) -> np.ndarray[Any, Any]:
+        def embedding() -> nn.Module:
+            block = NormedEmbedding()
+            block.table = nn.Embedding(WIDTH, WIDTH, sparse=sparse)
+            return block
+
+        return collect(Trainer(model_of([embedding]), replace(DECAY, **options), DATA, SEED), CLIENTS).deltas
+
+    np.testing.assert_allclose(updates(sparse=True), updates(sparse=False), rtol=1e-4, atol=2e-6)
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
 @pytest.mark.parametrize("construct", [MaxNorm, Flattened, Transposed, NormedEmbedding, scripted])
 def test_a_client_does_not_depend_on_the_clients_before_it(construct: Construct) -> None:
     together = collect(Trainer(model_of([construct]), DECAY, DATA, SEED), CLIENTS).deltas
