@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
+from torch import nn
 
 import fedsim
 from fedsim.cli import main
 from fedsim.engine.run.folder import NOTE
+from fedsim.models.modules.building import layout
+from fedsim.models.modules.frozen import frozen_sha256
 
 NET = """
 import numpy as np
@@ -75,6 +80,36 @@ def test_the_hash_stands_beside_an_unchanged_scenario_hash() -> None:
     other = fedsim.run("s.yaml", out="b").summary
     assert one["scenario_hash"] == other["scenario_hash"]
     assert one["frozen_sha256"] != other["frozen_sha256"]
+
+
+class Holder:
+    def __init__(self, base: torch.Tensor) -> None:
+        self.base, self.cycle = base, self
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda base: [base],
+        lambda base: {"layers": [{object(): base}]},
+        lambda base: base.numpy().T,
+        lambda base: (nn.Sequential(nn.ParameterList([base])),),
+        Holder,
+    ],
+    ids=["list", "nested", "numpy", "unregistered module", "user object"],
+)
+def test_the_hash_covers_weights_that_are_not_registered(wrap: Callable[[torch.Tensor], object]) -> None:
+    def digest(value: float) -> str | None:
+        module = nn.Linear(2, 2)
+        vars(module)["base"] = wrap(torch.full((2, 3), value))
+        return frozen_sha256(module, layout(module))
+
+    assert digest(1.0) == digest(1.0) != digest(2.0)
+
+
+def test_a_list_of_trainable_parameters_is_not_frozen() -> None:
+    module = nn.LSTM(2, 2)  # It also keeps its parameters in a list.
+    assert frozen_sha256(module, layout(module)) is None
 
 
 @pytest.mark.parametrize("record", [None, {"sha256": "0" * 64, "built_with": "another processor"}])

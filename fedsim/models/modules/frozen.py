@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from hashlib import sha256
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from fedsim.core import Layout
+from fedsim.models.modules.attributes import STANDARD
 from fedsim.models.modules.buffers import AS_IT_IS
+from fedsim.plugins.object_state import is_own
 
 
 def frozen_sha256(module: nn.Module, layout: Layout) -> str | None:
@@ -27,17 +30,44 @@ def frozen_sha256(module: nn.Module, layout: Layout) -> str | None:
 
 
 def _frozen(module: nn.Module, layout: Layout) -> Iterator[tuple[str, Tensor]]:
-    """Yield frozen parameters, buffers whose initial values matter in every round, and plain tensor attributes."""
+    """Yield frozen parameters, buffers whose initial values matter in every round, and tensors in attributes."""
     yield from ((name, value) for name, value in module.named_parameters() if not value.requires_grad)
     for name, value in module.named_buffers():
         # Other types are stored as a difference from the initial value. BatchNorm's counter is not a weight.
         relative = value.dtype not in AS_IT_IS and not name.endswith("num_batches_tracked")
         if relative or name not in layout.buffers.names:
             yield name, value
+    seen: dict[int, object] = {id(one): one for one in (*module.modules(), *module.parameters(), *module.buffers())}
     for path, layer in module.named_modules():
         for key, value in vars(layer).items():
-            if isinstance(value, Tensor) and not value.requires_grad and not value.is_meta:
-                yield f"{path}.{key}" if path else key, value
+            if key not in STANDARD:
+                yield from _unregistered(f"{path}.{key}" if path else key, value, seen)
+
+
+def _unregistered(name: str, value: object, seen: dict[int, object]) -> Iterator[tuple[str, Tensor]]:
+    """Yield the tensors and arrays in an attribute, also inside containers, unregistered modules and user objects.
+
+    `seen` holds the objects to skip by id, and gains those that are visited.
+    """
+    if id(value) in seen or isinstance(value, str | int | float | None):
+        return
+    seen[id(value)] = value
+    if isinstance(value, Tensor):
+        # Other tensors that require grad are computed from the trainable parameters.
+        if (isinstance(value, nn.Parameter) or not value.requires_grad) and not value.is_meta:
+            yield name, value
+    elif isinstance(value, np.ndarray):
+        if value.dtype.kind in "biufc":
+            # The array's own hash stands in for it, because a tensor would be a copy of a possibly huge mapped file.
+            content = sha256(np.ascontiguousarray(value).reshape(-1).view(np.uint8).data).digest()
+            yield f"{name} {value.dtype} {value.shape}", torch.tensor(list(content))
+    elif isinstance(value, dict | list | tuple):
+        items = value if isinstance(value, dict) else dict(enumerate(value))
+        for place, (key, item) in enumerate(items.items()):
+            # The text of other keys may contain a memory address.
+            yield from _unregistered(f"{name}.{key if isinstance(key, str) else place}", item, seen)
+    elif isinstance(value, nn.Module) or is_own(value):
+        yield from _unregistered(name, getattr(value, "__dict__", None), seen)
 
 
 def _dense_parts(tensor: Tensor) -> tuple[Tensor, ...]:
