@@ -137,12 +137,14 @@ def test_every_whole_scenario_on_a_page_is_valid(page: Path) -> None:
         content = yaml.safe_load(text)
         # Scenarios with plugins need their files; test_guides.py runs those.
         if "rounds" in content and ".py:" not in text:
+            if f"fedsim data get {content['data']['dataset']}" in page.read_text():
+                content["data"]["dataset"] = "digits"  # The tests download nothing.
             from_dict(content)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_every_command_on_a_page_exists(page: Path) -> None:
-    lines = [line for text in blocks(page, "sh") for line in text.splitlines()]
+    lines = [line for text in blocks(page, "sh") for line in text.replace("\\\n", " ").splitlines()]
     used = [words[1] for line in lines if (words := shlex.split(line, comments=True))[:1] == ["fedsim"]]
     assert set(used) <= {*COMMANDS, "--help", "--version"}
 
