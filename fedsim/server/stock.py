@@ -129,8 +129,8 @@ class StockStrategy(Coordinator):
         local = {name: array.numpy() for name, array in content.array_records[ARRAYS].items()}
         delta = self.layout.flatten(local).astype(np.float64) - before
         client = message.metadata.src_node_id - self._first
-        told = content.metric_records[METRICS]
-        examples, loss = float(np.sum(told["num-examples"])), float(np.sum(told["train_loss"]))
+        metrics = content.metric_records[METRICS]
+        examples, loss = float(np.sum(metrics["num-examples"])), float(np.sum(metrics["train_loss"]))
         statistics = {"clients": 1.0, "examples": examples, "loss": loss, "delta_square": float(delta @ delta)}
         return Reply(client, round, np.array([client]), {"delta": delta}, statistics)
 

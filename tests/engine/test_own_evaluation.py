@@ -68,7 +68,7 @@ def test_what_is_told_is_what_a_loop_over_clients_finds(world: dict[str, Any]) -
     assert found["client_accuracy_p3"] == pytest.approx(each[7], abs=1e-12)
     assert found["client_accuracy_p10"] == pytest.approx(each[0], abs=1e-12)
     on = "the training examples of each client" if world is WORLD else "the own test part of each client"
-    assert dict(experiment.judge.told) == {"metric": "accuracy", "clients": 12, "on": on}
+    assert dict(experiment.judge.description) == {"metric": "accuracy", "clients": 12, "on": on}
     assert set(found) == set(experiment.judge.names)
 
 

@@ -25,7 +25,7 @@ from fedsim.engine.round import suspension
 from fedsim.engine.round.server_loop import Loop
 from fedsim.engine.round.suspension import Suspendable
 from fedsim.engine.run import session
-from fedsim.engine.run.run import begun, execute, resume
+from fedsim.engine.run.run import execute, open_new_run, resume
 from fedsim.engine.run.session import Session
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
@@ -166,7 +166,7 @@ def test_a_signal_before_a_new_host_has_its_memories_saves_nothing_of_it(
             os.kill(killed[0], signal.SIGKILL)
 
     monkeypatch.setattr(owner, name, signalling(getattr(owner, name), lambda: killed))
-    with begun(from_dict(world, ON_HOSTS), out=tmp_path / "cut", at=at) as cut, pytest.raises(Stopped):
+    with open_new_run(from_dict(world, ON_HOSTS), out=tmp_path / "cut", at=at) as cut, pytest.raises(Stopped):
         cut.run()
     assert read_summary(tmp_path / "cut")["status"] == "interrupted"
     assert (tmp_path / "cut" / "params.npz").exists() == (strategy == "mifa")  # whose model is the driver's

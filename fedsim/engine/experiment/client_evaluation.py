@@ -34,12 +34,12 @@ class ClientEvaluation:
     """Computes the metrics of per-client evaluation.
 
     `probabilities` (M,) are the participation probabilities of the evaluated clients. They are None if they are unknown
-    or all equal, or if there are fewer than ten clients. `told` describes the evaluation in the run's summary.
+    or all equal, or if there are fewer than ten clients. `description` goes into the run's summary.
     """
 
     clients: ClientEvaluator
     probabilities: Vector | None
-    told: Mapping[str, Any]
+    description: Mapping[str, Any]
 
     def evaluate(self, models: Models, round: int, run: Runner | None = None) -> dict[str, float]:
         """Return the per-client metrics by name. Each client is evaluated with the model that it uses."""
@@ -129,5 +129,5 @@ def create_client_evaluation(
     personal = None if epochs is None else personal_work(scenario.client, epochs)
     clients = ClientEvaluator(evaluator, task.metrics[0], chosen, personal)
     on = "the training examples of each client" if own is None else "the own test part of each client"
-    told = {"metric": task.metrics[0].name, "clients": len(chosen), "on": on}
-    return ClientEvaluation(clients, likely, told)
+    description = {"metric": task.metrics[0].name, "clients": len(chosen), "on": on}
+    return ClientEvaluation(clients, likely, description)

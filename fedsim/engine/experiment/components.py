@@ -98,7 +98,7 @@ class Experiment:
 
     def facts(self) -> tuple[frozenset[Fact], tuple[str, ...]]:
         """Return the run's properties that decide which metrics it reports, and the names of its additional metrics."""
-        scenario, (state, told) = self.scenario, self.told()
+        scenario, (state, diagnostics) = self.scenario, self.told()
         mean = (scenario.strategy.rule or scenario.strategy).memory_mean(state)
         held: dict[Fact, bool] = {
             "server": self.peer_plan is None,
@@ -108,7 +108,7 @@ class Experiment:
             "memories": scenario.strategy.remembers,
             "audit": scenario.memory.audit is not None and mean is not None,
             "controls": scenario.memory.audit is not None and self._controlled,
-            "estimates": WEIGHT in told.vectors and self.population.probabilities is not None,
+            "estimates": WEIGHT in diagnostics.vectors and self.population.probabilities is not None,
             "clock": self.clock is not None,
             "clusters": isinstance(scenario.strategy, ClusterRule),
             "probe": scenario.probe is not None,
@@ -117,7 +117,7 @@ class Experiment:
         }
         measured = () if self.task is None else (f"test_{name}" for name in self.task.names)
         per_client = () if self.judge is None else self.judge.names
-        return frozenset(fact for fact, holds in held.items() if holds), (*told.values, *measured, *per_client)
+        return frozenset(fact for fact, holds in held.items() if holds), (*diagnostics.values, *measured, *per_client)
 
     @cached_property
     def task(self) -> LearningTask | None:

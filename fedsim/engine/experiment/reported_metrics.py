@@ -11,14 +11,14 @@ from fedsim.server.probe import OWN, compared_rules
 
 def why_unmeasured(experiment: Experiment, name: str) -> str | None:
     """Return why a run never reports a metric. Return None if it does, or if that depends on custom client code."""
-    metric, (facts, told) = metric_of(name), experiment.facts()
+    metric, (facts, additional) = metric_of(name), experiment.facts()
     assert metric is not None, f"{name}: is not a metric"
     tag = name.partition(".")[2]
     if metric.tagged != bool(tag):
         correct = f"{metric.name}.TAG" if metric.tagged else metric.name
         return f"{name} is never measured: the name is {correct}"
     lacking = [FACTS[fact] for fact in metric.when if fact not in facts]
-    reported = appearing(facts, told)
+    reported = appearing(facts, additional)
     if not metric.tagged:
         if name in reported:
             return None

@@ -62,8 +62,8 @@ def _tensor_metrics(outcome: PeerOutcome, tensors: Tensors, clients: int) -> dic
     replies = (*outcome.trained, *outcome.merged)
     counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merged)}
     values: dict[str, float] = {}
-    for told, over, metric in TENSOR_MEANS:
-        sums = _column_sums([reply.values[told] for reply in replies if told in reply.values])
+    for key, over, metric in TENSOR_MEANS:
+        sums = _column_sums([reply.values[key] for reply in replies if key in reply.values])
         if sums is not None and counts[over]:
             values |= {f"{metric}.{name}": float(v) / counts[over] for name, v in zip(tensors.names, sums, strict=True)}
     largest = [reply.values["factor_max"] for reply in outcome.merged if "factor_max" in reply.values]

@@ -71,52 +71,54 @@ class _AppRecorder:
     began: float = field(default_factory=time.perf_counter)
     seconds: list[float] = field(default_factory=list)
 
-    def record_round(self, heard: Heard) -> None:
+    def record_round(self, observed: Heard) -> None:
         """Record a finished round. Rounds that the app skipped are recorded as empty."""
-        if heard.round == 0:
-            self._record_evaluation(heard)
-        while self.rounds < heard.round - 1:
+        if observed.round == 0:
+            self._record_evaluation(observed)
+        while self.rounds < observed.round - 1:
             self._write_row(Heard(self.rounds + 1, np.zeros(0, np.int64)))
-        if heard.round > self.rounds:
-            self._write_row(heard)
+        if observed.round > self.rounds:
+            self._write_row(observed)
 
-    def _write_row(self, heard: Heard) -> None:
-        self.rounds = heard.round
-        self.schedule.update(heard.present)
-        clients = np.array(sorted(heard.answered), np.int64)
+    def _write_row(self, observed: Heard) -> None:
+        self.rounds = observed.round
+        self.schedule.update(observed.present)
+        clients = np.array(sorted(observed.answered), np.int64)
         values = {
             "cohort_size": float(len(clients)),
             "empty_round": float(not len(clients)),
-            "num_invited": float(len(heard.asked)),
-            "num_crashed": float(len(heard.failed)),
+            "num_invited": float(len(observed.asked)),
+            "num_crashed": float(len(observed.failed)),
         }
-        client = heard.told.get("client", {})
+        client = observed.told.get("client", {})
         loss = next((client[name] for name in ("train_loss", "train-loss", "loss") if name in client), None)
         values |= {} if loss is None else {"train_loss": loss}
         values |= {f"client.{name}": number for name, number in client.items()}
         now = time.perf_counter()
         self.seconds.append(now - self.began)
         self.began = now
-        metrics = evaluation_metrics(heard)
-        self.csv.add(heard.round, values | {name: metrics[name] for name in COLUMNS if name in metrics})
-        self.recorder.emit(RoundDone(run=self.run, round=heard.round, values=values, vectors={"participants": clients}))
-        for node, reason in sorted(heard.failed.items()):
+        metrics = evaluation_metrics(observed)
+        self.csv.add(observed.round, values | {name: metrics[name] for name in COLUMNS if name in metrics})
+        self.recorder.emit(
+            RoundDone(run=self.run, round=observed.round, values=values, vectors={"participants": clients})
+        )
+        for node, reason in sorted(observed.failed.items()):
             text = reason.strip().splitlines()[-1] if reason.strip() else "raised"
-            self.recorder.emit(Notice(run=self.run, round=heard.round, kind="raised", text=text, client=node))
-        self._record_evaluation(heard)
+            self.recorder.emit(Notice(run=self.run, round=observed.round, kind="raised", text=text, client=node))
+        self._record_evaluation(observed)
 
-    def _record_evaluation(self, heard: Heard) -> None:
-        metrics = evaluation_metrics(heard)
+    def _record_evaluation(self, observed: Heard) -> None:
+        metrics = evaluation_metrics(observed)
         if metrics:
-            self.final = {"round": heard.round, **metrics}
-            self.recorder.emit(Evaluated(run=self.run, round=heard.round, values=metrics))
+            self.final = {"round": observed.round, **metrics}
+            self.recorder.emit(Evaluated(run=self.run, round=observed.round, values=metrics))
 
 
-def evaluation_metrics(heard: Heard) -> dict[str, float]:
+def evaluation_metrics(observed: Heard) -> dict[str, float]:
     """Return the app's evaluation metrics. Well-known names, such as `accuracy`, also appear under fedsim's names."""
-    told = heard.told
-    found = {METRIC_NAMES[name]: number for name, number in told.get("server", {}).items() if name in METRIC_NAMES}
-    return found | {f"{kind}.{n}": v for kind in ("evaluate", "server") for n, v in told.get(kind, {}).items()}
+    reported = observed.told
+    found = {METRIC_NAMES[name]: number for name, number in reported.get("server", {}).items() if name in METRIC_NAMES}
+    return found | {f"{kind}.{n}": v for kind in ("evaluate", "server") for n, v in reported.get(kind, {}).items()}
 
 
 def record_app(
@@ -137,7 +139,7 @@ def record_app(
     ScenarioError : `participation` is invalid, the app cannot be loaded, or the output folder is in use.
     """
     scenario, process = process_of(participation, num_nodes, seed)
-    told = {
+    settings = {
         "flower_app": str(app.folder),
         "run_config": dict(app.config),
         "nodes": num_nodes,
@@ -151,11 +153,13 @@ def record_app(
     except ValueError as error:
         raise ScenarioError(str(error)) from error
     # The hash covers the sources' content and the parsed participation, so paths and whitespace do not change it.
-    identity = {**told, "flower_app": sources, "participation": repr(scenario.participation)}
+    identity = {**settings, "flower_app": sources, "participation": repr(scenario.participation)}
     hash = sha256(json.dumps(identity, sort_keys=True, default=str).encode()).hexdigest()
     folder = create(out, f"{slug(app.folder.name)}-{hash[:8]}", overwrite=overwrite)
     try:
-        return folder.path, _run_and_record(app, num_nodes, process, folder, hash, told, hosts=hosts, address=address)
+        return folder.path, _run_and_record(
+            app, num_nodes, process, folder, hash, settings, hosts=hosts, address=address
+        )
     finally:
         folder.release()
 
@@ -166,18 +170,25 @@ def _run_and_record(
     process: Process,
     folder: RunFolder,
     hash: str,
-    told: Mapping[str, Any],
+    settings: Mapping[str, Any],
     *,
     hosts: int,
     address: str,
 ) -> float:
     run, store = new_run_id(), str(folder.path.absolute().parent / "fedsim.db")
-    text = "# a Flower app run by fedsim flower-app; this is not a scenario\n" + json.dumps(told, indent=1, default=str)
+    text = "# a Flower app run by fedsim flower-app; this is not a scenario\n" + json.dumps(
+        settings, indent=1, default=str
+    )
     atomic_write(folder.path / SCENARIO, f"{text}\n".encode())
     given = (app.config.get(name) for name in ROUNDS_NAMES)
     expected = next((count for count in given if isinstance(count, int) and count > 0), 1)
     recorder = Recorder([Database(store, folder.path / SPOOL)])
-    about: dict[str, Any] = {"run": run, "name": app.folder.name, "strategy": "flower-app", "seed": int(told["seed"])}
+    about: dict[str, Any] = {
+        "run": run,
+        "name": app.folder.name,
+        "strategy": "flower-app",
+        "seed": int(settings["seed"]),
+    }
     recorder.emit(
         RunStarted(
             **about,
@@ -196,7 +207,7 @@ def _run_and_record(
         app_recorder = _AppRecorder(run, csv, recorder, ScheduleHash(num_nodes))
         world = AppWorld(process, app_recorder.record_round)
         try:
-            seconds = run_app(app, num_nodes, hosts=hosts, address=address, seed=int(told["seed"]), world=world)
+            seconds = run_app(app, num_nodes, hosts=hosts, address=address, seed=int(settings["seed"]), world=world)
             status = "completed"
         except KeyboardInterrupt as stop:
             status, error = "interrupted", stop

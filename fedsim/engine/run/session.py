@@ -425,7 +425,7 @@ class Session:
             "schedule_hash": loop.schedule.hexdigest() if loop else None,
             "params_sha256": params_sha256(self.results[1]) if self.results else None,
             "final": loop.latest["final"] if loop else {},
-            **({"judged": dict(per_client.told)} if (per_client := experiment.judge) else {}),
+            **({"judged": dict(per_client.description)} if (per_client := experiment.judge) else {}),
             "probe": loop.latest["probe"] if loop else {},
             "timing": timing(loop.seconds if loop else {}, self.startup_s),
             "peak_rss_bytes": self.peak or peak_rss_bytes(),
