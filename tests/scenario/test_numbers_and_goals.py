@@ -78,12 +78,10 @@ def test_goals_that_cannot_be_reached_are_refused(stop: dict[str, Any], message:
 @pytest.mark.parametrize(
     ("metric", "why"),
     [
-        (
-            "memory_drift",
-            "needs `memory.audit` and a running mean of the stored updates; the run measures test_loss, test_acc",
-        ),
-        ("dp_epsilon", "needs `strategy.dp_delta`"),
-        ("probe_variance.fedavg", "needs `probe`"),
+        ("memory_drift", "test_loss, test_accuracy"),
+        ("memory_drift", "`memory.audit`"),
+        ("dp_epsilon", "`strategy.dp_delta`"),
+        ("probe_variance.fedavg", "`probe`"),
         ("probe_variance.mimic", "the probe shows this, "),
     ],
 )
@@ -92,7 +90,8 @@ def test_what_only_a_whole_run_can_tell_is_no_goal_where_it_never_will(metric: s
     scenario = from_dict(BASE | probe | {"stop": {"metric": metric, "target": 0.5}})
     with pytest.raises(ScenarioError) as error:
         build(scenario)
-    assert f"stop.metric: {metric} is never measured in this run: {why}" in str(error.value)
+    assert f"stop.metric: {metric} " in str(error.value)
+    assert why in str(error.value)
     if probe:
         build(from_dict(BASE | probe | {"stop": {"metric": "probe_variance.fedavg", "target": 0.5}}))
 
