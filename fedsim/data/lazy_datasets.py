@@ -17,8 +17,9 @@ from fedsim.data.reading.conversion import GivenArrays, checked_columns, feature
 from fedsim.data.reading.frames import CLIENT, Columns
 from fedsim.plugins.content_hash import as_array, is_hub, is_items
 from fedsim.plugins.errors import RefusedError, told
+from fedsim.plugins.loader import Source
 from fedsim.plugins.randomness import lent, no_unseeded, seed_generators
-from fedsim.plugins.reference import carried
+from fedsim.plugins.reference import Sources, of_object
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +62,7 @@ class DatasetReader:
     source : how error messages begin: the scenario key and the user's reference.
     starts : the number of the first row of each dataset, followed by the total.
     targets : the targets of each dataset, which its items must agree with.
+    code : the source files of the plugin that built the datasets, which may also define their transforms.
     """
 
     source: str
@@ -68,11 +70,14 @@ class DatasetReader:
     targets: list[Array] = field(default_factory=list)
     starts: list[int] = field(default_factory=lambda: [0])
     uses_global_generators: bool = False
+    code: Mapping[str, Source] = field(default_factory=dict)
 
     def __getstate__(self) -> dict[str, Any]:
         # A host needs the source files of the user's classes before it can unpickle the datasets.
-        by_class = {type(part): part for dataset in self.datasets for part in _parts(dataset)}
-        return {"_with_sources": [carried(part) for part in by_class.values()], **vars(self)}
+        code = Sources(self.code)
+        for kind in dict.fromkeys(type(part) for dataset in self.datasets for part in _parts(dataset)):
+            code.update(of_object(kind).sources() if kind is not HubRows else {})
+        return {"_code": code, **vars(self), "code": {}}  # Entries are unpickled in this order.
 
     def add(self, dataset: Any, targets: Array) -> dict[str, Array]:
         """Add a dataset, and return its row numbers as `x` and its targets as `y`."""

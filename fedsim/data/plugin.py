@@ -113,7 +113,8 @@ def dealt(config: ForeignData, thing: Thing, found: Any, seed: int) -> ClientDat
     owner = config.partition.column if isinstance(config.partition, Natural) else None
     try:
         if _setting(config, "lazy"):
-            return _lazy(config, source, *numbered(found, columns, owner, f"data.dataset: {source}"), seed)
+            rows, reader = numbered(found, columns, owner, f"data.dataset: {source}")
+            return _lazy(config, source, rows, replace(reader, code=thing.sources()), seed)
         examples = given(found, columns, owner or CLIENT)
         examples = replace(examples, arrays=channels_first(examples.arrays, _setting(config, "layout")))
         return normalised(_partitioned(config, source, examples, seed), config.normalise)
