@@ -27,7 +27,7 @@ def own_part(data: ClientData) -> Any | None:
     return getattr(data, "own_test", None)
 
 
-def judged_clients(counts: npt.NDArray[np.int64], wanted: int | None, seed: int) -> Ids:
+def sample_evaluation_clients(counts: npt.NDArray[np.int64], wanted: int | None, seed: int) -> Ids:
     """Return the clients to evaluate in ascending order: all that have examples, or a seeded sample of `wanted`."""
     able = np.flatnonzero(counts).astype(np.int64)
     if wanted is None or wanted >= len(able):

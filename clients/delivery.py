@@ -33,7 +33,7 @@ Faults = Callable[[int, Ids], Mapping[Any, npt.NDArray[np.bool_]]]
 it."""
 
 
-TOLD, TELLING = "told.", "telling."
+METRIC_SUM_PREFIX, METRIC_COUNT_PREFIX = "told.", "telling."
 """Prefixes of the statistics for a metric of custom training: its sum, and the number of clients that report it."""
 
 
@@ -196,10 +196,10 @@ class Delivery:
         statistics["steps"] += sum(lane.steps.tolist())
         statistics["loss"] += float(lane.losses.sum())
         statistics["delta_square"] += square
-        for told in lane.metrics or ():
-            for name, value in told.items():
-                statistics[f"{TOLD}{name}"] += value
-                statistics[f"{TELLING}{name}"] += 1.0
+        for reported in lane.metrics or ():
+            for name, value in reported.items():
+                statistics[f"{METRIC_SUM_PREFIX}{name}"] += value
+                statistics[f"{METRIC_COUNT_PREFIX}{name}"] += 1.0
         return lane
 
     def _finite(self, lane: LaneResult, squares: Vector) -> tuple[LaneResult, Vector]:

@@ -84,7 +84,7 @@ class ArrayDevice:
             self._cached[name] = array.copy(), self.put(array)
         return self._cached[name][1]
 
-    def has_room(self, nbytes: int) -> bool:
+    def has_free_memory(self, nbytes: int) -> bool:
         """Return whether this is a GPU that can keep `nbytes` more and still has `KEEP_FREE` of its memory free."""
         if not self.is_gpu:
             return False
@@ -93,8 +93,8 @@ class ArrayDevice:
         return bool(free - nbytes >= KEEP_FREE * total)
 
     def allocate(self, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array | None:
-        """Return an uninitialized array on the GPU, or None if there is no room for it (see `has_room`)."""
-        if not self.has_room(prod(shape) * dtype.itemsize):
+        """Return an uninitialized array on the GPU, or None if there is no room for it (see `has_free_memory`)."""
+        if not self.has_free_memory(prod(shape) * dtype.itemsize):
             return None
         try:
             return as_array(torch.empty(shape, dtype=_TORCH_DTYPES[dtype], device=self.device))

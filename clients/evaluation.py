@@ -228,7 +228,7 @@ class Evaluator:
         if number not in self._resident:
             x, y = (array[number * BATCH : (number + 1) * BATCH] for array in (self._test.x, self._test.y))
             batch = fresh(x, self._device), fresh(y, self._device)
-            if not self.arrays.has_room(0):  # The batch is already allocated.
+            if not self.arrays.has_free_memory(0):  # The batch is already allocated.
                 return batch
             self._resident[number] = batch
         features, targets = self._resident[number]

@@ -182,8 +182,8 @@ class FedStale(Rule):
 
     def diagnostics(self, state: StaleState, cohort: Cohort) -> Diagnostics:
         """Report the estimate of 1/p_i if there is one, and the round's beta under `beta: auto`."""
-        told = state.inverse.diagnostics(cohort)
+        base = state.inverse.diagnostics(cohort)
         if state.auto is None:
-            return told
+            return base
         values = {"beta": state.auto.beta, "beta_heuristic": float(not state.auto.exact)}
-        return replace(told, values={**told.values, **values}, heuristics=() if state.auto.exact else ("beta",))
+        return replace(base, values={**base.values, **values}, heuristics=() if state.auto.exact else ("beta",))

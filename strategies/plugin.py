@@ -53,7 +53,9 @@ def _asking(thing: Thing, cls: type[Rule]) -> Callable[..., Any]:
             raise _wrong(thing, f"ask must return sums by name, got {type(found).__name__}")
         for name, one in found.items():
             if not isinstance(one, LinearSum | Dot):
-                raise _wrong(thing, f"ask: {name!r} must be a LinearSum(coefficients) or a Dot, got {_told(one)}")
+                raise _wrong(
+                    thing, f"ask: {name!r} must be a LinearSum(coefficients) or a Dot, got {_describe_value(one)}"
+                )
             coefficients = (one.fresh, one.stale) if isinstance(one, LinearSum) and one.over == "cohort" else ()
             for given in coefficients:
                 if given is not None and np.shape(given) != (len(cohort),):
@@ -75,11 +77,13 @@ def _stepping(thing: Thing, cls: type[Rule]) -> Callable[..., Any]:
     def stepping(self: Rule, state: Any, cohort: Cohort, sums: Sums) -> Any:
         found = step(self, state, cohort, sums)
         if not isinstance(found, tuple) or len(found) != 2:
-            raise _wrong(thing, f"step must return (state, update), got {_told(found)}")
+            raise _wrong(thing, f"step must return (state, update), got {_describe_value(found)}")
         # The longest sum has length d. The sum of a Dot has length 1, so d is unknown if there are only Dots.
         length, shape = max((np.size(one) for one in sums.values()), default=1), np.shape(found[1])
         if found[1] is not None and (len(shape) != 1 or shape[0] != length > 1):
-            raise _wrong(thing, f"step: the update must be of shape ({length},) or None, got {_told(found[1])}")
+            raise _wrong(
+                thing, f"step: the update must be of shape ({length},) or None, got {_describe_value(found[1])}"
+            )
         if found[1] is not None and (bad := _spoilt(found[1], sums)):
             raise _wrong(thing, f"step: {bad} of {np.size(found[1])} numbers of the update are not finite")
         return found
@@ -94,7 +98,7 @@ def _spoilt(update: Vector, sums: Sums) -> int:
     return bad if bad and all(np.isfinite(one).all() for one in sums.values()) else 0
 
 
-def _told(value: Any) -> str:
+def _describe_value(value: Any) -> str:
     return f"shape {value.shape}" if isinstance(value, np.ndarray) else type(value).__name__
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.plugins.errors import ForeignError
-from fedsim.plugins.object_state import behind, differing, lasting
+from fedsim.plugins.object_state import behind, differing, fingerprint_state
 
 
 @contextmanager
@@ -70,7 +70,7 @@ def _discard(_: object) -> None:
 
 def _hash_state(owner: Any) -> dict[str, bytes]:
     """Hash the attributes of `owner` and the global variables of its files. The keys are the names shown in errors."""
-    return {f"self.{name}": one for name, one in lasting(_attributes(owner)).items()} | behind(owner)
+    return {f"self.{name}": one for name, one in fingerprint_state(_attributes(owner)).items()} | behind(owner)
 
 
 def _attributes(owner: Any) -> Mapping[str, Any]:

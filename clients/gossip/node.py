@@ -282,7 +282,9 @@ class PeerNode:
             total += model
         return Totals(total)
 
-    def judge(self, clients: Ids, published: Mapping[int, Totals]) -> tuple[dict[str, Any], dict[str, Vector]]:
+    def evaluate_models(
+        self, clients: Ids, published: Mapping[int, Totals]
+    ) -> tuple[dict[str, Any], dict[str, Vector]]:
         """Evaluate the models of some clients. Return a report and each metric as an array over these clients.
 
         The report holds the summed squared distance of this node's models from the mean model. Node 0 also evaluates
@@ -296,12 +298,12 @@ class PeerNode:
         for model in self.models:
             away = (model - mean)[: self.trainer.layout.size]  # Buffers do not count toward the distance.
             distance += float(np.einsum("i,i->", away, away))
-        judged = [self.evaluator.evaluate(self.models[place]) for place in self._places(clients)]
+        scores = [self.evaluator.evaluate(self.models[place]) for place in self._places(clients)]
         report: dict[str, Any] = {"distance": distance}
         if self.index == 0:
             report["mean"] = self.evaluator.evaluate(mean.astype(np.float32))
-        names = judged[0].keys() if judged else ()
-        return report, {name: np.array([found[name] for found in judged]) for name in names}
+        names = scores[0].keys() if scores else ()
+        return report, {name: np.array([found[name] for found in scores]) for name in names}
 
     def settle(self, round: int) -> None:
         """Bring the clients to their state after `round`, undoing the training of a later round that was abandoned."""

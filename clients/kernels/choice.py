@@ -58,25 +58,25 @@ def plan(
       train one client at a time. On a GPU, where the limit is memory, a client counts all that it allocates.
     """
     kind = torch.device(device).type
-    room = work.lane_bytes or LANE_BYTES[kind]
+    budget = work.lane_bytes or LANE_BYTES[kind]
     size = sum(parameter.numel() for parameter in trained(module))
     if config.trained_by == "quadratic":
-        fitting = fit(room, 2 * 8 * size)  # The quadratic kernel computes in float64.
+        fitting = fit(budget, 2 * 8 * size)  # The quadratic kernel computes in float64.
         return KernelChoice("quadratic", fitting if work.lane == "auto" else work.lane, "closed form")
     if work.lane == 1:
         return KernelChoice("sequential", 1, "client.lane is 1")
     if found is not None and found.kernel == "sequential":
         return KernelChoice("sequential", 1, found.reason)
-    name, told = config.trained_by if found is None else found.kernel, ""
+    name, note = config.trained_by if found is None else found.kernel, ""
     if name == "stack" and not loss.stacked:
-        name, told = "vmap", f"; linear layers by vmap: {loss.kind} has no hand-written derivative"
+        name, note = "vmap", f"; linear layers by vmap: {loss.kind} has no hand-written derivative"
     if work.lane != "auto":
-        return KernelChoice(name, work.lane, f"client.lane is {work.lane}{told}")
+        return KernelChoice(name, work.lane, f"client.lane is {work.lane}{note}")
     if kind == "cpu" and (config.convolves or (config.brought and convolves(module))):
         return KernelChoice("sequential", 1, "convolutions on a CPU are not faster in batches of clients")
     activations = work.batch_size * kept_bytes(module, input_shape, tokens=tokens)
     each = 2 * 4 * size + activations if kind == "cpu" else _peak_bytes(work, size, activations)
-    return KernelChoice(name, fit(room, each), f"{each} bytes a client, {room} bytes a lane on {kind}{told}")
+    return KernelChoice(name, fit(budget, each), f"{each} bytes a client, {budget} bytes a lane on {kind}{note}")
 
 
 def _peak_bytes(work: LocalWork, size: int, activations: int) -> int:
@@ -94,9 +94,9 @@ def convolves(module: nn.Module) -> bool:
     return any(isinstance(part, _ConvNd) for part in module.modules())
 
 
-def fit(room: int, each: int) -> int:
-    """Return how many items of `each` bytes fit into `room` bytes, at least 1 and at most `LONGEST`."""
-    return max(1, min(LONGEST, room // each))
+def fit(budget: int, each: int) -> int:
+    """Return how many items of `each` bytes fit into `budget` bytes, at least 1 and at most `LONGEST`."""
+    return max(1, min(LONGEST, budget // each))
 
 
 def kept_bytes(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bool = False) -> int:

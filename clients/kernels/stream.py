@@ -44,7 +44,7 @@ Integers = npt.NDArray[np.int64]
 class Lane:
     """A node's request to train the clients (C,) in one round, all starting from the parameters (d,).
 
-    `room` is the most clients that the lane may hold. `given` returns the strategy's corrections for some clients.
+    `capacity` is the most clients that the lane may hold. `given` returns the strategy's corrections for some clients.
     `longest` is the norm to which updates are clipped.
     """
 
@@ -52,7 +52,7 @@ class Lane:
     params: Parameters
     clients: Ids
     round: int
-    room: int
+    capacity: int
     given: Callable[[Ids], Given] | None = None
     longest: float | None = None
 
@@ -73,15 +73,15 @@ class Lane:
     @property
     def full(self) -> bool:
         """Whether the lane has no room for more clients."""
-        return len(self.clients) >= self.room
+        return len(self.clients) >= self.capacity
 
 
 @dataclass(frozen=True, eq=False)
 class Cutter:
-    """Splits a node's clients into lanes of at most `room` clients. See `Lane` for the attributes."""
+    """Splits a node's clients into lanes of at most `capacity` clients. See `Lane` for the attributes."""
 
     kernel: Kernel
-    room: int
+    capacity: int
     longest: float | None = None
 
     def cut(
@@ -89,8 +89,8 @@ class Cutter:
     ) -> list[Lane]:
         """Return the lanes for clients (C,) with ascending ids, which all start from the parameters (d,)."""
         return [
-            Lane(self.kernel, params, clients[first : first + self.room], round, self.room, given, self.longest)
-            for first in range(0, len(clients), self.room)
+            Lane(self.kernel, params, clients[first : first + self.capacity], round, self.capacity, given, self.longest)
+            for first in range(0, len(clients), self.capacity)
         ]
 
 
@@ -156,7 +156,7 @@ class Results:
         if lane.full or not spans(lane.kernel):
             return {first: lane.alone(lane.beside)}
         size, rows, numbers = len(lane.params), 0, []
-        fitting = WINDOW_BYTES // (4 * size) if _device(lane).type == "cpu" else lane.room
+        fitting = WINDOW_BYTES // (4 * size) if _device(lane).type == "cpu" else lane.capacity
         most = max(len(lane.clients), fitting)  # The first lane is trained whatever its size.
         for number in range(first, len(self._lanes)):
             lane = self._lanes[number]
@@ -221,8 +221,8 @@ def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Excep
         rows, pool = pool[: len(lane.clients)], pool[len(lane.clients) :]
         np.copyto(rows, result.deltas)
         found[number] = replace(result, deltas=rows)
-    for company in _companies(_drawn(lanes, given)):
-        for part in _parts(company):
+    for group in _batchable_groups(_drawn(lanes, given)):
+        for part in _parts(group):
             count = sum(len(one.rows) for one in part)
             try:
                 found |= _stream(streams.lead(part[0].kernel), part, pool[:count])
@@ -232,24 +232,24 @@ def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Excep
     return [found[number] for number in range(len(lanes))]
 
 
-def _companies(drawn: Sequence[_Drawn]) -> list[list[_Drawn]]:
+def _batchable_groups(drawn: Sequence[_Drawn]) -> list[list[_Drawn]]:
     """Group the lanes that have the same shapes and the same step settings."""
     kinds: dict[Hashable, dict[Hashable, list[_Drawn]]] = {}
     # The lanes of one run are adjacent, so the expensive key is hashed once per run.
     for (kernel, round, _), (first, *others) in groupby(drawn, lambda one: (one.kernel, one.lane.round, id(one.given))):
         kind = kinds.setdefault((kernel.layout, kernel.update.begun(round, first.given), first.given.shift is None), {})
         for one in (first, *others):
-            kind.setdefault((one.lane.room, one.widths), []).append(one)
-    return [company for kind in kinds.values() for company in kind.values()]
+            kind.setdefault((one.lane.capacity, one.widths), []).append(one)
+    return [group for kind in kinds.values() for group in kind.values()]
 
 
-def _parts(company: Sequence[_Drawn]) -> list[list[_Drawn]]:
+def _parts(group: Sequence[_Drawn]) -> list[list[_Drawn]]:
     """Split a group of lanes into streams with at most as many clients as one lane may hold."""
     parts: list[list[_Drawn]] = [[]]
     rows = 0
-    for one in company:
+    for one in group:
         rows += len(one.rows)
-        if parts[-1] and rows > one.lane.room:
+        if parts[-1] and rows > one.lane.capacity:
             parts.append([])
             rows = len(one.rows)
         parts[-1].append(one)

@@ -113,10 +113,10 @@ def clients(store: Store, run: str, num_clients: int, offset: int, limit: int) -
     return {"total": num_clients, "rounds": rounds, "every": found.stride, "clients": rows}
 
 
-def others_came(ours: RunResult, theirs: RunResult, *, told: bool) -> bool:
+def others_came(ours: RunResult, theirs: RunResult, *, all_replied: bool) -> bool:
     """Return whether two runs had different participants in the rounds that both completed.
 
-    Pass `told=True` if every invited client replied. Equal schedule hashes then prove equal participants.
+    Pass `all_replied=True` if every invited client replied. Equal schedule hashes then prove equal participants.
     """
     one, other = ours.summary, theirs.summary
     last = min(one.get("rounds", 0), other.get("rounds", 0))
@@ -125,7 +125,7 @@ def others_came(ours: RunResult, theirs: RunResult, *, told: bool) -> bool:
     if one["rounds"] == other["rounds"]:
         if one["schedule_hash"] != other["schedule_hash"]:
             return True
-        if told:
+        if all_replied:
             return False
     sizes = [rounds(run.folder)["cohort_size"][:last].tolist() for run in (ours, theirs)]
     hashes = [_hash_participants(run, last) for run in (ours, theirs)]

@@ -71,7 +71,7 @@ class PeerHost:
             case "total":
                 offer = node.total()
             case "judge":
-                values, vectors = node.judge(arrays["clients"], received)
+                values, vectors = node.evaluate_models(arrays["clients"], received)
         return pack(action, {"node": node.index, **values}, **vectors), offer
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:

@@ -111,20 +111,20 @@ def lighter(plan: HostPlan, hosts: int) -> str:
     return f"to use less memory, lower {', '.join(parts)}"
 
 
-def deal(costs: Mapping[int, float], hosts: int) -> list[list[int]]:
+def assign_nodes(costs: Mapping[int, float], hosts: int) -> list[list[int]]:
     """Assign nodes to hosts in descending order of predicted cost, each to the host with the lowest load so far.
 
-    >>> deal({0: 5.0, 1: 1.0, 2: 3.0, 3: 1.0}, 2)
+    >>> assign_nodes({0: 5.0, 1: 1.0, 2: 3.0, 3: 1.0}, 2)
     [[0], [1, 2, 3]]
     """
     load = [0.0] * hosts
-    dealt: list[list[int]] = [[] for _ in range(hosts)]
+    assigned: list[list[int]] = [[] for _ in range(hosts)]
     for node in sorted(costs, key=lambda n: (-costs[n], n)):
         # Break ties by index, so that the assignment is deterministic.
-        host = min(range(hosts), key=lambda h: (load[h], len(dealt[h]), h))
+        host = min(range(hosts), key=lambda h: (load[h], len(assigned[h]), h))
         load[host] += costs[node]
-        dealt[host].append(node)
-    return [sorted(nodes) for nodes in dealt]
+        assigned[host].append(node)
+    return [sorted(nodes) for nodes in assigned]
 
 
 class HostedGrid(NodeGrid):
@@ -164,9 +164,9 @@ class HostedGrid(NodeGrid):
         others = tuple(sorted(costs.keys() - {node for kind in classes for node in kind.nodes}))
         shared = HostClass(nodes=others, hosts=min(hosts, len(others)), resources=resources or {})
         self._classes = [shared, *classes]
-        dealt = [deal({node: costs[node] for node in kind.nodes}, kind.hosts) for kind in self._classes]
+        assigned = [assign_nodes({node: costs[node] for node in kind.nodes}, kind.hosts) for kind in self._classes]
         self._class_of = [kind for kind in self._classes for _ in range(kind.hosts)]
-        self.nodes_of = [nodes for nodes_of in dealt for nodes in nodes_of]
+        self.nodes_of = [nodes for nodes_of in assigned for nodes in nodes_of]
         self.predict = None if stateful else predict
         self.host_of = {node: host for host, nodes in enumerate(self.nodes_of) for node in nodes}
         self.published: list[Any] = []
@@ -216,7 +216,7 @@ class HostedGrid(NodeGrid):
 
     def hand_out(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
         """Assign a round's work, {key: (node, task or message)}, to hosts and send it."""
-        host_of = self.dealt(work.values())
+        host_of = self.assign_work(work.values())
         self.hand_to(round, {key: (host_of[node], node, asked) for key, (node, asked) in work.items()})
 
     def hand_to(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
@@ -229,7 +229,7 @@ class HostedGrid(NodeGrid):
             self._mark_crashed(job)
         self.send_all([*self._jobs.values()])
 
-    def dealt(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
+    def assign_work(self, work: Iterable[tuple[int, Task | RecordDict]]) -> dict[int, int]:
         """Return the host of each node for this round: its fixed host, or one chosen by the cost of its task."""
         if self.predict is None:
             return self.host_of
@@ -237,8 +237,10 @@ class HostedGrid(NodeGrid):
         host_of: dict[int, int] = {}
         first = 0
         for kind in self._classes:
-            dealt = enumerate(deal({node: costs[node] for node in kind.nodes if node in costs}, kind.hosts), first)
-            host_of |= {node: host for host, nodes in dealt for node in nodes}
+            assigned = enumerate(
+                assign_nodes({node: costs[node] for node in kind.nodes if node in costs}, kind.hosts), first
+            )
+            host_of |= {node: host for host, nodes in assigned for node in nodes}
             first += kind.hosts
         return host_of
 

@@ -161,13 +161,13 @@ def _read_header_and_columns(content: RecordDict) -> tuple[dict[str, Any], list[
 RECORD = "peer"
 
 
-def pack(action: str, told: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) -> RecordDict:
+def pack(action: str, fields: Mapping[str, Any], /, **arrays: npt.NDArray[Any]) -> RecordDict:
     """Encode an action's name, JSON values and one-dimensional arrays as a record.
 
     >>> unpack(pack("merge", {"round": 3}, clients=np.array([1, 2])))
     ('merge', {'round': 3}, {'clients': array([1, 2])})
     """
-    config: dict[str, Any] = {"action": action, "told": json.dumps(told)}
+    config: dict[str, Any] = {"action": action, "told": json.dumps(fields)}
     for name, values in arrays.items():
         config[f"{values.dtype.str}|{name}"] = values.tobytes()  # The key holds the dtype.
     return RecordDict({RECORD: ConfigRecord(config)})

@@ -21,7 +21,7 @@ from fedsim.cli import completion
 from fedsim.cli.commands import Commands
 from fedsim.core import CapacityError, DiskError, FedsimError
 from fedsim.system.signals import Stopped, listener
-from fedsim.system.terminal import Rim
+from fedsim.system.terminal import EscapingStream
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "new": ("fedsim.cli.scenario.new:new", "Create a commented scenario file to start from."),
@@ -100,7 +100,10 @@ def main(args: Sequence[str] | None = None) -> int:
     fedsim's own errors are printed to stderr without a traceback.
     """
     _replace_unencodable_characters()
-    with redirect_stdout(cast(TextIO, Rim(sys.stdout))), redirect_stderr(cast(TextIO, Rim(sys.stderr))):
+    with (
+        redirect_stdout(cast(TextIO, EscapingStream(sys.stdout))),
+        redirect_stderr(cast(TextIO, EscapingStream(sys.stderr))),
+    ):
         return _run_command(args)
 
 

@@ -67,7 +67,7 @@ WORK_LAWS = (
     work.has_a_shape,
     work.goes_on_from_its_state,
     work.keeps_what_it_was_given,
-    work.ignores_company,
+    work.ignores_other_clients,
 )
 """The checks for custom local training (`client.work`)."""
 

@@ -105,7 +105,7 @@ def keeps_what_it_was_given(bench: Bench) -> Verdict:
     return _differ("keeps", here(bench.clients, 2, kept), here(bench.clients, 2, kept), "the same round twice")
 
 
-def ignores_company(bench: Bench) -> Verdict:
+def ignores_other_clients(bench: Bench) -> Verdict:
     """*company*: a client's result does not depend on which other clients train on the same host."""
     together = bench.open()(bench.clients, 1, {})
     alone = {client: bench.open()((client,), 1, {})[client] for client in bench.clients}

@@ -64,8 +64,8 @@ class Digits:
         y = table[:, 64].copy()
         train = hold_out(y, self.test_fraction, seed)
         # Pixel values range from 0 to 16.
-        dealt = deal_out(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)
-        return normalised(apart(dealt, self.test_per_client, seed), self.normalise)
+        partitioned = deal_out(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)
+        return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
 
 
 @cache

@@ -139,7 +139,7 @@ class Npz:
         path = place_of(self.path, folder)
         column = [] if self._column is None else [self._column]
         arrays, names = _read(path, ["x", "y", "x_test", "y_test", *column])
-        dealt = deal(
+        partitioned = deal(
             channels_first(arrays, self.layout),
             str(path),
             names=names,
@@ -150,7 +150,7 @@ class Npz:
             seed=seed,
             tokens=self.normalise is None,
         )
-        return normalised(apart(dealt, self.test_per_client, seed), self.normalise)
+        return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
 
 
 def _broken(path: Path) -> Iterator[tuple[str, str]]:

@@ -32,7 +32,7 @@ from fedsim.core import Buffers, Failure, Layout, Population, Reply, Rule, Scena
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.sums import DELTA
 from fedsim.engine.experiment import objective_weights
-from fedsim.participation.redraw import coins
+from fedsim.participation.redraw import is_independent_bernoulli
 from fedsim.scenario import Scenario, from_dict
 from fedsim.server.strategy import RuleStrategy
 from fedsim.strategies.shorthands.fedprox import FedProx
@@ -111,8 +111,8 @@ def strategy(
         raise ScenarioError("strategy.weights: examples: give num_examples, one number for each client")
     examples = np.ones(num_clients, np.int64) if num_examples is None else np.array(num_examples, np.int64)
     process = found.participation.process(World(seed, num_clients))
-    weights, by_coins = objective_weights(rule.weights, examples), coins(found.participation)
-    population = Population(examples, weights, process.probabilities, seed=seed, coins=by_coins)
+    weights, is_bernoulli = objective_weights(rule.weights, examples), is_independent_bernoulli(found.participation)
+    population = Population(examples, weights, process.probabilities, seed=seed, coins=is_bernoulli)
     return ServerSide(rule, population, process.cohort, FedAvg(1.0, fraction_evaluate, 1, 1, 1))
 
 

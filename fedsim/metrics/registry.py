@@ -71,8 +71,8 @@ def metric_of(name: str) -> Metric | None:
     base = name.split(".", 1)[0]
     parts = _TASK_METRIC_NAME.fullmatch(base)
     metric = None if parts is None else known(str(parts[parts.lastindex or 0]))
-    told = () if metric is None else (of_task(metric), *of_clients(metric), *of_clusters(metric))
-    return next((one for one in told if one.name == base), None) or METRICS.get(base)
+    task_metrics = () if metric is None else (of_task(metric), *of_clients(metric), *of_clusters(metric))
+    return next((one for one in task_metrics if one.name == base), None) or METRICS.get(base)
 
 
 def reported(name: str) -> Metric:
@@ -116,9 +116,9 @@ def of_tasks(names: Iterable[str]) -> list[str]:
     ['test_mse', 'test_r2', 'client_r2_mean']
     """
     names = {*names}
-    told = {name for name in names if name.startswith("test_")} - {"test_accuracy", "test_loss"}
+    task_metrics = {name for name in names if name.startswith("test_")} - {"test_accuracy", "test_loss"}
     wanted = {name for name in names if name.startswith(_CLIENTS) and name.endswith(("_mean", "_worst_decile"))}
-    return sorted(told) + sorted(wanted)
+    return sorted(task_metrics) + sorted(wanted)
 
 
 def unit_words(name: str) -> str:

@@ -93,7 +93,7 @@ class RoundsCsv:
         self._size = len(text.getvalue().encode())
         self.written = keep
 
-    def mend(self) -> bool:
+    def restore_if_missing(self) -> bool:
         """Restore the file if it was removed or replaced. Returns whether it had to be restored.
 
         Raises

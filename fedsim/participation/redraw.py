@@ -103,18 +103,20 @@ def independent(config: Participation, world: World) -> Vector | None:
     return None
 
 
-def coins(config: Participation) -> bool:
+def is_independent_bernoulli(config: Participation) -> bool:
     """Return whether participation is independent across both clients and rounds.
 
-    >>> coins(Bernoulli(probabilities=0.5)), coins(AllOf(processes=(Full(), Markov(probabilities=0.5))))
-    (True, False)
+    >>> is_independent_bernoulli(Bernoulli(probabilities=0.5))
+    True
+    >>> is_independent_bernoulli(AllOf(processes=(Full(), Markov(probabilities=0.5))))
+    False
     """
     if config.modified:
         return False
     if isinstance(config, AllOf):
-        return all(map(coins, config.processes))
+        return all(map(is_independent_bernoulli, config.processes))
     if isinstance(config, Groups):
-        return all(coins(group.process) for group in config.groups)
+        return all(is_independent_bernoulli(group.process) for group in config.groups)
     return isinstance(config, Full | Bernoulli)
 
 

@@ -34,13 +34,13 @@ PLAIN = (
 CODE = (FunctionType, BuiltinFunctionType, MethodType, ModuleType, type)
 
 
-def lasting(values: Mapping[str, Any], known: Collection[int] = ()) -> dict[str, bytes]:
+def fingerprint_state(values: Mapping[str, Any], known: Collection[int] = ()) -> dict[str, bytes]:
     """Return a digest of each value by name.
 
     Arrays count by their whole contents. Opaque objects, such as open files, count only by their type. `known` holds
     the ids of objects whose values are ignored, such as a module's parameters.
 
-    >>> one, other = lasting({"a": [1, 2], "b": None}), lasting({"a": [1, 3], "b": None})
+    >>> one, other = fingerprint_state({"a": [1, 2], "b": None}), fingerprint_state({"a": [1, 3], "b": None})
     >>> one["a"] == other["a"], one["b"] == other["b"]
     (False, True)
     """
@@ -54,7 +54,9 @@ def differing(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> list[s
 
 def behind(owner: Any) -> dict[str, bytes]:
     """Return digests of the module variables in the user files that an object or a function depends on."""
-    return {f"{name} in {file}": one for file, held in _variables(owner) for name, one in lasting(held).items()}
+    return {
+        f"{name} in {file}": one for file, held in _variables(owner) for name, one in fingerprint_state(held).items()
+    }
 
 
 def _variables(owner: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:

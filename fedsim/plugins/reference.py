@@ -134,8 +134,8 @@ class Thing:
     def __reduce__(self) -> tuple[Any, ...]:
         if not self.module:
             return Thing, (self.text, self.target, {}, "", "", self.given, None, False, self.folder)
-        told = str(self.text), self.module, self.name, dict(self.files), self.given, self.folder
-        return _arrived, (self.sources(), *told)
+        fields = str(self.text), self.module, self.name, dict(self.files), self.given, self.folder
+        return _arrived, (self.sources(), *fields)
 
 
 def _arrived(

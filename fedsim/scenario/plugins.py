@@ -107,12 +107,12 @@ def refuse_edited(scenario: Scenario) -> None:
         raise ScenarioError("\n".join(found))
 
 
-def told_of(strategy: object) -> str:
+def plugin_location_suffix(strategy: object) -> str:
     """Return " after NAME (FILE:LINE)" for a plugin strategy, to append to a message. Return "" for a built-in one."""
     return f" after {strategy.thing.text} ({strategy.thing.place})" if isinstance(strategy, Foreign) else ""
 
 
-def blamed(scenario: Scenario, error: Exception) -> Exception:
+def explain_error(scenario: Scenario, error: Exception) -> Exception:
     """Return the error to report: a failed allocation, an error at the user's own line, or else `error` itself."""
     if allocation_failed(error):
         too_large = CapacityError(out_of_memory())

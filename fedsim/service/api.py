@@ -17,7 +17,7 @@ from fedsim.metrics.csv_text import harmless
 from fedsim.metrics.event_json import plain
 from fedsim.service import live, overlay
 from fedsim.service.errors import ASKED, FOREIGN, MISSING, beside_text
-from fedsim.service.event_models import Told
+from fedsim.service.event_models import EventBatch
 from fedsim.store import queries
 from fedsim.store.database import Store
 from fedsim.store.search import Filter
@@ -127,7 +127,7 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         return JSONResponse(overlay.overlaid(state.store, about, _clean(metric) or "", x, points))
 
     @router.post("/events", status_code=200, responses=FOREIGN)
-    def events(told: Told, request: Request) -> dict[str, int]:
+    def events(batch: EventBatch, request: Request) -> dict[str, int]:
         """Store a batch of events atomically and in order. The response is sent once they are durable.
 
         Events are idempotent, so a sender that gets no response can send them again. A run accepts further events only
@@ -135,7 +135,7 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         """
         if not state.writes:
             raise HTTPException(503, "the store is read-only", {"retry-after": "60"})
-        read = [event.read() for event in told.root]
+        read = [event.read() for event in batch.root]
         if read:
             try:
                 with state.lock:  # Serialize writes here, because waiting in the database can time out.

@@ -204,5 +204,5 @@ AnyEvent = Annotated[Started | Done | Judged | Noticed | Voided | Ended, Field(d
 """One element of the body of POST /api/events. The key `event` selects the type."""
 
 
-class Told(RootModel[Annotated[list[AnyEvent], FailFast(), Field(max_length=MOST_EVENTS)]]):
+class EventBatch(RootModel[Annotated[list[AnyEvent], FailFast(), Field(max_length=MOST_EVENTS)]]):
     """A list of events, in order. Validation stops at the first malformed event."""

@@ -7,7 +7,7 @@ import socket
 import uvicorn
 from fastapi import FastAPI
 
-from fedsim.service.protocol import HEADER_BYTES, Protocol, room
+from fedsim.service.protocol import HEADER_BYTES, Protocol, connection_limit
 
 BACKLOG = 2048
 
@@ -24,7 +24,7 @@ class Server(uvicorn.Server):
             http=Protocol,
             h11_max_incomplete_event_size=HEADER_BYTES,
             timeout_keep_alive=5,
-            limit_concurrency=room(),
+            limit_concurrency=connection_limit(),
             ws="none",
             timeout_graceful_shutdown=5,
         )

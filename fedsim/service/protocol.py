@@ -15,7 +15,7 @@ HEADER_BYTES = 32_768
 """The maximum size of a request line with its headers."""
 
 
-def room() -> int:
+def connection_limit() -> int:
     """Return the connection limit. Half of the process's file descriptors are reserved for the store."""
     return max(8, min(1_000, most_files(2_000) // 2))
 
@@ -39,7 +39,7 @@ class Protocol(H11Protocol):
         peer = [one for one in every if one._peer == self._peer]
         # Never empty, because the new connection is waiting.
         waiting = sorted((one for one in every if one._waits), key=Protocol._since)
-        most = room()
+        most = connection_limit()
         if len(waiting) > most // 2:
             waiting[0]._hang_up()
         elif len(peer) > most * 3 // 4:

@@ -61,7 +61,7 @@ def _sqlite_engine(url: URL, busy_s: float, writes: bool) -> Engine:
 
     parameters = {}
     if read_only_folder:
-        # A reader of WAL, or of a lock folder, writes beside the file, unless it is told that the file never changes.
+        # A reader of WAL, or of a lock folder, writes beside the file, unless the file is opened as immutable.
         if not lockable or (_is_wal(file) and not Path(f"{file}-wal").exists()):
             parameters = {"immutable": "1"}
     elif not lockable:

@@ -109,7 +109,7 @@ def check(text: str, folder: str | None = None) -> Checked:
     ((name, written),) = found
     options = {key: plain_text(value) for key, value in written.items()}
     kind, subject, laws = _subject(name, options, folder)
-    return Checked(text, kind, tuple(_judged(laws, subject)))
+    return Checked(text, kind, tuple(_run_checks(laws, subject)))
 
 
 def _subject(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Law]]:
@@ -138,7 +138,7 @@ def _subject(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, A
     if not isinstance(rule, Rule):
         what = "has no server model" if rule.rule is None else "has several server models"
         raise ScenarioError(f"{name}: {what}; only strategies with exactly one server model can be checked")
-    return "rule", rule, (*LAWS, *CLAIMED, partial_named(played_again, scenario))
+    return "rule", rule, (*LAWS, *CLAIMED, partial_named(resumes_identically, scenario))
 
 
 def _door(name: str, folder: str) -> Door | Thing:
@@ -244,7 +244,7 @@ def _bench(scenario: Scenario) -> Bench:
     return Bench(opened, trainer().layout.size, lambda state: encode(decode(state)), tuple(range(data.num_clients)))
 
 
-def played_again(scenario: Scenario, _: Rule) -> Verdict:
+def resumes_identically(scenario: Scenario, _: Rule) -> Verdict:
     """*engine*: a run resumed from a checkpoint is bitwise identical to the uninterrupted run."""
     import tempfile
     from pathlib import Path
@@ -280,7 +280,7 @@ def said(law: Law) -> tuple[str, str]:
     return name.strip("*"), text.rstrip(".")
 
 
-def _judged(laws: Sequence[Law], subject: Any) -> Iterator[Row]:
+def _run_checks(laws: Sequence[Law], subject: Any) -> Iterator[Row]:
     """Run the checks and yield one row for each.
 
     An exception fails the first check in which it occurs. Later checks with the same exception do not apply.

@@ -37,7 +37,7 @@ from fedsim.study.strategies import all_problems, explicit_keys, lineup, with_st
 from fedsim.study.workers import build_in_worker, run_all
 from fedsim.system.signals import Signals, listener
 
-Tell = Callable[[ComparedRun], None]
+RunCallback = Callable[[ComparedRun], None]
 
 
 def compare(
@@ -54,7 +54,7 @@ def compare(
     parallel: int | None = None,
     lanes: bool = True,
     signals: Signals | None = None,
-    tell: Tell | None = None,
+    tell: RunCallback | None = None,
     say: Callable[[str], None] | None = None,
 ) -> Comparison:
     """Run the strategies under `compare:` with the same client availability, and write tables and figures.
@@ -122,8 +122,8 @@ def compare(
             _build_all(batch, numbers[0], ready, held)
         why = rerun_reasons(folder, runs)
         ended: dict[int, ComparedRun] = {}
-        told = iter(range(len(plan)))
-        waiting = next(told)
+        to_report = iter(range(len(plan)))
+        waiting = next(to_report)
 
         def done(place: int, outcome: RunResult) -> None:
             nonlocal waiting
@@ -132,7 +132,7 @@ def compare(
             while waiting in ended:  # report results in the planned order
                 if tell is not None:
                     tell(ended[waiting])
-                waiting = next(told, -1)
+                waiting = next(to_report, -1)
 
         for place, before in enumerate(known):
             if before is not None:
@@ -224,7 +224,7 @@ def _note_differences(
         ours = _hash_shared_sections(one, held[label])
         words = [word for key, word in SHARED.items() if ours[key] != shared[key]]
         seeds = [seed for name, seed in runs if name == label]
-        if any(others_came(runs[label, seed], runs[against, seed], told=sure) for seed in seeds):
+        if any(others_came(runs[label, seed], runs[against, seed], all_replied=sure) for seed in seeds):
             words.append("different participants")
         if words:
             found[label] = ", ".join(dict.fromkeys(words))

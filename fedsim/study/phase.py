@@ -192,9 +192,9 @@ def _build_cell_scenarios(
             world = override(scenario, [*here, ("probe", {"every": 1, "draws": DRAWS, "family": family})])
         except ScenarioError as error:
             names = {f"--set {key}=": f"{option} {key}=" for option, (key, _) in zip(("--x", "--y"), here, strict=True)}
-            told = _rename_options(error, names | {"--set compare=": "--family", "--set probe=": "--family"})
+            renamed_error = _rename_options(error, names | {"--set compare=": "--family", "--set probe=": "--family"})
             # Reversed, so that the first problem of each key is kept.
-            problems.update({(p.file.partition("=")[0], p.key): p for p in reversed(told.problems)} | problems)
+            problems.update({(p.file.partition("=")[0], p.key): p for p in reversed(renamed_error.problems)} | problems)
             continue
         assert world.probe is not None, "the override above enables the probe"
         found[column, row] = replace(
@@ -233,13 +233,13 @@ def _rename_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioE
     if not error.problems:
         return ScenarioError(str(error).replace("--strategies", "--family", 1))
 
-    def told(file: str) -> str:
+    def option_name(file: str) -> str:
         for before, name in names.items():
             if file.startswith(before):
                 return f"{name}{file.removeprefix(before)}" if name.endswith("=") else name
         return file
 
-    renamed = [(problem, told(problem.file)) for problem in error.problems]
+    renamed = [(problem, option_name(problem.file)) for problem in error.problems]
     return ScenarioError(
         [problem if file == problem.file else replace(problem, file=file, column=0) for problem, file in renamed]
     )

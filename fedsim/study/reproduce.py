@@ -68,8 +68,8 @@ def read_card(word: str, overrides: Overrides = (), *, quick: bool = False) -> S
         if about is None or about.files is None:
             raise
         hint = f"; this card asks for files: {' '.join(about.files.split())}"
-        told = [replace(p, message=p.message + hint * p.key.startswith("data")) for p in error.problems]
-        raise ScenarioError(told or str(error)) from error
+        problems = [replace(p, message=p.message + hint * p.key.startswith("data")) for p in error.problems]
+        raise ScenarioError(problems or str(error)) from error
 
 
 def _read(path: Path, overrides: Overrides, quick: bool) -> Scenario:

@@ -152,7 +152,7 @@ def attribute_problems(
     asked = [one["name"] for one in strategies if isinstance(one, AskedVariant)] if isinstance(strategies, list) else []
     variants = {str(place): name for place, name in enumerate(asked, start=len(listed) - len(asked))}
 
-    def blamed(problem: Problem) -> Problem:
+    def relocate(problem: Problem) -> Problem:
         if (problem.line, problem.column) != (number, 0):
             return problem
         _, place, key = [*problem.key.split(".", 2), "", ""][:3]
@@ -160,7 +160,7 @@ def attribute_problems(
             return replace(problem, file=f"--variant {variants[place]}", key=key)
         return replace(problem, file="--strategies", line=1, column=1)
 
-    return ScenarioError([blamed(problem) for problem in error.problems])
+    return ScenarioError([relocate(problem) for problem in error.problems])
 
 
 class AskedVariant(dict[str, Any]):

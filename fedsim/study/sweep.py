@@ -20,7 +20,7 @@ from fedsim.metrics.csv_text import harmless_texts
 from fedsim.scenario import Scenario, expand, slug
 from fedsim.scenario.raw import Overrides
 from fedsim.study.batch import Planned, RunJob, recognised, rerun_reasons, run_folders, study_folder
-from fedsim.study.search.trials import Judge, Proposed, Trials, trials
+from fedsim.study.search.trials import Proposed, Trials, TrialScorer, trials
 from fedsim.study.strategies import read_with_strategies
 from fedsim.study.workers import run_all
 from fedsim.system.files import atomic_write
@@ -60,7 +60,7 @@ class Sweep:
 
     folder: Path
     points: tuple[GridPoint, ...]
-    judge: Judge | None = None
+    judge: TrialScorer | None = None
 
     @property
     def failed(self) -> list[GridPoint]:
@@ -160,7 +160,7 @@ def sweep(
     """
     whole = read_with_strategies(source, None, overrides)
     search = whole.origin.search if whole.origin is not None else None
-    judge = None if search is None else Judge(search.how.metric)
+    judge = None if search is None else TrialScorer(search.how.metric)
     if search is None or judge is None:
         batches: Trials = _single_batch(_grid(whole, source, overrides))
     else:
@@ -169,7 +169,7 @@ def sweep(
     # Name the folder after a full batch, so that a later call with more trials finds the same folder.
     if search is not None and search.how.trials < search.how.batch:
         filled = replace(search, how=replace(search.how, trials=search.how.batch))
-        naming = next(trials(whole, filled, Judge(search.how.metric)))
+        naming = next(trials(whole, filled, TrialScorer(search.how.metric)))
     plan = [Planned.of(_format_values(values), one) for values, one in naming]
     first = None if search is None else plan
     points: list[GridPoint] = []

@@ -76,10 +76,10 @@ class Verified:
             return "\n".join(["nothing was trained again, because the run's input files changed", *self.differences])
         where = f"{rounds} round{'s' if rounds > 1 else ''} from {self.first} to {self.last}"
         if self.differences:
-            told = [f"{where} {self.how}: {len(self.differences)} differ", *self.differences]
+            lines = [f"{where} {self.how}: {len(self.differences)} differ", *self.differences]
         else:
-            told = [f"{where} {self.how}: equal in {', '.join(self.compared)}"]
-        return "\n".join([*told, self.remark] if self.remark else told)
+            lines = [f"{where} {self.how}: equal in {', '.join(self.compared)}"]
+        return "\n".join([*lines, self.remark] if self.remark else lines)
 
 
 def verify(path: str | Path, rounds: int | None = None, signals: Signals | None = None) -> Verified:

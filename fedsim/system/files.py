@@ -49,10 +49,10 @@ def told_plainly(path: Path) -> Iterator[None]:
 
 def unwritable(path: Path, error: OSError) -> DiskError:
     """Return the error for a failed write, with the path, the reason and the free space."""
-    return DiskError(f"{path}: cannot be written: {error.strerror or error} ({_room(path)})")
+    return DiskError(f"{path}: cannot be written: {error.strerror or error} ({_describe_free_space(path)})")
 
 
-def _room(path: Path) -> str:
+def _describe_free_space(path: Path) -> str:
     folder = next((place for place in (path, *path.parents) if place.is_dir()), Path("/"))
     try:
         return f"{shutil.disk_usage(folder).free} bytes free in {folder}"

@@ -22,7 +22,7 @@ def collect_seldom() -> None:
 
 
 @contextmanager
-def lasting() -> Iterator[None]:
+def long_lived_allocations() -> Iterator[None]:
     """Exclude all objects that exist at the end of this block from garbage collection, during the block and later.
 
     Use it around imports. A forked child then does not write to the pages of these objects, so they stay shared.

@@ -74,9 +74,9 @@ class Signals:
         outermost = not self._before and threading.current_thread() is threading.main_thread()
         if outermost:
             self._received, self._held_back = None, False
-            heard = [number for number in EXIT_CODES if number != signal.SIGHUP or not _under_nohup()]
+            handled = [number for number in EXIT_CODES if number != signal.SIGHUP or not _under_nohup()]
             self._hook, sys.unraisablehook = sys.unraisablehook, self._dropped
-            self._before = {number: signal.signal(number, self._handle) for number in heard}
+            self._before = {number: signal.signal(number, self._handle) for number in handled}
         try:
             yield
         except Stopped:

@@ -21,7 +21,7 @@ def visible(text: str) -> str:
     return _STEERING.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
 
-class Rim:
+class EscapingStream:
     """Wraps standard output or standard error and escapes control characters.
 
     Attributes
@@ -48,6 +48,9 @@ class Rim:
 @contextmanager
 def as_written() -> Iterator[None]:
     """Turn off escaping inside this block, so that a user's program can print in color."""
-    out, err = (stream.rich_proxied_file if isinstance(stream, Rim) else stream for stream in (sys.stdout, sys.stderr))
+    out, err = (
+        stream.rich_proxied_file if isinstance(stream, EscapingStream) else stream
+        for stream in (sys.stdout, sys.stderr)
+    )
     with redirect_stdout(out), redirect_stderr(err):
         yield

@@ -25,7 +25,7 @@ import numpy as np
 from fedsim.core import Targets
 from fedsim.plugins.errors import ForeignError, blamed
 from fedsim.plugins.extension_point import Door, Option, made, options_of, refuse
-from fedsim.plugins.object_state import behind, lasting
+from fedsim.plugins.object_state import behind, fingerprint_state
 from fedsim.plugins.reference import Thing
 from fedsim.task.loss import Answer, Loss
 from fedsim.task.metric import Measured, TaskMetric
@@ -60,7 +60,7 @@ def loss(door: Door, thing: Thing) -> type:
 
     def remembered(self: Any) -> dict[str, bytes]:
         owner = thing.target if inspect.isroutine(thing.target) else self.call
-        found = {f"self.{name}": one for name, one in lasting(getattr(owner, "__dict__", {})).items()}
+        found = {f"self.{name}": one for name, one in fingerprint_state(getattr(owner, "__dict__", {})).items()}
         return found | behind(owner)
 
     methods = {"of": of, "call": _named(call, thing, "call"), "remembered": remembered, "answers": answers}
@@ -104,11 +104,11 @@ def metric(door: Door, thing: Thing) -> type:
         raise refuse(
             door, thing, f"is called {name!r} with the unit {unit!r}, but the suffix _s means seconds; {RENAME}"
         )
-    told = getattr(target, "meaning", None) or (inspect.getdoc(target) or str(thing.text)).split("\n", 1)[0]
+    meaning = getattr(target, "meaning", None) or (inspect.getdoc(target) or str(thing.text)).split("\n", 1)[0]
     methods: dict[str, Any] = {
         "better": better,
         "unit": unit,
-        "meaning": str(told),
+        "meaning": str(meaning),
         "signed": True,
         "name": property(lambda self: name),
     }

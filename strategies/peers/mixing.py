@@ -108,12 +108,12 @@ def rows(
     now : the current round, in which a client's own model counts as sent.
     """
     clients, places, counts = np.unique(receivers, return_inverse=True, return_counts=True)
-    heard = counts[places]
+    num_received = counts[places]
     if self_weight is not None:
-        weights = (1.0 - self_weight) / heard
+        weights = (1.0 - self_weight) / num_received
         own = np.full(len(clients), float(self_weight))
     else:
-        weights = 1.0 / (np.maximum(heard, out_degrees if law == "metropolis" else 0) + 1.0)
+        weights = 1.0 / (np.maximum(num_received, out_degrees if law == "metropolis" else 0) + 1.0)
         own = 1.0 - np.bincount(places, weights, len(clients)) if law == "metropolis" else 1.0 / (counts + 1.0)
     who = np.concatenate([receivers, clients])
     whose = np.concatenate([senders, clients])

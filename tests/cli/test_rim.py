@@ -18,7 +18,7 @@ from fedsim.cli import main
 from fedsim.metrics import Evaluated, RunStarted
 from fedsim.metrics.csv_text import harmless
 from fedsim.store.database import Store
-from fedsim.system.terminal import Rim, as_written
+from fedsim.system.terminal import EscapingStream, as_written
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -137,7 +137,7 @@ def test_a_name_cannot_steer_a_terminal_of_another_encoding(command: str, tmp_pa
 
 
 def test_a_program_of_the_users_own_keeps_its_colours(capsys: pytest.CaptureFixture[str]) -> None:
-    with redirect_stdout(cast(TextIO, Rim(sys.stdout))):
+    with redirect_stdout(cast(TextIO, EscapingStream(sys.stdout))):
         sys.stdout.write("\x1b[92mours\n")
         with as_written():
             sys.stdout.write("\x1b[92mtheirs\n")

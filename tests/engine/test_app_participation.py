@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.backends.flower.app_participation import AppWorld, Heard
+from fedsim.backends.flower.app_participation import AppWorld, ObservedRound
 from tests.engine.apps import ours, results, write
 
 BODY = """
@@ -99,7 +99,7 @@ class Alternating:
 
 
 def test_a_round_is_the_strategys_own_and_ends_when_the_next_begins() -> None:
-    heard: list[Heard] = []
+    heard: list[ObservedRound] = []
     world = AppWorld(Alternating(), heard.append)
 
     def configure(round: int, looks: int = 1) -> list[int]:
@@ -108,9 +108,9 @@ def test_a_round_is_the_strategys_own_and_ends_when_the_next_begins() -> None:
 
     assert [configure(1), configure(1), configure(2)] == [[0, 1], [0, 1], [2, 3]]
     assert [one.round for one in heard] == [1]
-    world.told("server", {"accuracy": 0.5, "list": [1]}, 2)
+    world.record_metrics("server", {"accuracy": 0.5, "list": [1]}, 2)
     world.close()
-    assert heard[1].told == {"server": {"accuracy": 0.5}}
+    assert heard[1].metrics == {"server": {"accuracy": 0.5}}
     assert heard[1].present.tolist() == [2, 3]
     # who looks more than twice waits: the next round comes, and later ones follow on that
     assert [configure(3, looks=2), configure(4, looks=3), configure(5)] == [[0, 1], [0, 1], [2, 3]]

@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.api import read
-from fedsim.backends.hosted_grid import HostedGrid, deal
+from fedsim.backends.hosted_grid import HostedGrid, assign_nodes
 from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.engine.run.run import execute
 
@@ -98,7 +98,7 @@ def test_work_is_dealt_so_that_the_busiest_host_has_little_more_than_its_share()
     stream = np.random.default_rng(0)
     for _ in range(50):
         costs = dict(enumerate(stream.exponential(size=9).tolist()))
-        loads = [sum(costs[node] for node in nodes) for nodes in deal(costs, 3)]
+        loads = [sum(costs[node] for node in nodes) for nodes in assign_nodes(costs, 3)]
         assert max(loads) <= max(4 / 3 * sum(loads) / 3, max(costs.values()) * 1.5)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from fedsim.analysis.cards.claims import judge, judge_rounds
+from fedsim.analysis.cards.claims import check_claim, judge_rounds
 from fedsim.analysis.paired import Reached
 from fedsim.scenario.claim import ROUNDS, Claim
 
@@ -39,17 +39,17 @@ def claim(**given: Any) -> Claim:
     ],
 )
 def test_the_verdict_follows_from_the_side_of_the_interval(given: dict[str, Any], verdict: str) -> None:
-    assert judge(claim(**given), BETTER, BASE).verdict == verdict
+    assert check_claim(claim(**given), BETTER, BASE).verdict == verdict
 
 
 def test_one_seed_decides_nothing_however_large_the_difference() -> None:
-    judged = judge(claim(above="b"), [0.99], [0.01])
+    judged = check_claim(claim(above="b"), [0.99], [0.01])
     assert (judged.words, "two seeds" in judged.note) == ("undecided at this power", True)
-    assert judge(claim(above="b"), [float("nan")] * 3, BASE).note == "nothing was measured"
+    assert check_claim(claim(above="b"), [float("nan")] * 3, BASE).note == "nothing was measured"
 
 
 def test_a_seed_that_failed_is_left_out_in_pairs() -> None:
-    judged = judge(claim(above="b"), [*BETTER, float("nan")], [*BASE, 0.1])
+    judged = check_claim(claim(above="b"), [*BETTER, float("nan")], [*BASE, 0.1])
     assert (judged.verdict, judged.found.count, judged.note.startswith("1 seed ")) == ("holds", 3, True)
 
 

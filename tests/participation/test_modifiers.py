@@ -31,7 +31,7 @@ from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
-from fedsim.participation.redraw import coins, independent, redraws, settled
+from fedsim.participation.redraw import independent, is_independent_bernoulli, redraws, settled
 from fedsim.participation.select import Select
 from fedsim.scenario import from_dict, load, scenario_hash
 
@@ -246,10 +246,10 @@ def test_separation_within_a_process_estimates_its_frequencies() -> None:
 def test_modified_clients_toss_no_stationary_coins_and_are_drawn_again_as_they_are() -> None:
     world = World(1, 200)
     config = Markov(probabilities=0.5, modulate=Staircase(period=4, low=0.1), select=Select(size=30))
-    assert not coins(config)
+    assert not is_independent_bernoulli(config)
     assert independent(config, world) is None
-    assert coins(Bernoulli(probabilities=0.5))
-    assert not coins(Groups(groups=(Group(process=Bernoulli(probabilities=0.5, modulate=Sine())),)))
+    assert is_independent_bernoulli(Bernoulli(probabilities=0.5))
+    assert not is_independent_bernoulli(Groups(groups=(Group(process=Bernoulli(probabilities=0.5, modulate=Sine())),)))
     drawn = redraws(config, world)
     assert max(len(drawn(1, k)) for k in range(20)) == 30
     assert np.mean([len(drawn(3, k)) for k in range(200)]) == pytest.approx(10, abs=1)

@@ -19,7 +19,7 @@ from fedsim.analysis.outcome import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import Stop, from_dict, json_schema
-from fedsim.study.search.trials import Judge, trials
+from fedsim.study.search.trials import TrialScorer, trials
 from fedsim.study.sweep import sweep
 
 LR = {"low": 0.01, "high": 1.9, "log": True}
@@ -65,7 +65,7 @@ def test_values_drawn_twice_are_run_once_and_a_list_of_seeds_is_run_in_each_tria
     scenario = from_dict(TOY | {"sweep": {"search": "random", "trials": 9, "client.lr": [0.1, 0.2], "seed": [3, 4]}})
     assert scenario.origin is not None
     assert scenario.origin.search is not None
-    batch = next(trials(scenario, scenario.origin.search, Judge(None)))
+    batch = next(trials(scenario, scenario.origin.search, TrialScorer(None)))
     assert sorted((values["client.lr"], values["seed"]) for values, _ in batch) == [
         (0.1, 3),
         (0.1, 4),
@@ -80,8 +80,8 @@ def searched(stop: Any = None, **swept: Any) -> Any:
     scenario = from_dict(TOY | {"stop": stop, "sweep": {"search": "tpe", "trials": 24, "client.lr": LR, **swept}})
     assert scenario.origin is not None
     assert scenario.origin.search is not None
-    judge = Judge(scenario.origin.search.how.metric)
-    return judge, trials(scenario, scenario.origin.search, judge)
+    scorer = TrialScorer(scenario.origin.search.how.metric)
+    return scorer, trials(scenario, scenario.origin.search, scorer)
 
 
 def outcomes(folder: Path, batch: Any) -> list[RunResult]:
@@ -112,9 +112,9 @@ def test_no_seed_is_ended_for_itself_where_their_mean_counts(tmp_path: Path) -> 
     for seeds, ended in (([5], True), ([5, 6, 7], False)):
         folder = tmp_path / str(len(seeds))
         folder.mkdir()
-        judge, batches = searched(batch=8, seed=seeds)
+        scorer, batches = searched(batch=8, seed=seeds)
         runs = batches.send(outcomes(folder, next(batches)))
-        assert len(judge.finished) >= 5
+        assert len(scorer.finished) >= 5
         assert {one.stop is not None for _, one in runs} == {ended}
 
 
@@ -136,9 +136,9 @@ def test_a_metric_that_no_trial_has_is_refused_before_any_runs() -> None:
 
 
 def test_a_diverged_trial_is_the_worst_and_a_failed_one_is_none() -> None:
-    judge = Judge("test_loss")
-    assert judge.judge([RunResult(Path(), "diverged", exit_code=6)], None).how == "diverged"
-    assert judge.judge([RunResult(Path(), "failed", exit_code=3)], None).how == "failed"
+    scorer = TrialScorer("test_loss")
+    assert scorer.score([RunResult(Path(), "diverged", exit_code=6)], None).how == "diverged"
+    assert scorer.score([RunResult(Path(), "failed", exit_code=3)], None).how == "failed"
 
 
 def test_a_run_stops_where_it_is_worse_than_it_should_be(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ WORDS: dict[str, str] = {"holds": "holds", "fails": "fails", "undecided": "undec
 
 
 @dataclass(frozen=True)
-class Judged:
+class ClaimResult:
     """A claim with its verdict, the measured difference, and an optional explanatory note."""
 
     claim: Claim
@@ -42,7 +42,7 @@ class Judged:
         }
 
 
-def judge(claim: Claim, ours: Sequence[float], theirs: Sequence[float] | None = None) -> Judged:
+def check_claim(claim: Claim, ours: Sequence[float], theirs: Sequence[float] | None = None) -> ClaimResult:
     """Return the verdict on a claim, given one value per seed for its method (`ours`) and any other method (`theirs`).
 
     The claim holds if the confidence interval of the mean difference lies entirely on the claimed side, and fails if it
@@ -50,19 +50,19 @@ def judge(claim: Claim, ours: Sequence[float], theirs: Sequence[float] | None = 
     ignored.
 
     >>> claim = Claim(says="a is better", of="a", above="b")
-    >>> [judge(claim, ours, [0.5, 0.6]).verdict for ours in ([0.7, 0.81], [0.3, 0.41], [0.4, 0.7])]
+    >>> [check_claim(claim, ours, [0.5, 0.6]).verdict for ours in ([0.7, 0.81], [0.3, 0.41], [0.4, 0.7])]
     ['holds', 'fails', 'undecided']
     """
     other = claim.other
     base = [float(other)] * len(ours) if not isinstance(other, str) else [claim.times * b for b in theirs or ()]
-    return _judged(claim, paired_difference(ours, base), len(ours))
+    return _check_difference(claim, paired_difference(ours, base), len(ours))
 
 
-def _judged(claim: Claim, found: Difference, seeds: int) -> Judged:
+def _check_difference(claim: Claim, found: Difference, seeds: int) -> ClaimResult:
     low, high = found.low, found.high
     if found.count < 2:
         why = "nothing was measured" if found.count == 0 else "an interval needs at least two seeds"
-        return Judged(claim, "undecided", found, why)
+        return ClaimResult(claim, "undecided", found, why)
     if claim.side == "within":
         holds, fails = -claim.by <= low and high <= claim.by, low > claim.by or high < -claim.by
     elif claim.side == "above":
@@ -71,26 +71,26 @@ def _judged(claim: Claim, found: Difference, seeds: int) -> Judged:
         holds, fails = high < -claim.by, low >= -claim.by
     lost = seeds - found.count
     note = f"{lost} seed{'s' * (lost > 1)} without a value excluded" if lost else ""
-    return Judged(claim, "holds" if holds else "fails" if fails else "undecided", found, note)
+    return ClaimResult(claim, "holds" if holds else "fails" if fails else "undecided", found, note)
 
 
-def judge_rounds(claim: Claim, ours: Sequence[Reached], theirs: Sequence[Reached]) -> Judged:
+def judge_rounds(claim: Claim, ours: Sequence[Reached], theirs: Sequence[Reached]) -> ClaimResult:
     """Return the verdict on a claim about rounds to the target.
 
     If every run reached the target, the paired t-test decides. Otherwise there is no mean difference, and a claim
     without a margin is decided by the permutation log-rank test, which needs at least four seeds to reach p < 0.05.
     """
     if not any(one.censored for one in (*ours, *theirs)):
-        return _judged(claim, rounds_difference(ours, theirs, claim.times), len(ours))
+        return _check_difference(claim, rounds_difference(ours, theirs, claim.times), len(ours))
     # There is no mean difference, but the test uses all seeds.
     none = replace(paired_difference([], []), count=len(ours))
     missed = sum(one.censored for one in (*ours, *theirs))
     never = f"{missed} run{'s' * (missed > 1)} never reached the target"
     if claim.by or claim.times != 1 or claim.side == "within":
-        return Judged(claim, "undecided", none, f"{never}: the difference cannot be computed")
+        return ClaimResult(claim, "undecided", none, f"{never}: the difference cannot be computed")
     z, p = log_rank_z(ours, theirs)
     note = f"{never}; log-rank test" + (f", p = {p:.2g}" if isfinite(p) else ": nothing to compare")
     if not isfinite(p) or p >= 1 - LEVEL or z == 0:
-        return Judged(claim, "undecided", none, note)
+        return ClaimResult(claim, "undecided", none, note)
     sooner = z > 0
-    return Judged(claim, "holds" if sooner == (claim.side == "below") else "fails", none, note)
+    return ClaimResult(claim, "holds" if sooner == (claim.side == "below") else "fails", none, note)

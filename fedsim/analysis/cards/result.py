@@ -8,7 +8,7 @@ from functools import cached_property
 from math import isfinite
 from typing import Any
 
-from fedsim.analysis.cards.claims import Judged, judge, judge_rounds
+from fedsim.analysis.cards.claims import ClaimResult, check_claim, judge_rounds
 from fedsim.analysis.comparison import Comparison, difference_words, tables
 from fedsim.analysis.tables import TextTable, with_interval
 from fedsim.scenario.card import Card
@@ -40,15 +40,15 @@ class CardResult:
     cores: int
 
     @cached_property
-    def judged(self) -> tuple[Judged, ...]:
+    def judged(self) -> tuple[ClaimResult, ...]:
         """The verdict on every claim."""
-        return tuple(map(self._judged, self.card.claims))
+        return tuple(map(self._check_claim, self.card.claims))
 
-    def _judged(self, claim: Claim) -> Judged:
+    def _check_claim(self, claim: Claim) -> ClaimResult:
         other = claim.other
         if claim.metric == ROUNDS:
             return judge_rounds(claim, self.found.reached[claim.of], self.found.reached[str(other)])
-        return judge(claim, self._values(claim.metric, claim.of), self._baseline_values(claim))
+        return check_claim(claim, self._values(claim.metric, claim.of), self._baseline_values(claim))
 
     def _baseline_values(self, claim: Claim) -> list[float] | None:
         return self._values(claim.metric, claim.other) if isinstance(claim.other, str) else None

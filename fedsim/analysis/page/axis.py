@@ -29,8 +29,8 @@ class Axis:
         low, high = (float(there.min()), float(there.max())) if len(there) else (0.0, 1.0)
         if log:
             return cls(low / 1.15, high * 1.15, True, whole)
-        room = margin * (high - low) or 0.5 * abs(high) * bool(margin) or 0.5
-        return cls(low - room, high + room, False, whole)
+        padding = margin * (high - low) or 0.5 * abs(high) * bool(margin) or 0.5
+        return cls(low - padding, high + padding, False, whole)
 
     def places(self, values: Any) -> Vector:
         """Map values to positions: 0 at the low end of the axis and 1 at the high end."""

@@ -46,8 +46,8 @@ def draw(found: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
             _label_region(axes, label, found.cells)
         _mark_trials(axes, found)
         _label_axes(axes, found.x, found.y)
-        judged = found.judged
-        axes.set_title(f"Lowest squared error of {judged}, {visible(found.name)}")
+        subject = found.judged
+        axes.set_title(f"Lowest squared error of {subject}, {visible(found.name)}")
         figure.text(0.015, 0.1 / height, _legend(found), fontsize=8, va="bottom", linespacing=1.4)
         file = io.BytesIO()
         about: dict[str, Any] = {"CreationDate": None} if kind == "pdf" else {}

@@ -110,14 +110,14 @@ class AppGrid(FixedGrid):
                 self._check()
                 self._count += 1
                 message.metadata.__dict__["_message_id"] = f"{self._count:x}"
-                told = message.metadata
+                metadata = message.metadata
                 # The same check and error as in Flower's own grid.
-                if told.reply_to_message_id or told.ttl <= 0 or told.delivered_at:
+                if metadata.reply_to_message_id or metadata.ttl <= 0 or metadata.delivered_at:
                     raise ValueError(f"Invalid message: {message}")
                 wrong = validate_message(message, is_reply_message=False)
                 node = self.node_of(message)
                 if not wrong and not 0 <= node < self.num_nodes:
-                    wrong = [f"Invalid destination node ID for Message: {told.dst_node_id}"]
+                    wrong = [f"Invalid destination node ID for Message: {metadata.dst_node_id}"]
                 if wrong:
                     log(ERROR, "; ".join(wrong))
                     continue

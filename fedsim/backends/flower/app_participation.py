@@ -30,10 +30,10 @@ AGGREGATE = {"aggregate_train": "client", "aggregate_evaluate": "evaluate"}
 
 
 @dataclass
-class Heard:
+class ObservedRound:
     """The record of one round of an app: the nodes that were available, were asked, replied and failed.
 
-    Round 0 is the evaluation before training. `told` holds the strategy's metrics by group: `client` for training,
+    Round 0 is the evaluation before training. `metrics` holds the strategy's metrics by group: `client` for training,
     `evaluate` for evaluation on the clients, and `server` for evaluation on the server.
     """
 
@@ -42,13 +42,13 @@ class Heard:
     asked: set[int] = field(default_factory=set)
     answered: set[int] = field(default_factory=set)
     failed: dict[int, str] = field(default_factory=dict)
-    told: dict[str, dict[str, float]] = field(default_factory=dict)
+    metrics: dict[str, dict[str, float]] = field(default_factory=dict)
 
 
 class AppWorld:
     """Decides which nodes are available, and records each round. `over` receives a round's record when it ends."""
 
-    def __init__(self, process: Process, over: Callable[[Heard], None] | None = None) -> None:
+    def __init__(self, process: Process, over: Callable[[ObservedRound], None] | None = None) -> None:
         self.process = process
         self.params: dict[str, Any] = {}
         self._over = over
@@ -56,7 +56,7 @@ class AppWorld:
         self._batches = 0
         self._round: int | None = None
         self._polls: int | None = None
-        self._now: Heard | None = None
+        self._now: ObservedRound | None = None
         self._lock = threading.RLock()  # reentrant, because `present` calls `close` with the lock held
 
     @contextmanager
@@ -79,7 +79,7 @@ class AppWorld:
             there = self.process.cohort(round + self._late)
             if round and (self._now is None or self._now.round < round):
                 self.close()
-                self._now = Heard(round, there)
+                self._now = ObservedRound(round, there)
             # No node has been asked yet, so use the availability from the strategy's latest poll.
             elif self._now is not None and not self._now.asked:
                 self._now.present = there
@@ -105,14 +105,14 @@ class AppWorld:
             else:
                 self._now.answered.add(node)
 
-    def told(self, kind: str, numbers: Mapping[str, Any] | None, round: int) -> None:
+    def record_metrics(self, kind: str, numbers: Mapping[str, Any] | None, round: int) -> None:
         """Record the strategy's metrics for a round under `client`, `evaluate` or `server`."""
         plain = {name: float(value) for name, value in (numbers or {}).items() if not isinstance(value, list)}
         with self._lock:
             if round == 0 and self._over is not None:
-                self._over(Heard(0, np.zeros(0, np.int64), told={kind: plain}))
+                self._over(ObservedRound(0, np.zeros(0, np.int64), metrics={kind: plain}))
             elif self._now is not None and self._now.round == round:
-                self._now.told.setdefault(kind, {}).update(plain)
+                self._now.metrics.setdefault(kind, {}).update(plain)
 
     def close(self) -> None:
         """End the current round and report its record."""
@@ -165,14 +165,14 @@ class AppWorld:
         def aggregate_round(server_round: int, replies: Any) -> Any:
             found = aggregate(server_round, replies)
             # `aggregate_train` returns (arrays, metrics), and `aggregate_evaluate` only metrics.
-            self.told(kind, found[1] if isinstance(found, tuple) else found, server_round)
+            self.record_metrics(kind, found[1] if isinstance(found, tuple) else found, server_round)
             return found
 
         return aggregate_round
 
     def _evaluate(self, evaluate: Callable[..., Any], round: int, arrays: ArrayRecord) -> Any:
         found = evaluate(round, arrays)
-        self.told("server", found, round)
+        self.record_metrics("server", found, round)
         return found
 
     def _keep(self, arrays: ArrayRecord | None) -> None:

@@ -110,10 +110,10 @@ class _LoadedApp:
             put_back(before)
         if after is None:
             raise ForeignError(self._summarize_traceback(str(reply.error.reason)))
-        told = reply.content
+        reply_content = reply.content
         if self._legacy:
-            told = legacy_client.from_fit_result(told, [*arrays], EXAMPLES, self._where)
-        return self._read_reply(told, [*arrays], start, _serialize_state(after.state))
+            reply_content = legacy_client.from_fit_result(reply_content, [*arrays], EXAMPLES, self._where)
+        return self._read_reply(reply_content, [*arrays], start, _serialize_state(after.state))
 
     def _context(self, client: int, state: bytes | None) -> Context:
         return Context(
@@ -138,10 +138,12 @@ class _LoadedApp:
     def _read_reply(self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes) -> ForeignResult:
         """Validate a reply and convert it to a result. `names` are the keys of the arrays that the app received."""
         found = list(content.array_records.values())
-        told = list(content.metric_records.values())
+        metric_records = list(content.metric_records.values())
         if len(found) != 1:
             raise ForeignError(f"{self._where}: the reply should hold one ArrayRecord, it holds {len(found)}")
-        metrics = {name: value for record in told for name, value in record.items() if not isinstance(value, list)}
+        metrics = {
+            name: value for record in metric_records for name, value in record.items() if not isinstance(value, list)
+        }
         examples = metrics.pop(EXAMPLES, None)
         if not isinstance(examples, int | float) or not examples >= 0:
             raise ForeignError(f"{self._where}: the reply's metrics should hold {EXAMPLES!r}, got {examples}")

@@ -50,7 +50,7 @@ class NodeApp(ClientApp):
         """Handle one message: a query for this SuperNode's partition, a call of a node's method, or a training task."""
         content = message.content
         if records.RECORD in content:
-            action, told, given = records.unpack(content)
+            action, fields, given = records.unpack(content)
             if action == WHERE:
                 config = context.node_config
                 files = [[list(one.key), one.role, one.path, one.sha256] for one in self.read(context)]
@@ -66,7 +66,7 @@ class NodeApp(ClientApp):
         node = host.nodes[index]
         _load_state(node, host, context)
         if records.RECORD in content:
-            answer = _call(node, action, told, given)
+            answer = _call(node, action, fields, given)
         else:
             began = perf_counter()
             answer = host.handle(index, content)
@@ -96,14 +96,14 @@ def _key(node: int, name: str) -> str:
     return f"memory-{node}" if name == DELTA else f"memory-{node}.{name}"
 
 
-def _call(node: Node, action: str, told: dict[str, Any], given: dict[str, Any]) -> RecordDict:
+def _call(node: Node, action: str, fields: dict[str, Any], given: dict[str, Any]) -> RecordDict:
     """Call a node's `audit`, `save` or `restore` method."""
     if action == "audit":
-        return records.pack(action, {}, result=node.audit(given["weights"], told["name"]))
+        return records.pack(action, {}, result=node.audit(given["weights"], fields["name"]))
     assert action in ("save", "restore"), f"nodes under Flower cannot {action}"
-    text = told["place"]
+    text = fields["place"]
     place = text and (CheckpointURL(text) if "://" in text else Path(text))
-    return records.pack(action, {"result": called(node, action, (place, told["round"]))})
+    return records.pack(action, {"result": called(node, action, (place, fields["round"]))})
 
 
 class StoredHost:

@@ -98,9 +98,9 @@ class FlowerGrid(NodeGrid):
             for reply in self.link.pull_messages(list(questions)) if questions else ():
                 flower_id = questions.pop(reply.metadata.reply_to_message_id)
                 if not reply.has_error():
-                    told = records.unpack(reply.content)[1]
-                    self._register(flower_id, int(told["part"]), int(told["parts"]))
-                    self._check_inputs(int(told["part"]), told.get("files", ()))
+                    fields = records.unpack(reply.content)[1]
+                    self._register(flower_id, int(fields["part"]), int(fields["parts"]))
+                    self._check_inputs(int(fields["part"]), fields.get("files", ()))
                 elif reply.error.code not in LOST:
                     raise ClusterLostError(f"a SuperNode failed to report its partition-id: {reply.error.reason}")
             now = time.monotonic()
@@ -242,7 +242,7 @@ class FlowerGrid(NodeGrid):
             self._waiting.append(_Request(f"{method}-{node}", node, content, MessageType.QUERY))
         answers = {node: records.unpack(content) for node, content in self._collect().values()}
         self.emptied = False
-        return {node: arrays["result"] if arrays else told["result"] for node, (_, told, arrays) in answers.items()}
+        return {node: arrays["result"] if arrays else fields["result"] for node, (_, fields, arrays) in answers.items()}
 
     def describe(self) -> dict[str, Any]:
         """Return the backend's name, the number of nodes and the training method."""

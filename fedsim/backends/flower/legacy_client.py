@@ -24,8 +24,8 @@ def is_legacy(app: ClientApp) -> bool:
 def to_fit_arguments(content: RecordDict) -> RecordDict:
     """Convert a message's `arrays` and `config` to the arguments of `fit`."""
     arrays = [array.numpy() for array in content.array_records["arrays"].values()]
-    told = {name: value for name, value in content.config_records["config"].items() if not isinstance(value, list)}
-    return fitins_to_recorddict(FitIns(ndarrays_to_parameters(arrays), told), keep_input=False)
+    scalars = {name: value for name, value in content.config_records["config"].items() if not isinstance(value, list)}
+    return fitins_to_recorddict(FitIns(ndarrays_to_parameters(arrays), scalars), keep_input=False)
 
 
 def from_fit_result(content: RecordDict, names: Sequence[str], examples: str, where: str) -> RecordDict:

@@ -28,7 +28,7 @@ from types import TracebackType
 from typing import NoReturn, Self
 
 from fedsim.core import ClusterLostError
-from fedsim.system.garbage_collection import collect_seldom, lasting
+from fedsim.system.garbage_collection import collect_seldom, long_lived_allocations
 from fedsim.variables import ONE_THREAD
 
 REQUEST = struct.Struct("=128sq")
@@ -140,7 +140,7 @@ def _serve(descriptor: int, preload: Sequence[str]) -> NoReturn:
     collect_seldom()
     control = socket.socket(fileno=descriptor)
     control.set_inheritable(False)
-    with lasting():
+    with long_lived_allocations():
         for name in preload if hasattr(os, "fork") else ():
             import_module(name)
     with suppress(ConnectionError):

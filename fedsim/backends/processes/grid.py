@@ -48,7 +48,7 @@ class ProcessGrid(HostedGrid):
         """Send a round's work to the hosts. Tasks are sent directly, without Flower messages."""
         if not isinstance(work, Mapping):
             return super().send_work(work)
-        host_of = self.dealt(work.items())
+        host_of = self.assign_work(work.items())
         if self._cost is None:
             pieces = [(host_of[node], node, task) for node, task in work.items()]
         else:

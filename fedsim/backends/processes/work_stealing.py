@@ -44,10 +44,10 @@ def evened(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, co
     given: dict[int, list[int]] = {node: [] for node in tasks}
     load = [sum(sum(kept[node]) for node in tasks if host_of[node] == host) for host in range(hosts)]
     loose = [node for node, task in tasks.items() if task.everyone is None]  # A sum over all memories cannot be split.
-    room = [MAX_STOLEN] * hosts
-    while any(room):
+    quota = [MAX_STOLEN] * hosts
+    while any(quota):
         busy = max(range(hosts), key=load.__getitem__)
-        idle = min((host for host in range(hosts) if room[host]), key=load.__getitem__)
+        idle = min((host for host in range(hosts) if quota[host]), key=load.__getitem__)
         last = {node: kept[node][-1] for node in loose if host_of[node] == busy and len(kept[node]) > 1}
         worth = [
             node for node, examples in last.items() if REPLY_COST < examples < load[busy] - load[idle] - REPLY_COST
@@ -57,7 +57,7 @@ def evened(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, co
         node = max(worth, key=last.__getitem__)
         load[busy] -= kept[node].pop()
         load[idle] += last[node] + REPLY_COST
-        room[idle] -= 1
+        quota[idle] -= 1
         given[node].insert(0, idle)
     pieces = []
     for node, task in tasks.items():

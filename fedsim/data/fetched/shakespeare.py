@@ -74,8 +74,8 @@ class Shakespeare:
         parts, size = numbered(texts)
         if self.clients is not None:
             if self.clients > len(parts):
-                told = f"{len(parts)} roles have at least {self.min_characters} characters"
-                raise ScenarioError(f"data.clients: {self.clients} given, and {told}")
+                available = f"{len(parts)} roles have at least {self.min_characters} characters"
+                raise ScenarioError(f"data.clients: {self.clients} given, and {available}")
             # Sorting keeps the roles in their order.
             chosen = np.sort(stream(seed, "data.clients").permutation(len(parts))[: self.clients])
             parts = [parts[role] for role in chosen]

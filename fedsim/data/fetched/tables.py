@@ -66,8 +66,8 @@ class FetchedTable:
         values, numbers = np.unique(classes, return_inverse=True)
         y = numbers.astype(np.int64)
         train = hold_out(y, self.test_fraction, seed)
-        dealt = deal_out(x, y, self.partition, self.clients, len(values), seed=seed, train=train)
-        return normalised(apart(dealt, self.test_per_client, seed), self.normalise)
+        partitioned = deal_out(x, y, self.partition, self.clients, len(values), seed=seed, train=train)
+        return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
 
     def _file(self) -> Path:
         source = catalogue()[self.dataset]

@@ -82,8 +82,8 @@ class CifarFiles(ABC):
         """Read the files. The images stay in bytes until a batch is gathered."""
         *parts, test = self.arrays(folder)
         x, y = np.concatenate([x for x, _ in parts]), np.concatenate([y for _, y in parts])
-        dealt = deal_out(x, y, self.partition, self.clients, self.labels, seed=seed, test=test, divisor=255.0)
-        return normalised(apart(dealt, self.test_per_client, seed), self.normalise)
+        partitioned = deal_out(x, y, self.partition, self.clients, self.labels, seed=seed, test=test, divisor=255.0)
+        return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
 
     @property
     def _download(self) -> Source:

@@ -81,8 +81,10 @@ class IdxFiles(ABC):
         """Read the four files. The images stay in bytes until a batch is gathered."""
         x, y, test_x, test_y = self.arrays(folder)
         classes = int(max(y.max(), test_y.max())) + 1
-        dealt = deal_out(x, y, self.partition, self.clients, classes, seed=seed, test=(test_x, test_y), divisor=255.0)
-        return normalised(apart(dealt, self.test_per_client, seed), self.normalise)
+        partitioned = deal_out(
+            x, y, self.partition, self.clients, classes, seed=seed, test=(test_x, test_y), divisor=255.0
+        )
+        return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
 
     def _files(self) -> dict[str, list[str]]:
         """Return the accepted spellings of each file's name."""

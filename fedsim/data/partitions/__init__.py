@@ -26,12 +26,12 @@ def catalogue() -> dict[str, type[Partition]]:
     return discover(__name__, __path__, "kind")
 
 
-def dealing() -> Mapping[str, type[Dealing]]:
+def pool_partitions() -> Mapping[str, type[Dealing]]:
     """Return the partitions that divide a pool of examples (all but `natural`), by their `kind`."""
     return {kind: cls for kind, cls in catalogue().items() if issubclass(cls, Dealing)}
 
 
-AnyDealing = Annotated[Dealing, OneOf("kind", dealing, DOOR)]
+AnyDealing = Annotated[Dealing, OneOf("kind", pool_partitions, DOOR)]
 """A partition that divides a pool of examples among the clients."""
 
 AnyPartition = Annotated[Partition, OneOf("kind", catalogue, DOOR)]

@@ -33,7 +33,7 @@ def config(door: Door, thing: Thing) -> type:
     ours = {"partition_by": "label", "seed": None}
     passed = tuple(replace(one, default=ours.get(one.name, one.default)) for one in options)
 
-    def deal(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
         given = self.options()
         if "seed" in given and given["seed"] is None:
             given["seed"] = digest(seed, "partition.flwr_datasets") % 2**31
@@ -53,5 +53,5 @@ def config(door: Door, thing: Thing) -> type:
         return owners
 
     looks = any(option.name == "partition_by" for option in options)
-    methods = {"owners": deal, "by_label": property(lambda self: looks)}
+    methods = {"owners": assign_owners, "by_label": property(lambda self: looks)}
     return made(door, thing, "kind", Dealing, options=passed, methods=methods)

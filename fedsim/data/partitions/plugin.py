@@ -38,7 +38,7 @@ def config(door: Door, thing: Thing) -> type:
         given = f"{getattr(owners, '__name__', 'owners')}{inspect.signature(owners)}"
         raise refuse(door, thing, f"has {given}; it is called with ({', '.join(GIVEN)})") from None
 
-    def deal(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
+    def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
         values = dict(zip(GIVEN, (labels, clients, seed), strict=True))
         with blamed(str(thing.text), seed):
             if owners is target:
@@ -48,7 +48,7 @@ def config(door: Door, thing: Thing) -> type:
                 found = dealer.owners(labels, clients, seed)
         return _checked(found, len(labels), clients, thing)
 
-    return made(door, thing, "kind", Dealing, options=options, methods={"owners": deal})
+    return made(door, thing, "kind", Dealing, options=options, methods={"owners": assign_owners})
 
 
 def _checked(found: Any, examples: int, clients: int, thing: Thing) -> Ints:

@@ -30,9 +30,9 @@ class Shards(Dealing):
         check_enough_examples(len(labels), clients, self.per_client)
         shards = clients * self.per_client
         # Each client id occurs `per_client` times.
-        dealt = stream(seed, "partition.shards").permutation(shards) % clients
+        shard_owners = stream(seed, "partition.shards").permutation(shards) % clients
         owners = np.empty(len(labels), np.int64)
-        owners[by_label(labels, seed)] = dealt[np.arange(len(labels)) * shards // len(labels)]
+        owners[by_label(labels, seed)] = shard_owners[np.arange(len(labels)) * shards // len(labels)]
         return owners
 
     @property

@@ -81,7 +81,7 @@ def deal(
         if test is None:
             train = hold_out_within(owners, test_fraction, seed)
             owners = owners[train]
-        dealt = pool(x, y, owners, clients, known.classes, train=train, test=test, divisor=divisor)
+        partitioned = pool(x, y, owners, clients, known.classes, train=train, test=test, divisor=divisor)
     else:
         if clients is None or not isinstance(partition, Dealing):
             raise ScenarioError(
@@ -90,8 +90,10 @@ def deal(
         if test is None:
             # Regression targets are not stratified.
             train = hold_out(y if known.labels else np.zeros(len(y), np.int64), test_fraction, seed)
-        dealt = deal_out(x, y, partition, clients, known.classes, seed=seed, train=train, test=test, divisor=divisor)
-    return replace(dealt, values=known.values if texts is None else texts)
+        partitioned = deal_out(
+            x, y, partition, clients, known.classes, seed=seed, train=train, test=test, divisor=divisor
+        )
+    return replace(partitioned, values=known.values if texts is None else texts)
 
 
 def array_problems(

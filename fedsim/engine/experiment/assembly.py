@@ -31,10 +31,10 @@ from fedsim.engine.experiment.reported_metrics import why_unmeasured
 from fedsim.models import Model
 from fedsim.participation.devices import environment
 from fedsim.participation.environment import local_steps
-from fedsim.participation.redraw import coins, redraws
+from fedsim.participation.redraw import is_independent_bernoulli, redraws
 from fedsim.scenario import Scenario, placed, read_inputs
 from fedsim.scenario.checks.probe import ungathered
-from fedsim.scenario.plugins import blamed, refuse_edited
+from fedsim.scenario.plugins import explain_error, refuse_edited
 from fedsim.strategies.gossip import Gossip
 from fedsim.task import Loss, usual_loss
 
@@ -88,7 +88,7 @@ def build(scenario: Scenario, data: ClientData | None = None, inputs: Sequence[I
     except FedsimError:
         raise
     except Exception as error:
-        raise blamed(scenario, error) from None
+        raise explain_error(scenario, error) from None
 
 
 def _convert_data(scenario: Scenario, data: ClientData) -> ClientData:
@@ -158,10 +158,10 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
     if known is not None and scenario.faults is not None:
         known = known * scenario.faults.replying  # p_i is the probability that a client replies.
     weights = objective_weights(strategy.weights, data.num_examples)
-    by_coins = coins(scenario.participation) and (clock is None or not clock.selects)
+    is_bernoulli = is_independent_bernoulli(scenario.participation) and (clock is None or not clock.selects)
     # A Flower app decides its own number of local steps.
     steps = None if scenario.client.app is not None else local_steps(scenario.client, data)
-    population = Population(data.num_examples, weights, known, steps, scenario.seed, by_coins, scenario.client)
+    population = Population(data.num_examples, weights, known, steps, scenario.seed, is_bernoulli, scenario.client)
     divides = (strategy.rule or strategy).needs_probabilities()
     if divides and population.probabilities is None:
         raise ScenarioError(

@@ -13,9 +13,9 @@ from fedsim.clients.client_evaluation import (
     DECILES,
     ClientEvaluator,
     by_presence,
-    judged_clients,
     own_part,
     personal_work,
+    sample_evaluation_clients,
     spread,
 )
 from fedsim.clients.evaluation import Evaluator, Runner, reported
@@ -122,7 +122,7 @@ def create_client_evaluation(
         raise ScenarioError(f"evaluate.clients: there are {data.num_clients} clients, got {wanted}; use `all`")
     own, epochs = own_part(data), scenario.evaluate.personal_epochs
     counts = data.num_examples if own is None else own.num_examples
-    chosen = judged_clients(counts, wanted if isinstance(wanted, int) else None, scenario.seed)
+    chosen = sample_evaluation_clients(counts, wanted if isinstance(wanted, int) else None, scenario.seed)
     likely = None if population.probabilities is None else population.probabilities[chosen]
     if likely is not None and (len(chosen) < DECILES or likely.min() == likely.max()):
         likely = None

@@ -62,15 +62,15 @@ class HostEvaluation:
     @cached_property
     def _evaluation_cost(self) -> float:
         """The work of one evaluation, in forward passes of one example."""
-        data, judge = self._experiment.data, self._experiment.judge
+        data, per_client = self._experiment.data, self._experiment.judge
         cost = 0.0 if data.test is None else float(len(data.test))
-        if judge is None:
+        if per_client is None:
             return cost
         epochs = self._experiment.scenario.evaluate.personal_epochs
         if epochs is None:
-            return cost + judge.clients.num_examples
-        fine_tuning = TRAINING_COST * epochs * float(data.num_examples[judge.clients.clients].sum())
-        return cost + 2 * judge.clients.num_examples + fine_tuning
+            return cost + per_client.clients.num_examples
+        fine_tuning = TRAINING_COST * epochs * float(data.num_examples[per_client.clients.clients].sum())
+        return cost + 2 * per_client.clients.num_examples + fine_tuning
 
     @cached_property
     def _training_cost(self) -> float:

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.delivery import TELLING, TOLD
+from fedsim.clients.delivery import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX
 from fedsim.core import Diagnostics, Population, Reply, Strategy
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
 from fedsim.core.messages import PAYLOAD
@@ -80,8 +80,11 @@ def custom_client_metrics(statistics: Mapping[str, float]) -> dict[str, float]:
     >>> custom_client_metrics({"told.accuracy": 1.5, "telling.accuracy": 2.0, "loss": 1.0})
     {'client.accuracy': 0.75}
     """
-    names = [name.removeprefix(TOLD) for name in statistics if name.startswith(TOLD)]
-    return {f"client.{name}": statistics[f"{TOLD}{name}"] / statistics[f"{TELLING}{name}"] for name in names}
+    names = [name.removeprefix(METRIC_SUM_PREFIX) for name in statistics if name.startswith(METRIC_SUM_PREFIX)]
+    return {
+        f"client.{name}": statistics[f"{METRIC_SUM_PREFIX}{name}"] / statistics[f"{METRIC_COUNT_PREFIX}{name}"]
+        for name in names
+    }
 
 
 def reply_bytes(replies: Iterable[Reply]) -> int:

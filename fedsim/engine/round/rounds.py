@@ -25,7 +25,7 @@ from fedsim.metrics.metric import Metric, Round
 from fedsim.metrics.rounds_csv import RoundsCsv
 from fedsim.participation import ScheduleHash
 from fedsim.participation.environment import Attendance, Environment
-from fedsim.scenario.plugins import told_of
+from fedsim.scenario.plugins import plugin_location_suffix
 from fedsim.system.signals import Signals
 
 P = ParamSpec("P")
@@ -202,7 +202,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
         """Return the run's status: "diverged", "stopped" or "completed". Set `reason` for the first two."""
         scenario = self.experiment.scenario
         if not self.early_stopping.finite and scenario.on_divergence == "stop":
-            hint = told_of(scenario.strategy)
+            hint = plugin_location_suffix(scenario.strategy)
             self.reason = f"round {self.progress.round}: the global model is no longer finite{hint}"
             return "diverged"
         if self.progress.round >= rounds:  # A condition that is first met in the last round does not stop anything.

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.backends.flower.app_folder import App
-from fedsim.backends.flower.app_participation import AppWorld, Heard
+from fedsim.backends.flower.app_participation import AppWorld, ObservedRound
 from fedsim.backends.flower.app_run import run_app
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Process, World
@@ -71,16 +71,16 @@ class _AppRecorder:
     began: float = field(default_factory=time.perf_counter)
     seconds: list[float] = field(default_factory=list)
 
-    def record_round(self, observed: Heard) -> None:
+    def record_round(self, observed: ObservedRound) -> None:
         """Record a finished round. Rounds that the app skipped are recorded as empty."""
         if observed.round == 0:
             self._record_evaluation(observed)
         while self.rounds < observed.round - 1:
-            self._write_row(Heard(self.rounds + 1, np.zeros(0, np.int64)))
+            self._write_row(ObservedRound(self.rounds + 1, np.zeros(0, np.int64)))
         if observed.round > self.rounds:
             self._write_row(observed)
 
-    def _write_row(self, observed: Heard) -> None:
+    def _write_row(self, observed: ObservedRound) -> None:
         self.rounds = observed.round
         self.schedule.update(observed.present)
         clients = np.array(sorted(observed.answered), np.int64)
@@ -90,7 +90,7 @@ class _AppRecorder:
             "num_invited": float(len(observed.asked)),
             "num_crashed": float(len(observed.failed)),
         }
-        client = observed.told.get("client", {})
+        client = observed.metrics.get("client", {})
         loss = next((client[name] for name in ("train_loss", "train-loss", "loss") if name in client), None)
         values |= {} if loss is None else {"train_loss": loss}
         values |= {f"client.{name}": number for name, number in client.items()}
@@ -107,16 +107,16 @@ class _AppRecorder:
             self.recorder.emit(Notice(run=self.run, round=observed.round, kind="raised", text=text, client=node))
         self._record_evaluation(observed)
 
-    def _record_evaluation(self, observed: Heard) -> None:
+    def _record_evaluation(self, observed: ObservedRound) -> None:
         metrics = evaluation_metrics(observed)
         if metrics:
             self.final = {"round": observed.round, **metrics}
             self.recorder.emit(Evaluated(run=self.run, round=observed.round, values=metrics))
 
 
-def evaluation_metrics(observed: Heard) -> dict[str, float]:
+def evaluation_metrics(observed: ObservedRound) -> dict[str, float]:
     """Return the app's evaluation metrics. Well-known names, such as `accuracy`, also appear under fedsim's names."""
-    reported = observed.told
+    reported = observed.metrics
     found = {METRIC_NAMES[name]: number for name, number in reported.get("server", {}).items() if name in METRIC_NAMES}
     return found | {f"{kind}.{n}": v for kind in ("evaluate", "server") for n, v in reported.get(kind, {}).items()}
 

@@ -61,7 +61,7 @@ from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import hash_so_far
 from fedsim.scenario import dump, scenario_hash
-from fedsim.scenario.plugins import blamed, foreign, unhashed
+from fedsim.scenario.plugins import explain_error, foreign, unhashed
 from fedsim.scenario.sections import is_deterministic, requested_device
 from fedsim.store.completeness import lacking, rounds_of
 from fedsim.store.sink import Database, Later
@@ -195,7 +195,7 @@ class Session:
             except FedsimError as failure:
                 status, error = "diverged" if isinstance(failure, NonFiniteError) else "failed", failure
             except Exception as failure:
-                error = blamed(self.scenario, failure)
+                error = explain_error(self.scenario, failure)
             finally:
                 with self.signals.shielded():  # A signal here would leave the folder without a summary.
                     self._report_changed_inputs()
@@ -358,7 +358,7 @@ class Session:
         self.folder.check_held()
         if self.previous is not None and round == self.previous.rounds:
             self.recorder.discard_after(self.run_id, round - 1)  # The round may have had an extra, final evaluation.
-        if self.csv.mend():
+        if self.csv.restore_if_missing():
             self._notice(f"{ROUNDS} was removed or replaced; it was written again", kind="folder", round=round)
 
     def _notice(self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None) -> None:

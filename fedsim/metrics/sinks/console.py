@@ -115,14 +115,14 @@ class ConsoleSink(Sink):
     def _show(self) -> None:
         latest = self._done[-1][0]
         parts = self._parts(latest, {**self._trained.get(latest, {}), **self._tested})
-        room = self._console.width - 1  # some terminals wrap when the last column is used
+        width = self._console.width - 1  # some terminals wrap when the last column is used
         kept: list[str] = []
         for name in ("round", "test_accuracy", "eta", "test_loss", "train_loss", "rate", "cohort_size"):
-            if name in parts and sum(len(parts[k]) + 2 for k in (*kept, name)) - 2 <= room:
+            if name in parts and sum(len(parts[k]) + 2 for k in (*kept, name)) - 2 <= width:
                 kept.append(name)
         self._erase()
         line = "  ".join(text for name, text in parts.items() if name in kept)
-        self._console.print(line[:room], end="", highlight=False, markup=False, soft_wrap=True)
+        self._console.print(line[:width], end="", highlight=False, markup=False, soft_wrap=True)
         self._line_shown = True
 
     def _erase(self) -> None:
@@ -195,13 +195,13 @@ def result(start: RunStarted | None, end: RunEnded, num_notices: int = 0) -> lis
     return lines + [f"  {name:<{width}}  {value}" for name, value in table.items()]
 
 
-def shorten(text: str, room: int) -> str:
+def shorten(text: str, width: int) -> str:
     """Cut a text to a number of columns.
 
     >>> shorten("digits", 6), shorten("digits", 5)
     ('digits', 'di...')
     """
-    return text if len(text) <= room else f"{text[: room - 3]}..."
+    return text if len(text) <= width else f"{text[: width - 3]}..."
 
 
 def _short_path(place: str) -> str:

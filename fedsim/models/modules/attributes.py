@@ -8,7 +8,7 @@ from typing import Any
 from torch import nn
 from torch.jit import ScriptModule
 
-from fedsim.plugins.object_state import is_data, is_own, lasting
+from fedsim.plugins.object_state import fingerprint_state, is_data, is_own
 
 STANDARD = frozenset(vars(nn.Module()))
 """The attributes of every module: `training`, and the dictionaries of its tensors, submodules and hooks."""
@@ -46,7 +46,7 @@ class Beside:
     def _digests(self, attributes: dict[str, Any]) -> dict[str, bytes]:
         """Return digests of the attributes that may be changed in place."""
         own = {n: v for n, v in attributes.items() if n not in STANDARD and (is_data(v) or is_own(v))}
-        return lasting(own, self._same)
+        return fingerprint_state(own, self._same)
 
     def _copied(self, attributes: dict[str, Any]) -> dict[str, Any]:
         digests = self._digests(attributes)

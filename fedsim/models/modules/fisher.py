@@ -11,7 +11,7 @@ from torch.func import jacrev, vmap
 from fedsim.models.modules.sharing import call_with
 from fedsim.task import Loss
 
-ROOM = 1 << 22
+CHUNK_ELEMENTS = 1 << 22
 """The most Jacobian entries that are held in memory at once."""
 
 
@@ -31,7 +31,7 @@ def information(module: nn.Module, loss: Loss, weights: dict[str, Tensor], x: Te
         return _by_autograd(scores, weights, x)
     size = sum(weight.numel() for weight in weights.values())
     rows = scores(weights, x[0]).numel()
-    part = max(1, ROOM // (size * rows))  # The chunk size affects rounding, so only the module decides it.
+    part = max(1, CHUNK_ELEMENTS // (size * rows))  # The chunk size affects rounding, so only the module decides it.
     each = vmap(jacrev(scores), in_dims=(None, 0))
     total = torch.zeros(size, dtype=torch.float64, device=x.device)
     for first in range(0, len(x), part):

@@ -11,7 +11,7 @@ from fedsim.core import ScenarioError
 from fedsim.models.config import Model
 from fedsim.models.modules.attributes import STANDARD
 from fedsim.plugins.extension_point import Foreign
-from fedsim.plugins.object_state import behind, differing, lasting
+from fedsim.plugins.object_state import behind, differing, fingerprint_state
 from fedsim.plugins.reference import defined
 from fedsim.task import Loss
 
@@ -47,7 +47,7 @@ def remembered(module: nn.Module) -> dict[str, bytes]:
     found: dict[str, bytes] = {}
     for place, part in module.named_modules():
         own = {name: value for name, value in vars(part).items() if name not in STANDARD}
-        found |= {f"self.{place}{place and '.'}{name}": one for name, one in lasting(own, known).items()}
+        found |= {f"self.{place}{place and '.'}{name}": one for name, one in fingerprint_state(own, known).items()}
     for part in {type(part): part for part in module.modules()}.values():
         found |= behind(part)
     return found
@@ -56,7 +56,7 @@ def remembered(module: nn.Module) -> dict[str, bytes]:
 def standing(module: nn.Module) -> dict[str, bytes]:
     """Return digests, by name, of a module's frozen parameters and buffers."""
     still = {name: value for name, value in module.named_parameters() if not value.requires_grad}
-    return lasting(still | dict(module.named_buffers()))
+    return fingerprint_state(still | dict(module.named_buffers()))
 
 
 def refuse_counting(loss: Loss, before: dict[str, bytes]) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 from fedsim.core import World
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.participation.redraw import coins
+from fedsim.participation.redraw import is_independent_bernoulli
 from fedsim.participation.select import Select
 from fedsim.scenario.checks.consistency import ask_config
 from fedsim.scenario.checks.triggers import Found, about
@@ -46,7 +46,7 @@ def check_participation_is_independent(participation: Any, devices: Any, strateg
     option = strategy.needs_coins()
     if devices is not None and (devices.deadline_s is not None or devices.invite > 1):
         whose = "here the participants also depend on the devices"
-    elif not coins(participation):
+    elif not is_independent_bernoulli(participation):
         whose = f"participation of kind {participation.kind} is not independent here"
     else:
         return

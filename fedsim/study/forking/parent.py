@@ -1,8 +1,8 @@
 """What the clean parent of a study's workers loads, once for all of them; see `fedsim.study.forking`."""
 
-from fedsim.system.garbage_collection import lasting
+from fedsim.system.garbage_collection import long_lived_allocations
 
-with lasting():
+with long_lived_allocations():
     import fedsim.engine.run.run
     import fedsim.study.lanes.batched_runs
     import fedsim.study.workers  # noqa: F401

@@ -24,19 +24,19 @@ class RunGroup:
     """Runs that advance together, each with the training request that it is waiting for."""
 
     def __init__(self, done: Callable[[int, RunResult], None]) -> None:
-        self._plays: dict[int, Suspendable[RunResult]] = {}
+        self._runs: dict[int, Suspendable[RunResult]] = {}
         self._done = done
         self._waiting: dict[int, PendingRound] = {}
         self._streams = Streams()
 
-    def drive(self, queue: deque[tuple[int, Suspendable[RunResult]]], room_bytes: int) -> int:
+    def drive(self, queue: deque[tuple[int, Suspendable[RunResult]]], budget_bytes: int) -> int:
         """Start queued runs up to the memory budget, and run them to completion. Return the bytes that they held."""
         held: dict[int, int] = {}
         try:
-            while queue and sum(held.values()) < room_bytes:
-                number, play = queue.popleft()
-                self._plays[number] = play
-                self._resume(number, play.__next__)
+            while queue and sum(held.values()) < budget_bytes:
+                number, run = queue.popleft()
+                self._runs[number] = run
+                self._resume(number, run.__next__)
                 if number in self._waiting:
                     held |= self._waiting[number].grid.footprint
             while self._waiting:
@@ -87,18 +87,18 @@ class RunGroup:
                 self._fail(number, error)
         # Computing all sums before all server steps makes better use of the CPU caches.
         for number in list(collected):
-            self._resume(number, partial(self._plays[number].send, collected.pop(number)))
+            self._resume(number, partial(self._runs[number].send, collected.pop(number)))
 
     def _fail(self, number: int, error: Exception) -> None:
-        play = self._plays[number]
-        self._resume(number, lambda: play.throw(error))
+        run = self._runs[number]
+        self._resume(number, lambda: run.throw(error))
 
     def _end(self, stop: KeyboardInterrupt) -> None:
         """Make every unfinished run save its state and stop."""
         # Include runs that are not waiting, since a signal can arrive while one is resumed. Finished runs ignore this.
-        for play in self._plays.values():
+        for run in self._runs.values():
             try:
-                play.throw(Stopped(stop.signum if isinstance(stop, Stopped) else SIGINT))
+                run.throw(Stopped(stop.signum if isinstance(stop, Stopped) else SIGINT))
             except (KeyboardInterrupt, StopIteration):
                 pass
             except Exception:

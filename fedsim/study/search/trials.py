@@ -39,7 +39,7 @@ Trials = Generator[list[Proposed], Sequence[RunResult], None]
 
 
 @dataclass(frozen=True)
-class Judgement:
+class TrialScore:
     """A trial's score, averaged over its runs.
 
     Attributes
@@ -60,12 +60,12 @@ class Judgement:
 
 
 @dataclass
-class Judge:
+class TrialScorer:
     """Scores trials by a metric, and keeps the curves of finished trials for pruning."""
 
     metric: str | None
     finished: list[Mapping[int, float]] = field(default_factory=list)
-    trials: dict[int, Judgement] = field(default_factory=dict)
+    trials: dict[int, TrialScore] = field(default_factory=dict)
 
     @property
     def higher(self) -> bool:
@@ -79,7 +79,7 @@ class Judge:
         order = sorted(ended, key=lambda number: (-ended[number] if self.higher else ended[number], number))
         return order[0] if order else None
 
-    def floors(self, last: int) -> tuple[tuple[int, float], ...]:
+    def thresholds(self, last: int) -> tuple[tuple[int, float], ...]:
         """Return the pruning thresholds: the finished trials' median at each round except the early ones and `last`."""
         if len(self.finished) < MIN_FINISHED:
             return ()
@@ -87,7 +87,7 @@ class Judge:
         at = [round for round in sorted(shared) if WARMUP_FRACTION * last <= round < last]
         return tuple((round, median(curve[round] for curve in self.finished)) for round in at)
 
-    def judge(self, runs: Sequence[RunResult], stop: Stop | None) -> Judgement:
+    def score(self, runs: Sequence[RunResult], stop: Stop | None) -> TrialScore:
         """Score a trial from its runs. A diverged run makes it the worst trial, and a failed run leaves it unscored.
 
         Raises
@@ -95,25 +95,28 @@ class Judge:
         ScenarioError : the runs do not report the metric.
         """
         if any(run.status == "diverged" for run in runs):
-            return Judgement(nan, {})
+            return TrialScore(nan, {})
         if any(run.exit_code for run in runs):
-            return Judgement(None, {})
+            return TrialScore(None, {})
         if self.metric is None:
             self.metric = next((name for name in HEADLINES if name in runs[0].final), HEADLINES[0])
         curves = [self._curve(run) for run in runs]
         curve = {
             round: fmean(one[round] for one in curves) for round in curves[0] if all(round in one for one in curves)
         }
-        floors = dict(stop.worse_than or ()) if stop is not None else {}
+        thresholds = dict(stop.worse_than or ()) if stop is not None else {}
         ends = [(max(one), one[max(one)]) for one in curves]
         # A run that stopped below a pruning threshold was pruned.
-        if any(end in floors and (value < floors[end] if self.higher else value > floors[end]) for end, value in ends):
-            return Judgement(None, curve)
+        if any(
+            end in thresholds and (value < thresholds[end] if self.higher else value > thresholds[end])
+            for end, value in ends
+        ):
+            return TrialScore(None, curve)
         value = fmean(value for _, value in ends)
         if not isfinite(value):
-            return Judgement(nan, {})
+            return TrialScore(nan, {})
         self.finished.append(curve)
-        return Judgement(value, curve)
+        return TrialScore(value, curve)
 
     def _curve(self, run: RunResult) -> dict[int, float]:
         frame = rounds(run.folder)
@@ -128,7 +131,7 @@ class Judge:
         return dict(zip(*(seen[name].tolist() for name in seen), strict=True))
 
 
-def trials(scenario: Scenario, search: Searched, judge: Judge) -> Trials:
+def trials(scenario: Scenario, search: Searched, scorer: TrialScorer) -> Trials:
     """Yield each batch of runs, and receive their results through `send`.
 
     Values that are proposed again are not run again.
@@ -140,7 +143,7 @@ def trials(scenario: Scenario, search: Searched, judge: Judge) -> Trials:
     study, how = _study(), search.how
     bare = override(scenario, [("sweep", None), ("compare", None)])
     own = without_target(bare.stop)
-    axes, known = _distributions(bare, search), dict[str, Judgement]()
+    axes, known = _distributions(bare, search), dict[str, TrialScore]()
     for first in range(0, how.trials, how.batch):
         # Optuna takes seeds of 32 bits
         study.sampler = _sampler(how.search, digest(scenario.seed, "search", first) % 2**32)
@@ -152,17 +155,17 @@ def trials(scenario: Scenario, search: Searched, judge: Judge) -> Trials:
                 new.setdefault(repr(values), (one.number, values))
         # With several seeds, the score is a mean that no single run knows, so pruning is off.
         alone = search.seeds is None or len(search.seeds) == 1
-        stop = _add_pruning(own, judge, bare.rounds) if how.prune and alone else own
+        stop = _add_pruning(own, scorer, bare.rounds) if how.prune and alone else own
         runs = [_trial_runs(bare, number, values, search.seeds, stop) for number, values in new.values()]
         if first == 0 and how.metric is not None:
             require_metric("sweep.metric", how.metric, (one for trial in runs for _, one in trial))
         ended = (yield [run for trial in runs for run in trial]) if runs else []
         for place, key in enumerate(new):
             width = len(runs[place])
-            known[key] = judge.judge(ended[place * width : (place + 1) * width], stop)
-            judge.trials[new[key][0]] = known[key]
+            known[key] = scorer.score(ended[place * width : (place + 1) * width], stop)
+            scorer.trials[new[key][0]] = known[key]
         for one, values in zip(asked, drawn, strict=True):
-            _report_trial(study, one, known[repr(values)], 1 if judge.higher else -1)
+            _report_trial(study, one, known[repr(values)], 1 if scorer.higher else -1)
 
 
 def _study() -> optuna.Study:
@@ -220,18 +223,18 @@ def _trial_runs(
     return [({"trial": number, **values, "seed": seed}, replace(chosen, seed=seed)) for seed in seeds]
 
 
-def _add_pruning(own: Stop | None, judge: Judge, last: int) -> Stop | None:
+def _add_pruning(own: Stop | None, scorer: TrialScorer, last: int) -> Stop | None:
     """Add the pruning thresholds to the scenario's stopping conditions, unless those use a different metric."""
-    floors = judge.floors(last)
-    if not floors or (own is not None and own.metric not in (None, judge.metric)):
+    thresholds = scorer.thresholds(last)
+    if not thresholds or (own is not None and own.metric not in (None, scorer.metric)):
         return own
-    own, stricter = own or Stop(), max if judge.higher else min
-    limits = (*(own.worse_than or ()), *floors)
+    own, stricter = own or Stop(), max if scorer.higher else min
+    limits = (*(own.worse_than or ()), *thresholds)
     joined = {at: stricter(value for round, value in limits if round == at) for at, _ in limits}
-    return replace(own, metric=judge.metric, worse_than=tuple(joined.items()))
+    return replace(own, metric=scorer.metric, worse_than=tuple(joined.items()))
 
 
-def _report_trial(study: optuna.Study, trial: optuna.Trial, found: Judgement, sign: int) -> None:
+def _report_trial(study: optuna.Study, trial: optuna.Trial, found: TrialScore, sign: int) -> None:
     """Report a trial's result to Optuna, multiplied by `sign` so that higher is better."""
     from optuna.trial import TrialState
 
