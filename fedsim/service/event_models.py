@@ -134,7 +134,7 @@ class Done(_Event):
         return RoundDone(run=self.run, round=self.round, values=self.values, vectors=vectors, wall_time=self.wall_time)
 
 
-class Judged(_Event):
+class EvaluatedEvent(_Event):
     """The model after a round was evaluated."""
 
     event: Literal["Evaluated"]
@@ -200,7 +200,7 @@ def _inner(value: Any) -> list[Any]:
     return list(value.values()) if isinstance(value, dict) else value if isinstance(value, list) else []
 
 
-AnyEvent = Annotated[Started | Done | Judged | Noticed | Voided | Ended, Field(discriminator="event")]
+AnyEvent = Annotated[Started | Done | EvaluatedEvent | Noticed | Voided | Ended, Field(discriminator="event")]
 """One element of the body of POST /api/events. The key `event` selects the type."""
 
 

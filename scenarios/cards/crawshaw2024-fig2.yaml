@@ -57,7 +57,7 @@ card:
     commit: b6d1c4a63c70d1e6af1e06e6205615395ad04f17
   ours:
     - which 10 of a group's 50 come is drawn anew in every round; the authors walk through permutations of all clients
-    - the five in a hundred examples that are dealt at random are spread evenly, and clients are of one size to within
+    - the 5% of examples that are assigned at random are spread evenly, and clients are of one size to within
       one example; the authors draw client by client
     - final values are means of the last five evaluations, and the level to which rounds are counted
   seeds: 5

@@ -26,7 +26,7 @@ card:
   last: 3
   target: {metric: test_accuracy, value: 0.9}
   claims:
-    - says: FedAU beats averaging those who came
+    - says: FedAU beats averaging over participants
       metric: test_accuracy
       of: fedau
       above: fedavg

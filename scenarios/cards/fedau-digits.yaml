@@ -48,7 +48,7 @@ card:
   last: 3
   target: {metric: test_accuracy, value: 0.9}
   claims:
-    - says: FedAU beats averaging those who came
+    - says: FedAU beats averaging over participants
       metric: test_accuracy
       of: fedau
       above: fedavg
@@ -69,7 +69,7 @@ card:
       metric: test_accuracy
       of: fedau
       above: mifa
-    - says: FedAU removes bias of averaging those who came
+    - says: FedAU removes the bias of averaging over participants
       metric: probe_bias2
       of: fedau
       below: fedavg

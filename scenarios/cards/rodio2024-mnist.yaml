@@ -59,7 +59,7 @@ card:
     - 400 rounds and three seeds; the authors' script has 4,000 and one
     - labels are exchanged at clients that are drawn, a pair of labels each; which clients and labels the authors'
       code takes was not read
-    - a fifth of the 60,000 training images is dealt, of which each client holds out a fifth; the authors deal training
+    - a fifth of the 60,000 training images is used, and each client holds out a fifth; the authors partition training
       and test images together
   seeds: 3
   last: 3

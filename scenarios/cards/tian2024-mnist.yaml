@@ -37,7 +37,7 @@ card:
     - all nodes step at once, without weight decay, and plain ones count themselves as one neighbour; in the defaults of
       the authors' code (commit 023fa40) each steps every 8 to 12 ticks, decays by 1e-4, and keeps half of itself
     - the law of the starting weights, and pixels in [0, 1]
-    - topology, number of nodes, images dealt at random, rounds, and the level to which rounds are counted
+    - topology, number of nodes, images assigned at random, rounds, and the level to which rounds are counted
     - what today's gossip can say, which is the plateau and what the correction does about it on one graph
   seeds: 3
   target: {metric: node_accuracy_mean, value: 0.8}

@@ -60,7 +60,7 @@ card:
   seeds: 5
   last: 10
   claims:
-    - {says: FedAU beats averaging those who came, of: "fedau, K = 50", above: participants}
+    - {says: FedAU beats averaging over participants, of: "fedau, K = 50", above: participants}
     - {says: FedAU beats averaging over all, of: "fedau, K = 50", above: all}
     - {says: FedAU beats FedVARP, of: "fedau, K = 50", above: fedvarp}
     - {says: FedAU beats MIFA, of: "fedau, K = 50", above: mifa}
