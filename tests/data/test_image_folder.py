@@ -187,3 +187,14 @@ def test_an_unreadable_image_on_a_host_is_named() -> None:
     Path("photos/red/3.png").write_bytes(b"")
     with pytest.raises(ScenarioError, match=r"data\.path: .*red/3\.png"):
         fedsim.run(scenario(test_path="held") | {"engine": {"kind": "processes", "hosts": 2, "nodes": 2}}, out="run")
+
+
+def test_jpeg_files_that_a_browser_saved_as_jfif_are_read() -> None:
+    shutil.copy("photos/red/1.JPG", "photos/red/saved.jfif")
+    assert len(loaded().x[:]) == 31
+
+
+def test_lazy_may_be_written_but_not_turned_off(capsys: pytest.CaptureFixture[str]) -> None:
+    assert scenario_hash(from_dict(scenario(lazy=True), {})) == scenario_hash(from_dict(scenario(), {}))
+    assert command(lazy=False) == 2
+    assert "data.lazy" in capsys.readouterr().err

@@ -25,7 +25,7 @@ from fedsim.data.reading.normalise import Normalise, Statistics
 log = logging.getLogger(__name__)
 
 IMAGENET = Statistics(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
-EXTENSIONS = (".bmp", ".gif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp")
+EXTENSIONS = (".bmp", ".gif", ".jfif", ".jpeg", ".jpg", ".pgm", ".png", ".ppm", ".tif", ".tiff", ".webp")
 _LAYOUTS = {2: "class/file", 3: "client/class/file"}
 _SPLITS = frozenset({"test", "val", "valid", "validation"})
 
@@ -60,6 +60,8 @@ class ImageFolder:
     """{mean: [...], std: [...]} for red, green and blue; `channel` to measure them; null keeps pixels in [0, 1]."""
     test_per_client: Annotated[float, Gt(0), Lt(1)] | None = None
     """The share of its examples that each client holds out for `evaluate.clients`; null holds out none."""
+    lazy: bool = True
+    """Image folders are always read batch by batch, so only `true` is accepted."""
     channels: ClassVar[int] = 3
 
     @property
@@ -69,6 +71,8 @@ class ImageFolder:
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for a missing folder, or for keys that do not fit its layout."""
+        if not self.lazy:
+            yield "lazy", "an image folder is always read lazily; remove this key"
         for key, place in self._folders(folder).items():
             try:
                 first = next(_images(key, place))
