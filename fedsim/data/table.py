@@ -24,6 +24,7 @@ from fedsim.data.reading.frames import CLIENT, Columns
 from fedsim.data.reading.normalise import Normalise, normalised
 from fedsim.data.reading.table_0_2 import read_as_release_0_2
 from fedsim.data.reading.table_columns import (
+    FEW_VALUES,
     ColumnError,
     Label,
     LabelValue,
@@ -157,10 +158,13 @@ class Table:
             label = table.label
             if label.texts is None and answers is None and not _is_regression(label, answers):
                 count = len(np.unique(label.values))
-                if label.has_decimals or is_nearly_unique(count, len(label.values)):
+                # Class ids are nearly consecutive. Measurements, such as weights in grams, leave gaps.
+                has_gaps = count > FEW_VALUES and np.ptp(label.values) > 2 * count
+                if label.has_decimals or has_gaps or is_nearly_unique(count, len(label.values)):
                     text = f"the {count:,} whole numbers in the column {label.name!r} are classes"
                     yield "label", f"{text}; for regression, set `task: {{loss: mse}}`"
-            yield from (("label", text) for text in target_warnings(self._split(table, seed, folder, answers)))
+            if label.texts is not None or answers != "numbers":  # Regression targets need not occur in training.
+                yield from (("label", text) for text in target_warnings(self._split(table, seed, folder, answers)))
 
     def used_columns(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
         """Return the names of the feature columns, and the reason for each column that is not used."""

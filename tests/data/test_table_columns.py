@@ -281,3 +281,26 @@ def test_a_table_with_gaps_and_text_comes_within_two_points_of_scikit_learn() ->
         weight, bias = sorted(params.values(), key=lambda array: -array.ndim)
     predicted = np.array(stored["classes"])[(x @ weight.T + bias).argmax(axis=1)]
     assert (predicted == test["y"]).mean() == pytest.approx(run.final["test_accuracy"])
+
+
+def test_whole_number_measurements_warn_as_classes_but_not_as_regression_targets() -> None:
+    write(x=X * 5, y=[3000 + 25 * (k % 30) for k in range(100)])
+    assert "loss: mse" in warnings_of(table(), "label")
+    write("test.csv", x=[1.5], y=[3010])
+    config = table(test_path="test.csv")
+    assert "3010" in warnings_of(config, "label")
+    assert not list(config.warnings_in(".", 1, "numbers"))
+    write(x=X * 5, y=[k % 30 for k in range(100)])
+    assert not warnings_of(table(), "label")
+
+
+def test_the_label_na_is_a_class_with_a_warning() -> None:
+    write(x=X, y=["male", "female", "NA", "female"] * 5)
+    assert "'NA'" in warnings_of(table(), "label")
+    assert table().load(1).num_classes == 3
+    assert table(rename_labels={"NA": ""}, missing="drop").load(1).num_classes == 2
+
+
+def test_na_is_a_client_among_ids_that_are_not_whole_numbers() -> None:
+    write(x=X, y=[0, 1] * 10, site=["NA", "1.10", "None", "1.1"] * 5)
+    assert table(client="site").load(1).client_ids == ("1.1", "1.10", "NA", "None")

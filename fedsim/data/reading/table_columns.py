@@ -279,8 +279,10 @@ class TableParser:
             found = f"the column {column.name!r} has {len(classes):,} different texts in {len(codes):,} rows"
             advice = "choose a column of classes, or write numbers without units"
             raise ColumnError("label", f"{found}, such as {classes[0][:40]!r}; {advice}")
-        if "?" in classes:
-            self._warnings.append(("label", "'?' is a class; `rename_labels: {'?': ''}` makes it a missing value"))
+        for word in ("?", "NA"):  # UCI's tables and R write these for a missing value.
+            if word in classes:
+                advice = f"`rename_labels: {{{word!r}: ''}}` makes it a missing value"
+                self._warnings.append(("label", f"{word!r} is a class; {advice}"))
         self._warn_spellings("label", "labels", classes, "`data.rename_labels` merges them")
         return Label(column.name, values, classes)
 
@@ -295,10 +297,11 @@ class TableParser:
             return Label(column.name, values, names)
         is_whole = np.isfinite(present).all() and (present == np.floor(present)).all()
         ids = [
-            "" if np.isnan(number) else _whole_number(text, number) if is_whole else text
+            text if not is_whole else "" if np.isnan(number) else _whole_number(text, number)
             for text, number in zip(texts, numbers, strict=True)
         ]
-        order = {one: (number, len(one), one) for one, number in zip(ids, numbers.tolist(), strict=True)}
+        ranks = np.where(np.isnan(numbers), np.inf, numbers).tolist()  # Words such as NA come after the numbers.
+        order = {one: (rank, len(one), one) for one, rank in zip(ids, ranks, strict=True)}
         names, values = _indexed(ids, codes, order)
         return Label(column.name, values, names)
 
