@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import s3fs
 from moto.server import ThreadedMotoServer
+from PIL import Image
 
 import fedsim
 from fedsim.cli import main
@@ -42,6 +43,12 @@ from bucket_helper import NOTE
 @dataclass(frozen=True, kw_only=True)
 class Mine(FedAvg):
     note: str = NOTE
+"""
+NET = """
+from torch import nn
+
+def net():
+    return nn.Sequential(nn.Flatten(), nn.Linear(48, 2))
 """
 
 
@@ -145,6 +152,24 @@ def test_data_files_and_custom_code_come_back_from_the_bucket(absolute: bool, ur
     run_and_lose_the_disk(url, project / "s.yaml")
     fedsim.resume(url, rounds=6, out="again")
     assert fedsim.resume("again", rounds=8).summary["params_sha256"] == whole.summary["params_sha256"]
+
+
+@pytest.mark.parametrize("absolute", [False, True])
+def test_an_image_folder_stays_where_it_is_when_custom_code_comes_back(absolute: bool, url: str) -> None:
+    for number, pixels in enumerate(np.random.default_rng(1).integers(0, 256, (20, 4, 4, 3), np.uint8)):
+        Path(f"photos/{number % 2}").mkdir(parents=True, exist_ok=True)
+        Image.fromarray(pixels).save(f"photos/{number % 2}/{number}.png")
+    Path("disk").mkdir()
+    Path("disk/net.py").write_text(NET)
+    path = os.path.abspath("photos") if absolute else "../photos"
+    own = {
+        "data": {"dataset": "image_folder", "path": path, "size": 4, "clients": 2},
+        "model": {"name": "./net.py:net"},
+    }
+    Path("disk/s.yaml").write_text(json.dumps(SCENARIO | own))
+    whole = fedsim.run("disk/s.yaml", out="whole", rounds=3)
+    run_and_lose_the_disk(url, "disk/s.yaml", rounds=2)
+    assert fedsim.resume(url, rounds=3, out="again").summary["params_sha256"] == whole.summary["params_sha256"]
 
 
 def test_copied_checkpoints_resume_past_a_damaged_archive(s3: Any, url: str) -> None:

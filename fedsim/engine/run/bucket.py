@@ -26,7 +26,7 @@ from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.config.accepted import accepted
-from fedsim.core.config.inputs import Input, here, place_of
+from fedsim.core.config.inputs import TREE, Input, here, place_of
 from fedsim.engine.checkpoint.local import list_checkpoints
 from fedsim.engine.run.folder import NOTE, NOTE_ERRORS, ROUNDS, SCENARIO, Note
 from fedsim.metrics.rounds_csv import whole_rounds
@@ -161,9 +161,14 @@ def _download_inputs(shared: CheckpointURL, files: Mapping[str, str], root: Path
 
 
 def _input_moves(note: Mapping[str, Any], home: str, root: Path) -> Iterator[tuple[str, str]]:
-    """Yield the scenario overrides that make its input paths point below `root`."""
+    """Yield the scenario overrides that make the paths of uploaded inputs point below `root`.
+
+    Image folders are not uploaded. They keep their place, so their paths become absolute.
+    """
     yield "folder", str(_below(root, note["scenario"]["folder"]))
-    for key in {tuple(one["key"]) for one in note["inputs"]}:
+    trees = {tuple(one["key"]): one["path"] for one in note["inputs"] if one["role"].endswith(TREE)}
+    yield from ((".".join(key), path) for key, path in trees.items())
+    for key in {tuple(one["key"]) for one in note["inputs"]} - trees.keys():
         with suppress(KeyError, IndexError):
             section, name = holder(note["scenario"], key)
             path = section[name]
