@@ -35,7 +35,7 @@ from fedsim.scenario.corrected import corrected_results
 from fedsim.scenario.identity import known_hashes
 from fedsim.scenario.loading import given
 from fedsim.scenario.plugins import keep, objects, same_objects, unhashed
-from fedsim.scenario.sections import as_serial
+from fedsim.scenario.sections import Engine, as_serial, requested_device
 from fedsim.study.cluster.connection import kept_open
 from fedsim.study.earlier import NOT_IN_KEY, earlier_study, likeliest_first, stored_runs
 from fedsim.system.files import atomic_write, possible, remove_temporaries, told_plainly
@@ -99,7 +99,17 @@ def _takes_any_local_gpu(engine: Processes | Ray) -> bool:
         engine.address != "local" or engine.gpus_per_host or engine.resources or engine.classes
     ):
         return False
-    return engine.device == "cuda" and engine.hosts in (None, "auto", 1)
+    return engine.hosts in (None, "auto", 1) and local_device(engine) == "cuda"
+
+
+def local_device(engine: Engine) -> str:
+    """Return the device, `cpu` or `cuda`, on which an engine trains on this machine."""
+    device = requested_device(engine)
+    if device != "auto":
+        return device
+    from fedsim.clients import gpu  # This loads PyTorch, which a process that only dispatches runs does not need.
+
+    return "cuda" if gpu.visible() else "cpu"
 
 
 @dataclass(frozen=True)

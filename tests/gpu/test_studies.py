@@ -7,7 +7,10 @@ import numpy as np
 import pytest
 
 import fedsim
+from fedsim.scenario import from_dict
 from fedsim.study import workers
+from fedsim.study.batch import Planned
+from fedsim.study.lanes import grouping
 from tests.gpu import simulated_cuda
 from tests.gpu.scenarios import parameters, run, scenario
 
@@ -29,6 +32,15 @@ def test_the_runs_of_a_study_share_one_host_and_equal_single_runs():
     assert {(one["engine"]["kind"], one["engine"]["device"]) for one in summaries} == {("serial", "cuda")}
     alone = run(scenario(UNEVEN, strategy={"name": "scaffold"}), seed=1)
     assert alone["params_sha256"] in [one["params_sha256"] for one in summaries]
+
+
+@pytest.mark.parametrize("kind", ["auto", "processes", "ray"])
+def test_a_study_with_device_auto_is_planned_like_one_with_cuda(kind):
+    planned = [
+        Planned.of("a", from_dict(scenario(seed=seed, engine={"kind": kind, "device": "auto"}))) for seed in (1, 2)
+    ]
+    assert [one.scenario.engine.kind for one in planned] == ["serial"] * 2
+    assert grouping([one.scenario for one in planned], 1).groups == ((0,), (1,))
 
 
 @pytest.mark.simulated

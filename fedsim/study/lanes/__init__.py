@@ -16,8 +16,9 @@ from fedsim.analysis.outcome import RunResult
 from fedsim.clients.kernels.update import Update
 from fedsim.engine.round.suspension import Suspendable
 from fedsim.scenario import Scenario, to_mapping
-from fedsim.scenario.sections import is_deterministic, requested_device
+from fedsim.scenario.sections import is_deterministic
 from fedsim.strategies.gossip import Gossip
+from fedsim.study.batch import local_device
 from fedsim.study.forking import processes
 from fedsim.system.garbage_collection import Litter
 
@@ -49,7 +50,7 @@ def lane_key(scenario: Scenario) -> Hashable:
         return None
     if task is not None and task.loss is not None and task.loss.kind != "cross_entropy":
         return None
-    device, deterministic = requested_device(scenario.engine), is_deterministic(scenario.engine)
+    device, deterministic = local_device(scenario.engine), is_deterministic(scenario.engine)
     if device == "cuda" and deterministic:
         return None
     plain = to_mapping(scenario)
