@@ -150,7 +150,10 @@ def _answer(whose: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, out
     try:
         each = loss.of(output, y)
     except Exception as error:
-        raise ScenarioError(f"{shape}, which {loss.kind} cannot compare with targets {tuple(y.shape)}") from error
+        if isinstance(error, torch.OutOfMemoryError) or allocation_failed(error):
+            raise
+        text = f"{shape}, which {loss.kind} cannot compare with targets {tuple(y.shape)}"
+        raise ScenarioError(f"{text}: {told(error)}") from error
     if each.shape != (len(x),):
         raise ScenarioError(f"{shape}; {loss.kind} returns {tuple(each.shape)}, but must return one number per example")
     return output

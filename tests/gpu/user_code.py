@@ -66,6 +66,13 @@ class Weighted(nn.CrossEntropyLoss):
         super().__init__(weight=torch.linspace(0.5, 1.5, 10), reduction="none")
 
 
+WEIGHTS = torch.linspace(0.5, 1.5, 10)
+
+
+def globally_weighted(output, y):
+    return functional.cross_entropy(output, y, WEIGHTS, reduction="none")
+
+
 def hit(output, y):
     return (output.argmax(1) == y).float()
 
