@@ -45,7 +45,10 @@ def require() -> None:
     """Raise CapacityError, with the cause, if this process cannot use CUDA."""
     cause = why_unusable()
     if cause is not None:
-        raise CapacityError(f"engine.device: cuda is not available: {cause}. To train on the CPU, use `--device cpu`")
+        raise CapacityError(
+            f"engine.device: cuda is not available: {cause}. To train on the CPU, use `--device cpu`; "
+            "to resume there, set `engine.device: cpu` in the run's scenario.yaml"
+        )
 
 
 def present() -> bool:

@@ -12,7 +12,7 @@ from fedsim.cli import main
 from fedsim.core import CapacityError, ScenarioError
 from fedsim.study.verify import verify
 from tests.gpu import simulated_cuda
-from tests.gpu.scenarios import BASE, own, ref, run, scenario
+from tests.gpu.scenarios import BASE, own, parameters, ref, run, scenario
 
 DROPOUT = {"model": own("dropout"), "strategy": {"name": "fedstale"}}
 POOLED = {"model": own("pooled", side=2)}
@@ -106,6 +106,11 @@ def test_a_nondeterministic_operation_names_the_key(client):
         run(scenario(client, **POOLED, on_client_error="drop"))
 
 
+def test_a_loss_with_a_global_cpu_tensor_is_rejected_with_the_line_and_the_cause():
+    with pytest.raises(ScenarioError, match=r"user_code\.py:\d+.*same device"):
+        run(scenario(task={"loss": ref("globally_weighted")}))
+
+
 def test_a_nondeterministic_run_is_recorded_and_cannot_be_verified():
     summary = run(scenario(**POOLED, rounds=1), engine__deterministic=False)
     assert summary["engine"]["deterministic"] is False
@@ -147,6 +152,20 @@ def test_a_strict_resume_rejects_another_gpu_model_and_loses_nothing(monkeypatch
     assert {name: (folder / name).read_bytes() for name in before} == before
     assert summaries(folder)[0]["status"] == "completed"
     assert fedsim.resume(folder, rounds=4).summary["machine"]["device"] == "Another GPU"
+
+
+@pytest.mark.simulated
+@pytest.mark.parametrize("client", [{}, {"work": ref("Keeps")}], ids=["built in", "custom state"])
+def test_a_gpu_run_resumes_on_the_cpu_after_its_device_is_edited(client, monkeypatch):
+    source = scenario(client, strategy={"name": "fedstale"}, checkpoint={"every": 1})
+    whole, file = run(source, rounds=3), Path(run(source, rounds=2)["folder"], "scenario.yaml")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    file.write_text(file.read_text().replace("device: cuda", "device: cpu"))
+    with pytest.raises(ScenarioError, match="device was"):
+        fedsim.resume(file.parent, rounds=3, strict=True)
+    resumed = fedsim.resume(file.parent, rounds=3).summary
+    assert resumed["machine"]["device"] == "cpu"
+    assert abs(parameters(resumed) - parameters(whole)).max() < 1e-4
 
 
 @pytest.mark.usefixtures("quick_studies")

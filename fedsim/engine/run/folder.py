@@ -41,6 +41,8 @@ PREPROCESSING = "preprocessing.json"
 """The class names of a data table, and how its columns were imputed, encoded and scaled."""
 KEPT = ".earlier"
 """The subfolder with a backup of the previous result, while a resumed session overwrites it."""
+PLACEMENT_KEYS = ("engine.address", "engine.capacity_timeout_s", "engine.device", "engine.hosts")
+"""The keys that say where a run trains. They may be edited before a resume, because the old machines may be gone."""
 OWN = (
     SCENARIO,
     ROUNDS,
@@ -417,7 +419,8 @@ def read_previous_run(folder: Path) -> PreviousRun:
         before = note.as_recorded(before)
     except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
         raise ScenarioError(f"{folder}: cannot be resumed, its {NOTE} is damaged") from error
-    changed = list(differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds))))
+    lines = differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds)))
+    changed = [line for line in lines if line.partition(":")[0] not in PLACEMENT_KEYS]
     if changed or now.rounds < before.rounds:
         changed += [f"rounds: was {before.rounds}, now {now.rounds}"] if now.rounds < before.rounds else []
         text = "only more rounds may be added to a run; undo the change, or start a new run with `fedsim run`"
