@@ -126,10 +126,11 @@ def _filled(cells: list[str]) -> int:
 
 def _is_preamble(above: Sequence[Record], header: list[str]) -> bool:
     """Return whether the rows above a possible header are titles and comments, so that skipping them loses no data."""
-    rows = [cells for _, cells in above if not is_blank(cells) and not cells[0].lstrip().startswith("#")]
+    uncommented = [cells for _, cells in above if is_blank(cells) or not cells[0].lstrip().startswith("#")]
+    rows = [cells for cells in uncommented if not is_blank(cells)]
     if not rows:
         return True
     if any(map(_FRACTION.fullmatch, header)):  # This is a data row in which a value equals a column name.
         return False
-    is_set_apart = is_blank(above[-1][1]) and len(rows) < 3
+    is_set_apart = is_blank(uncommented[-1]) and len(rows) < 3
     return is_set_apart or all(_filled(cells) < _filled(header) for cells in rows)

@@ -61,3 +61,9 @@ def test_all_wrong_lines_are_told_at_once_at_validation(tmp_path: Path) -> None:
         ("path", f"{tmp_path}/graph.txt:2:1"),
         ("path", f"{tmp_path}/graph.txt:3:1"),
     ]
+
+
+def test_a_comment_may_follow_a_title_that_is_as_wide_as_the_header(tmp_path: Path) -> None:
+    path = tmp_path / "edges.csv"
+    path.write_text("Export, 3 May 2024\n\n# a path\nsource,target\n0,1\n1,2\n")
+    assert read_edges(path, 3).tolist() == [[0, 1], [1, 2]]
