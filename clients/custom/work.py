@@ -30,7 +30,7 @@ from fedsim.core.contracts import Parameters
 from fedsim.core.messages import LAST_OF_ONE
 from fedsim.data import QuadraticData
 from fedsim.data.lazy import ExampleError
-from fedsim.plugins.errors import ForeignError, ForeignNumbersError, failed, told
+from fedsim.plugins.errors import ForeignError, ForeignNumbersError, failed, format_error
 from fedsim.plugins.randomness import lent, no_unseeded
 from fedsim.plugins.reference import defined
 
@@ -187,9 +187,11 @@ class _LoadedWork:
         except (ForeignError, ExampleError):
             raise
         except SystemExit as end:
-            raise ForeignError(told(end)) from end
+            raise ForeignError(format_error(end)) from end
         except Exception as error:
-            raise ForeignError(told(error) + self._batch_norm_hint(client, error), failed("", error).details) from error
+            raise ForeignError(
+                format_error(error) + self._batch_norm_hint(client, error), failed("", error).details
+            ) from error
 
     def _batch_norm_hint(self, client: int, error: Exception) -> str:
         """Return a hint to append if the error comes from batch normalization on a last batch of one example."""

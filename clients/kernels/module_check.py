@@ -22,7 +22,7 @@ from fedsim.models.modules.chain import is_chain
 from fedsim.models.modules.output_check import called, refuse_counting, remembered, standing, usable
 from fedsim.models.modules.sharing import overlapping
 from fedsim.models.modules.trial import perturb, preserved
-from fedsim.plugins.errors import told
+from fedsim.plugins.errors import format_error
 from fedsim.plugins.object_state import differing
 from fedsim.plugins.randomness import UnseededError, no_unseeded
 from fedsim.system.memory_limit import allocation_failed
@@ -138,11 +138,13 @@ def _answer(whose: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, out
     except ScenarioError:
         raise
     except UnseededError as error:
-        raise ScenarioError(f"model: {whose}: {told(error)}") from error
+        raise ScenarioError(f"model: {whose}: {format_error(error)}") from error
     except Exception as error:
         if isinstance(error, torch.OutOfMemoryError) or allocation_failed(error):
             raise
-        raise ScenarioError(f"model: {whose} cannot take a batch of shape {tuple(x.shape)}: {told(error)}") from error
+        raise ScenarioError(
+            f"model: {whose} cannot take a batch of shape {tuple(x.shape)}: {format_error(error)}"
+        ) from error
     shape = f"model: {whose} returns shape {tuple(output.shape)} for {len(x)} examples"
     if y.dim() == 1 and y.dtype == torch.int64 and output.shape != (len(x), outputs):
         cure = "; for regression on integers, set answers = 'numbers' in the loss" if loss.answers == "any" else ""
@@ -153,7 +155,7 @@ def _answer(whose: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, out
         if isinstance(error, torch.OutOfMemoryError) or allocation_failed(error):
             raise
         text = f"{shape}, which {loss.kind} cannot compare with targets {tuple(y.shape)}"
-        raise ScenarioError(f"{text}: {told(error)}") from error
+        raise ScenarioError(f"{text}: {format_error(error)}") from error
     if each.shape != (len(x),):
         raise ScenarioError(f"{shape}; {loss.kind} returns {tuple(each.shape)}, but must return one number per example")
     return output

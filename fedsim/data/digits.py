@@ -17,7 +17,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.plain import LATER
 from fedsim.data.partitioned import Partitioned, apart, deal_out, hold_out
-from fedsim.data.partitions import IID, AnyDealing
+from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.normalise import Normalise, normalised
 
 _IMAGES = 1797
@@ -34,7 +34,7 @@ class Digits:
     dataset: Literal["digits"] = "digits"
     clients: Annotated[int, Ge(1)]
     """The number of clients."""
-    partition: AnyDealing = IID
+    partition: AnyPoolPartition = IID
     """How the images are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share held out as the global test set before partitioning, stratified by label."""

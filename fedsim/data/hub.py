@@ -20,7 +20,7 @@ from fedsim.data.lazy_datasets import numbered
 from fedsim.data.partitioned import Partitioned, apart
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
-from fedsim.data.reading.arrays import Array, deal
+from fedsim.data.reading.arrays import Array, partition_arrays
 from fedsim.data.reading.conversion import announce_rows
 from fedsim.data.reading.frames import Columns
 from fedsim.data.reading.normalise import Normalise, normalised
@@ -101,7 +101,11 @@ class Hub:
             splits["test"] = _split(source, name, self.test, (self.features, self.labels))
         divisor = 255.0 if _is_image(splits["train"], self.features) else 1.0
         partitioned = partial(
-            deal, clients=self.clients, partition=self.partition, test_fraction=self.test_fraction, seed=seed
+            partition_arrays,
+            clients=self.clients,
+            partition=self.partition,
+            test_fraction=self.test_fraction,
+            seed=seed,
         )
         if self.lazy:
             named = Columns(label=self.labels, features=(self.features,))

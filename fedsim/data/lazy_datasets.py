@@ -16,7 +16,7 @@ from fedsim.data.lazy import Array, ExampleError, row_numbers
 from fedsim.data.reading.conversion import GivenArrays, checked_columns, feature_columns, given, split_item
 from fedsim.data.reading.frames import CLIENT, Columns
 from fedsim.plugins.content_hash import as_array, is_hub, is_items
-from fedsim.plugins.errors import RefusedError, told
+from fedsim.plugins.errors import RefusedError, format_error
 from fedsim.plugins.loader import Source
 from fedsim.plugins.randomness import lent, no_unseeded, seed_generators
 from fedsim.plugins.reference import Sources, of_object
@@ -111,7 +111,7 @@ class DatasetReader:
         except RefusedError as error:
             raise ExampleError(f"{self.source}: {error}") from error
         except Exception as error:
-            raise ExampleError(f"{self.describe(row)} cannot be read: {told(error)}") from error
+            raise ExampleError(f"{self.describe(row)} cannot be read: {format_error(error)}") from error
         expected = self.targets[number][place]
         if not _same_target(y, np.asarray(expected)):
             raise ExampleError(

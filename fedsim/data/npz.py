@@ -23,9 +23,9 @@ from fedsim.data.reading.arrays import (
     array_problems,
     channels_first,
     channels_last,
-    deal,
     layout_problems,
     not_finite,
+    partition_arrays,
     scale_problems,
 )
 from fedsim.data.reading.contents import first_broken, like_bytes
@@ -139,7 +139,7 @@ class Npz:
         path = place_of(self.path, folder)
         column = [] if self._column is None else [self._column]
         arrays, names = _read(path, ["x", "y", "x_test", "y_test", *column])
-        partitioned = deal(
+        partitioned = partition_arrays(
             channels_first(arrays, self.layout),
             str(path),
             names=names,

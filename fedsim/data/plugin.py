@@ -25,13 +25,13 @@ from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.quadratic import QuadraticData
-from fedsim.data.reading.arrays import Layout, channels_first, deal
+from fedsim.data.reading.arrays import Layout, channels_first, partition_arrays
 from fedsim.data.reading.conversion import ARRAYS, GivenArrays, given
 from fedsim.data.reading.frames import CLIENT, Columns
 from fedsim.data.reading.normalise import Normalise, normalised
 from fedsim.data.seeded_rows import SeededRows
 from fedsim.plugins.content_hash import is_array, is_dataset, is_frame
-from fedsim.plugins.errors import RefusedError, blamed
+from fedsim.plugins.errors import RefusedError, running_user_code
 from fedsim.plugins.extension_point import Door, Foreign, made, options_of, refuse
 from fedsim.plugins.reference import Thing
 
@@ -86,8 +86,8 @@ class ForeignData(ABC):
     def load(self, seed: int, folder: str = ".") -> ClientData:
         """Get the examples from the user's code and partition them."""
         assert isinstance(self, Foreign), "the extension point creates all subclasses"
-        with blamed(str(self.thing.text), seed):  # A Dataset also runs user code while its items are read.
-            data = dealt(self, self.thing, self.found(seed, folder), seed)
+        with running_user_code(str(self.thing.text), seed):  # A Dataset also runs user code while its items are read.
+            data = to_client_data(self, self.thing, self.found(seed, folder), seed)
             idle = np.flatnonzero(np.asarray(data.num_examples) == 0)
         if len(idle) and not is_accepted():
             text = f"client {idle[0]} has no examples to train on; leave it out"
@@ -95,7 +95,7 @@ class ForeignData(ABC):
         return data
 
 
-def dealt(config: ForeignData, thing: Thing, found: Any, seed: int) -> ClientData:
+def to_client_data(config: ForeignData, thing: Thing, found: Any, seed: int) -> ClientData:
     """Convert the result of the user's code to client data.
 
     Raises
@@ -122,7 +122,7 @@ def dealt(config: ForeignData, thing: Thing, found: Any, seed: int) -> ClientDat
         place = "" if thing.place == str(thing.text) else f"{thing.place}: "
         raise ScenarioError(f"data.dataset: {thing.text}: {place}{error}") from error
     except ScenarioError as error:
-        if str(error).startswith("data.path: "):  # `deal` assumes that the arrays come from a file.
+        if str(error).startswith("data.path: "):  # `partition_arrays` assumes that the arrays come from a file.
             raise ScenarioError(f"data.dataset: {str(error).removeprefix('data.path: ')}") from error
         raise
 
@@ -216,7 +216,7 @@ def _partitioned(config: ForeignData, source: str, one: GivenArrays, seed: int) 
         text = "`test` marks the clients' own test rows, but there is no `client` array with client IDs"
         raise ScenarioError(f"data.dataset: {source}: {text}; a global test set is x_test and y_test")
     marks = _own_test_mask(config, source, arrays)
-    pooled = deal(
+    pooled = partition_arrays(
         arrays,
         source,
         clients=config.clients,

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt
 
 from fedsim.core import Examples
-from fedsim.data.partitions import AnyDealing
+from fedsim.data.partitions import AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 
 LARGEST = 1e19
@@ -91,7 +91,7 @@ class Quadratic:
     """Standard deviation of the noise in each coordinate of every gradient."""
     clients: Annotated[int, Ge(1)] | None = None
     """Optional. If given, it must equal the number of centers."""
-    partition: AnyDealing | None = None
+    partition: AnyPoolPartition | None = None
     """Ignored."""
 
     @property

@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from fedsim.core import ClientData, Examples, ScenarioError, rng
 from fedsim.plugins.content_hash import as_array
-from fedsim.plugins.errors import told
+from fedsim.plugins.errors import format_error
 from fedsim.plugins.randomness import UnseededError, generator_states, keyed, no_unseeded
 from fedsim.plugins.reference import carried
 
@@ -101,7 +101,7 @@ class SeededRows:
                 # The first call may import torch, whose generator cannot be seeded before that.
                 _, one, other = (_content(self._gather(clients, positions)[0]) for _ in range(3))
         except UnseededError as error:
-            raise ScenarioError(f"data.dataset: {source}: {told(error)}; in rows(), {remedy}") from error
+            raise ScenarioError(f"data.dataset: {source}: {format_error(error)}; in rows(), {remedy}") from error
         except _NoExamplesError as error:
             raise ScenarioError(f"data.dataset: {source}: {error}") from error
         except Exception:  # Training reports this error for the client that causes it.

@@ -16,10 +16,10 @@ from fedsim.core.config.accepted import began_in_old_release, is_accepted
 from fedsim.core.config.inputs import InputFile, InputPath, content, place_of
 from fedsim.core.config.plain import LATER
 from fedsim.data.partitioned import Partitioned, apart
-from fedsim.data.partitions import IID, AnyDealing
+from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
-from fedsim.data.reading.arrays import deal
+from fedsim.data.reading.arrays import partition_arrays
 from fedsim.data.reading.frames import CLIENT, Columns
 from fedsim.data.reading.normalise import Normalise, normalised
 from fedsim.data.reading.table_0_2 import read_as_release_0_2
@@ -72,7 +72,7 @@ class Table:
     """The column of client ids. Each distinct value is one client; clients are numbered in sorted order."""
     clients: Annotated[int, Ge(1)] | None = None
     """The number of clients. It is not needed with `client`."""
-    partition: AnyDealing = IID
+    partition: AnyPoolPartition = IID
     """How the rows are partitioned among the clients, if there is no `client` column."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share of rows held out as the test set, stratified by class, or by client if there is a `client` column."""
@@ -192,7 +192,7 @@ class Table:
             _last_parsed.clear()
         split = self._split(table, seed, folder, answers)
         x, encodings = encode(table.features, split.order, impute=self.missing == "impute")
-        assert split.test is not None, "`deal` always holds out a test set"
+        assert split.test is not None, "`partition_arrays` always holds out a test set"
         divisor = self.divide_by or 1.0
         test = Examples(x[split.test.x[:, 0]] / np.float32(divisor), split.test.y)
         for array in (x, test.x):
@@ -243,10 +243,10 @@ class Table:
             arrays |= {"x_test": rows[main:], "y_test": y[main:]}
         if table.client is not None:
             arrays[CLIENT] = table.client.values
-        return self._deal(arrays, seed, folder, numbers=_is_regression(label, answers), texts=texts, divisor=1.0)
+        return self._partition(arrays, seed, folder, numbers=_is_regression(label, answers), texts=texts, divisor=1.0)
 
-    def _deal(self, arrays: dict[str, Any], seed: int, folder: str, **options: Any) -> Partitioned:
-        pooled = deal(
+    def _partition(self, arrays: dict[str, Any], seed: int, folder: str, **options: Any) -> Partitioned:
+        pooled = partition_arrays(
             arrays,
             str(place_of(self.path, folder)),
             clients=self.clients,
@@ -263,7 +263,7 @@ class Table:
         texts = None
         if arrays["y"].dtype.kind == "U":
             texts, arrays["y"] = np.unique(arrays["y"], return_inverse=True)
-        data = self._deal(arrays, seed, folder, numbers=numbers, texts=texts, divisor=self.divide_by or 1.0)
+        data = self._partition(arrays, seed, folder, numbers=numbers, texts=texts, divisor=self.divide_by or 1.0)
         return normalised(data, self.normalise)
 
 

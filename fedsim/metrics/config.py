@@ -12,7 +12,7 @@ from fedsim.core.config.catalogue import discover
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics import sinks
-from fedsim.plugins.errors import blamed
+from fedsim.plugins.errors import running_user_code
 from fedsim.plugins.extension_point import Door, made, options_of, refuse
 from fedsim.plugins.reference import Thing
 
@@ -38,7 +38,7 @@ def _plugin_config(door: Door, thing: Thing) -> type:
     def opened(self: Any, run_folder: Path) -> Any:
         from fedsim.metrics.sinks.base import whole
 
-        with blamed(str(thing.text)):
+        with running_user_code(str(thing.text)):
             sink = target(**dict.fromkeys(named, run_folder), **self.options())
             return whole(sink.open(run_folder) if hasattr(sink, "open") else sink)
 

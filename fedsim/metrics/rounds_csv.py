@@ -17,7 +17,7 @@ from pathlib import Path
 from fedsim.core.errors import DiskError
 from fedsim.metrics.registry import find
 from fedsim.metrics.scalars_csv import SCALARS, ScalarsCsv
-from fedsim.system.files import atomic_write, told_plainly, unwritable
+from fedsim.system.files import atomic_write, reporting_disk_errors, unwritable
 
 
 @cache
@@ -87,7 +87,7 @@ class RoundsCsv:
         writer.writerows(rows[:keep])
         # Rewrite the file with this run's columns, since an earlier release may have had others.
         atomic_write(self._path, text.getvalue().encode())
-        with told_plainly(self._path):
+        with reporting_disk_errors(self._path):
             # Unbuffered, so that a written row survives a crash of the process.
             self._file = open(self._path, "a+b", buffering=0)  # noqa: SIM115 - lives as long as the run
         self._size = len(text.getvalue().encode())
@@ -135,7 +135,7 @@ class RoundsCsv:
     def sync(self) -> None:
         """Flush the rows to disk."""
         if self._file is not None:
-            with told_plainly(self._path):
+            with reporting_disk_errors(self._path):
                 os.fsync(self._file.fileno())
             self.scalars.sync()
 
@@ -165,7 +165,7 @@ class RoundsCsv:
                 raise unwritable(self._path, error) from error
 
     def _read(self) -> list[dict[str, str]]:
-        with told_plainly(self._path):
+        with reporting_disk_errors(self._path):
             return read_rows(self._path)
 
 

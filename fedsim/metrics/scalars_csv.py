@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.system.files import atomic_write, told_plainly
+from fedsim.system.files import atomic_write, reporting_disk_errors
 
 SCALARS = "scalars.csv"
 HEADER = "round,client,scalars\n"
@@ -30,21 +30,21 @@ class ScalarsCsv:
         """Append what clients sent in a round."""
         lines = [f"{round},{client},{' '.join(map(str, numbers))}\n" for client, numbers in sent]
         if lines:
-            with told_plainly(self._path), self._path.open("a", encoding="utf-8") as file:
+            with reporting_disk_errors(self._path), self._path.open("a", encoding="utf-8") as file:
                 # In append mode, `tell` returns the file's length.
                 file.write("".join(lines if file.tell() else [HEADER, *lines]))
 
     def cut(self, round: int) -> None:
         """Keep the lines of rounds 1..round only."""
         if self._path.exists():
-            with told_plainly(self._path):
+            with reporting_disk_errors(self._path):
                 kept = [line for line in _complete_lines(self._path) if int(line.partition(",")[0]) <= round]
             atomic_write(self._path, (HEADER + "".join(kept)).encode())
 
     def sync(self) -> None:
         """Flush the lines to disk."""
         if self._path.exists():
-            with told_plainly(self._path), self._path.open("rb") as file:
+            with reporting_disk_errors(self._path), self._path.open("rb") as file:
                 os.fsync(file.fileno())
 
 

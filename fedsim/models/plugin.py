@@ -10,7 +10,7 @@ from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
 from fedsim.models.config import OwnModule
-from fedsim.plugins.errors import ForeignError, blamed
+from fedsim.plugins.errors import ForeignError, running_user_code
 from fedsim.plugins.extension_point import Door, Foreign, made, options_of, refuse
 from fedsim.plugins.reference import Thing
 
@@ -42,7 +42,7 @@ def config(door: Door, thing: Thing) -> type:
             copy: nn.Module = deepcopy(thing.target)
             return copy
         shapes = {"input_shape": input_shape, "num_classes": num_classes, "num_outputs": num_classes}
-        with blamed(str(thing.text)):
+        with running_user_code(str(thing.text)):
             built = thing.target(**{name: shapes[name] for name in named}, **_options(self))
         if not isinstance(built, nn.Module):
             raise ForeignError(

@@ -11,7 +11,7 @@ import numpy as np
 from fedsim.core import World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.config import Participation
-from fedsim.plugins.errors import ForeignError, blamed, guarded
+from fedsim.plugins.errors import ForeignError, guarded, running_user_code
 from fedsim.plugins.extension_point import Door, made, options_of, refuse
 from fedsim.plugins.reference import Thing
 
@@ -30,7 +30,7 @@ class ForeignProcess:
 
     def cohort(self, round: int) -> Ids:
         """Return the ids present in a round, ascending."""
-        with blamed(self.text, self.seed, round):
+        with running_user_code(self.text, self.seed, round):
             found = np.asarray(self.inner.cohort(round))
         ids = np.unique(found)
         if found.ndim != 1 or (found.size and found.dtype.kind not in "iu"):
@@ -45,7 +45,7 @@ class ForeignProcess:
     @property
     def probabilities(self) -> Vector | None:
         """The marginal probabilities (N,), or None if the process does not provide them."""
-        with blamed(self.text):
+        with running_user_code(self.text):
             known = getattr(self.inner, "probabilities", None)
             found = None if known is None else np.asarray(known, dtype=np.float64)
         if found is not None and (found.shape != (self.num_clients,) or not ((found > 0) & (found <= 1)).all()):
@@ -62,7 +62,7 @@ class ForeignProcess:
         """Return p_i(t) of a round (N,), or None if the process does not provide it."""
         if not self._expects:
             return self.probabilities if self.period == 1 else None
-        with blamed(self.text, self.seed, round):
+        with running_user_code(self.text, self.seed, round):
             value = self.inner.expected(round)
             found = None if value is None else np.asarray(value, dtype=np.float64)
         if found is not None and (found.shape != (self.num_clients,) or not ((found >= 0) & (found <= 1)).all()):
@@ -103,7 +103,7 @@ def config(door: Door, thing: Thing) -> type:
 
     def process(self: Any, world: World) -> ForeignProcess:
         world = _seeded(world)
-        with blamed(str(thing.text), world.seed):
+        with running_user_code(str(thing.text), world.seed):
             given = dict.fromkeys(named, world)
             inner = target(**given, **self.options()) if builds else thing.fresh()
             if not hasattr(inner, "cohort") and hasattr(inner, "process"):

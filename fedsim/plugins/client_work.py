@@ -6,7 +6,7 @@ import inspect
 from typing import Any
 
 from fedsim.core.client_work import ARGUMENTS, SHARED, ClientWork
-from fedsim.plugins.errors import blamed
+from fedsim.plugins.errors import running_user_code
 from fedsim.plugins.extension_point import Door, made, options_of, refuse
 from fedsim.plugins.reference import Thing
 
@@ -26,7 +26,7 @@ def config(door: Door, thing: Thing) -> type:
     options, _ = options_of(door, thing) if isinstance(target, type) else ((), None)
 
     def build(self: Any, folder: str, client: Any) -> Any:
-        with blamed(str(thing.text)):
+        with running_user_code(str(thing.text)):
             return target(**self.options()) if isinstance(target, type) else target
 
     own = {"build": build, "restores": callable(getattr(target, "restore", None))}

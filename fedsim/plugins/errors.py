@@ -47,10 +47,10 @@ def place_of_error(error: BaseException) -> str:
     return f"{seen[-1].filename}:{seen[-1].lineno}" if seen else ""
 
 
-def told(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """Format an error as one line: `FILE:LINE: Type: message`.
 
-    >>> told(ValueError("no"))
+    >>> format_error(ValueError("no"))
     'ValueError: no'
     """
     place = place_of_error(error)
@@ -60,7 +60,7 @@ def told(error: BaseException) -> str:
 
 
 @contextmanager
-def blamed(what: str, *key: int) -> Iterator[None]:
+def running_user_code(what: str, *key: int) -> Iterator[None]:
     """Turn any exception of user code into a ForeignError whose message starts with `what`.
 
     fedsim's own errors pass through. Inside the block, unseeded random generators are rejected. If a `key` is given,
@@ -77,7 +77,7 @@ def blamed(what: str, *key: int) -> Iterator[None]:
 
 def failed(what: str, error: BaseException) -> ForeignError:
     """Wrap an exception of user code in the error that ends the run."""
-    return ForeignError(f"{what}: {told(error)}", "".join(traceback.format_exception(error)))
+    return ForeignError(f"{what}: {format_error(error)}", "".join(traceback.format_exception(error)))
 
 
 def guarded(method: Callable[..., Any], what: str) -> Callable[..., Any]:
@@ -85,7 +85,7 @@ def guarded(method: Callable[..., Any], what: str) -> Callable[..., Any]:
 
     @wraps(method)
     def calling(*given: Any, **named: Any) -> Any:
-        with blamed(what):
+        with running_user_code(what):
             return method(*given, **named)
 
     return calling

@@ -27,7 +27,7 @@ from weakref import WeakValueDictionary
 from fedsim.core.config.class_cache import forget
 from fedsim.core.config.inputs import InputPath, Reads, placed
 from fedsim.plugins.entry_points import entry_points
-from fedsim.plugins.errors import RefusedError, guarded, told
+from fedsim.plugins.errors import RefusedError, format_error, guarded
 from fedsim.plugins.reference import Hashing, Object, Thing, find, is_reference, of_object
 
 T = TypeVar("T")
@@ -233,7 +233,7 @@ def made(
         cls: type = make_dataclass(name, parts, bases=(Foreign, base), frozen=True, kw_only=True, namespace=namespace)
         get_type_hints(cls, include_extras=True)
     except (TypeError, NameError, AttributeError, ValueError) as error:
-        raise refuse(door, thing, f"cannot be read: {told(error)}") from error
+        raise refuse(door, thing, f"cannot be read: {format_error(error)}") from error
     return cls
 
 

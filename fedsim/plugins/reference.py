@@ -22,7 +22,7 @@ from fedsim.compat import find_module
 from fedsim.core.config.inputs import place_of
 from fedsim.plugins.content_hash import digest_of, sampled_digest_of
 from fedsim.plugins.entry_points import entry_points
-from fedsim.plugins.errors import ForeignError, RefusedError, told
+from fedsim.plugins.errors import ForeignError, RefusedError, format_error
 from fedsim.plugins.loader import Folder, Source, folder_of, imported, opened, opened_for, received, whereabouts
 from fedsim.plugins.source_files import is_installed
 from fedsim.plugins.stale_modules import edited
@@ -281,7 +281,7 @@ def _carefully(importing: Callable[[], Any], what: str) -> Any:
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # a user's module may also call sys.exit
-        raise RefusedError(f"{what} cannot be imported: {told(error)}") from error
+        raise RefusedError(f"{what} cannot be imported: {format_error(error)}") from error
 
 
 def _attribute(module: ModuleType, name: str, where: str, path: str = "") -> Any:

@@ -18,7 +18,7 @@ from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.accepted import is_accepted
 from fedsim.core.config.annotations import arms, inside
 from fedsim.core.config.spelling import field_name
-from fedsim.plugins.errors import ForeignError, RefusedError, blamed
+from fedsim.plugins.errors import ForeignError, RefusedError, running_user_code
 from fedsim.plugins.extension_point import Door, Foreign
 from fedsim.plugins.reference import Object
 from fedsim.plugins.suggestions import closest
@@ -127,7 +127,7 @@ def read_config(node: Keys, cls: type, path: Path, key: Place, report: Findings,
 
 
 def _blame_plugin(cls: type) -> AbstractContextManager[None]:
-    return blamed(str(cls.thing.text)) if issubclass(cls, Foreign) else nullcontext()
+    return running_user_code(str(cls.thing.text)) if issubclass(cls, Foreign) else nullcontext()
 
 
 def read_keys(

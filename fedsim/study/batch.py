@@ -38,7 +38,7 @@ from fedsim.scenario.plugins import keep, objects, same_objects, unhashed
 from fedsim.scenario.sections import Engine, as_serial, requested_device
 from fedsim.study.cluster.connection import kept_open
 from fedsim.study.earlier import NOT_IN_KEY, earlier_study, likeliest_first, stored_runs
-from fedsim.system.files import atomic_write, possible, remove_temporaries, told_plainly
+from fedsim.system.files import atomic_write, possible, remove_temporaries, reporting_disk_errors
 
 if TYPE_CHECKING:
     from fedsim.backends.ray.session import RaySession
@@ -295,7 +295,7 @@ def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
         others = [item for item in path.iterdir() if item.name not in (LOCK, STUDY_NOTE)]
         if others and not any((path / name).exists() for name in RESULTS) and not any(path.glob(f"*/{SCENARIO}")):
             raise ScenarioError(f"--out {path}: the folder is not empty and contains no runs; choose another")
-    with told_plainly(path):
+    with reporting_disk_errors(path):
         path.mkdir(parents=True, exist_ok=True)
     held = RunFolder(path)
     try:
@@ -463,7 +463,7 @@ def in_common_store(scenario: Scenario, folder: Path) -> Scenario:
 
 
 def max_hosts(scenarios: Sequence[Scenario]) -> int:
-    """Return the largest number of hosts that any run needs, judging from the scenarios alone."""
+    """Return the largest number of hosts that any run needs, estimated from the scenarios alone."""
 
     def hosts(scenario: Scenario) -> int:
         clients = scenario.num_clients or scenario.engine.nodes or 1

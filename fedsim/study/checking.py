@@ -28,7 +28,7 @@ from fedsim.core.client_work import OwnWork
 from fedsim.core.client_work import catalogue as works
 from fedsim.participation.plugin import DOOR as PROCESSES
 from fedsim.plugins.client_work import DOOR as WORK
-from fedsim.plugins.errors import RefusedError, told
+from fedsim.plugins.errors import RefusedError, format_error
 from fedsim.plugins.extension_point import Door
 from fedsim.plugins.reference import Thing, find
 from fedsim.scenario import Scenario, from_dict, plain_text
@@ -191,7 +191,7 @@ def _flower(thing: Thing, options: Mapping[str, Any]) -> Callable[[], Any]:
         with quiet():
             made()
     except Exception as error:
-        raise ScenarioError(f"{thing.text}: {thing.place}: cannot be made: {told(error)}") from error
+        raise ScenarioError(f"{thing.text}: {thing.place}: cannot be made: {format_error(error)}") from error
     return made
 
 
@@ -295,7 +295,7 @@ def _run_checks(laws: Sequence[Law], subject: Any) -> Iterator[Row]:
         except FedsimError as error:
             verdict = _failing(name, _line(error), failures)
         except Exception as error:
-            verdict = _failing(name, told(error), failures)
+            verdict = _failing(name, format_error(error), failures)
         outcome = ("holds" if verdict.holds else "fails") if verdict.applies else "does not apply"
         yield Row(name, text, outcome, verdict.seen)
 

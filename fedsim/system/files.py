@@ -39,7 +39,7 @@ def possible(path: Path, what: str) -> Path:
 
 
 @contextmanager
-def told_plainly(path: Path) -> Iterator[None]:
+def reporting_disk_errors(path: Path) -> Iterator[None]:
     """Convert an `OSError` inside this block into a `DiskError` about `path`."""
     try:
         yield
@@ -76,7 +76,7 @@ def atomic_write(path: str | Path, content: bytes) -> None:
     the
     folder is not writable, and leaves no temporary file in that case.
     """
-    with told_plainly(Path(path)):
+    with reporting_disk_errors(Path(path)):
         if os.path.exists(path) and not os.path.isfile(path):
             Path(path).write_bytes(content)
             return
@@ -104,7 +104,7 @@ def atomic_folder(path: str | Path) -> Iterator[Path]:
     """
     final = Path(path)
     temporary = final.with_name(f".{final.name}.{os.getpid()}{TEMPORARY}")
-    with told_plainly(final):
+    with reporting_disk_errors(final):
         shutil.rmtree(temporary, ignore_errors=True)  # left by a killed process with the same ID
         temporary.mkdir(parents=True)
         try:

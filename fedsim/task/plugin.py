@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 import numpy as np
 
 from fedsim.core import Targets
-from fedsim.plugins.errors import ForeignError, blamed
+from fedsim.plugins.errors import ForeignError, running_user_code
 from fedsim.plugins.extension_point import Door, Option, made, options_of, refuse
 from fedsim.plugins.object_state import behind, fingerprint_state
 from fedsim.plugins.reference import Thing
@@ -50,7 +50,7 @@ def loss(door: Door, thing: Thing) -> type:
 
     def of(self: Any, output: Tensor, y: Tensor) -> Tensor:
         single = output.shape != y.shape and output.numel() == y.numel()
-        with blamed(str(thing.text)):
+        with running_user_code(str(thing.text)):
             if single and isinstance(thing.target, type):  # PyTorch's losses need equal shapes
                 return _each(thing, self.call(output.reshape(y.shape), y), len(y))
             found = self.call(output, y)
@@ -190,7 +190,7 @@ def _named(make: Callable[[Any], Any], thing: Thing, name: str) -> Any:
     """Return a cached property whose exceptions are reported with the user's file and line."""
 
     def making(self: Any) -> Any:
-        with blamed(str(thing.text)):
+        with running_user_code(str(thing.text)):
             return make(self)
 
     once = cached_property(making)
@@ -210,7 +210,7 @@ def _each(thing: Thing, found: Any, count: int) -> Tensor:
 
 def _mean(thing: Thing) -> dict[str, Any]:
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
-        with blamed(str(thing.text)):
+        with running_user_code(str(thing.text)):
             found = self.call(output, y)
         each = _each(thing, found, len(y))
         return np.asarray(each.detach().double().sum().item()), np.asarray(float(len(y)))
@@ -228,7 +228,7 @@ def _adding_up(thing: Thing, whose: type) -> dict[str, Any]:
     )
 
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
-        with blamed(str(thing.text)):
+        with running_user_code(str(thing.text)):
             found = self.inner.measure(output, y)
             parts = found if isinstance(found, tuple | list) else (found,)
             return tuple(
@@ -238,11 +238,11 @@ def _adding_up(thing: Thing, whose: type) -> dict[str, Any]:
     def add(self: Any, one: Measured, other: Measured) -> Measured:
         if not callable(getattr(whose, "add", None)):
             return TaskMetric.add(self, one, other)
-        with blamed(str(thing.text)):
+        with running_user_code(str(thing.text)):
             return tuple(np.asarray(part, np.float64) for part in self.inner.add(one, other))
 
     def value(self: Any, whole: Measured) -> float:
-        with blamed(str(thing.text)):
+        with running_user_code(str(thing.text)):
             return float(self.inner.value(whole))
 
     return {"inner": inner, "measure": measure, "add": add, "value": value}
@@ -262,7 +262,7 @@ def _of_torchmetrics(thing: Thing) -> dict[str, Any]:
         import torch
 
         output, y, kinds = whole
-        with blamed(str(thing.text)):
+        with running_user_code(str(thing.text)):
             counted = thing.target(**self.options()) if isinstance(thing.target, type) else thing.target
             counted.reset()  # a given object is reused in every evaluation
             targets = torch.from_numpy(y)

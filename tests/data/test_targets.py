@@ -11,7 +11,7 @@ from fedsim.core import ScenarioError, Targets
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.partitions import catalogue
 from fedsim.data.partitions.iid import Iid
-from fedsim.data.reading.arrays import deal
+from fedsim.data.reading.arrays import partition_arrays
 from fedsim.data.reading.targets import as_numbers, must_be_chances
 
 X = np.arange(60, dtype=np.float64).reshape(30, 2)
@@ -21,7 +21,7 @@ NUMBERS = np.linspace(-1.5, 2.25, 30)
 def dealt(y: Any, partition: Any = None, **arrays: Any) -> Partitioned:
     given = {"x": X, "y": np.asarray(y), **arrays}
     partition = partition or Iid()
-    return deal(given, "here", clients=3, partition=partition, test_fraction=0.2, divisor=1.0, seed=5)
+    return partition_arrays(given, "here", clients=3, partition=partition, test_fraction=0.2, divisor=1.0, seed=5)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,9 @@ def test_partitions_by_label_are_refused_where_there_are_none(kind: str) -> None
 
 def test_whole_numbers_of_64_bits_stay_whole_as_tokens() -> None:
     tokens = np.arange(120).reshape(30, 4)
-    data = deal({"x": tokens, "y": NUMBERS}, "here", clients=3, partition=Iid(), test_fraction=0.2, divisor=1.0, seed=5)
+    data = partition_arrays(
+        {"x": tokens, "y": NUMBERS}, "here", clients=3, partition=Iid(), test_fraction=0.2, divisor=1.0, seed=5
+    )
     assert Targets.of(data).integers
     assert data.rows(np.array([0]), np.array([[0, 1]])).x.dtype == np.int64
     assert dealt(NUMBERS).rows(np.array([0]), np.array([[0, 1]])).x.dtype == np.float32
@@ -110,6 +112,8 @@ def test_whole_numbers_of_64_bits_stay_whole_as_tokens() -> None:
 
 def test_whole_numbers_that_are_divided_are_features_like_any_other() -> None:
     pixels = np.arange(60).reshape(30, 2)
-    data = deal({"x": pixels, "y": NUMBERS}, "here", clients=3, partition=Iid(), test_fraction=0.2, divisor=4.0, seed=5)
+    data = partition_arrays(
+        {"x": pixels, "y": NUMBERS}, "here", clients=3, partition=Iid(), test_fraction=0.2, divisor=4.0, seed=5
+    )
     assert not Targets.of(data).integers
     assert set(data.rows(np.array([0]), np.arange(8)[None]).x.ravel().tolist()) <= set((pixels / 4).ravel().tolist())

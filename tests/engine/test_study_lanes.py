@@ -185,7 +185,7 @@ def test_runs_without_room_wait_until_those_before_are_gone(tmp_path: Path, monk
     scenario = from_dict(WORLD | {"compare": [{"name": "mifa"}], "model": {"name": "mlp", "hidden": [300]}})
     compare(scenario, seeds=5, out=tmp_path / "at once", parallel=1)
     monkeypatch.setattr(Node, "begin", counted)
-    monkeypatch.setattr("fedsim.study.lanes.ROOM_BYTES", 12 << 20)  # a run holds some 8 MB
+    monkeypatch.setattr("fedsim.study.lanes.MEMORY_BUDGET_BYTES", 12 << 20)  # a run holds some 8 MB
     gc.disable()
     try:
         compare(scenario, seeds=5, out=tmp_path / "in turn", parallel=1)

@@ -12,7 +12,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.plain import LATER
 from fedsim.data.images.idx import IdxFiles
-from fedsim.data.partitions import IID, AnyDealing
+from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.normalise import Normalise
 from fedsim.data.sources import catalogue
 
@@ -24,7 +24,7 @@ class FetchedImages(IdxFiles):
     dataset: str
     clients: Annotated[int, Ge(1)]
     """The number of clients."""
-    partition: AnyDealing = IID
+    partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
     normalise: Normalise = field(default=None, metadata=LATER)
     """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""

@@ -14,7 +14,7 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.data.partitioned import Partitioned, apart, deal_out, hold_out
-from fedsim.data.partitions import IID, AnyDealing
+from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.files import read
 from fedsim.data.reading.normalise import Normalise, normalised
 from fedsim.data.sources import catalogue
@@ -27,7 +27,7 @@ class FetchedTable:
     dataset: str
     clients: Annotated[int, Ge(1)]
     """The number of clients."""
-    partition: AnyDealing = IID
+    partition: AnyPoolPartition = IID
     """How the rows are divided among the clients."""
     test_fraction: Annotated[float, Gt(0), Lt(1)] = 0.2
     """The share held out as the global test set, stratified by class."""

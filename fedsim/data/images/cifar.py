@@ -16,7 +16,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
 from fedsim.data.partitioned import Partitioned, apart, deal_out
-from fedsim.data.partitions import IID, AnyDealing
+from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.batches import read_batch
 from fedsim.data.reading.files import damages, find_all, missing, read
@@ -42,7 +42,7 @@ class CifarFiles(ABC):
     `fedsim data get cifar10` or `cifar100` downloads."""
     clients: Annotated[int, Ge(1)]
     """The number of clients."""
-    partition: AnyDealing = IID
+    partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
     normalise: Normalise = field(default=None, metadata=LATER)
     """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""

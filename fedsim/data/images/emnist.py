@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.data.images.idx import IdxFiles
-from fedsim.data.partitions import IID, AnyDealing
+from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.normalise import Normalise
 from fedsim.data.sources import catalogue
@@ -35,7 +35,7 @@ class Emnist(IdxFiles):
     """The split to use: balanced has 47 classes, byclass 62, bymerge 47, digits and mnist 10, letters 26."""
     clients: Annotated[int, Ge(1)]
     """The number of clients."""
-    partition: AnyDealing = IID
+    partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
     normalise: Normalise = None
     """{mean: [...], std: [...]} per channel; `channel` to measure them on the training set; null for no change."""

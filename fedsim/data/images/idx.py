@@ -16,7 +16,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
 from fedsim.data.partitioned import Partitioned, apart, deal_out
-from fedsim.data.partitions import IID, AnyDealing
+from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.files import damages, find_all, missing, read
 from fedsim.data.reading.normalise import Normalise, normalised
@@ -30,7 +30,7 @@ class IdxFiles(ABC):
     """The base class of datasets in IDX files. A subclass says where the four files are."""
 
     clients: int
-    partition: AnyDealing
+    partition: AnyPoolPartition
     normalise: Normalise
     test_per_client: float | None
     key: ClassVar[str] = "path"
@@ -108,7 +108,7 @@ class Idx(IdxFiles):
     """The folder with the four files, relative to the scenario file."""
     clients: Annotated[int, Ge(1)]
     """The number of clients."""
-    partition: AnyDealing = IID
+    partition: AnyPoolPartition = IID
     """How the training images are divided among the clients."""
     train: str = "train"
     """The prefix of the training files' names, such as emnist-digits-train."""

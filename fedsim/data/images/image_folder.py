@@ -19,7 +19,7 @@ from fedsim.data.partitioned import apart
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
-from fedsim.data.reading.arrays import deal
+from fedsim.data.reading.arrays import partition_arrays
 from fedsim.data.reading.normalise import Normalise, Statistics
 
 log = logging.getLogger(__name__)
@@ -107,7 +107,7 @@ class ImageFolder:
                 raise ScenarioError(f"data.test_path: the class {unknown[0]} has no training images in {self.path}")
             names = np.concatenate([names, test_names])
             arrays |= {"x_test": row_numbers(len(y), len(names)), "y_test": np.searchsorted(classes, test_labels)}
-        numbered = deal(
+        numbered = partition_arrays(
             arrays,
             str(folders["path"]),
             clients=self.clients,

@@ -31,7 +31,7 @@ def pool_partitions() -> Mapping[str, type[Dealing]]:
     return {kind: cls for kind, cls in catalogue().items() if issubclass(cls, Dealing)}
 
 
-AnyDealing = Annotated[Dealing, OneOf("kind", pool_partitions, DOOR)]
+AnyPoolPartition = Annotated[Dealing, OneOf("kind", pool_partitions, DOOR)]
 """A partition that divides a pool of examples among the clients."""
 
 AnyPartition = Annotated[Partition, OneOf("kind", catalogue, DOOR)]

@@ -9,7 +9,7 @@ import numpy as np
 from annotated_types import Gt, Le
 
 from fedsim.core.rng import stream
-from fedsim.data.partitions import IID, AnyDealing
+from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import NOBODY, Ints
 from fedsim.data.partitions.config import Dealing
 
@@ -25,7 +25,7 @@ class Fraction(Dealing):
     kind: Literal["fraction"] = "fraction"
     share: Annotated[float, Gt(0), Le(1)]
     """The fraction of the training examples to use."""
-    of: AnyDealing = IID
+    of: AnyPoolPartition = IID
     """The partition that divides them among the clients."""
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:

@@ -11,7 +11,7 @@ import numpy as np
 from fedsim.core.rng import digest
 from fedsim.data.partitions.assignment import NOBODY, Ints
 from fedsim.data.partitions.config import Dealing
-from fedsim.plugins.errors import ForeignError, blamed
+from fedsim.plugins.errors import ForeignError, running_user_code
 from fedsim.plugins.extension_point import Door, made, options_of
 from fedsim.plugins.reference import Thing
 
@@ -37,7 +37,7 @@ def config(door: Door, thing: Thing) -> type:
         given = self.options()
         if "seed" in given and given["seed"] is None:
             given["seed"] = digest(seed, "partition.flwr_datasets") % 2**31
-        with blamed(str(thing.text), seed):
+        with running_user_code(str(thing.text), seed):
             partitioner = thing.target(**given, **dict.fromkeys(named, clients))
             columns = {given.get("partition_by", "label"): labels, ROW: np.arange(len(labels))}
             partitioner.dataset = import_module("datasets").Dataset.from_dict(columns)

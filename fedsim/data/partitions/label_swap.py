@@ -11,7 +11,7 @@ from annotated_types import Ge, Le
 
 from fedsim.core import ScenarioError
 from fedsim.core.rng import stream
-from fedsim.data.partitions import IID, AnyDealing
+from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import NOBODY, Ints
 from fedsim.data.partitions.config import Dealing
 
@@ -32,7 +32,7 @@ class LabelSwap(Dealing):
     """The two labels, counted from 0. If null, each of these clients draws its own pair."""
     who: Literal["drawn", "first", "last"] = "drawn"
     """Which clients swap: random ones, or those with the lowest or highest ids, to correlate with participation."""
-    of: AnyDealing = IID
+    of: AnyPoolPartition = IID
     """The partition that divides the examples among the clients."""
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:

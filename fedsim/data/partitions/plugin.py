@@ -10,7 +10,7 @@ import numpy as np
 from fedsim.data.partitions import hub_partitioner
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.partitions.config import Dealing
-from fedsim.plugins.errors import ForeignError, blamed
+from fedsim.plugins.errors import ForeignError, running_user_code
 from fedsim.plugins.extension_point import Door, made, options_of, refuse
 from fedsim.plugins.reference import Thing
 
@@ -40,7 +40,7 @@ def config(door: Door, thing: Thing) -> type:
 
     def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
         values = dict(zip(GIVEN, (labels, clients, seed), strict=True))
-        with blamed(str(thing.text), seed):
+        with running_user_code(str(thing.text), seed):
             if owners is target:
                 found = target(**{name: values[name] for name in named}, **self.options())
             else:

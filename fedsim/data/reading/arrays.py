@@ -20,7 +20,7 @@ from fedsim.data.reading.targets import meant
 Array = npt.NDArray[Any]
 
 
-def deal(
+def partition_arrays(
     arrays: Mapping[str, Array],
     source: str,
     *,

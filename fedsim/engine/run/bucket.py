@@ -32,7 +32,7 @@ from fedsim.engine.run.folder import NOTE, NOTE_ERRORS, ROUNDS, SCENARIO, Note
 from fedsim.metrics.rounds_csv import whole_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.scenario import dump, holder, load
-from fedsim.system.files import atomic_folder, atomic_write, possible, told_plainly
+from fedsim.system.files import atomic_folder, atomic_write, possible, reporting_disk_errors
 from fedsim.system.remote_folder import CheckpointURL, is_url
 
 ARCHIVE, INDEX, INPUTS = "run.zip", "inputs.json", "inputs"
@@ -50,7 +50,7 @@ def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[I
             shared.put(Path(here(one.path)), one.sha256)
             stored.add(one.sha256)
     index = {"home": str(place_of("~")), "files": {one.path: one.sha256 for one in inputs}}
-    with TemporaryDirectory(prefix="fedsim-") as name, told_plainly(Path(name)):
+    with TemporaryDirectory(prefix="fedsim-") as name, reporting_disk_errors(Path(name)):
         with ZipFile(Path(name, ARCHIVE), "w", ZIP_DEFLATED, strict_timestamps=False) as archive:
             archive.writestr(INDEX, json.dumps(index))
             for file in RUN_FILES:

@@ -32,7 +32,7 @@ from fedsim.scenario import Scenario, from_dict, holder, load, override, read_in
 from fedsim.scenario.corrected import corrected_results
 from fedsim.scenario.identity import known_hashes
 from fedsim.scenario.raw import Overrides
-from fedsim.system.files import atomic_write, possible, remove_temporaries, told_plainly
+from fedsim.system.files import atomic_write, possible, remove_temporaries, reporting_disk_errors
 from fedsim.system.portable import lock
 
 SCENARIO, ROUNDS, PARAMS, SUMMARY = "scenario.yaml", "rounds.csv", "params.npz", "summary.json"
@@ -129,7 +129,7 @@ class RunFolder:
 
 def _acquire_lock(path: Path) -> int:
     """Lock a folder's lock file, and return its file descriptor."""
-    with told_plainly(path):
+    with reporting_disk_errors(path):
         # No O_TRUNC: until we hold the lock, the file contains the id of the process that does.
         file = os.open(path / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
@@ -170,7 +170,7 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
     empty, unless `overwrite` is set and the folder holds a run.
     """
     if out is None:
-        with told_plainly(Path("runs")):
+        with reporting_disk_errors(Path("runs")):
             Path("runs").mkdir(exist_ok=True)
             number = 1
             while True:
@@ -189,7 +189,7 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
         raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or add --overwrite")
     if taken and not (path / SCENARIO).exists():
         raise ScenarioError(f"--out {path}: --overwrite replaces runs only, and no run is in this folder")
-    with told_plainly(path):
+    with reporting_disk_errors(path):
         path.mkdir(parents=True, exist_ok=True)
     folder = RunFolder(path)
     folder.clear()
@@ -205,7 +205,7 @@ def reopen(path: str | Path) -> RunFolder:
 
 
 def _remove(path: Path) -> None:
-    with told_plainly(path):
+    with reporting_disk_errors(path):
         if path.is_dir() and not path.is_symlink():  # Remove a link, never its target.
             shutil.rmtree(path)
         else:

@@ -9,7 +9,7 @@ from fedsim.core.config.inputs import here
 from fedsim.engine.run.folder import CODE, ERROR_LOG, RunFolder
 from fedsim.scenario import Scenario
 from fedsim.scenario.plugins import code
-from fedsim.system.files import atomic_write, told_plainly
+from fedsim.system.files import atomic_write, reporting_disk_errors
 
 
 def keep_code(folder: RunFolder, scenario: Scenario) -> None:
@@ -17,7 +17,7 @@ def keep_code(folder: RunFolder, scenario: Scenario) -> None:
     folder.file(ERROR_LOG).unlink(missing_ok=True)  # From an earlier session.
     for name, path in code(scenario).items():
         place = folder.file(CODE) / name
-        with told_plainly(folder.path):
+        with reporting_disk_errors(folder.path):
             place.parent.mkdir(parents=True, exist_ok=True)
             atomic_write(place, Path(here(path)).read_bytes())
 

@@ -18,7 +18,7 @@ from fedsim.models.config import Model
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import Held, buffers_of, into_training, mark_constants
 from fedsim.models.modules.files import load_file
-from fedsim.plugins.errors import told
+from fedsim.plugins.errors import format_error
 from fedsim.system.memory_limit import allocation_failed, memory_limit, out_of_memory
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def _valued(config: Model, input_shape: tuple[int, ...], num_classes: int, key: 
                 raise CapacityError(f"model: {config.name}: {out_of_memory()}") from error
             if isinstance(error, FedsimError):
                 raise
-            raise ScenarioError(f"model: {config.name}: {told(error)}") from error
+            raise ScenarioError(f"model: {config.name}: {format_error(error)}") from error
         if not made:
             raise ScenarioError(f"model: {config.name} returns {type(module).__name__}, not a torch.nn.Module")
         if generators.reseeded(key):

@@ -30,7 +30,7 @@ from fedsim.core.config.inputs import Signature, signature
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import KEY, Format
 from fedsim.participation.environment import ScheduleHash, packed_row
-from fedsim.system.files import TEMPORARY, sync_folder, told_plainly
+from fedsim.system.files import TEMPORARY, reporting_disk_errors, sync_folder
 
 SCHEDULE_FORMAT = Format("schedule")
 _BLOCK_BYTES = 4 * 2**20
@@ -186,7 +186,7 @@ def _open_atomically(path: Path) -> Iterator[IO[bytes]]:
     if path.is_dir():
         raise ScenarioError(f"--out {path}: is a folder; name a file, e.g. {path / 'schedule.npz'}")
     partial = path.with_name(f".{path.name}.{os.getpid()}{TEMPORARY}")
-    with told_plainly(path):
+    with reporting_disk_errors(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         try:
             with partial.open("wb") as stream:

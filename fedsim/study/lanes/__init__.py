@@ -24,7 +24,7 @@ from fedsim.system.garbage_collection import Litter
 
 MOST = 64
 """The maximum number of runs in one stream. This many are enough to fill the batches."""
-ROOM_BYTES = 512 << 20
+MEMORY_BUDGET_BYTES = 512 << 20
 """The memory budget for the active runs of a process. Further runs of the stream wait until these have finished."""
 PIECES = 3
 """The approximate number of streams per process. Having several balances the load, as their durations are unknown."""
@@ -109,17 +109,17 @@ def grouping(scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool
     return Grouping(tuple(groups), max(1, min(count, len(groups))))
 
 
-def run_together(plays: Mapping[int, Suspendable[RunResult]], done: Done) -> None:
+def run_together(runs: Mapping[int, Suspendable[RunResult]], done: Done) -> None:
     """Advance runs together until all have finished, and call `done` with each run's index and result.
 
-    Runs start in order, as many at a time as fit in `ROOM_BYTES`, and always at least one.
+    Runs start in order, as many at a time as fit in `MEMORY_BUDGET_BYTES`, and always at least one.
 
     Raises Stopped after a signal, once all started runs have been saved.
     """
     # Imported here, because it loads torch, which a process that only dispatches runs does not need.
     from fedsim.study.lanes.batched_runs import RunGroup
 
-    queue = deque(plays.items())
+    queue = deque(runs.items())
     while queue:
-        _ENDED.clear_above(ROOM_BYTES // 4)
-        _ENDED.nbytes += RunGroup(done).drive(queue, ROOM_BYTES)
+        _ENDED.clear_above(MEMORY_BUDGET_BYTES // 4)
+        _ENDED.nbytes += RunGroup(done).drive(queue, MEMORY_BUDGET_BYTES)
