@@ -93,7 +93,7 @@ class Tuning:
         return f"picked; at the edge of {', '.join(edges)}" if edges else "picked"
 
     @property
-    def judged(self) -> str:
+    def criterion(self) -> str:
         """A description of the tuning metric and the data it was measured on."""
         on = "the objective itself" if self.share is None else f"{self.share:.3g} of the training examples, held out"
         return f"{called(self.metric)} on {on}"
@@ -122,7 +122,7 @@ class Tuning:
         others = dict.fromkeys(label for label, _ in self.kept if label not in self.picked)
         rows += [(label, *("" for _ in keys), "", "not tuned") for label in others]
         end, seeds = end_words(self.last, self.averaged), ", ".join(map(str, self.seeds))
-        title = f"tuning: {self.judged} ({end}{direction(self.metric)}; seeds {seeds})"
+        title = f"tuning: {self.criterion} ({end}{direction(self.metric)}; seeds {seeds})"
         return TextTable(title, ("", *keys, "mean ± 95 %", ""), tuple(rows))
 
     @property

@@ -40,7 +40,7 @@ class CardResult:
     cores: int
 
     @cached_property
-    def judged(self) -> tuple[ClaimResult, ...]:
+    def claim_results(self) -> tuple[ClaimResult, ...]:
         """The verdict on every claim."""
         return tuple(map(self._check_claim, self.card.claims))
 
@@ -68,7 +68,7 @@ class CardResult:
                 str(one.found.count),
                 str(one.claim) + (f" ({one.note})" if one.note else ""),
             )
-            for one in self.judged
+            for one in self.claim_results
         )
         return TextTable("Claims", ("claim", "verdict", "difference [95 %]", "seeds", "checked"), rows)
 
@@ -135,7 +135,7 @@ class CardResult:
             "changed": self.changed,
             "source": vars(self.card.source),
             "ours": self.card.ours,
-            "claims": [one.as_json() for one in self.judged],
+            "claims": [one.as_json() for one in self.claim_results],
             "hours": {"expected": vars(self.card.hours), "spent": round(self.hours, 4), "cores": self.cores},
             "data": dict(self.data),
             "schedules": self._schedules(),
