@@ -2,7 +2,8 @@
 
 A small CNN trains on JPEG files of 320 x 256 pixels, cropped at random to 224 x 224, on one thread.
 
-- Memory: the peak resident size of a whole run, on `--images` images and on ten times as many.
+- Memory: the peak resident size of a whole run, on `--images` images and on ten times as many. A fifth of them are
+  the test set. With `--tiny-test`, the test set has four images, which shows the memory of training alone.
 - Speed: the CPU time of a whole run against a plain `DataLoader` loop with the same Dataset, model and number
   of steps. The contestants take turns in one process, and the median of the ratios is printed.
 """
@@ -126,19 +127,21 @@ def main() -> None:
     parser.add_argument("--images", type=int, default=2000)
     parser.add_argument("--pairs", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--tiny-test", action="store_true")
     parser.add_argument("--only", choices=["memory", "speed"])
     chosen, kinds = parser.parse_args(), ("Dataset", "image_folder")
     torch.set_num_threads(1)
     with TemporaryDirectory() as name:
         folder = Path(name)
         few = write_images(folder / "few", chosen.images)
+        test = write_images(folder / "test", CLASSES)
         if chosen.only != "speed":
+            held = test if chosen.tiny_test else ""
             many = write_images(folder / "many", 10 * chosen.images)
             for kind in kinds:
-                small, large = (peak_megabytes(scenario(kind, 1, images), folder) for images in (few, many))
+                small, large = (peak_megabytes(scenario(kind, 1, images, held), folder) for images in (few, many))
                 print(f"{kind}: {small:.0f} MB, and {large:.0f} MB for ten times the images: {large / small:.2f}")
         if chosen.only != "memory":
-            test = write_images(folder / "test", CLASSES)
             ratios: dict[str, list[float]] = {kind: [] for kind in kinds}
             fedsim_seconds(kinds[0], few, test, 1, folder)  # The first run imports modules.
             for _ in range(chosen.pairs):

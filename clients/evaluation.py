@@ -221,6 +221,7 @@ class Evaluator:
                 losses.append(self._loss.of(output, y).double().sum())
                 read = self._loss.read(output, y)
                 measured.append([metric.measure(*read) for metric in self._metrics])
+                del x  # Free a batch of large images before the next one is read.
             return Chunks([*zip(torch.stack(losses).tolist(), measured, strict=True)], independent())
 
     def _test_batch(self, number: int) -> tuple[Tensor, Tensor]:
