@@ -23,7 +23,7 @@ from benchmarks.workloads import Workload
 def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[list[float], int]:
     """Run fedsim; a round ends when its event is emitted, so that everything between rounds counts."""
     from fedsim.api import read
-    from fedsim.backends.processes.prestart import started_ahead
+    from fedsim.backends.processes.prestart import prestart_fork_server
     from fedsim.metrics.events import Event, RoundDone
     from fedsim.metrics.sinks.base import Sink
 
@@ -34,7 +34,7 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
             ends.extend(event.wall_time for event in events if isinstance(event, RoundDone))
 
     scenario = read(workload.scenario(data, rounds, engine), {})
-    with tempfile.TemporaryDirectory() as folder, started_ahead(scenario) as zygote:  # as `fedsim.run` does it
+    with tempfile.TemporaryDirectory() as folder, prestart_fork_server(scenario) as zygote:  # as `fedsim.run` does it
         from fedsim.engine.run.run import execute
 
         run = execute(scenario, out=Path(folder) / "run", sinks=[Clock()], zygote=zygote)

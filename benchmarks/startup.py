@@ -47,7 +47,7 @@ def first_round(engine: str, began: float) -> None:
     """Run the quickstart's first round here; print the seconds from `began` until it starts, and Ray's own of them."""
     from contextlib import nullcontext
 
-    from fedsim.backends.processes.prestart import started_ahead
+    from fedsim.backends.processes.prestart import prestart_fork_server
     from fedsim.scenario import load
     from fedsim.system.garbage_collection import collect_seldom
 
@@ -59,7 +59,7 @@ def first_round(engine: str, began: float) -> None:
 
     kind: dict[str, object] = {"kind": engine, "nodes": 4} | ({} if engine == "serial" else {"hosts": 2})
     scenario = load(QUICKSTART, [("engine", kind), ("rounds", 1)])
-    with tempfile.TemporaryDirectory() as folder, started_ahead(scenario) as zygote:  # as `fedsim run` does it
+    with tempfile.TemporaryDirectory() as folder, prestart_fork_server(scenario) as zygote:  # as `fedsim run` does it
         from fedsim.engine.run.run import execute
 
         asked = time.time()

@@ -92,7 +92,7 @@ AUGMENTATIONS: dict[str, Callable[[Tensor, Sequence[Draws], Tensor | None], Tens
 }
 
 
-def refuse_what_is_no_image(names: Sequence[str], input_shape: tuple[int, ...]) -> None:
+def check_image_shape(names: Sequence[str], input_shape: tuple[int, ...]) -> None:
     """Raise ScenarioError if augmentations are requested and the examples are not images with channels first."""
     if names and len(input_shape) != 3:
         text = f"needs images (channels, height, width), but the examples have shape {input_shape}; remove this key"

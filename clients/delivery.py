@@ -25,7 +25,7 @@ from fedsim.core import Failure
 from fedsim.core.client_hooks import Given
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.data.lazy import ExampleError
-from fedsim.plugins.errors import ForeignError, format_error, place_of_error
+from fedsim.plugins.errors import PluginError, format_error, place_of_error
 
 Faults = Callable[[int, Ids], Mapping[Any, npt.NDArray[np.bool_]]]
 """Returns the injected faults of a round as a mask by kind. `crash` and `message_loss` lose the update; `nan` corrupts
@@ -240,6 +240,6 @@ def _failure(client: int, error: Exception) -> Failure:
     if isinstance(error, ClientTimeoutError):
         return Failure(int(client), "timeout", str(error))
     trace = "".join(traceback.format_exception(error)).strip()
-    if isinstance(error, ForeignError):
+    if isinstance(error, PluginError):
         return Failure(int(client), error.kind, f"{error}\n{error.details or trace}")
     return Failure(int(client), "raised", f"{format_error(error)}\n{trace}" if place_of_error(error) else trace)

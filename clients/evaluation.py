@@ -167,7 +167,7 @@ class Evaluator:
         Raises
         ------
         CapacityError, ScenarioError : the GPU is out of memory, or an operation has no deterministic kernel.
-        ForeignError : user code raised an error.
+        PluginError : user code raised an error.
         """
         try:
             with gpu.explained("while evaluating"):

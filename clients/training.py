@@ -12,8 +12,8 @@ import numpy.typing as npt
 import torch
 
 from fedsim.clients import batches
-from fedsim.clients.augment import refuse_what_is_no_image
-from fedsim.clients.custom.kernel import Carried, ForeignKernel, Opens
+from fedsim.clients.augment import check_image_shape
+from fedsim.clients.custom.kernel import Carried, CustomKernel, Opens
 from fedsim.clients.custom.model import Loaded
 from fedsim.clients.device import as_array
 from fedsim.clients.kernels import Kernel, LaneResult
@@ -76,7 +76,7 @@ class Trainer:
     ) -> None:
         if (config.trained_by == "quadratic") != isinstance(data, QuadraticData):
             raise ScenarioError("model.name: the model `point` and `dataset: quadratic` can only be used together")
-        refuse_what_is_no_image(work.augment, data.input_shape)
+        check_image_shape(work.augment, data.input_shape)
         self.fingerprint = pin(device)
         self._config, self._work, self._data, self._seed = config, work, data, seed
         self._device = torch.device(device)
@@ -110,7 +110,7 @@ class Trainer:
         self._kernel: Kernel
         if foreign is not None and whole is not None:
             self.plan = KernelChoice("foreign", 1, foreign.describe())
-            self._kernel = ForeignKernel(foreign.open(whole, data, work, seed))
+            self._kernel = CustomKernel(foreign.open(whole, data, work, seed))
         else:
             sample = self._sample() if custom else None
             found = None if sample is None else look(config, module, *sample, self._loss, self._outputs)
@@ -318,7 +318,7 @@ class Trainer:
             try:
                 result = (
                     self._kernel.train(starts, clients[lane], round, before, beside, foreign)
-                    if isinstance(self._kernel, ForeignKernel)
+                    if isinstance(self._kernel, CustomKernel)
                     else self._train(starts, clients[lane], round, before, beside)
                 )
             except torch.OutOfMemoryError as error:

@@ -117,14 +117,14 @@ def run(
         run.rounds.query("metric == 'test_accuracy'").plot(x="round", y="value")
     """
     _reject_call_during_import()
-    from fedsim.backends.processes.prestart import started_ahead
+    from fedsim.backends.processes.prestart import prestart_fork_server
     from fedsim.engine.round.callbacks import Callbacks
 
     scenario, listeners = read(source, overrides), Callbacks.of(callbacks)
     for warning in warnings(scenario, alone=True):
         log.warning("%s", warning)
     place = None if out is None else os.fspath(out)
-    with started_ahead(scenario) as zygote:
+    with prestart_fork_server(scenario) as zygote:
         from fedsim.engine.run.run import execute
 
         sinks = [_progress()] if verbose else ()

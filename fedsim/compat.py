@@ -20,6 +20,7 @@ from types import ModuleType
 from typing import Any
 
 MOVED = {
+    "fedsim.core.uplink:DOOR": "fedsim.compression.plugin:EXTENSION_POINT",
     "fedsim.optimizers.server.adam:Adam.init(size)": "params",
     "fedsim.optimizers.server.momentum:Momentum.init(size)": "params",
     "fedsim.clients.kernels.base:LaneResult.__init__(velocity)": "kept",

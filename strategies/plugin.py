@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.contracts import Cohort, Dot, LinearSum, Rule, Sums, Vector
-from fedsim.plugins.errors import ForeignError, guarded
-from fedsim.plugins.extension_point import Door, derived, made, refuse
-from fedsim.plugins.reference import Thing
+from fedsim.plugins.errors import PluginError, guarded
+from fedsim.plugins.extension_point import ExtensionPoint, derived, made, refuse
+from fedsim.plugins.reference import PluginRef
 from fedsim.strategies.gossip import Gossip
 
 CALLED = {"start": ("params", "population"), "ask": ("state", "cohort"), "step": ("state", "cohort", "sums")}
@@ -25,67 +25,69 @@ FLOWERS = (
 ALWAYS = ("problems", "needs_probabilities", "needs_coins", "diagnostics", "memory_mean")
 
 
-def config(door: Door, thing: Thing) -> type:
+def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's strategy class and return its config class for `strategy: {name: ...}`."""
-    whose = thing.target if isinstance(thing.target, type) else type(thing.target)
+    whose = plugin_ref.target if isinstance(plugin_ref.target, type) else type(plugin_ref.target)
     if any(base.__module__.startswith("flwr.") for base in whose.__mro__):
-        raise refuse(door, thing, FLOWERS)
-    cls = derived(door, thing, (Rule, Gossip), "a rule has start, ask and step")
+        raise refuse(extension_point, plugin_ref, FLOWERS)
+    cls = derived(extension_point, plugin_ref, (Rule, Gossip), "a rule has start, ask and step")
     called = CALLED if issubclass(cls, Rule) else PEERS
     for name, arguments in called.items():
         try:
             inspect.signature(getattr(cls, name)).bind(None, *arguments)  # None stands for self
         except TypeError:
             given = inspect.signature(getattr(cls, name))
-            raise refuse(door, thing, f"has {name}{given}; it is called with ({', '.join(arguments)})") from None
-    checked = {"ask": _asking(thing, cls), "step": _stepping(thing, cls)} if issubclass(cls, Rule) else {}
-    return made(door, thing, "name", cls, methods=checked, guard=[*called, *ALWAYS])
+            raise refuse(
+                extension_point, plugin_ref, f"has {name}{given}; it is called with ({', '.join(arguments)})"
+            ) from None
+    checked = {"ask": _asking(plugin_ref, cls), "step": _stepping(plugin_ref, cls)} if issubclass(cls, Rule) else {}
+    return made(extension_point, plugin_ref, "name", cls, methods=checked, guard=[*called, *ALWAYS])
 
 
-def _asking(thing: Thing, cls: type[Rule]) -> Callable[..., Any]:
+def _asking(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
     """Wrap a rule's `ask` so that invalid requests raise an error that names the user's code."""
-    ask = guarded(cls.ask, str(thing.text))
+    ask = guarded(cls.ask, str(plugin_ref.text))
 
     @wraps(cls.ask)
     def asking(self: Rule, state: Any, cohort: Cohort) -> Any:
         found = ask(self, state, cohort)
         if not isinstance(found, Mapping):
-            raise _wrong(thing, f"ask must return sums by name, got {type(found).__name__}")
+            raise _wrong(plugin_ref, f"ask must return sums by name, got {type(found).__name__}")
         for name, one in found.items():
             if not isinstance(one, LinearSum | Dot):
                 raise _wrong(
-                    thing, f"ask: {name!r} must be a LinearSum(coefficients) or a Dot, got {_describe_value(one)}"
+                    plugin_ref, f"ask: {name!r} must be a LinearSum(coefficients) or a Dot, got {_describe_value(one)}"
                 )
             coefficients = (one.fresh, one.stale) if isinstance(one, LinearSum) and one.over == "cohort" else ()
             for given in coefficients:
                 if given is not None and np.shape(given) != (len(cohort),):
                     text = f"of shape {np.shape(given)} for {len(cohort)} clients"
-                    raise _wrong(thing, f"ask: {name!r} has coefficients {text}")
+                    raise _wrong(plugin_ref, f"ask: {name!r} has coefficients {text}")
             if one.reads and not self.remembers:
                 text = "the clients' previous updates; set remembers = True on the class so that clients store them"
-                raise _wrong(thing, f"ask: {name!r} uses {text}")
+                raise _wrong(plugin_ref, f"ask: {name!r} uses {text}")
         return found
 
     return asking
 
 
-def _stepping(thing: Thing, cls: type[Rule]) -> Callable[..., Any]:
+def _stepping(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
     """Wrap a rule's `step` so that an update that cannot be added to the parameters raises an error."""
-    step = guarded(cls.step, str(thing.text))
+    step = guarded(cls.step, str(plugin_ref.text))
 
     @wraps(cls.step)
     def stepping(self: Rule, state: Any, cohort: Cohort, sums: Sums) -> Any:
         found = step(self, state, cohort, sums)
         if not isinstance(found, tuple) or len(found) != 2:
-            raise _wrong(thing, f"step must return (state, update), got {_describe_value(found)}")
+            raise _wrong(plugin_ref, f"step must return (state, update), got {_describe_value(found)}")
         # The longest sum has length d. The sum of a Dot has length 1, so d is unknown if there are only Dots.
         length, shape = max((np.size(one) for one in sums.values()), default=1), np.shape(found[1])
         if found[1] is not None and (len(shape) != 1 or shape[0] != length > 1):
             raise _wrong(
-                thing, f"step: the update must be of shape ({length},) or None, got {_describe_value(found[1])}"
+                plugin_ref, f"step: the update must be of shape ({length},) or None, got {_describe_value(found[1])}"
             )
         if found[1] is not None and (bad := _spoilt(found[1], sums)):
-            raise _wrong(thing, f"step: {bad} of {np.size(found[1])} numbers of the update are not finite")
+            raise _wrong(plugin_ref, f"step: {bad} of {np.size(found[1])} numbers of the update are not finite")
         return found
 
     return stepping
@@ -102,11 +104,11 @@ def _describe_value(value: Any) -> str:
     return f"shape {value.shape}" if isinstance(value, np.ndarray) else type(value).__name__
 
 
-def _wrong(thing: Thing, text: str) -> ForeignError:
-    return ForeignError(f"{thing.text}: {thing.place}: {text}")
+def _wrong(plugin_ref: PluginRef, text: str) -> PluginError:
+    return PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
 
 
-DOOR = Door(
+EXTENSION_POINT = ExtensionPoint(
     "fedsim.strategies",
     "a strategy: a frozen dataclass derived from fedsim.core.Rule, with start, ask and step",
     config,

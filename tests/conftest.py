@@ -135,9 +135,9 @@ def cluster() -> Iterator[str]:
 @pytest.fixture(scope="session")
 def lasting_parent() -> Iterator[Any]:
     """A parent of host processes that outlives the runs that it is lent to."""
-    from fedsim.backends.processes.fork_server import Zygote
+    from fedsim.backends.processes.fork_server import ForkServer
 
-    class Lasting(Zygote):
+    class Lasting(ForkServer):
         def __exit__(self, *_: object) -> None:
             """Stay: the next run takes it, too."""
 
@@ -149,7 +149,7 @@ def lasting_parent() -> Iterator[Any]:
 @pytest.fixture
 def quick_hosts(lasting_parent: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Hosts of `kind: processes` are forked at once: no run starts, and loads, a parent of its own."""
-    monkeypatch.setattr("fedsim.backends.processes.fork_server.Zygote", lambda *_: lasting_parent)
+    monkeypatch.setattr("fedsim.backends.processes.fork_server.ForkServer", lambda *_: lasting_parent)
 
 
 @pytest.fixture

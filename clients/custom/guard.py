@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.plugins.errors import ForeignError
+from fedsim.plugins.errors import PluginError
 from fedsim.plugins.object_state import behind, differing, fingerprint_state
 
 
@@ -25,7 +25,7 @@ def unchanged(owner: Any, where: str) -> Iterator[None]:
 
     Raises
     ------
-    ForeignError : something has changed.
+    PluginError : something has changed.
     """
     before = {name: (get(), put) for name, (get, put) in _process_settings().items()}
     kept = _hash_state(owner)
@@ -40,7 +40,7 @@ def unchanged(owner: Any, where: str) -> Iterator[None]:
     # If the code raised, this line is not reached: its exception is reported instead of the changes.
     changed += differing(kept, _hash_state(owner))
     if changed:
-        raise ForeignError(
+        raise PluginError(
             f"{where}: changed {', '.join(changed)}; other processes would not see this change, so keep persistent "
             "values in the client's state instead"
         )

@@ -15,7 +15,7 @@ from fedsim.clients.kernels.base import LaneResult
 from fedsim.core import ClientData, LocalWork
 from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.plugins.errors import ForeignError, ForeignNumbersError
+from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 
 Shared = Mapping[str, npt.NDArray[Any]]
 """Named vectors (d,) that the server broadcasts together with the model."""
@@ -24,7 +24,7 @@ LOSSES = ("loss", "train_loss", "train-loss")
 
 
 @dataclass(frozen=True)
-class ForeignResult:
+class CustomResult:
     """The result of one client's custom work: its update (d,), buffers (b,), step and example counts, and new state.
 
     If the client sent scalars instead of the update, `scalars` holds them as the server decoded them.
@@ -47,34 +47,34 @@ class Carried:
     shared: Mapping[str, npt.NDArray[Any]] = field(default_factory=dict)
 
 
-class ForeignWork(Protocol):
+class CustomWork(Protocol):
     """Custom local work that has been loaded on a host and is ready to train clients."""
 
-    def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> ForeignResult:
+    def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
         """Train one client from a model (d + b,). The result depends only on the arguments and the run's seed.
 
         Raises
         ------
-        ForeignError : the user's code failed. The message gives the file and line.
+        PluginError : the user's code failed. The message gives the file and line.
         """
 
 
 class Opens(Protocol):
     """A picklable description of custom work, which each host loads with `open`."""
 
-    def open(self, model: Loaded, data: ClientData, work: LocalWork, seed: int) -> ForeignWork:
+    def open(self, model: Loaded, data: ClientData, work: LocalWork, seed: int) -> CustomWork:
         """Load the work. Raise ScenarioError if it cannot be loaded."""
 
     def describe(self) -> str:
         """Describe the work in a few words, for the log."""
 
 
-class ForeignKernel:
+class CustomKernel:
     """Trains clients one at a time with custom work; see `Kernel`."""
 
     name = "foreign"
 
-    def __init__(self, work: ForeignWork) -> None:
+    def __init__(self, work: CustomWork) -> None:
         self._work = work
 
     def train(
@@ -114,11 +114,11 @@ def numbers(metrics: object, where: str) -> dict[str, float]:
 
     Raises
     ------
-    ForeignError : `metrics` is not a mapping from names to numbers.
-    ForeignNumbersError : a metric is not finite.
+    PluginError : `metrics` is not a mapping from names to numbers.
+    PluginNonFiniteError : a metric is not finite.
     """
     if not isinstance(metrics, Mapping):
-        raise ForeignError(f"{where}: metrics should be a dict of numbers, got a {type(metrics).__name__}")
+        raise PluginError(f"{where}: metrics should be a dict of numbers, got a {type(metrics).__name__}")
     found = {}
     for name, value in metrics.items():
         try:
@@ -126,7 +126,7 @@ def numbers(metrics: object, where: str) -> dict[str, float]:
         except (TypeError, ValueError):
             number = None
         if number is None or not isinstance(name, str) or not isfinite(number):
-            wrong = ForeignNumbersError if number is not None and not isfinite(number) else ForeignError
+            wrong = PluginNonFiniteError if number is not None and not isfinite(number) else PluginError
             raise wrong(f"{where}: metric {name!r} should be a finite number, got {str(value)[:60]}")
         found[name] = number
     return found

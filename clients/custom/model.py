@@ -17,7 +17,7 @@ from fedsim.models.modules import generators
 from fedsim.models.modules.attributes import Beside
 from fedsim.models.modules.buffers import Held, into_training
 from fedsim.models.modules.building import trained
-from fedsim.plugins.errors import ForeignError, ForeignNumbersError
+from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.task import Loss
 
 
@@ -112,14 +112,14 @@ class Loaded:
 
         Raises
         ------
-        ForeignError : a tensor is missing or has the wrong shape. The message begins with `where` and `what`.
+        PluginError : a tensor is missing or has the wrong shape. The message begins with `where` and `what`.
         """
         mine = self._dense_state()
         for name, value in mine.items():
             shape, wanted = np.shape(named[name]) if name in named else None, tuple(value.shape)
             if shape != wanted:
                 got = "is missing" if shape is None else f"has shape {shape}"
-                raise ForeignError(f"{where}: {what} {name} {got}, the model's has {wanted}")
+                raise PluginError(f"{where}: {what} {name} {got}, the model's has {wanted}")
         with torch.no_grad():
             for name, value in mine.items():
                 value.copy_(torch.as_tensor(np.asarray(named[name])))
@@ -136,13 +136,13 @@ class Loaded:
 
         Raises
         ------
-        ForeignNumbersError : an entry is not finite. The message gives the tensor and index of the first one.
+        PluginNonFiniteError : an entry is not finite. The message gives the tensor and index of the first one.
         """
         bad = np.flatnonzero(~np.isfinite(delta))
         if len(bad):
             offsets = self.layout.offsets
             tensor = int(np.searchsorted(offsets, bad[0], side="right")) - 1
-            raise ForeignNumbersError(
+            raise PluginNonFiniteError(
                 f"{where}: returned {len(bad)} of {len(delta)} numbers that are not finite, the first in "
                 f"{self.layout.names[tensor]} at {bad[0] - offsets[tensor]}"
             )

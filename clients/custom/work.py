@@ -18,7 +18,7 @@ from fedsim.clients.augment import Augment
 from fedsim.clients.batches import draw
 from fedsim.clients.custom.generators import seeded
 from fedsim.clients.custom.guard import unchanged
-from fedsim.clients.custom.kernel import ForeignResult, Shared, numbers
+from fedsim.clients.custom.kernel import CustomResult, Shared, numbers
 from fedsim.clients.custom.model import Loaded
 from fedsim.clients.custom.states import UnserializableStateError, decode, encode
 from fedsim.clients.kernels import feed
@@ -30,7 +30,7 @@ from fedsim.core.contracts import Parameters
 from fedsim.core.messages import LAST_OF_ONE
 from fedsim.data import QuadraticData
 from fedsim.data.lazy import ExampleError
-from fedsim.plugins.errors import ForeignError, ForeignNumbersError, failed, format_error
+from fedsim.plugins.errors import PluginError, PluginNonFiniteError, failed, format_error
 from fedsim.plugins.randomness import lent, no_unseeded
 from fedsim.plugins.reference import defined
 
@@ -128,7 +128,7 @@ class _QuadraticSource:
 
 
 class _LoadedWork:
-    """An instance of the user's class on a host; see `ForeignWork`."""
+    """An instance of the user's class on a host; see `CustomWork`."""
 
     def __init__(
         self,
@@ -148,8 +148,8 @@ class _LoadedWork:
         self._where = defined(made.train)
         self._shared = SHARED in inspect.signature(made.train).parameters
 
-    def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> ForeignResult:
-        """Train one client; see `ForeignWork.train`."""
+    def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
+        """Train one client; see `CustomWork.train`."""
         batches = ClientBatches(self._source, self._work, self._seed, round, client, self._model)
         self._model.load(start)
         params, buffers = start[: self._model.layout.size], self._model.buffers()
@@ -184,12 +184,12 @@ class _LoadedWork:
                 unchanged(self._made, self._where),
             ):
                 yield
-        except (ForeignError, ExampleError):
+        except (PluginError, ExampleError):
             raise
         except SystemExit as end:
-            raise ForeignError(format_error(end)) from end
+            raise PluginError(format_error(end)) from end
         except Exception as error:
-            raise ForeignError(
+            raise PluginError(
                 format_error(error) + self._batch_norm_hint(client, error), failed("", error).details
             ) from error
 
@@ -203,10 +203,10 @@ class _LoadedWork:
         """Validate the scalars that a client returned, and return them as the server decodes them."""
         values = _array(given)
         if values is None or values.ndim != 1 or not callable(getattr(self._made, "restore", None)):
-            raise ForeignError(f"{self._where}: scalars must be an array of shape (n,), and the class needs `restore`")
+            raise PluginError(f"{self._where}: scalars must be an array of shape (n,), and the class needs `restore`")
         sent = values.astype(np.float32)
         if not np.isfinite(sent).all():
-            raise ForeignNumbersError(f"{self._where}: returned scalars that are not finite: {sent.tolist()[:8]}")
+            raise PluginNonFiniteError(f"{self._where}: returned scalars that are not finite: {sent.tolist()[:8]}")
         if self._codec is None or not len(sent):
             return sent
         read: npt.NDArray[np.float32] = self._codec.code(sent, rng.stream(self._seed, "uplink scalars", round, client))
@@ -221,33 +221,33 @@ class _LoadedWork:
             delta = self._made.restore(scalars, params, batches.lr, self._make_generator(client, round))
         return self._model.finite(self._delta(delta, params), self._where)
 
-    def _replay(self, client: int, round: int, batches: ClientBatches, params: Parameters) -> ForeignResult:
+    def _replay(self, client: int, round: int, batches: ClientBatches, params: Parameters) -> CustomResult:
         """Return a client's result from the scalars of a recorded run, without training."""
         assert self._recorded is not None, "called only when a run is replayed"
         read = self._recorded.get((round, client))
         if read is None:
-            raise ForeignError(f"client {client} sent nothing in round {round}")
+            raise PluginError(f"client {client} sent nothing in round {round}")
         delta = self._rebuild_delta(read, client, round, batches, params)
-        return ForeignResult(delta, self._model.buffers(), len(batches), batches.examples, scalars=read)
+        return CustomResult(delta, self._model.buffers(), len(batches), batches.examples, scalars=read)
 
     def _convert_result(
         self, found: Any, batches: ClientBatches, params: Parameters, buffers: npt.NDArray[np.float32]
-    ) -> ForeignResult:
+    ) -> CustomResult:
         """Validate and convert what `train` returned. `buffers` (b,) are the buffers from before training."""
         if not isinstance(found, Work):
-            raise ForeignError(
+            raise PluginError(
                 f"{self._where}: should return fedsim.Work(delta or module, metrics, state), returned a "
                 f"{type(found).__name__}"
             )
         try:
             state = None if found.state is None else encode(found.state)
         except UnserializableStateError as error:
-            raise ForeignError(f"{self._where}: {error}") from error
+            raise PluginError(f"{self._where}: {error}") from error
         delta = (
             # With scalars this is a placeholder, which `train` replaces with the rebuilt update.
             params if found.scalars is not None else self._model.finite(self._delta(found.delta, params), self._where)
         )
-        return ForeignResult(
+        return CustomResult(
             delta,
             self._buffers(found.delta, delta, batches, params, buffers) if len(buffers) else buffers,
             len(batches),
@@ -269,7 +269,7 @@ class _LoadedWork:
         values = _array(given)
         if values is None or values.shape != (layout.size,):
             got = f"a {type(given).__name__}" if values is None else f"shape {values.shape}"
-            raise ForeignError(f"{self._where}: returned a delta of {got}, expected shape ({layout.size},)")
+            raise PluginError(f"{self._where}: returned a delta of {got}, expected shape ({layout.size},)")
         return values.astype(np.float32)
 
     def _buffers(
@@ -284,7 +284,7 @@ class _LoadedWork:
 
         Raises
         ------
-        ForeignError : the user's code trained a different module and did not return the buffers that training changes.
+        PluginError : the user's code trained a different module and did not return the buffers that training changes.
         """
         now, kept = self._model.buffers(), self._model.layout.buffers
         if isinstance(given, nn.Module):
@@ -294,7 +294,7 @@ class _LoadedWork:
         if idle and delta.any() and len(batches) and len(named) < len(kept.names):
             x, _ = next(iter(batches))
             if lost := [name for name in self._model.moving(x) if name not in named]:
-                raise ForeignError(
+                raise PluginError(
                     f"{self._where}: trained a different module than it was given, and returned a delta without "
                     f"{lost[0]}, a buffer that changes in training; return the trained module, Work(net), or the "
                     "differences of its whole state_dict, or set model.buffers: frozen to keep the buffers fixed"
@@ -315,7 +315,7 @@ class _LoadedWork:
             values = _array(named.get(name))
             if values is None or values.shape != shape:
                 got = "is missing" if values is None else f"has shape {values.shape}"
-                raise ForeignError(f"{self._where}: the delta's {name} {got}, expected {shape}")
+                raise PluginError(f"{self._where}: the delta's {name} {got}, expected {shape}")
             parts.append(values.astype(np.float32).reshape(-1))
         return np.concatenate(parts)
 

@@ -113,7 +113,7 @@ def clients(store: Store, run: str, num_clients: int, offset: int, limit: int) -
     return {"total": num_clients, "rounds": rounds, "every": found.stride, "clients": rows}
 
 
-def others_came(ours: RunResult, theirs: RunResult, *, all_replied: bool) -> bool:
+def participants_differ(ours: RunResult, theirs: RunResult, *, all_replied: bool) -> bool:
     """Return whether two runs had different participants in the rounds that both completed.
 
     Pass `all_replied=True` if every invited client replied. Equal schedule hashes then prove equal participants.

@@ -35,11 +35,11 @@ from fedsim.analysis.paired import (
     rounds_to_target,
     t_interval,
 )
-from fedsim.analysis.tables import TextTable, end_words, number, scrollable, with_interval
+from fedsim.analysis.tables import TextTable, describe_final_values, format_with_interval, number, scrollable
 from fedsim.analysis.tuned import Tuning
 from fedsim.core.config.plain import plain_value
 from fedsim.metrics.metric import Better
-from fedsim.metrics.registry import bounds, called, direction, higher_is_better, of_tasks, reported
+from fedsim.metrics.registry import bounds, called, direction, higher_is_better, reported, select_task_metrics
 from fedsim.system.terminal import visible
 from fedsim.system.versions import versions
 
@@ -211,7 +211,7 @@ class Comparison:
     @cached_property
     def _candidate_measures(self) -> list[Measure]:
         """All candidate measures: accuracy, then the task's metrics and those in `also`, then the other defaults."""
-        task_metrics = of_tasks(name for entry in self.entries for name in entry.outcome.final)
+        task_metrics = select_task_metrics(name for entry in self.entries for name in entry.outcome.final)
         more = [name for name in self.also if name not in {*task_metrics, *(m.name for m in MEASURES)}]
         named = [Measure(name, name, name.partition(".")[0] in OVER_ROUNDS) for name in (*task_metrics, *more)]
         return [*MEASURES[:1], *named, *MEASURES[1:]]
@@ -434,7 +434,7 @@ def remarks(found: Comparison) -> TextTable | None:
 
 def _measure_table(found: Comparison, place: int) -> TextTable:
     measure = found.measures[place]
-    end = end_words(found.last, found.averaged(measure))
+    end = describe_final_values(found.last, found.averaged(measure))
     probed = "mean over probes" if measure.metric.startswith("probe") else "mean over rounds"
     when = "the whole run" if measure.name == "objective_tv" else probed if measure.per_round else end
     rows = []
@@ -443,12 +443,12 @@ def _measure_table(found: Comparison, place: int) -> TextTable:
     short = any(summary.interval.count < seeds for summary in summaries.values())
     for label in found.labels:
         summary = summaries[label]
-        cells = [found.shown(label), with_interval(summary.interval)]
+        cells = [found.shown(label), format_with_interval(summary.interval)]
         cells += [f"{summary.interval.count}/{seeds}"] if short else []
         if summary.difference is None:
             cells += ["baseline", "", ""]
         else:
-            cells += [difference_words(summary.difference), _p(summary.difference), number(summary.p_holm, ".2g")]
+            cells += [format_difference(summary.difference), _p(summary.difference), number(summary.p_holm, ".2g")]
         rows.append(tuple(cells))
     header = ("", "mean ± 95 %", *(["seeds"] * short), f"difference to {found.baseline}", "p", "p (Holm)")
     return TextTable(f"{measure.title} ({when}{direction(measure.metric)})", header, tuple(rows))
@@ -466,7 +466,7 @@ def _target_table(found: Comparison) -> TextTable:
         if label == found.baseline:
             cells += ["baseline", ""]
         else:
-            cells += [difference_words(found.saved(label), ".4g"), number(found.reached_p(label), ".2g")]
+            cells += [format_difference(found.saved(label), ".4g"), number(found.reached_p(label), ".2g")]
         rows.append(tuple(cells))
     header = ("", "median", "reached", f"difference to {found.baseline}", "p (log-rank)")
     note = " (>: not reached by this round; –: undefined because a run missed the target)"
@@ -481,7 +481,7 @@ def _p(found: Difference) -> str:
     return "<1e-16" if found.p_value < 1e-16 else number(found.p_value, ".2g")
 
 
-def difference_words(found: Difference, form: str = ".3g") -> str:
+def format_difference(found: Difference, form: str = ".3g") -> str:
     """Format a mean difference with its confidence interval."""
     if not isfinite(found.mean):
         return "–"

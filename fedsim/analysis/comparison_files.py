@@ -9,7 +9,7 @@ from fedsim.analysis.comparison import Comparison, remarks, tables
 from fedsim.analysis.figures import draw
 from fedsim.analysis.page.page import Section, page
 from fedsim.analysis.tuned import CSV as TUNING
-from fedsim.metrics.csv_text import harmless_texts
+from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.metrics.event_json import plain
 from fedsim.system.files import atomic_write
 from fedsim.system.terminal import visible
@@ -22,9 +22,9 @@ LIBRARIES = ("pandas", "scipy.stats", "matplotlib.backends.backend_pdf")
 
 def write(found: Comparison) -> None:
     """Write all output files into the comparison's folder."""
-    atomic_write(found.folder / TABLE, harmless_texts(found.table.reset_index()).to_csv(index=False).encode())
+    atomic_write(found.folder / TABLE, escape_text_cells(found.table.reset_index()).to_csv(index=False).encode())
     if found.tuning is not None:
-        atomic_write(found.folder / TUNING, harmless_texts(found.tuning.frame).to_csv(index=False).encode())
+        atomic_write(found.folder / TUNING, escape_text_cells(found.tuning.frame).to_csv(index=False).encode())
     content = json.dumps(plain(found.as_json()), indent=2, allow_nan=False)
     atomic_write(found.folder / RESULT, f"{content}\n".encode())
     atomic_write(found.folder / PICTURE, draw(visible(found.name), found.panels))

@@ -16,7 +16,7 @@ import numpy as np
 
 from fedsim.analysis.bands import Band
 from fedsim.analysis.paired import Difference
-from fedsim.metrics.registry import called, reported, unit_words
+from fedsim.metrics.registry import called, format_unit, reported
 from fedsim.system.plot_style import SOFT, STYLE, plain_ticks
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class Panel:
     @property
     def unit(self) -> str:
         """The unit for the y axis, or an empty string if the metric is dimensionless."""
-        return unit_words(self.metric)
+        return format_unit(self.metric)
 
     @property
     def range(self) -> tuple[float, float]:

@@ -187,13 +187,13 @@ def store_for(words: Sequence[str], store: str | None) -> str:
     for word in words:
         # It may also be a run name that matches an unrelated folder.
         if word.strip() and os.path.isdir(place_of(word)):
-            place = str(place_of_store(word))
+            place = str(resolve_store(word))
             if "://" in place or os.path.isfile(place):
                 return place
     return "runs/fedsim.db"
 
 
-def place_of_store(store: str | Path) -> str | Path:
+def resolve_store(store: str | Path) -> str | Path:
     """Resolve a store argument (file, URL, containing folder, or folder of a run or study) to a file or URL."""
     from fedsim.metrics.outputs import store_of
     from fedsim.metrics.summary import read_summary
@@ -227,7 +227,7 @@ def _open_store(store: str | Path | URL, writes: bool) -> Store:
     from fedsim.store.database import Store
     from fedsim.store.schema import StoreError
 
-    place = store if isinstance(store, URL) else place_of_store(store)
+    place = store if isinstance(store, URL) else resolve_store(store)
     try:
         return Store(place, create=writes, busy_s=10.0)  # A run may be writing at the same time.
     except (SQLAlchemyError, StoreError) as error:

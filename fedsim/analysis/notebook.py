@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 from fedsim.analysis.bands import band
 from fedsim.analysis.figures import Forest, Panel, compose
 from fedsim.analysis.tables import TextTable, scrollable
-from fedsim.metrics.registry import HEADLINES, bounds, called, of_tasks, unit_words
+from fedsim.metrics.registry import HEADLINES, bounds, called, format_unit, select_task_metrics
 from fedsim.system.plot_style import STYLE
 from fedsim.system.terminal import visible
 
@@ -42,7 +42,7 @@ def plot(title: str, panels: Sequence[Panel | Forest]) -> Figure:
 def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
     """Plot the main metrics of a run: the headline metrics, the task's metrics and the training loss."""
     reported = set(rounds["metric"])
-    named = of_tasks(name for name in summary.get("final", {}) if name != "round")
+    named = select_task_metrics(name for name in summary.get("final", {}) if name != "round")
     panels: list[Panel | Forest] = []
     for metric in dict.fromkeys([*HEADLINES, *named, "train_loss"]):
         if metric not in reported:
@@ -62,5 +62,5 @@ def html_of_run(run: str, folder: str, summary: Mapping[str, Any]) -> str:
     rows = [(name, str(value)) for name, value in facts.items() if value is not None]
     for name, value in summary.get("final", {}).items():
         if name != "round":
-            rows.append((called(name), f"{float(value):.5g} {unit_words(name)}".rstrip()))
+            rows.append((called(name), f"{float(value):.5g} {format_unit(name)}".rstrip()))
     return scrollable(visible(TextTable(str(summary.get("name", "")), ("", ""), tuple(rows)).as_html()))

@@ -13,8 +13,8 @@ from textwrap import wrap
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.paired import LEVEL, Interval, median_reached, paired_difference
-from fedsim.metrics.csv_text import harmless_texts
-from fedsim.metrics.registry import called, unit_words
+from fedsim.metrics.csv_text import escape_text_cells
+from fedsim.metrics.registry import called, format_unit
 
 if TYPE_CHECKING:
     from fedsim.analysis.comparison import Comparison, Measure
@@ -97,7 +97,7 @@ def as_csv(found: Comparison) -> str:
         if found.target is not None:
             row["rounds_to_target"] = str(median_reached(found.reached[label]))
         rows.append(row)
-    return harmless_texts(pd.DataFrame(rows)).to_csv(index=False)
+    return escape_text_cells(pd.DataFrame(rows)).to_csv(index=False)
 
 
 def best(found: Comparison, measure: Measure) -> str | None:
@@ -146,7 +146,7 @@ def _cell(one: Interval, bold: bool, form: Notation) -> str:
 def _header(found: Comparison, form: Notation) -> list[str]:
     cells = ["strategy"]
     for measure in found.measures:
-        unit = unit_words(measure.metric)
+        unit = format_unit(measure.metric)
         title = f"{measure.title} ({unit})" if unit else measure.title
         arrow = {"higher": form.up, "lower": form.down, None: ""}[measure.better]
         cells.append(_titled(title, arrow, form))

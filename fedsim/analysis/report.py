@@ -27,9 +27,9 @@ from fedsim.analysis.paper_figure import figure
 from fedsim.analysis.pictures.canvas import DPI, blank, saved
 from fedsim.analysis.pictures.clusters import clusters, memberships
 from fedsim.analysis.pictures.presence import presence
-from fedsim.analysis.tables import TextTable, number, with_interval
+from fedsim.analysis.tables import TextTable, format_with_interval, number
 from fedsim.core import ScenarioError
-from fedsim.metrics.registry import bounds, called, direction, of_tasks
+from fedsim.metrics.registry import bounds, called, direction, select_task_metrics
 from fedsim.store.database import RunRow, Store
 from fedsim.store.queries import Pair, Series, names, series
 from fedsim.system.terminal import visible
@@ -77,7 +77,7 @@ class Report:
     @cached_property
     def _candidate_metrics(self) -> list[str]:
         """All candidate metrics: accuracy, then the metrics of the runs' tasks, then the other defaults."""
-        found_names = of_tasks(name for row in self.rows for name in names(self.store, row.run))
+        found_names = select_task_metrics(name for row in self.rows for name in names(self.store, row.run))
         return [*MEASURES[:1], *found_names, *MEASURES[1:]]
 
     def _of(self, group: RunGroup, metric: str) -> dict[int, Series]:
@@ -184,8 +184,10 @@ class Report:
                 cells = ("baseline", "", "", "")
                 if found is not None:
                     test = number(found.p_value, ".2g"), number(adjusted[place - 1], ".2g")
-                    cells = (with_interval(found), str(found.count), *test)
-                rows.append((group.label, with_interval(t_interval(list(ours.values()))), str(len(ours)), *cells))
+                    cells = (format_with_interval(found), str(found.count), *test)
+                rows.append(
+                    (group.label, format_with_interval(t_interval(list(ours.values()))), str(len(ours)), *cells)
+                )
             when = "mean over rounds" if metric in PER_ROUND else "last evaluation"
             header = ("", "mean ± 95 %", "seeds", f"difference to {self.grouped[0].label}", "pairs", "p", "p (Holm)")
             made.append(TextTable(f"{title} ({when}{direction(metric)})", header, tuple(rows)))

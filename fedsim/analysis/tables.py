@@ -46,25 +46,26 @@ def number(value: float, form: str) -> str:
     return f"{value:{form}}" if isfinite(value) else "–"
 
 
-def value_words(value: Any) -> str:
+def format_axis_value(value: Any) -> str:
     """Return a value of an axis as short text."""
     if isinstance(value, Mapping):
-        return " ".join(value_words(inner) for inner in value.values())
+        return " ".join(format_axis_value(inner) for inner in value.values())
     text = f"{value:g}" if isinstance(value, float) else str(value)
     return text if len(text) <= 40 else f"{text[:37]}..."
 
 
-def end_words(last: int, averaged: int) -> str:
+def describe_final_values(last: int, averaged: int) -> str:
     """Describe the final values, given the requested (`last`) and actual (`averaged`) number of evaluations."""
     if last == 1:
         return "last round"
     return f"mean of the last {averaged} evaluations" + (f", although {last} were requested" if averaged < last else "")
 
 
-def with_interval(found: Interval) -> str:
+def format_with_interval(found: Interval) -> str:
     """Format a mean and the half-width of its interval.
 
-    >>> with_interval(Interval(0.5, 0.4, 0.6, 5)), with_interval(Interval(0.5, float("nan"), float("nan"), 1))
+    >>> nan = float("nan")
+    >>> format_with_interval(Interval(0.5, 0.4, 0.6, 5)), format_with_interval(Interval(0.5, nan, nan, 1))
     ('0.5 ± 0.1', '0.5')
     """
     if not isfinite(found.mean):

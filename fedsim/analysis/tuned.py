@@ -13,7 +13,7 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.paired import t_interval
-from fedsim.analysis.tables import TextTable, end_words, value_words, with_interval
+from fedsim.analysis.tables import TextTable, describe_final_values, format_axis_value, format_with_interval
 from fedsim.metrics.registry import called, direction, higher_is_better
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class Tried:
     @property
     def words(self) -> str:
         """The values as text: `client.lr=0.1, strategy.beta=0.5`."""
-        return ", ".join(f"{key}={value_words(value)}" for key, value in self.values.items())
+        return ", ".join(f"{key}={format_axis_value(value)}" for key, value in self.values.items())
 
 
 @dataclass(frozen=True)
@@ -113,15 +113,15 @@ class Tuning:
         rows = [
             (
                 one.label,
-                *(value_words(one.values[key]) if key in one.values else "" for key in keys),
-                with_interval(t_interval(list(one.results))) if self._score(one) > float("-inf") else "–",
+                *(format_axis_value(one.values[key]) if key in one.values else "" for key in keys),
+                format_with_interval(t_interval(list(one.results))) if self._score(one) > float("-inf") else "–",
                 self.mark(one),
             )
             for one in self.tried
         ]
         others = dict.fromkeys(label for label, _ in self.kept if label not in self.picked)
         rows += [(label, *("" for _ in keys), "", "not tuned") for label in others]
-        end, seeds = end_words(self.last, self.averaged), ", ".join(map(str, self.seeds))
+        end, seeds = describe_final_values(self.last, self.averaged), ", ".join(map(str, self.seeds))
         title = f"tuning: {self.criterion} ({end}{direction(self.metric)}; seeds {seeds})"
         return TextTable(title, ("", *keys, "mean ± 95 %", ""), tuple(rows))
 

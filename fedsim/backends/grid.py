@@ -192,7 +192,7 @@ class NodeGrid(FixedGrid):
         """Return one node of each host, to reach it with `each`. The list is empty if the hosts cannot evaluate."""
         return []
 
-    def refuse_emptied(self, method: str) -> None:
+    def check_not_emptied(self, method: str) -> None:
         """Raise HostLostError for any call but `restore` while a host lacks its state, so that it is never saved."""
         if self.emptied and method != "restore":
             raise HostLostError(f"a host was lost, and has nothing to {method}")

@@ -36,7 +36,7 @@ from fedsim.task import LearningTask
 if TYPE_CHECKING:
     from flwr.app import RecordDict
 
-PULSE_S = 2.0
+HEARTBEAT_S = 2.0
 """The interval between a host's heartbeats, which a background thread sends."""
 
 

@@ -217,9 +217,9 @@ class HostedGrid(NodeGrid):
     def hand_out(self, round: int, work: Mapping[str, tuple[int, Task | RecordDict]]) -> None:
         """Assign a round's work, {key: (node, task or message)}, to hosts and send it."""
         host_of = self.assign_work(work.values())
-        self.hand_to(round, {key: (host_of[node], node, asked) for key, (node, asked) in work.items()})
+        self.dispatch_to_hosts(round, {key: (host_of[node], node, asked) for key, (node, asked) in work.items()})
 
-    def hand_to(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
+    def dispatch_to_hosts(self, round: int, work: Mapping[str, tuple[int, int, Task | RecordDict]]) -> None:
         """Send a round's work, {key: (host, node, task or message)}, to the given hosts."""
         shares: dict[int, dict[str, tuple[int, Task | RecordDict]]] = {}
         for key, (host, node, asked) in work.items():
@@ -360,7 +360,7 @@ class HostedGrid(NodeGrid):
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of the nodes on all hosts in parallel. If a stateless host is lost, replace it and retry."""
-        self.refuse_emptied(method)
+        self.check_not_emptied(method)
         shares = [{node: arguments[node] for node in nodes if node in arguments} for nodes in self.nodes_of]
         # Start all calls before waiting for the first.
         calls = [self.hosts.call(host, "each", method, share) for host, share in enumerate(shares)]

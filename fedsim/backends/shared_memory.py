@@ -26,7 +26,7 @@ _edition = count()
 
 
 @dataclass(frozen=True)
-class Posted:
+class SharedArrayRef:
     """The location of an array in shared memory: the segment (process, file, edition, capacity) and the byte offset."""
 
     process: int
@@ -52,7 +52,7 @@ class SharedMemory:
         self._file = self._edition = -1
         self._memory: mmap.mmap | None = None
 
-    def write(self, arrays: Sequence[npt.NDArray[Any]]) -> list[Posted]:
+    def write(self, arrays: Sequence[npt.NDArray[Any]]) -> list[SharedArrayRef]:
         """Overwrite the segment with these arrays, and return their locations."""
         # The offset of each array, followed by the total size.
         ends = np.cumsum([0, *(-(-array.nbytes // ALIGNMENT) * ALIGNMENT for array in arrays)]).tolist()
@@ -62,7 +62,9 @@ class SharedMemory:
         for array, (first, _) in zip(arrays, pairwise(ends), strict=True):
             target = np.frombuffer(self._memory, array.dtype, array.size, first)
             np.copyto(target.reshape(array.shape), array)
-            found.append(Posted(os.getpid(), self._file, self._edition, capacity, first, array.dtype.str, array.shape))
+            found.append(
+                SharedArrayRef(os.getpid(), self._file, self._edition, capacity, first, array.dtype.str, array.shape)
+            )
         return found
 
     def close(self) -> None:
@@ -88,7 +90,7 @@ class Reader:
     def __init__(self) -> None:
         self._mapped: dict[int, tuple[int, mmap.mmap]] = {}
 
-    def read(self, posted: Posted) -> npt.NDArray[Any]:
+    def read(self, posted: SharedArrayRef) -> npt.NDArray[Any]:
         """Return a read-only view of the array. It is valid until the owner writes again.
 
         Raises

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Annotated, Any
 
-from fedsim.compression.plugin import DOOR
+from fedsim.compression.plugin import EXTENSION_POINT
 from fedsim.core.codec import Codec
 from fedsim.core.config.catalogue import discover
 from fedsim.core.config.tagged import OneOf
@@ -25,6 +25,6 @@ def catalogue() -> dict[str, type[Any]]:
     return discover(__name__, __path__, "codec")
 
 
-AnyCodec = Annotated[Codec, OneOf("codec", catalogue, DOOR)]
+AnyCodec = Annotated[Codec, OneOf("codec", catalogue, EXTENSION_POINT)]
 
-__all__ = ["DOOR", "AnyCodec", "Codec", "catalogue"]
+__all__ = ["EXTENSION_POINT", "AnyCodec", "Codec", "catalogue"]

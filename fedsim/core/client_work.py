@@ -103,4 +103,4 @@ def catalogue() -> Mapping[str, type[ClientWork]]:
     return {"sgd": OwnWork, **BUILT_IN()}
 
 
-AnyWork = Annotated[ClientWork, OneOf("name", catalogue, "fedsim.plugins.client_work:DOOR")]
+AnyWork = Annotated[ClientWork, OneOf("name", catalogue, "fedsim.plugins.client_work:EXTENSION_POINT")]

@@ -288,7 +288,11 @@ class Correction(ClientHalf, ABC):
 
 AnyCorrection = Annotated[
     Any,
-    OneOf("name", lazy_catalogue("fedsim.strategies.corrections", "name"), "fedsim.strategies.corrections.plugin:DOOR"),
+    OneOf(
+        "name",
+        lazy_catalogue("fedsim.strategies.corrections", "name"),
+        "fedsim.strategies.corrections.plugin:EXTENSION_POINT",
+    ),
 ]
 """The type of a key that accepts any `Correction`, selected by `name`."""
 

@@ -83,6 +83,9 @@ class Transform(ABC):
 
 
 ServerOptimizer = Annotated[
-    Transform, OneOf("kind", lazy_catalogue("fedsim.optimizers.server", "kind"), "fedsim.optimizers.server.plugin:DOOR")
+    Transform,
+    OneOf(
+        "kind", lazy_catalogue("fedsim.optimizers.server", "kind"), "fedsim.optimizers.server.plugin:EXTENSION_POINT"
+    ),
 ]
 """The type of a key that accepts any server optimizer, selected by `kind`."""

@@ -16,7 +16,7 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.plain import LATER
-from fedsim.data.partitioned import Partitioned, apart, deal_out, hold_out
+from fedsim.data.partitioned import Partitioned, apart, hold_out, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.normalise import Normalise, normalised
 
@@ -64,7 +64,7 @@ class Digits:
         y = table[:, 64].copy()
         train = hold_out(y, self.test_fraction, seed)
         # Pixel values range from 0 to 16.
-        partitioned = deal_out(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)
+        partitioned = partition_pool(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)
         return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
 
 

@@ -25,7 +25,7 @@ from fedsim.data.reading.conversion import announce_rows
 from fedsim.data.reading.frames import Columns
 from fedsim.data.reading.normalise import Normalise, normalised
 from fedsim.plugins.dataset_cache import counted_together
-from fedsim.plugins.errors import RefusedError
+from fedsim.plugins.errors import InvalidPluginError
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,7 +111,7 @@ class Hub:
             named = Columns(label=self.labels, features=(self.features,))
             try:
                 rows, reader = numbered(splits, named, owner, f"data.path: {name}")
-            except RefusedError as error:
+            except InvalidPluginError as error:
                 raise ScenarioError(f"data.path: {name}: {error}") from error
             data = apart(partitioned(rows.arrays, name, divisor=1.0, texts=rows.texts), self.test_per_client, seed)
             return with_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)

@@ -16,7 +16,7 @@ from fedsim.data.lazy import Array, ExampleError, row_numbers
 from fedsim.data.reading.conversion import GivenArrays, checked_columns, feature_columns, given, split_item
 from fedsim.data.reading.frames import CLIENT, Columns
 from fedsim.plugins.content_hash import as_array, is_hub, is_items
-from fedsim.plugins.errors import RefusedError, format_error
+from fedsim.plugins.errors import InvalidPluginError, format_error
 from fedsim.plugins.loader import Source
 from fedsim.plugins.randomness import lent, no_unseeded, seed_generators
 from fedsim.plugins.reference import Sources, of_object
@@ -108,7 +108,7 @@ class DatasetReader:
             x, y = split_item(dataset[place], place)
         except (FedsimError, MemoryError):
             raise
-        except RefusedError as error:
+        except InvalidPluginError as error:
             raise ExampleError(f"{self.source}: {error}") from error
         except Exception as error:
             raise ExampleError(f"{self.describe(row)} cannot be read: {format_error(error)}") from error
@@ -142,7 +142,7 @@ def numbered(found: Any, columns: Columns, owner: str | None, source: str) -> tu
 
     Raises
     ------
-    RefusedError : `found` holds something else, or a dataset lacks the targets or columns.
+    InvalidPluginError : `found` holds something else, or a dataset lacks the targets or columns.
     """
     reader = DatasetReader(source)
 
@@ -154,9 +154,9 @@ def numbered(found: Any, columns: Columns, owner: str | None, source: str) -> tu
             return parts if isinstance(value, list) else tuple(parts)
         if not is_items(value):
             text = f"`lazy` needs a map-style Dataset or a Hugging Face dataset, got {type(value).__name__}"
-            raise RefusedError(f"{text}; remove `lazy`")
+            raise InvalidPluginError(f"{text}; remove `lazy`")
         if not len(value):
-            raise RefusedError(f"the Dataset {type(value).__name__} is empty")
+            raise InvalidPluginError(f"the Dataset {type(value).__name__} is empty")
         return _add_hub(reader, value, columns, owner) if is_hub(value) else _add_items(reader, value, columns, owner)
 
     arrays = given(replaced(found), Columns(), owner or CLIENT)
@@ -177,7 +177,9 @@ def _add_hub(reader: DatasetReader, table: Any, columns: Columns, owner: str | N
     rows = HubRows(table, columns)
     if reader.datasets and isinstance(first := reader.datasets[0], HubRows):
         if set(rows.names) != set(first.names):
-            raise RefusedError(f"the parts have different columns, {first.names} and {rows.names}; name `features`")
+            raise InvalidPluginError(
+                f"the parts have different columns, {first.names} and {rows.names}; name `features`"
+            )
         rows.names = first.names
     wanted = list(dict.fromkeys(name for name in (columns.label, client) if name is not None))
     read = table.with_format("numpy").select_columns(wanted)[:]
@@ -187,7 +189,7 @@ def _add_hub(reader: DatasetReader, table: Any, columns: Columns, owner: str | N
 
 def _add_items(reader: DatasetReader, dataset: Any, columns: Columns, owner: str | None) -> dict[str, Array]:
     if columns != Columns():
-        raise RefusedError("`label`, `features` and `client` name columns, and a Dataset has none; remove them")
+        raise InvalidPluginError("`label`, `features` and `client` name columns, and a Dataset has none; remove them")
     targets = _attribute(dataset, "targets")
     if targets is None:
         if len(dataset) > _QUICK_SCAN:
@@ -205,7 +207,7 @@ def _attribute(dataset: Any, name: str) -> Array | None:
     if (values := getattr(dataset, name, None)) is not None:
         array = as_array(values)
         if array.shape[:1] != (len(dataset),):
-            raise RefusedError(f"`{name}` has shape {array.shape}, but the Dataset has {len(dataset)} items")
+            raise InvalidPluginError(f"`{name}` has shape {array.shape}, but the Dataset has {len(dataset)} items")
         return array
     kind = type(dataset).__name__ if type(dataset).__module__.startswith("torch.") else ""
     if kind == "TensorDataset" and name == "targets" and len(dataset.tensors) == 2:

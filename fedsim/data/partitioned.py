@@ -147,7 +147,7 @@ def pool(
     return Partitioned(x, y, order, offsets, classes, Examples(*examples), divisor)
 
 
-def deal_out(
+def partition_pool(
     x: Features,
     y: Answers,
     partition: Dealing,
@@ -205,10 +205,10 @@ def apart(data: Partitioned, fraction: float | None, seed: int) -> Partitioned:
     owners = np.repeat(np.arange(data.num_clients), data.num_examples)
     kept = np.zeros(len(owners), bool)
     kept[hold_out_within(owners, fraction, seed, "test_per_client")] = True
-    return held_apart(data, kept)
+    return split_own_test(data, kept)
 
 
-def held_apart(
+def split_own_test(
     data: Partitioned, kept: npt.NDArray[np.bool_], held_out: npt.NDArray[np.bool_] | None = None
 ) -> Partitioned:
     """Split each client's examples into training (`kept`) and own test examples (`held_out`, default: the rest).

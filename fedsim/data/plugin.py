@@ -20,7 +20,7 @@ from fedsim.core.config.accepted import is_accepted
 from fedsim.core.config.plain import LATER
 from fedsim.data.lazy import Reader, with_reader
 from fedsim.data.lazy_datasets import numbered
-from fedsim.data.partitioned import Partitioned, apart, held_apart
+from fedsim.data.partitioned import Partitioned, apart, split_own_test
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
@@ -31,9 +31,9 @@ from fedsim.data.reading.frames import CLIENT, Columns
 from fedsim.data.reading.normalise import Normalise, normalised
 from fedsim.data.seeded_rows import SeededRows
 from fedsim.plugins.content_hash import is_array, is_dataset, is_frame
-from fedsim.plugins.errors import RefusedError, running_user_code
-from fedsim.plugins.extension_point import Door, Foreign, made, options_of, refuse
-from fedsim.plugins.reference import Thing
+from fedsim.plugins.errors import InvalidPluginError, running_user_code
+from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig, made, options_of, refuse
+from fedsim.plugins.reference import PluginRef
 
 GIVEN = ("seed", "folder", "clients", "test_fraction")
 """The arguments that fedsim can pass to a custom dataset."""
@@ -46,7 +46,7 @@ OVERRIDABLE = (*COLUMNS, "layout", "lazy")
 
 
 @dataclass(frozen=True, kw_only=True)
-class ForeignData(ABC):
+class CustomData(ABC):
     """A custom dataset. Its examples are partitioned among the clients like those of a file."""
 
     dataset: str
@@ -85,49 +85,51 @@ class ForeignData(ABC):
 
     def load(self, seed: int, folder: str = ".") -> ClientData:
         """Get the examples from the user's code and partition them."""
-        assert isinstance(self, Foreign), "the extension point creates all subclasses"
-        with running_user_code(str(self.thing.text), seed):  # A Dataset also runs user code while its items are read.
-            data = to_client_data(self, self.thing, self.found(seed, folder), seed)
+        assert isinstance(self, PluginConfig), "the extension point creates all subclasses"
+        with running_user_code(
+            str(self.plugin_ref.text), seed
+        ):  # A Dataset also runs user code while its items are read.
+            data = to_client_data(self, self.plugin_ref, self.found(seed, folder), seed)
             idle = np.flatnonzero(np.asarray(data.num_examples) == 0)
         if len(idle) and not is_accepted():
             text = f"client {idle[0]} has no examples to train on; leave it out"
-            raise ScenarioError(f"data.dataset: {_source(self.thing)}: {text}")
+            raise ScenarioError(f"data.dataset: {_source(self.plugin_ref)}: {text}")
         return data
 
 
-def to_client_data(config: ForeignData, thing: Thing, found: Any, seed: int) -> ClientData:
+def to_client_data(config: CustomData, plugin_ref: PluginRef, found: Any, seed: int) -> ClientData:
     """Convert the result of the user's code to client data.
 
     Raises
     ------
     ScenarioError : the result holds no examples, its arrays are inconsistent, or the section's keys do not fit it.
     """
-    source = _source(thing)
+    source = _source(plugin_ref)
     if hasattr(found, "rows") and hasattr(found, "num_clients"):
         lacking = [name for name in OWN if not hasattr(found, name)]
         if lacking:
             text = f"is client data without {' and '.join(lacking)}; see fedsim.core.ClientData"
             raise ScenarioError(f"data.dataset: {source}: {text}")
-        return _seeded(_own_clients(config, thing, found), thing, seed)
+        return _seeded(_own_clients(config, plugin_ref, found), plugin_ref, seed)
     columns = Columns(**{name: _setting(config, name) for name in COLUMNS})
     owner = config.partition.column if isinstance(config.partition, Natural) else None
     try:
         if _setting(config, "lazy"):
             rows, reader = numbered(found, columns, owner, f"data.dataset: {source}")
-            return _lazy(config, source, rows, replace(reader, code=thing.sources()), seed)
+            return _lazy(config, source, rows, replace(reader, code=plugin_ref.sources()), seed)
         examples = given(found, columns, owner or CLIENT)
         examples = replace(examples, arrays=channels_first(examples.arrays, _setting(config, "layout")))
         return normalised(_partitioned(config, source, examples, seed), config.normalise)
-    except RefusedError as error:
-        place = "" if thing.place == str(thing.text) else f"{thing.place}: "
-        raise ScenarioError(f"data.dataset: {thing.text}: {place}{error}") from error
+    except InvalidPluginError as error:
+        place = "" if plugin_ref.place == str(plugin_ref.text) else f"{plugin_ref.place}: "
+        raise ScenarioError(f"data.dataset: {plugin_ref.text}: {place}{error}") from error
     except ScenarioError as error:
         if str(error).startswith("data.path: "):  # `partition_arrays` assumes that the arrays come from a file.
             raise ScenarioError(f"data.dataset: {str(error).removeprefix('data.path: ')}") from error
         raise
 
 
-def _lazy(config: ForeignData, source: str, rows: GivenArrays, reader: Reader, seed: int) -> ClientData:
+def _lazy(config: CustomData, source: str, rows: GivenArrays, reader: Reader, seed: int) -> ClientData:
     """Partition row numbers, which must not be scaled, and attach the reader of the features."""
     partitioned = _partitioned(replace(config, divide_by=None, normalise=None), source, rows, seed)
     last = _setting(config, "layout") == "channels_last"
@@ -136,17 +138,17 @@ def _lazy(config: ForeignData, source: str, rows: GivenArrays, reader: Reader, s
     )
 
 
-def _seeded(data: ClientData, thing: Thing, seed: int) -> ClientData:
+def _seeded(data: ClientData, plugin_ref: PluginRef, seed: int) -> ClientData:
     """Return client data whose random draws in `rows()` are reproducible. The built-in classes already are."""
     if isinstance(data, Partitioned | QuadraticData):
         return data
     seeded = SeededRows(data, seed)
     if not is_accepted():
-        seeded.check_repeatable(_source(thing))
+        seeded.check_repeatable(_source(plugin_ref))
     return seeded
 
 
-def _own_test_mask(config: ForeignData, source: str, arrays: dict[str, Any]) -> Any | None:
+def _own_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> Any | None:
     """Remove and return the mask `test` of the clients' own test rows, or None if there is none.
 
     If `arrays` has no global test set, the marked rows are added as that set.
@@ -168,40 +170,40 @@ def _own_test_mask(config: ForeignData, source: str, arrays: dict[str, Any]) -> 
     return marks
 
 
-def _own_clients(config: ForeignData, thing: Thing, found: ClientData) -> ClientData:
+def _own_clients(config: CustomData, plugin_ref: PluginRef, found: ClientData) -> ClientData:
     if config.clients not in (None, found.num_clients):
         text = f"gives data of {found.num_clients} clients, and `clients` is {config.clients}; leave it out"
-        raise ScenarioError(f"data.clients: {thing.text}: {thing.place}: {text}")
-    for one in fields(ForeignData):
+        raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.place}: {text}")
+    for one in fields(CustomData):
         used = one.name in ("dataset", "normalise", *GIVEN, *_options(config))
         if not used and not is_accepted() and getattr(config, one.name) != one.default:
-            text = f"applies only if fedsim partitions the examples, but {thing.text} returns ClientData; leave it out"
+            text = f"applies only if fedsim partitions the data, but {plugin_ref.text} returns ClientData; leave it out"
             raise ScenarioError(f"data.{one.name}: {text}")
     if config.normalise is None:
         return found
     if not isinstance(found, Partitioned):
-        text = f"applies only to arrays, but {thing.text} returns ClientData; leave it out"
+        text = f"applies only to arrays, but {plugin_ref.text} returns ClientData; leave it out"
         raise ScenarioError(f"data.normalise: {text}")
     return normalised(found, config.normalise)
 
 
-def _options(config: ForeignData) -> set[str]:
+def _options(config: CustomData) -> set[str]:
     """Return the keys that are passed to the user's code."""
     return {option.name for option in getattr(config, "passed", ())}
 
 
-def _source(thing: Thing) -> str:
+def _source(plugin_ref: PluginRef) -> str:
     """Return the name of the dataset in messages: its reference and the line that defines it."""
-    text = str(thing.text)
-    return text if thing.place == text else f"{text} ({thing.place})"
+    text = str(plugin_ref.text)
+    return text if plugin_ref.place == text else f"{text} ({plugin_ref.place})"
 
 
-def _setting(config: ForeignData, key: str) -> Any:
+def _setting(config: CustomData, key: str) -> Any:
     """Return the value of one of the `OVERRIDABLE` keys, or None if it belongs to the user's code."""
     return None if key in _options(config) else getattr(config, key)
 
 
-def _partitioned(config: ForeignData, source: str, one: GivenArrays, seed: int) -> Partitioned:
+def _partitioned(config: CustomData, source: str, one: GivenArrays, seed: int) -> Partitioned:
     """Hold out the test set and divide the other examples among the clients."""
     arrays, partition = dict(one.arrays), config.partition
     if one.natural or (CLIENT in arrays and isinstance(partition, Iid)):
@@ -230,16 +232,16 @@ def _partitioned(config: ForeignData, source: str, one: GivenArrays, seed: int) 
         texts=one.texts,
     )
     if marks is not None:
-        return held_apart(pooled, ~marks[pooled.order])  # The mask is indexed by row of the pool.
+        return split_own_test(pooled, ~marks[pooled.order])  # The mask is indexed by row of the pool.
     return apart(pooled, config.test_per_client, seed)
 
 
-def config(door: Door, thing: Thing) -> type:
+def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class of `data: {dataset: ...}` for a user's function, class or examples."""
-    target = thing.target
+    target = plugin_ref.target
     whole = is_dataset(target) or isinstance(target, Mapping | list | tuple) or not callable(target)
     if not whole:
-        options, named = options_of(door, thing, without=GIVEN)
+        options, named = options_of(extension_point, plugin_ref, without=GIVEN)
         # `**kwargs` receives `lazy` too, as it did before the section had this key.
         options = tuple(replace(one, loose=False) if one.name == "lazy" else one for one in options)
         # A Dataset is read item by item, so fedsim does not call its `load` method.
@@ -247,11 +249,11 @@ def config(door: Door, thing: Thing) -> type:
         method = inspect.getattr_static(target, "load", None) if loads else None
         if inspect.isfunction(method) and _arguments(method, dict.fromkeys(GIVEN), None) is None:
             text = f"has load{inspect.signature(method)}; it may take {', '.join(GIVEN)}"
-            raise refuse(door, thing, text)
+            raise refuse(extension_point, plugin_ref, text)
     elif is_dataset(target) or isinstance(target, Mapping | list | tuple) or hasattr(target, "rows"):
         options, named = (), frozenset()
     else:
-        raise refuse(door, thing)
+        raise refuse(extension_point, plugin_ref)
 
     def found(self: Any, seed: int, folder: str) -> Any:
         given = {"seed": seed, "folder": folder, "clients": self.clients, "test_fraction": self.test_fraction}
@@ -271,7 +273,15 @@ def config(door: Door, thing: Thing) -> type:
             return {k: v for k, v in given.items() if v is not None and (k != "test" or np.ndim(v))}
         return made_of
 
-    return made(door, thing, "dataset", ForeignData, options=options, methods={"found": found}, yields=OVERRIDABLE)
+    return made(
+        extension_point,
+        plugin_ref,
+        "dataset",
+        CustomData,
+        options=options,
+        methods={"found": found},
+        yields=OVERRIDABLE,
+    )
 
 
 def _arguments(load: Any, given: Mapping[str, Any], *own: None) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
@@ -319,7 +329,7 @@ def _has_clients(value: Any) -> bool:
     return isinstance(value, list) or (isinstance(value, tuple) and any(map(_has_clients, value[:1])))
 
 
-DOOR = Door(
+EXTENSION_POINT = ExtensionPoint(
     "fedsim.datasets",
     "a dataset: examples, or a function, class or dataclass that gives them",
     config,

@@ -13,8 +13,8 @@ from fedsim.core.config.tagged import OneOf
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics import sinks
 from fedsim.plugins.errors import running_user_code
-from fedsim.plugins.extension_point import Door, made, options_of, refuse
-from fedsim.plugins.reference import Thing
+from fedsim.plugins.extension_point import ExtensionPoint, made, options_of, refuse
+from fedsim.plugins.reference import PluginRef
 
 if TYPE_CHECKING:
     from fedsim.metrics.sinks.base import Sink
@@ -26,23 +26,23 @@ def catalogue() -> dict[str, type[Any]]:
     return discover(sinks.__name__, sinks.__path__, "kind")
 
 
-def _plugin_config(door: Door, thing: Thing) -> type:
+def _plugin_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class for a custom sink in `metrics.sinks`."""
-    target = thing.target
+    target = plugin_ref.target
     if not callable(target) or not (
         callable(getattr(target, "open", None)) or callable(getattr(target, "write", None))
     ):
-        raise refuse(door, thing)
-    options, named = options_of(door, thing, without=("run_folder",))
+        raise refuse(extension_point, plugin_ref)
+    options, named = options_of(extension_point, plugin_ref, without=("run_folder",))
 
     def opened(self: Any, run_folder: Path) -> Any:
         from fedsim.metrics.sinks.base import whole
 
-        with running_user_code(str(thing.text)):
+        with running_user_code(str(plugin_ref.text)):
             sink = target(**dict.fromkeys(named, run_folder), **self.options())
             return whole(sink.open(run_folder) if hasattr(sink, "open") else sink)
 
-    return made(door, thing, "kind", SinkConfig, options=options, methods={"open": opened})
+    return made(extension_point, plugin_ref, "kind", SinkConfig, options=options, methods={"open": opened})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,10 +50,10 @@ class SinkConfig:
     """Base class for the configuration of a custom sink."""
 
 
-DOOR = Door(
+EXTENSION_POINT = ExtensionPoint(
     "fedsim.sinks", "a sink: a class derived from fedsim.metrics.sinks.base.Sink, with write(events)", _plugin_config
 )
-AnySink = Annotated[Any, OneOf("kind", catalogue, DOOR)]
+AnySink = Annotated[Any, OneOf("kind", catalogue, EXTENSION_POINT)]
 
 
 @dataclass(frozen=True, kw_only=True)

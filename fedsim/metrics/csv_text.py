@@ -21,7 +21,7 @@ def harmless(text: str) -> str:
     return visible(guarded.replace("\r", " "))
 
 
-def harmless_texts(frame: pd.DataFrame) -> pd.DataFrame:
+def escape_text_cells(frame: pd.DataFrame) -> pd.DataFrame:
     """Return a copy of a table with all text cells and column names escaped by `harmless`."""
 
     def cell(value: object) -> object:

@@ -177,7 +177,7 @@ def family(
     return Metric(name, unit, meaning, better, when, column=False, tagged=True, signed=signed, most=most, title=title)
 
 
-def of_task(metric: TaskMetric) -> Metric:
+def task_test_metric(metric: TaskMetric) -> Metric:
     """Return the `test_<name>` metric for a task metric."""
     return Metric(
         f"test_{metric.name}",
@@ -190,7 +190,7 @@ def of_task(metric: TaskMetric) -> Metric:
     )
 
 
-def of_clients(metric: TaskMetric) -> tuple[Metric, ...]:
+def per_client_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
     """Return the per-client statistics of a task metric: global model, personalized models, and by decile of p_i."""
     found = []
     kinds: tuple[tuple[Fact, str, str, str], ...] = (
@@ -213,7 +213,7 @@ def of_clients(metric: TaskMetric) -> tuple[Metric, ...]:
     return tuple(found)
 
 
-def of_clusters(metric: TaskMetric) -> tuple[Metric, ...]:
+def per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
     """Return the per-cluster metrics for a task metric."""
     name, words = metric.name, metric.name.replace("_", " ")
     own = f"{name} of one server model on its clients' own examples: mean over clients"

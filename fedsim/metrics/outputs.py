@@ -56,7 +56,7 @@ def moved(path: Path, before: str, run_folder: Path) -> Path:
     return Path(beside) if os.path.exists(beside) else path
 
 
-def store_in(run_folder: Path, given: str | None, home: Path | None = None) -> str:
+def resolve_run_store(run_folder: Path, given: str | None, home: Path | None = None) -> str:
     """Return the address of a run's store: an absolute file path or the URL of a server.
 
     `given` is the scenario's `metrics.store`. If it is None, the store is `fedsim.db` in `home` or next to the run

@@ -10,7 +10,7 @@ from pkgutil import iter_modules
 
 from fedsim.metrics import measured
 from fedsim.metrics.measured import SUBJECTS
-from fedsim.metrics.metric import Fact, Metric, of_clients, of_clusters, of_task
+from fedsim.metrics.metric import Fact, Metric, per_client_metrics, per_cluster_metrics, task_test_metric
 from fedsim.plugins.suggestions import did_you_mean
 from fedsim.task.metrics import brought, known
 
@@ -71,7 +71,9 @@ def metric_of(name: str) -> Metric | None:
     base = name.split(".", 1)[0]
     parts = _TASK_METRIC_NAME.fullmatch(base)
     metric = None if parts is None else known(str(parts[parts.lastindex or 0]))
-    task_metrics = () if metric is None else (of_task(metric), *of_clients(metric), *of_clusters(metric))
+    task_metrics = (
+        () if metric is None else (task_test_metric(metric), *per_client_metrics(metric), *per_cluster_metrics(metric))
+    )
     return next((one for one in task_metrics if one.name == base), None) or METRICS.get(base)
 
 
@@ -95,10 +97,10 @@ def unknown(name: str, *others: str) -> str | None:
     return f"{name!r} is not a metric{did_you_mean(name, (*METRICS, *(f'test_{own}' for own in brought), *others))}"
 
 
-def no_goal(name: str) -> str | None:
+def check_rankable(name: str) -> str | None:
     """Return an error message if runs cannot be ranked by this metric, else None.
 
-    >>> no_goal("params_norm")
+    >>> check_rankable("params_norm")
     'params_norm cannot be used to rank runs, because neither higher nor lower is better; choose another metric'
     """
     metric = metric_of(name)
@@ -109,10 +111,10 @@ def no_goal(name: str) -> str | None:
     return f"{name} cannot be used to rank runs, because neither higher nor lower is better; choose another metric"
 
 
-def of_tasks(names: Iterable[str]) -> list[str]:
+def select_task_metrics(names: Iterable[str]) -> list[str]:
     """Select the test metrics other than loss and accuracy, followed by the main per-client statistics.
 
-    >>> of_tasks(["test_r2", "test_accuracy", "client_r2_mean", "client_r2_q10", "test_loss", "test_mse"])
+    >>> select_task_metrics(["test_r2", "test_accuracy", "client_r2_mean", "client_r2_q10", "test_loss", "test_mse"])
     ['test_mse', 'test_r2', 'client_r2_mean']
     """
     names = {*names}
@@ -121,10 +123,10 @@ def of_tasks(names: Iterable[str]) -> list[str]:
     return sorted(task_metrics) + sorted(wanted)
 
 
-def unit_words(name: str) -> str:
+def format_unit(name: str) -> str:
     """Return a metric's unit for an axis label, or an empty string if it is dimensionless.
 
-    >>> unit_words("update_variance"), unit_words("virtual_s"), unit_words("test_accuracy")
+    >>> format_unit("update_variance"), format_unit("virtual_s"), format_unit("test_accuracy")
     ('norm²', 's', '')
     """
     unit = reported(name).unit
@@ -151,14 +153,14 @@ def bounds(name: str) -> tuple[float, float]:
     return -inf if metric.signed else 0.0, metric.most
 
 
-def out_of_reach(name: str, target: float) -> str | None:
+def check_target_range(name: str, target: float) -> str | None:
     """Return an error message if `target` is outside the metric's range, else None.
 
-    >>> out_of_reach("test_accuracy", 90)
+    >>> check_target_range("test_accuracy", 90)
     'test_accuracy is a fraction between 0 and 1: it never reaches 90'
-    >>> out_of_reach("test_loss", -1)
+    >>> check_target_range("test_loss", -1)
     'test_loss is never below 0: it never reaches -1'
-    >>> out_of_reach("test_accuracy", 0.9)
+    >>> check_target_range("test_accuracy", 0.9)
     """
     low, high = bounds(name)
     if (low, high) == (0, 1) and not low <= target <= high:

@@ -195,7 +195,7 @@ def _are_numbers(cells: Iterable[str]) -> bool:
     return True
 
 
-def whole_rounds(path: Path) -> int:
+def count_complete_rounds(path: Path) -> int:
     """Return the number of consecutive complete rows, starting at round 1."""
     count = 0
     for count, row in enumerate(read_rows(path), start=1):

@@ -10,9 +10,9 @@ from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
 from fedsim.models.config import OwnModule
-from fedsim.plugins.errors import ForeignError, running_user_code
-from fedsim.plugins.extension_point import Door, Foreign, made, options_of, refuse
-from fedsim.plugins.reference import Thing
+from fedsim.plugins.errors import PluginError, running_user_code
+from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig, made, options_of, refuse
+from fedsim.plugins.reference import PluginRef
 
 if TYPE_CHECKING:
     from torch import nn
@@ -21,12 +21,12 @@ SHAPES = ("input_shape", "num_classes", "num_outputs")
 """The arguments that fedsim supplies to a custom model."""
 
 
-def config(door: Door, thing: Thing) -> type:
+def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class for `model: {name: ...}` from a user's callable or module."""
-    if not callable(thing.target):
-        raise refuse(door, thing)
-    ready = _is_module(thing.target)
-    options, named = ((), frozenset[str]()) if ready else options_of(door, thing, without=SHAPES)
+    if not callable(plugin_ref.target):
+        raise refuse(extension_point, plugin_ref)
+    ready = _is_module(plugin_ref.target)
+    options, named = ((), frozenset[str]()) if ready else options_of(extension_point, plugin_ref, without=SHAPES)
 
     def module(self: Any, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         from torch import nn
@@ -34,26 +34,26 @@ def config(door: Door, thing: Thing) -> type:
         from fedsim.models.modules.sharing import overlapping
 
         if ready:
-            if groups := overlapping(thing.target):
-                raise ForeignError(
-                    f"{thing.text}: {' and '.join(name for name, _ in groups[0])} share memory, and a copy of the "
+            if groups := overlapping(plugin_ref.target):
+                raise PluginError(
+                    f"{plugin_ref.text}: {' and '.join(name for name, _ in groups[0])} share memory, and a copy of the "
                     "module would not; pass the class or a function that builds the module, instead of an instance"
                 )
-            copy: nn.Module = deepcopy(thing.target)
+            copy: nn.Module = deepcopy(plugin_ref.target)
             return copy
         shapes = {"input_shape": input_shape, "num_classes": num_classes, "num_outputs": num_classes}
-        with running_user_code(str(thing.text)):
-            built = thing.target(**{name: shapes[name] for name in named}, **_options(self))
+        with running_user_code(str(plugin_ref.text)):
+            built = plugin_ref.target(**{name: shapes[name] for name in named}, **_options(self))
         if not isinstance(built, nn.Module):
-            raise ForeignError(
-                f"{thing.text}: {thing.place}: must return a torch.nn.Module, got {type(built).__name__}"
+            raise PluginError(
+                f"{plugin_ref.text}: {plugin_ref.place}: must return a torch.nn.Module, got {type(built).__name__}"
             )
         return built
 
-    return made(door, thing, "name", OwnModule, options=options, methods={"module": module})
+    return made(extension_point, plugin_ref, "name", OwnModule, options=options, methods={"module": module})
 
 
-def _options(config: Foreign) -> dict[str, Any]:
+def _options(config: PluginConfig) -> dict[str, Any]:
     return config.options()
 
 
@@ -63,5 +63,5 @@ def _is_module(target: Any) -> bool:
     return any(cls.__module__ == "torch.nn.modules.module" for cls in type(target).__mro__)
 
 
-DOOR = Door("fedsim.models", "a model: a class or function that returns a torch.nn.Module", config)
+EXTENSION_POINT = ExtensionPoint("fedsim.models", "a model: a class or function that returns a torch.nn.Module", config)
 """The extension point for `model: {name: ...}`."""

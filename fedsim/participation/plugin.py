@@ -11,15 +11,15 @@ import numpy as np
 from fedsim.core import World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.config import Participation
-from fedsim.plugins.errors import ForeignError, guarded, running_user_code
-from fedsim.plugins.extension_point import Door, made, options_of, refuse
-from fedsim.plugins.reference import Thing
+from fedsim.plugins.errors import PluginError, guarded, running_user_code
+from fedsim.plugins.extension_point import ExtensionPoint, made, options_of, refuse
+from fedsim.plugins.reference import PluginRef
 
 CHECKED = ("problems", "problems_in", "nobody_comes")
 
 
 @dataclass(frozen=True, eq=False)
-class ForeignProcess:
+class CustomProcess:
     """Wraps a user's process and checks that its cohorts are valid client ids without duplicates."""
 
     num_clients: int
@@ -73,50 +73,58 @@ class ForeignProcess:
     def _expects(self) -> bool:
         return callable(getattr(self.inner, "expected", None))
 
-    def _wrong(self, text: str) -> ForeignError:
-        return ForeignError(f"{self.text}: {self.place}: {text}")
+    def _wrong(self, text: str) -> PluginError:
+        return PluginError(f"{self.text}: {self.place}: {text}")
 
 
-def config(door: Door, thing: Thing) -> type:
+def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class for `participation: {kind: ...}` from a user's class, function or object."""
-    target = thing.target
+    target = plugin_ref.target
     if isinstance(target, type) and callable(getattr(target, "process", None)):
-        options, named = options_of(door, thing)
+        options, named = options_of(extension_point, plugin_ref)
     elif isinstance(target, type) and callable(getattr(target, "cohort", None)):
-        options, named = options_of(door, thing, without=("world",))
+        options, named = options_of(extension_point, plugin_ref, without=("world",))
     elif inspect.isroutine(target):
-        options, named = options_of(door, thing, without=("world",))
+        options, named = options_of(extension_point, plugin_ref, without=("world",))
         if not named:
             raise refuse(
-                door, thing, "is a function; it is called with `world` and returns an object with cohort(round)"
+                extension_point,
+                plugin_ref,
+                "is a function; it is called with `world` and returns an object with cohort(round)",
             )
     elif not isinstance(target, type) and callable(getattr(target, "cohort", None) or getattr(target, "process", None)):
         options, named = (), frozenset()
     else:
-        raise refuse(door, thing)
+        raise refuse(extension_point, plugin_ref)
     method = "cohort" if callable(getattr(target, "cohort", None)) else "process"
     expected = ("round",) if method == "cohort" else ("world",)
     if not inspect.isroutine(target):
-        _check_call(door, thing, method, expected)
+        _check_call(extension_point, plugin_ref, method, expected)
 
-    place, builds = thing.place, isinstance(target, type) or inspect.isroutine(target)
+    place, builds = plugin_ref.place, isinstance(target, type) or inspect.isroutine(target)
 
-    def process(self: Any, world: World) -> ForeignProcess:
+    def process(self: Any, world: World) -> CustomProcess:
         world = _seeded(world)
-        with running_user_code(str(thing.text), world.seed):
+        with running_user_code(str(plugin_ref.text), world.seed):
             given = dict.fromkeys(named, world)
-            inner = target(**given, **self.options()) if builds else thing.fresh()
+            inner = target(**given, **self.options()) if builds else plugin_ref.fresh()
             if not hasattr(inner, "cohort") and hasattr(inner, "process"):
                 inner = inner.process(world)
         if not callable(getattr(inner, "cohort", None)):
-            raise ForeignError(f"{thing.text}: {thing.place}: must return an object with cohort(round)")
-        return ForeignProcess(world.num_clients, inner, str(thing.text), place, world.seed)
+            raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: must return an object with cohort(round)")
+        return CustomProcess(world.num_clients, inner, str(plugin_ref.text), place, world.seed)
 
     if isinstance(target, type) and issubclass(target, Participation):
-        own = {"process": Participation.process, "bare": _checked(target, thing)}
-        return made(door, thing, "kind", target, methods=own, guard=CHECKED)
+        own = {"process": Participation.process, "bare": _checked(target, plugin_ref)}
+        return made(extension_point, plugin_ref, "kind", target, methods=own, guard=CHECKED)
     return made(
-        door, thing, "kind", Participation, options=options, methods={"bare": process}, yields=("modulate", "select")
+        extension_point,
+        plugin_ref,
+        "kind",
+        Participation,
+        options=options,
+        methods={"bare": process},
+        yields=("modulate", "select"),
     )
 
 
@@ -125,27 +133,29 @@ def _seeded(world: World) -> World:
     return replace(world, seed=world.seed % 2**63)
 
 
-def _checked(target: Any, thing: Thing) -> Any:
+def _checked(target: Any, plugin_ref: PluginRef) -> Any:
     written = target.bare if target.process is Participation.process else target.process
-    build, place = guarded(written, str(thing.text)), thing.place
+    build, place = guarded(written, str(plugin_ref.text)), plugin_ref.place
 
-    def process(self: Any, world: World) -> ForeignProcess:
+    def process(self: Any, world: World) -> CustomProcess:
         world = _seeded(world)
-        return ForeignProcess(world.num_clients, build(self, world), str(thing.text), place, world.seed)
+        return CustomProcess(world.num_clients, build(self, world), str(plugin_ref.text), place, world.seed)
 
     return process
 
 
-def _check_call(door: Door, thing: Thing, name: str, arguments: tuple[str, ...]) -> None:
-    method = getattr(thing.target, name)
+def _check_call(extension_point: ExtensionPoint, plugin_ref: PluginRef, name: str, arguments: tuple[str, ...]) -> None:
+    method = getattr(plugin_ref.target, name)
     try:
-        inspect.signature(method).bind(*([None] if isinstance(thing.target, type) else []), *arguments)
+        inspect.signature(method).bind(*([None] if isinstance(plugin_ref.target, type) else []), *arguments)
     except TypeError:
         given = inspect.signature(method)
-        raise refuse(door, thing, f"has {name}{given}; it is called with ({', '.join(arguments)})") from None
+        raise refuse(
+            extension_point, plugin_ref, f"has {name}{given}; it is called with ({', '.join(arguments)})"
+        ) from None
 
 
-DOOR = Door(
+EXTENSION_POINT = ExtensionPoint(
     "fedsim.processes",
     "a process: a class with cohort(round), whose constructor takes `world`",
     config,

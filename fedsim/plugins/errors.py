@@ -13,11 +13,11 @@ from fedsim.plugins.randomness import keyed, no_unseeded
 from fedsim.plugins.source_files import is_library
 
 
-class RefusedError(Exception):
+class InvalidPluginError(Exception):
     """A plugin cannot be used where the scenario names it. The message is for the user and gives the file and line."""
 
 
-class ForeignError(FedsimError):
+class PluginError(FedsimError):
     """User code raised an exception during a run, or returned an unusable value. `details` holds the traceback."""
 
     exit_code = 3
@@ -32,7 +32,7 @@ class ForeignError(FedsimError):
         return type(self), (str(self), self.details)
 
 
-class ForeignNumbersError(ForeignError):
+class PluginNonFiniteError(PluginError):
     """User code returned values that are not finite. This counts as divergence."""
 
     exit_code = NonFiniteError.exit_code
@@ -61,7 +61,7 @@ def format_error(error: BaseException) -> str:
 
 @contextmanager
 def running_user_code(what: str, *key: int) -> Iterator[None]:
-    """Turn any exception of user code into a ForeignError whose message starts with `what`.
+    """Turn any exception of user code into a PluginError whose message starts with `what`.
 
     fedsim's own errors pass through. Inside the block, unseeded random generators are rejected. If a `key` is given,
     the global generators are seeded with it.
@@ -75,9 +75,9 @@ def running_user_code(what: str, *key: int) -> Iterator[None]:
         raise failed(what, error) from error
 
 
-def failed(what: str, error: BaseException) -> ForeignError:
+def failed(what: str, error: BaseException) -> PluginError:
     """Wrap an exception of user code in the error that ends the run."""
-    return ForeignError(f"{what}: {format_error(error)}", "".join(traceback.format_exception(error)))
+    return PluginError(f"{what}: {format_error(error)}", "".join(traceback.format_exception(error)))
 
 
 def guarded(method: Callable[..., Any], what: str) -> Callable[..., Any]:

@@ -2,11 +2,11 @@
 
 A scenario key accepts plugins if its type names an extension point:
 
-    AnyStrategy = Annotated[Any, OneOf("name", catalogue, Door("fedsim.strategies", WHAT, config))]
+    AnyStrategy = Annotated[Any, OneOf("name", catalogue, ExtensionPoint("fedsim.strategies", WHAT, config))]
 
-`config` turns a resolved reference (`Thing`) into a frozen dataclass whose fields are the key and the plugin's options,
-usually by calling `made`. If the plugin is unsuitable, it raises `RefusedError`. Validation, hashing, `--set`, sweeps,
-the schema, and sending the code to other machines then work as they do for a built-in.
+`config` turns a resolved reference (`PluginRef`) into a frozen dataclass whose fields are the key and the plugin's
+options, usually by calling `made`. If the plugin is unsuitable, it raises `InvalidPluginError`. Validation, hashing,
+`--set`, sweeps, the schema, and sending the code to other machines then work as they do for a built-in.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from weakref import WeakValueDictionary
 from fedsim.core.config.class_cache import forget
 from fedsim.core.config.inputs import InputPath, Reads, placed
 from fedsim.plugins.entry_points import entry_points
-from fedsim.plugins.errors import RefusedError, format_error, guarded
-from fedsim.plugins.reference import Hashing, Object, Thing, find, is_reference, of_object
+from fedsim.plugins.errors import InvalidPluginError, format_error, guarded
+from fedsim.plugins.reference import Hashing, Object, PluginRef, find, is_reference, of_object
 
 T = TypeVar("T")
 UNREADABLE = (NameError, AttributeError, SyntaxError)
@@ -51,36 +51,38 @@ class Option:
     """Whether it goes to `**kwargs`, which receives the keys that the section itself does not have."""
 
 
-class Foreign:
+class PluginConfig:
     """The mixin of every config class that was built from a plugin."""
 
-    thing: ClassVar[Thing]
-    door: ClassVar[Door]
+    plugin_ref: ClassVar[PluginRef]
+    extension_point: ClassVar[ExtensionPoint]
     key: ClassVar[str]
     passed: ClassVar[tuple[Option, ...]] = ()
 
     def options(self) -> dict[str, Any]:
         """Return the plugin's options by name, with paths resolved from the scenario's folder."""
-        return {one.name: placed(getattr(self, one.name), one.annotation, self.thing.folder) for one in self.passed}
+        return {
+            one.name: placed(getattr(self, one.name), one.annotation, self.plugin_ref.folder) for one in self.passed
+        }
 
     def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
         """Return the plugin's source files, in addition to the input files that its options name."""
         above = getattr(super(), "inputs", None)
-        return {**({} if above is None else above(folder)), self.key: self.thing.files}
+        return {**({} if above is None else above(folder)), self.key: self.plugin_ref.files}
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Every class with this mixin is a dataclass, but the type checker cannot know that.
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.init and f.name != self.key}  # type: ignore[arg-type]
-        return _revived, (self.door, self.thing, values)
+        return _revived, (self.extension_point, self.plugin_ref, values)
 
 
 def given_to(part: object, given: T) -> T:
     """Return `given`, or a deep copy if `part` is a plugin, which might modify it in place."""
-    return deepcopy(given) if isinstance(part, Foreign) else given
+    return deepcopy(given) if isinstance(part, PluginConfig) else given
 
 
-def _revived(door: Door, thing: Thing, values: Mapping[str, Any]) -> Any:
-    return door.config_of(thing)(**values)
+def _revived(extension_point: ExtensionPoint, plugin_ref: PluginRef, values: Mapping[str, Any]) -> Any:
+    return extension_point.config_of(plugin_ref)(**values)
 
 
 def _none(value: Any) -> Collection[str]:
@@ -88,21 +90,21 @@ def _none(value: Any) -> Collection[str]:
 
 
 @dataclass(frozen=True)
-class Door:
+class ExtensionPoint:
     """An extension point: the kind of plugin that a scenario key accepts.
 
     Attributes
     ----------
     group : the entry point group in which installed packages register such plugins.
     what : a description of a valid plugin, for the error "must be {what}".
-    config : builds the config class of a plugin, or raises RefusedError.
+    config : builds the config class of a plugin, or raises InvalidPluginError.
     takes : says whether a plain Python value, such as a mapping of arrays, is meant as a plugin; None if none is.
     beside : returns the keys of the section that are kept when such a value replaces the section.
     """
 
     group: str
     what: str
-    config: Callable[[Door, Thing], type] = field(repr=False)
+    config: Callable[[ExtensionPoint, PluginRef], type] = field(repr=False)
     takes: Callable[[Any], bool] | None = field(default=None, repr=False)
     beside: Callable[[Any], Collection[str]] = field(default=_none, repr=False)
 
@@ -121,21 +123,25 @@ class Door:
 
         Raises
         ------
-        RefusedError : the plugin does not exist, cannot be imported, or is of the wrong kind.
+        InvalidPluginError : the plugin does not exist, cannot be imported, or is of the wrong kind.
         """
-        thing = of_object(word.target, None, hashing) if isinstance(word, Object) else find(word, folder, self.group)
-        return self.config_of(thing.beside(tuple(keys), folder))
+        plugin_ref = (
+            of_object(word.target, None, hashing) if isinstance(word, Object) else find(word, folder, self.group)
+        )
+        return self.config_of(plugin_ref.beside(tuple(keys), folder))
 
-    def config_of(self, thing: Thing) -> type:
+    def config_of(self, plugin_ref: PluginRef) -> type:
         """Return the config class of a plugin. The same class is returned for as long as it is in use."""
-        kept = thing.given if _takes_any(thing.target) else ()  # with **kwargs, the section's keys are its options
+        kept = (
+            plugin_ref.given if _takes_any(plugin_ref.target) else ()
+        )  # with **kwargs, the section's keys are its options
         # The id cannot be reused, because the cached class keeps the target alive.
-        files = tuple(thing.files.items())
-        known = (self.group, str(thing.text), id(thing.target), tuple(sorted(kept)), files, thing.folder)
+        files = tuple(plugin_ref.files.items())
+        known = (self.group, str(plugin_ref.text), id(plugin_ref.target), tuple(sorted(kept)), files, plugin_ref.folder)
         made = _made.get(known)
         if made is None:
             forget()
-            made = _made[known] = self.config(self, thing)
+            made = _made[known] = self.config(self, plugin_ref)
         return made
 
 
@@ -151,32 +157,40 @@ def _takes_any(target: Any) -> bool:
         return True
 
 
-def refuse(door: Door, thing: Thing, why: str = "") -> RefusedError:
+def refuse(extension_point: ExtensionPoint, plugin_ref: PluginRef, why: str = "") -> InvalidPluginError:
     """Return the error for a plugin that does not fit its extension point."""
-    kind = "class" if isinstance(thing.target, type) else "function" if inspect.isroutine(thing.target) else "object"
-    called = f"{thing.place}: the {kind} {thing.name or thing.text}"
-    return RefusedError(f"{called} {why}" if why else f"must be {door.what}; {called} is not")
+    kind = (
+        "class"
+        if isinstance(plugin_ref.target, type)
+        else "function"
+        if inspect.isroutine(plugin_ref.target)
+        else "object"
+    )
+    called = f"{plugin_ref.place}: the {kind} {plugin_ref.name or plugin_ref.text}"
+    return InvalidPluginError(f"{called} {why}" if why else f"must be {extension_point.what}; {called} is not")
 
 
-def derived(door: Door, thing: Thing, bases: type | tuple[type, ...], needs: str) -> type[Any]:
+def derived(
+    extension_point: ExtensionPoint, plugin_ref: PluginRef, bases: type | tuple[type, ...], needs: str
+) -> type[Any]:
     """Return a user's class after checking that it is a concrete frozen dataclass derived from one of `bases`.
 
     `needs` names the required methods for the error message, as in "a rule has start, ask and step".
     """
-    cls = thing.target
+    cls = plugin_ref.target
     if not isinstance(cls, type) or not issubclass(cls, bases):
-        raise refuse(door, thing)
+        raise refuse(extension_point, plugin_ref)
     if not is_dataclass(cls) or (inspect.get_annotations(cls) and "__dataclass_params__" not in cls.__dict__):
-        raise refuse(door, thing, "needs the decorator @dataclass(frozen=True, kw_only=True)")
+        raise refuse(extension_point, plugin_ref, "needs the decorator @dataclass(frozen=True, kw_only=True)")
     lacking = sorted(getattr(cls, "__abstractmethods__", ()))
     if lacking:
-        raise refuse(door, thing, f"lacks {' and '.join(lacking)}; {needs}")
+        raise refuse(extension_point, plugin_ref, f"lacks {' and '.join(lacking)}; {needs}")
     hints = _hints(cls)
     for one in fields(cls):
         for kind in _parts(hints.get(one.name)):
             if isinstance(kind, type) and issubclass(kind, Path | Enum):
                 what = f"has a field {one.name!r} of type {kind.__name__}; this type is not supported here: use str"
-                raise refuse(door, thing, what)
+                raise refuse(extension_point, plugin_ref, what)
     return cls
 
 
@@ -187,8 +201,8 @@ def _parts(annotation: Any) -> Iterator[Any]:
 
 
 def made(
-    door: Door,
-    thing: Thing,
+    extension_point: ExtensionPoint,
+    plugin_ref: PluginRef,
     key: str,
     base: type,
     *,
@@ -211,35 +225,48 @@ def made(
     options = [option for option in options if not (option.loose and option.name in own)]
     names = {option.name for option in options}
     if taken := sorted(names & (own - {*yields} | {key})):
-        raise refuse(door, thing, f"has a parameter {taken[0]!r}, which clashes with a key of this section; rename it")
+        raise refuse(
+            extension_point,
+            plugin_ref,
+            f"has a parameter {taken[0]!r}, which clashes with a key of this section; rename it",
+        )
     if taken := sorted(name for name in names - own if name in (methods or {}) or _does(base, name)):
-        raise refuse(door, thing, f"has a parameter {taken[0]!r}, a name that fedsim reserves here; rename it")
-    parts: list[Any] = [(key, WORD, field(default=thing.text))]
+        raise refuse(
+            extension_point, plugin_ref, f"has a parameter {taken[0]!r}, a name that fedsim reserves here; rename it"
+        )
+    parts: list[Any] = [(key, WORD, field(default=plugin_ref.text))]
     for option in options:
         default = option.default
         # A factory, because dataclasses reject a list as a default.
         given = field() if default is MISSING else field(default_factory=partial(_same, default))
         parts.append((option.name, option.annotation, given))
-    namespace: dict[str, Any] = {"thing": thing, "door": door, "key": key, "passed": tuple(options)}
+    namespace: dict[str, Any] = {
+        "plugin_ref": plugin_ref,
+        "extension_point": extension_point,
+        "key": key,
+        "passed": tuple(options),
+    }
     namespace |= {
-        "__doc__": _doc(thing.target) or f"{door.what.partition(':')[0].capitalize()} of your own.",
+        "__doc__": _doc(plugin_ref.target) or f"{extension_point.what.partition(':')[0].capitalize()} of your own.",
         "__module__": base.__module__,
     }
-    namespace |= {name: guarded(getattr(base, name), str(thing.text)) for name in guard}
+    namespace |= {name: guarded(getattr(base, name), str(plugin_ref.text)) for name in guard}
     namespace |= methods or {}
-    name = (thing.name or "Foreign").rpartition(".")[2].strip("<>")
+    name = (plugin_ref.name or "Plugin").rpartition(".")[2].strip("<>")
     name = name[:1].upper() + name[1:]  # a class name, even if the plugin is a function or a tuple
     try:
-        cls: type = make_dataclass(name, parts, bases=(Foreign, base), frozen=True, kw_only=True, namespace=namespace)
+        cls: type = make_dataclass(
+            name, parts, bases=(PluginConfig, base), frozen=True, kw_only=True, namespace=namespace
+        )
         get_type_hints(cls, include_extras=True)
     except (TypeError, NameError, AttributeError, ValueError) as error:
-        raise refuse(door, thing, f"cannot be read: {format_error(error)}") from error
+        raise refuse(extension_point, plugin_ref, f"cannot be read: {format_error(error)}") from error
     return cls
 
 
 def _does(base: type, name: str) -> bool:
     """Return whether a config class already has a method or attribute of this name."""
-    return any(name in vars(one) or name in inspect.get_annotations(one) for one in (*base.__mro__, Foreign))
+    return any(name in vars(one) or name in inspect.get_annotations(one) for one in (*base.__mro__, PluginConfig))
 
 
 def _doc(target: Any) -> str:
@@ -254,7 +281,7 @@ def _same(value: Any) -> Any:
 
 
 def options_of(
-    door: Door, thing: Thing, *, without: Collection[str] = (), target: Any = None
+    extension_point: ExtensionPoint, plugin_ref: PluginRef, *, without: Collection[str] = (), target: Any = None
 ) -> tuple[tuple[Option, ...], frozenset[str]]:
     """Return the options of a class or function, and which of the names in `without` its signature has.
 
@@ -265,12 +292,12 @@ def options_of(
     - `**kwargs` accepts any key.
     - A parameter whose default is not a plain value is not an option, and keeps its default.
     """
-    target = thing.target if target is None else target
+    target = plugin_ref.target if target is None else target
     try:
         signature = inspect.signature(target)
         hints = _hints(target)
     except (ValueError, TypeError, NameError) as error:
-        raise refuse(door, thing, f"has a signature that cannot be read: {error}") from error
+        raise refuse(extension_point, plugin_ref, f"has a signature that cannot be read: {error}") from error
     found, named, free = [], set(), False
     for name, parameter in signature.parameters.items():
         if parameter.kind is parameter.VAR_KEYWORD:
@@ -281,7 +308,9 @@ def options_of(
             named.add(name)
         elif parameter.kind is parameter.POSITIONAL_ONLY:
             if parameter.default is parameter.empty:
-                raise refuse(door, thing, f"has a parameter {name!r} that cannot be passed as a keyword")
+                raise refuse(
+                    extension_point, plugin_ref, f"has a parameter {name!r} that cannot be passed as a keyword"
+                )
         else:
             default = _default(target, name, parameter)
             annotation = _plain(hints.get(name, Path if isinstance(default, Path) else Any))
@@ -290,7 +319,7 @@ def options_of(
                 found.append(Option(name, annotation, default))
     if free:
         known = {option.name for option in found} | {*without}
-        found += [Option(name, Any, loose=True) for name in thing.given if name not in known]
+        found += [Option(name, Any, loose=True) for name in plugin_ref.given if name not in known]
     return tuple(found), frozenset(named)
 
 

@@ -1,6 +1,6 @@
 """Resolve plugin references: `./file.py:Name`, `package.module:Name`, an entry point's name, or a Python object.
 
-A reference resolves to a `Thing`: the class or function, its location, and the source files that it depends on.
+A reference resolves to a `PluginRef`: the class or function, its location, and the source files that it depends on.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from fedsim.compat import find_module
 from fedsim.core.config.inputs import place_of
 from fedsim.plugins.content_hash import digest_of, sampled_digest_of
 from fedsim.plugins.entry_points import entry_points
-from fedsim.plugins.errors import ForeignError, RefusedError, format_error
+from fedsim.plugins.errors import InvalidPluginError, PluginError, format_error
 from fedsim.plugins.loader import Folder, Source, folder_of, imported, opened, opened_for, received, whereabouts
 from fedsim.plugins.source_files import is_installed
 from fedsim.plugins.stale_modules import edited
@@ -67,7 +67,7 @@ class ObjectText(str):
 
 
 @dataclass(frozen=True, eq=False)
-class Thing:
+class PluginRef:
     """A resolved plugin reference.
 
     Attributes
@@ -113,9 +113,9 @@ class Thing:
             return deepcopy(self.target)
         except Exception as error:
             why = f"each run needs a copy of this object, but it cannot be copied ({type(error).__name__}: {error})"
-            raise ForeignError(f"{self.text}: {why}; pass its class instead") from error
+            raise PluginError(f"{self.text}: {why}; pass its class instead") from error
 
-    def beside(self, keys: tuple[str, ...], folder: str) -> Thing:
+    def beside(self, keys: tuple[str, ...], folder: str) -> PluginRef:
         """Return a copy with the other keys of its section, whose relative paths start at `folder`."""
         return replace(self, given=keys, folder=os.path.abspath(folder))
 
@@ -133,7 +133,7 @@ class Thing:
 
     def __reduce__(self) -> tuple[Any, ...]:
         if not self.module:
-            return Thing, (self.text, self.target, {}, "", "", self.given, None, False, self.folder)
+            return PluginRef, (self.text, self.target, {}, "", "", self.given, None, False, self.folder)
         fields = str(self.text), self.module, self.name, dict(self.files), self.given, self.folder
         return _arrived, (self.sources(), *fields)
 
@@ -146,10 +146,10 @@ def _arrived(
     files: Mapping[str, Path],
     given: tuple[str, ...],
     folder: str,
-) -> Thing:
+) -> PluginRef:
     received(sources)
     target = _attribute(importlib.import_module(module), name, module)
-    return Thing(text, target, files, module, name, given, folder=folder)
+    return PluginRef(text, target, files, module, name, given, folder=folder)
 
 
 class Carried:
@@ -208,12 +208,12 @@ def _is_file(path: str) -> bool:
     return path.endswith(".py") or path.startswith(("./", "../", "/", "~"))
 
 
-def find(word: str, folder: str, group: str) -> Thing:
+def find(word: str, folder: str, group: str) -> PluginRef:
     """Resolve a reference. Files are relative to `folder`, and plain names are looked up in the entry point `group`.
 
     Raises
     ------
-    RefusedError : the target does not exist, or its module cannot be imported.
+    InvalidPluginError : the target does not exist, or its module cannot be imported.
     """
     if isinstance(word, ObjectText):
         return of_object(word.target, word)
@@ -221,7 +221,7 @@ def find(word: str, folder: str, group: str) -> Thing:
         return replace(_of_module(entry_points(group)[word].value, folder), text=word)
     path, _, name = word.rpartition(":")
     if path == OBJECT:
-        raise RefusedError(f"{name} was given as a Python object that has no source; give the same object again")
+        raise InvalidPluginError(f"{name} was given as a Python object that has no source; give the same object again")
     if not path or not name:
         path, name = (path or name), ""
     if _is_file(path):
@@ -230,31 +230,33 @@ def find(word: str, folder: str, group: str) -> Thing:
     return _of_module(word, folder)
 
 
-def _in_file(word: str, path: str, file: str, name: str) -> Thing:
+def _in_file(word: str, path: str, file: str, name: str) -> PluginRef:
     if not os.path.isfile(file):
         what = "is a folder" if os.path.isdir(file) else "does not exist"
         beside = [n for n in _listed(os.path.dirname(file)) if n.endswith(".py")]
-        raise RefusedError(f"{file} {what}{did_you_mean(os.path.basename(file), beside)}")
+        raise InvalidPluginError(f"{file} {what}{did_you_mean(os.path.basename(file), beside)}")
     if not file.endswith(".py"):
-        raise RefusedError(f"{file} is not a Python file; write file.py:Name")
+        raise InvalidPluginError(f"{file} is not a Python file; write file.py:Name")
     if "." in os.path.basename(file).removesuffix(".py"):
-        raise RefusedError(f"{file}: Python cannot import a file with a dot in its name before .py; rename the file")
+        raise InvalidPluginError(
+            f"{file}: Python cannot import a file with a dot in its name before .py; rename the file"
+        )
     folder, dotted = _carefully(partial(opened_for, file), file)
     module = _carefully(partial(imported, folder, dotted), file)
     target = _attribute(module, name, file, path)
-    return Thing(word, target, _files(folder, dotted, name), folder.named(dotted), name, home=folder)
+    return PluginRef(word, target, _files(folder, dotted, name), folder.named(dotted), name, home=folder)
 
 
-def _of_module(word: str, folder: str) -> Thing:
+def _of_module(word: str, folder: str) -> PluginRef:
     dotted, _, name = word.partition(":")
     if not all(part.isidentifier() for part in dotted.split(".")):
-        raise RefusedError(f"{word!r} is not a plugin reference; write ./file.py:Name or package.module:Name")
+        raise InvalidPluginError(f"{word!r} is not a plugin reference; write ./file.py:Name or package.module:Name")
     top = dotted.partition(".")[0]
     for beside in (folder, os.getcwd()) if top not in sys.modules and not _importable(top) else ():
         if Folder(beside).has(top):
             local = opened(beside)
             module = _carefully(partial(imported, local, dotted), word)
-            return Thing(
+            return PluginRef(
                 word,
                 _attribute(module, name, dotted, dotted),
                 _files(local, dotted, name),
@@ -265,7 +267,7 @@ def _of_module(word: str, folder: str) -> Thing:
     module = _carefully(partial(importlib.import_module, dotted), word)
     home = _home(module)
     files = _files(home, dotted, name) if home is not None else _installed(dotted, name)
-    return Thing(word, _attribute(module, name, dotted, dotted), files, dotted, name, home=home)
+    return PluginRef(word, _attribute(module, name, dotted, dotted), files, dotted, name, home=home)
 
 
 def _importable(top: str) -> bool:
@@ -281,7 +283,7 @@ def _carefully(importing: Callable[[], Any], what: str) -> Any:
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # a user's module may also call sys.exit
-        raise RefusedError(f"{what} cannot be imported: {format_error(error)}") from error
+        raise InvalidPluginError(f"{what} cannot be imported: {format_error(error)}") from error
 
 
 def _attribute(module: ModuleType, name: str, where: str, path: str = "") -> Any:
@@ -290,13 +292,13 @@ def _attribute(module: ModuleType, name: str, where: str, path: str = "") -> Any
     ]
     if not name:
         example = f"; for instance {path}:{own[0]}" if own else ""
-        raise RefusedError(f"{where}: add the name of a class or function after a colon{example}")
+        raise InvalidPluginError(f"{where}: add the name of a class or function after a colon{example}")
     found: Any = module
     for part in name.split("."):
         if not hasattr(found, part):
             holds = f"; it defines {', '.join(own[:5])}" if own else ""
             there = [n for n in dir(module) if not n.startswith("_")]  # includes names that a package re-exports
-            raise RefusedError(
+            raise InvalidPluginError(
                 f"{where} has no {name!r}{did_you_mean(name, own) or did_you_mean(name, there) or holds}"
             )
         found = getattr(found, part)
@@ -350,7 +352,7 @@ def _distributions(_: tuple[str, ...]) -> Mapping[str, list[str]]:
     return metadata.packages_distributions()
 
 
-def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") -> Thing:
+def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") -> PluginRef:
     """Resolve a Python object: by its source file if it has one, otherwise as the object itself.
 
     `text` is the object's reference if that is known already. Otherwise `hashing` says how examples are identified.
@@ -360,12 +362,12 @@ def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") ->
     direct = inspect.isclass(target) or inspect.isfunction(target)
     if not direct or module is None or "<" in name or not _is_there(module, name, target):
         said = text or _by_content(target, hashing) or f"{OBJECT}:{name}"
-        return Thing(ObjectText.of(said, target), target, name=name, content=said.startswith((HASHED, SAMPLED)))
+        return PluginRef(ObjectText.of(said, target), target, name=name, content=said.startswith((HASHED, SAMPLED)))
     known = whereabouts(module.__name__)
     if known is not None:
         folder, dotted = known
         said = text or f"{folder.file(dotted)}:{name}"
-        return Thing(
+        return PluginRef(
             ObjectText.of(said, target), target, _files(folder, dotted, name), module.__name__, name, home=folder
         )
     home = _home(module)
@@ -373,11 +375,11 @@ def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") ->
         file = os.path.abspath(str(module.__file__))
         where, dotted = folder_of(file)
         files = _files(Folder(where), dotted, name)
-        return Thing(ObjectText.of(text or f"{file}:{name}", target), target, files, name=name)
+        return PluginRef(ObjectText.of(text or f"{file}:{name}", target), target, files, name=name)
     dotted = module.__name__
     said = f"{os.path.abspath(str(module.__file__))}:{name}" if home is not None else f"{dotted}:{name}"
     files = _files(home, dotted, name) if home is not None else _installed(dotted, name)
-    return Thing(ObjectText.of(text or said, target), target, files, dotted, name, home=home)
+    return PluginRef(ObjectText.of(text or said, target), target, files, dotted, name, home=home)
 
 
 def _by_content(target: Any, hashing: Hashing) -> str:

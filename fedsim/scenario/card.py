@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from annotated_types import Ge, Gt, MinLen
 
-from fedsim.metrics.registry import no_goal, out_of_reach, unknown
+from fedsim.metrics.registry import check_rankable, check_target_range, unknown
 from fedsim.scenario.claim import ROUNDS, Claim
 
 Text = Annotated[str, MinLen(1)]
@@ -38,9 +38,9 @@ class Goal:
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if the target can never be reached."""
-        if (why := no_goal(self.metric)) is not None:
+        if (why := check_rankable(self.metric)) is not None:
             yield "metric", why
-        elif (never := out_of_reach(self.metric, self.value)) is not None:
+        elif (never := check_target_range(self.metric, self.value)) is not None:
             yield "value", never
 
 

@@ -18,8 +18,8 @@ from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.accepted import is_accepted
 from fedsim.core.config.annotations import arms, inside
 from fedsim.core.config.spelling import field_name
-from fedsim.plugins.errors import ForeignError, RefusedError, running_user_code
-from fedsim.plugins.extension_point import Door, Foreign
+from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_code
+from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import Object
 from fedsim.plugins.suggestions import closest
 from fedsim.scenario.messages import describe, did_you_mean, either, show
@@ -76,7 +76,7 @@ def read(node: Node, annotation: Any, path: Path, key: Place, report: Findings) 
     if is_broken(node):
         return INVALID
     allowed = shape(annotation)
-    chosen = allowed.members is not None or allowed.door is not None
+    chosen = allowed.members is not None or allowed.extension_point is not None
     if chosen and isinstance(node, Scalar) and isinstance(whole := expand_shorthand(node, allowed), Keys):
         node, key, report.words = whole, node.place, True
     if isinstance(node, Keys) and allowed.members is not None:
@@ -102,9 +102,9 @@ def read_config(node: Keys, cls: type, path: Path, key: Place, report: Findings,
     """Return a config object, or INVALID if a key is invalid or the config's own `problems()` yields anything."""
     known = keys_of(cls)
     # Only the options of built-in components must be finite.
-    if issubclass(cls, Foreign) or not cls.__module__.startswith("fedsim."):
+    if issubclass(cls, PluginConfig) or not cls.__module__.startswith("fedsim."):
         known = {name: replace(key, annotation=Annotated[key.annotation, ANY_NUMBER]) for name, key in known.items()}
-    if issubclass(cls, Foreign):  # A plugin's config class already holds its reference.
+    if issubclass(cls, PluginConfig):  # A plugin's config class already holds its reference.
         known = {name: key for name, key in known.items() if name != cls.key}
         node = Keys({name: entry for name, entry in node.entries.items() if name != cls.key}, node.place)
     values, sound = read_keys(node, known, path, key, report, others=others)
@@ -118,7 +118,7 @@ def read_config(node: Keys, cls: type, path: Path, key: Place, report: Findings,
             own_check = getattr(cls, "problems", None)  # Defining `problems` is optional.
             found = [] if own_check in (None, Strategy.problems) else list(config.problems())
             found = [] if found and is_accepted() else found
-    except (ScenarioError, ForeignError, ValueError) as error:
+    except (ScenarioError, PluginError, ValueError) as error:
         found, sound = [("", str(error))], False
     for name, message in found:
         below = tuple(filter(None, name.split(".")))
@@ -127,7 +127,7 @@ def read_config(node: Keys, cls: type, path: Path, key: Place, report: Findings,
 
 
 def _blame_plugin(cls: type) -> AbstractContextManager[None]:
-    return running_user_code(str(cls.thing.text)) if issubclass(cls, Foreign) else nullcontext()
+    return running_user_code(str(cls.plugin_ref.text)) if issubclass(cls, PluginConfig) else nullcontext()
 
 
 def read_keys(
@@ -200,11 +200,11 @@ def _choose(node: Keys, allowed: Shape, path: Path, key: Place, report: Findings
     if is_broken(tag):
         return None
     given = tag.value if isinstance(tag, Scalar) else None
-    if allowed.door is not None and given not in allowed.members and allowed.door.opens(given):
+    if allowed.extension_point is not None and given not in allowed.members and allowed.extension_point.opens(given):
         keys = {name: entry.node for name, entry in node.entries.items() if name != allowed.key}
-        return _foreign(given, allowed.door, keys, tag.place, (*path, allowed.key), report)
+        return _foreign(given, allowed.extension_point, keys, tag.place, (*path, allowed.key), report)
     if not isinstance(given, str) or given not in allowed.members:
-        words = [*allowed.members, *(allowed.door.words() if allowed.door is not None else ())]
+        words = [*allowed.members, *(allowed.extension_point.words() if allowed.extension_point is not None else ())]
         hint = (_suggestion(given, allowed) or did_you_mean(given, words)) if isinstance(given, str) else ""
         message = f"must be one of {', '.join(words)}; got {show(plain(tag))}{hint}"
         report.add(tag.place, (*path, allowed.key), message)
@@ -222,7 +222,11 @@ def _with_closest_tag(node: Keys, allowed: Shape) -> Keys | None:
     """Return the mapping with its misspelled tag replaced by the closest choice, or None if no choice is close."""
     tag = node.entries.get(str(allowed.key))
     given = plain(tag.node) if tag is not None else None
-    if tag is None or not isinstance(given, str) or (allowed.door is not None and allowed.door.opens(given)):
+    if (
+        tag is None
+        or not isinstance(given, str)
+        or (allowed.extension_point is not None and allowed.extension_point.opens(given))
+    ):
         return None
     meant = closest(given, allowed.members or ())
     if meant is None or _suggestion(given, allowed):
@@ -231,13 +235,13 @@ def _with_closest_tag(node: Keys, allowed: Shape) -> Keys | None:
 
 
 def _foreign(
-    given: Any, door: Door, keys: Mapping[str, Node], place: Place, path: Path, report: Findings
+    given: Any, extension_point: ExtensionPoint, keys: Mapping[str, Node], place: Place, path: Path, report: Findings
 ) -> type | None:
     """Return the config class of a plugin, or report why it does not fit. `keys` are the rest of its section."""
     lazy = getattr(keys.get("lazy"), "value", None) is True
     try:
-        return door.choose(given, report.folder, list(keys), "sample" if lazy else "all")
-    except RefusedError as error:
+        return extension_point.choose(given, report.folder, list(keys), "sample" if lazy else "all")
+    except InvalidPluginError as error:
         report.add(place, path, str(error))
         return None
 

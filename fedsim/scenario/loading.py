@@ -13,7 +13,7 @@ from typing import Any
 
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.accepted import is_accepted
-from fedsim.metrics.registry import no_goal
+from fedsim.metrics.registry import check_rankable
 from fedsim.plugins.reference import OBJECT, SAMPLED, Hashing, Object, ObjectText, of_object
 from fedsim.scenario.check import INVALID, Findings, read_keys
 from fedsim.scenario.checks import searches, variants
@@ -245,7 +245,7 @@ def _sweep_problems(
 ) -> Iterator[tuple[tuple[str, ...], str]]:
     if search is not None:
         sweep = {**sweep, **search.ranges}
-        why = None if search.how.metric is None else no_goal(search.how.metric)
+        why = None if search.how.metric is None else check_rankable(search.how.metric)
         if why is not None:
             yield ("sweep", "metric"), why
     for key in sweep:

@@ -9,9 +9,9 @@ from typing import Any
 
 from fedsim.core.errors import CapacityError, ScenarioError
 from fedsim.plugins.errors import failed, place_of_error
-from fedsim.plugins.extension_point import Foreign
+from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.object_hash import inside_of
-from fedsim.plugins.reference import Thing
+from fedsim.plugins.reference import PluginRef
 from fedsim.scenario.scenario import Scenario
 from fedsim.system.memory_limit import allocation_failed, out_of_memory
 
@@ -22,9 +22,9 @@ _had: dict[str, Objects] = {}
 """The objects that each run in this process used. A run can be reused only with the same, unchanged objects."""
 
 
-def foreign(scenario: Scenario) -> dict[str, Thing]:
+def foreign(scenario: Scenario) -> dict[str, PluginRef]:
     """Return the plugins of a scenario by dotted key."""
-    return {key: config.thing for key, config in _within(scenario, ())}
+    return {key: config.plugin_ref for key, config in _within(scenario, ())}
 
 
 def classes(scenario: Scenario) -> list[type]:
@@ -32,8 +32,8 @@ def classes(scenario: Scenario) -> list[type]:
     return list(dict.fromkeys(type(config) for _, config in _within(scenario, ())))
 
 
-def _within(config: Any, key: tuple[str, ...]) -> Iterator[tuple[str, Foreign]]:
-    if isinstance(config, Foreign):
+def _within(config: Any, key: tuple[str, ...]) -> Iterator[tuple[str, PluginConfig]]:
+    if isinstance(config, PluginConfig):
         yield ".".join((*key, config.key)), config
     if is_dataclass(config) and not isinstance(config, type):
         for one in fields(config):
@@ -49,17 +49,17 @@ def _within(config: Any, key: tuple[str, ...]) -> Iterator[tuple[str, Foreign]]:
 
 def unhashed(scenario: Scenario) -> tuple[str, ...]:
     """Return "key: name" for each object that the scenario hash cannot cover, because it has no source file."""
-    return tuple(f"{key}: {thing.name}" for key, thing in foreign(scenario).items() if not thing.hashed)
+    return tuple(f"{key}: {plugin_ref.name}" for key, plugin_ref in foreign(scenario).items() if not plugin_ref.hashed)
 
 
 def objects(scenario: Scenario) -> list[tuple[str, Any]]:
     """Return (dotted key, object) for each object that cannot be loaded again from its reference."""
-    return [(key, thing.target) for key, thing in foreign(scenario).items() if thing.needed]
+    return [(key, plugin_ref.target) for key, plugin_ref in foreign(scenario).items() if plugin_ref.needed]
 
 
 def objects_of(scenario: Scenario) -> Objects:
     """Return the objects that affect the results but are not covered by the scenario hash. Sinks are excluded."""
-    things = {key: thing for key, thing in foreign(scenario).items() if not thing.hashed}
+    things = {key: plugin_ref for key, plugin_ref in foreign(scenario).items() if not plugin_ref.hashed}
     # An id is never reused, because the plugin's config class keeps the object alive.
     held = {
         key: (id(one.target), inside_of(one.target)) for key, one in things.items() if key.split(".")[0] != "metrics"
@@ -84,8 +84,8 @@ def code(scenario: Scenario) -> dict[str, Path]:
     If two different files have the same path, the second is placed in a subfolder named after its scenario key.
     """
     found: dict[str, Path] = {}
-    for key, thing in foreign(scenario).items():
-        for role, path in thing.files.items():
+    for key, plugin_ref in foreign(scenario).items():
+        for role, path in plugin_ref.files.items():
             if path.suffix != ".py":
                 continue
             place = role.partition(":")[0]
@@ -95,21 +95,23 @@ def code(scenario: Scenario) -> dict[str, Path]:
     return found
 
 
-def refuse_edited(scenario: Scenario) -> None:
+def reject_edited_plugins(scenario: Scenario) -> None:
     """Raise ScenarioError if a plugin file was edited after import, so that the loaded code differs from the file."""
     read = "was edited since the scenario was read; read it again"
     imported = "was edited since Python imported it; restart Python, or reload it and the modules that import it"
     found: dict[str, None] = {}  # Used as an ordered set.
-    for key, thing in foreign(scenario).items():
-        found |= {f"{key}: {file}: {read}": None for file in (thing.home.others() if thing.home else ())}
-        found |= {f"{key}: {file}: {imported}": None for file in thing.edited()}
+    for key, plugin_ref in foreign(scenario).items():
+        found |= {f"{key}: {file}: {read}": None for file in (plugin_ref.home.others() if plugin_ref.home else ())}
+        found |= {f"{key}: {file}: {imported}": None for file in plugin_ref.edited()}
     if found:
         raise ScenarioError("\n".join(found))
 
 
 def plugin_location_suffix(strategy: object) -> str:
     """Return " after NAME (FILE:LINE)" for a plugin strategy, to append to a message. Return "" for a built-in one."""
-    return f" after {strategy.thing.text} ({strategy.thing.place})" if isinstance(strategy, Foreign) else ""
+    return (
+        f" after {strategy.plugin_ref.text} ({strategy.plugin_ref.place})" if isinstance(strategy, PluginConfig) else ""
+    )
 
 
 def explain_error(scenario: Scenario, error: Exception) -> Exception:

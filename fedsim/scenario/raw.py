@@ -18,7 +18,7 @@ from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.annotations import inside
 from fedsim.core.config.inputs import place_of, reads
 from fedsim.core.config.plain import options
-from fedsim.plugins.extension_point import WORD, Door, Foreign
+from fedsim.plugins.extension_point import WORD, ExtensionPoint, PluginConfig
 from fedsim.plugins.reference import Object, ObjectText
 from fedsim.scenario import yaml_reader as document
 from fedsim.scenario.check import Findings
@@ -195,7 +195,7 @@ def _resolve_paths(tree: Keys, folder: str) -> Keys:
             return Items(tuple(items), node.place)
         if not isinstance(node.value, str) or is_broken(node):
             return node
-        if annotation == WORD or get_origin(annotation) is Literal or shape(annotation).door is not None:
+        if annotation == WORD or get_origin(annotation) is Literal or shape(annotation).extension_point is not None:
             file, colon, name = node.value.partition(".py:")
             return Scalar(f"{place_of(f'{file}.py', folder)}:{name}", node.place) if colon else node
         mark, path = reads(annotation), os.fspath(place_of(node.value, folder))
@@ -285,20 +285,20 @@ def _keep_section_keys(raw: Raw, key: str, node: Node) -> Node:
     known = keys_of(Scenario).get(key)
     allowed = shape(known.annotation) if known is not None else Shape()
     there = raw.tree.entries.get(key) if raw.tree is not None else None
-    if allowed.door is None or not isinstance(node, Scalar) or not isinstance(node.value, Object):
+    if allowed.extension_point is None or not isinstance(node, Scalar) or not isinstance(node.value, Object):
         return node
-    kept = allowed.door.beside(node.value.target)
+    kept = allowed.extension_point.beside(node.value.target)
     if there is None or not isinstance(there.node, Keys) or not kept:
         return node
     entries = {name: entry for name, entry in there.node.entries.items() if name in kept}
     return Keys({str(allowed.key): Entry(node.place, node), **entries}, node.place)
 
 
-def _expected_type(raw: Raw, dotted: str) -> tuple[Any, Door | None]:
+def _expected_type(raw: Raw, dotted: str) -> tuple[Any, ExtensionPoint | None]:
     """Return the type at a dotted key, and the extension point if the key is the tag that selects a plugin."""
     tree, (above, _, last) = raw.tree or Keys({}, Place(raw.file)), dotted.rpartition(".")
     over = shape(_at(tree, raw.folder, above) if above else Scenario)
-    return _at(tree, raw.folder, dotted), over.door if over.key == last else None
+    return _at(tree, raw.folder, dotted), over.extension_point if over.key == last else None
 
 
 def _option(option: str | tuple[str, Any]) -> str:
@@ -363,25 +363,29 @@ def as_plain(value: Any, key: str) -> Any:
 
 
 def _node(
-    value: Any, path: tuple[str, ...], report: Findings, annotation: Any = None, door: Door | None = None
+    value: Any,
+    path: tuple[str, ...],
+    report: Findings,
+    annotation: Any = None,
+    extension_point: ExtensionPoint | None = None,
 ) -> Node:
-    """Convert a Python value to a tree. `annotation` is the expected type; `door` decides which objects are plugins."""
+    """Convert a Python value to a tree of type `annotation`. `extension_point` decides which objects are plugins."""
     place = Place(NO_FILE)
     if type(value) in PLAIN:
         return Scalar(value, place)
     allowed = shape(annotation) if annotation is not None else Shape()
-    door = door or allowed.door
+    extension_point = extension_point or allowed.extension_point
     if isinstance(value, ObjectText):
         return Scalar(Object(value.target), place)
     named = isinstance(value, Mapping) and allowed.key in value
-    if door is not None and door.takes is not None and not named and door.takes(value):
+    if extension_point is not None and extension_point.takes is not None and not named and extension_point.takes(value):
         return Scalar(Object(value), place)
     value = plain_python(value)
     if isinstance(value, str | int | float | None):
         return Scalar(value, place)
     if len(path) > document.MAX_DEPTH:
         report.add(place, path[:3], f"values are nested more than {document.MAX_DEPTH} deep")
-    elif is_dataclass(value) and (type(value) in configs(Scenario) or isinstance(value, Foreign)):
+    elif is_dataclass(value) and (type(value) in configs(Scenario) or isinstance(value, PluginConfig)):
         return _node(options(value), path, report, annotation)
     elif isinstance(value, Mapping):
         entries: dict[str, Entry] = {}
@@ -390,7 +394,7 @@ def _node(
                 known = type(inner) not in PLAIN and _candidate_types(
                     annotation, Keys(entries, place), key, report.folder
                 )
-                word = allowed.door if key == allowed.key else None
+                word = allowed.extension_point if key == allowed.key else None
                 kind = known[0] if known else None
                 entries[str(key)] = Entry(place, _node(inner, (*path, key), report, kind, word))
             else:

@@ -80,9 +80,9 @@ class Scenario:
     """The seed from which every random draw of the run is derived."""
     rounds: Annotated[int, Ge(1), Le(10**9)]
     """The number of training rounds."""
-    data: Annotated[Any, OneOf("dataset", data.catalogue, foreign_data.DOOR)]
+    data: Annotated[Any, OneOf("dataset", data.catalogue, foreign_data.EXTENSION_POINT)]
     """The dataset and its partition over the clients."""
-    model: Annotated[Any, OneOf("name", models.catalogue, foreign_models.DOOR)]
+    model: Annotated[Any, OneOf("name", models.catalogue, foreign_models.EXTENSION_POINT)]
     """The model to train."""
     client: LocalWork = field(default_factory=LocalWork)
     """Local training: what each participating client does in a round."""

@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 
 from fedsim.core.config.plain import plain_value
 from fedsim.core.config.spelling import ALIASES, field_name
-from fedsim.plugins.extension_point import Door, Foreign
+from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
 from fedsim.scenario.check import adapter
 from fedsim.scenario.checks.searches import Range, Search
 from fedsim.scenario.checks.variants import FIXED_IN_VARIANTS, MAX_NAME
@@ -135,8 +135,8 @@ def _place(allowed: Shape, definitions: dict[str, Schema], things: Things = ()) 
     if allowed.members is not None:
         known = [*allowed.members.values(), *_foreign(allowed, things)]
         members = [_reference(cls, definitions, allowed.key, things) for cls in known]
-        if allowed.door is not None and allowed.key is not None:
-            members.append(_any_reference(allowed.key, allowed.door, [*allowed.members], things))
+        if allowed.extension_point is not None and allowed.key is not None:
+            members.append(_any_reference(allowed.key, allowed.extension_point, [*allowed.members], things))
         choices.append(members[0] if len(members) == 1 else {"oneOf": members})
         if allowed.spelled is not None:  # Examples and not an enum, because names such as `top_5` are valid too.
             choices.append({"title": SHORT, "type": "string", "examples": list(allowed.members)})
@@ -169,24 +169,28 @@ def _of_default(allowed: Shape, definitions: dict[str, Schema], things: Things) 
 
 def _foreign(allowed: Shape, things: Things) -> list[type]:
     """Return the plugin config classes that belong to this key's extension point."""
-    return [cls for cls in things if allowed.door is not None and vars(cls)["door"].group == allowed.door.group]
+    return [
+        cls
+        for cls in things
+        if allowed.extension_point is not None and vars(cls)["extension_point"].group == allowed.extension_point.group
+    ]
 
 
-def _any_reference(key: str, door: Door, words: list[str], things: Things) -> Schema:
+def _any_reference(key: str, extension_point: ExtensionPoint, words: list[str], things: Things) -> Schema:
     """Return the schema of an arbitrary plugin reference. It checks the form of the reference, not the options."""
     word: Schema = {"type": "string", "pattern": ":"}
-    shown = [keys_of(cls)[key].default for cls in things if vars(cls)["door"].group == door.group]
+    shown = [keys_of(cls)[key].default for cls in things if vars(cls)["extension_point"].group == extension_point.group]
     if shown:
         word["not"] = {"enum": shown}
-    text = f"A plugin ({door.what}): ./file.py:Name or package.module:Name."
+    text = f"A plugin ({extension_point.what}): ./file.py:Name or package.module:Name."
     return {"title": REFERENCE, "description": text, "type": "object", "required": [key], "properties": {key: word}}
 
 
 def _reference(cls: type, definitions: dict[str, Schema], tag: str | None, things: Things = ()) -> Schema:
     name = f"{cls.__module__}.{cls.__qualname__}"
-    if issubclass(cls, Foreign):
+    if issubclass(cls, PluginConfig):
         # A slash would be a separator in a JSON pointer.
-        name = re.sub(r"[^\w.]", "_", f"{cls.door.group}.{cls.thing.text}")
+        name = re.sub(r"[^\w.]", "_", f"{cls.extension_point.group}.{cls.plugin_ref.text}")
     if name not in definitions:
         definitions[name] = {}  # Ends the recursion: participation groups can contain groups.
         definitions[name] = {

@@ -14,7 +14,7 @@ from fedsim.core.config.tagged import OneOf, Tagged
 from fedsim.core.contracts import MemoryOf
 from fedsim.strategies import plugin as foreign_strategies
 
-AnyStrategy = Annotated[Any, OneOf("name", strategies.catalogue, foreign_strategies.DOOR)]
+AnyStrategy = Annotated[Any, OneOf("name", strategies.catalogue, foreign_strategies.EXTENSION_POINT)]
 """The type of a strategy config. Concrete strategies have a `name` field, which the abstract `Rule` lacks."""
 
 DEFAULT_NODES = 4

@@ -12,7 +12,7 @@ import numpy as np
 
 from fedsim.core.config.plain import options
 from fedsim.core.config.spelling import ALIASES, field_name
-from fedsim.plugins.extension_point import Foreign, is_plain
+from fedsim.plugins.extension_point import PluginConfig, is_plain
 from fedsim.plugins.reference import Object
 from fedsim.scenario.types import Shape, keys_of, shape
 
@@ -112,7 +112,7 @@ def expand_shorthand(node: Node, allowed: Shape) -> Node:
     if not isinstance(node, Scalar) or is_broken(node):
         return node
     if isinstance(node.value, Object):
-        if allowed.door is not None:
+        if allowed.extension_point is not None:
             return expand_object(node.value, node.place, str(allowed.key))
         target = node.value.target
         if type(target) not in (allowed.members or {}).values():
@@ -211,7 +211,11 @@ def _foreign(cls: type, held: Mapping[str, Any]) -> Iterator[str]:
         return
     for name, value in held.items():
         allowed = places[name]
-        if allowed.door is None or isinstance(value, Foreign) or type(value) in (allowed.members or {}).values():
+        if (
+            allowed.extension_point is None
+            or isinstance(value, PluginConfig)
+            or type(value) in (allowed.members or {}).values()
+        ):
             continue
         if is_dataclass(value) or callable(value):
             yield name

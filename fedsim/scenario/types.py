@@ -22,8 +22,8 @@ from weakref import WeakKeyDictionary
 
 from fedsim.core.config.class_cache import of_class
 from fedsim.core.config.tagged import OneOf, Tagged
-from fedsim.plugins.errors import RefusedError
-from fedsim.plugins.extension_point import Door
+from fedsim.plugins.errors import InvalidPluginError
+from fedsim.plugins.extension_point import ExtensionPoint
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Shape:
     item, sequence : for a list of mappings, the type of the items and the type of the list.
     leaf : the type of all other allowed values, or None.
     marks : the constraints on the length of a list of mappings.
-    door : the extension point, if the key accepts plugins.
+    extension_point : the extension point, if the key accepts plugins.
     spelled : a function that expands a bare name into its mapping.
     otherwise : the tag to assume if a mapping has none. It is the tag of the key's default.
     structured : whether the key allows a config mapping or a list of them.
@@ -48,7 +48,7 @@ class Shape:
     sequence: type = tuple
     leaf: Any = None
     marks: tuple[Any, ...] = ()
-    door: Door | None = None
+    extension_point: ExtensionPoint | None = None
     spelled: Callable[[str], Mapping[str, Any]] | None = None
     otherwise: str | None = None
     structured: bool = field(init=False)
@@ -65,12 +65,12 @@ class Shape:
         tag = mapping.get(self.key, self.otherwise)
         if isinstance(tag, str) and tag in self.members:
             return self.members[tag]
-        if self.door is None or not self.door.opens(tag):
+        if self.extension_point is None or not self.extension_point.opens(tag):
             return None
         try:
             # Callers only look at the class's keys, so a dataset need not be read for its hash.
-            return self.door.choose(tag, folder, [key for key in mapping if key != self.key], "none")
-        except RefusedError:  # Validation reports this error.
+            return self.extension_point.choose(tag, folder, [key for key in mapping if key != self.key], "none")
+        except InvalidPluginError:  # Validation reports this error.
             return None
 
     def meant(self, word: Any) -> Mapping[str, Any] | None:
@@ -78,7 +78,11 @@ class Shape:
         if self.spelled is None or not isinstance(word, str):
             return None
         known = self.leaf in (None, NoneType) or word in (self.members or {})
-        return self.spelled(word) if known or (self.door is not None and self.door.opens(word)) else None
+        return (
+            self.spelled(word)
+            if known or (self.extension_point is not None and self.extension_point.opens(word))
+            else None
+        )
 
 
 @dataclass(frozen=True)
@@ -136,7 +140,11 @@ def shape(annotation: Any) -> Shape:
             place = tagged if isinstance(tagged, OneOf) else OneOf(tagged.key, dict)
             spelled = place.spelled or partial(_word, tagged.key)
             return Shape(
-                tagged.key, tagged.members(inner), door=_extension_point(place), spelled=spelled, otherwise=otherwise
+                tagged.key,
+                tagged.members(inner),
+                extension_point=_extension_point(place),
+                spelled=spelled,
+                otherwise=otherwise,
             )
         found = shape(inner)
         if not found.structured:
@@ -168,7 +176,7 @@ def _both(a: Shape, b: Shape) -> Shape:
         a.sequence if a.item is not None else b.sequence,
         reduce(or_, leaves) if leaves else None,
         (*a.marks, *b.marks),
-        a.door or b.door,
+        a.extension_point or b.extension_point,
         a.spelled or b.spelled,
     )
 
@@ -271,8 +279,8 @@ def _text(statement: ast.stmt) -> str:
     return value.value if isinstance(value, ast.Constant) and isinstance(value.value, str) else ""
 
 
-def _extension_point(place: OneOf) -> Door | None:
+def _extension_point(place: OneOf) -> ExtensionPoint | None:
     """Return the extension point of a key, importing it if the key gives only its name."""
-    found = resolve_name(place.door) if isinstance(place.door, str) else place.door
-    assert found is None or isinstance(found, Door)
+    found = resolve_name(place.extension_point) if isinstance(place.extension_point, str) else place.extension_point
+    assert found is None or isinstance(found, ExtensionPoint)
     return found

@@ -27,8 +27,8 @@ from fedsim.core.messages import BUFFERS
 from fedsim.core.state import flatten
 from fedsim.core.sums import BUFFERS as MOVED
 from fedsim.core.sums import CORRECTION, DELTA, SumPlan, by_node, plan, reduce, share, total
-from fedsim.plugins.errors import ForeignError
-from fedsim.plugins.extension_point import Foreign, given_to
+from fedsim.plugins.errors import PluginError
+from fedsim.plugins.extension_point import PluginConfig, given_to
 from fedsim.privacy.noise import SumNoise
 from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
 from fedsim.server.model_update import update_model
@@ -282,12 +282,12 @@ class RuleStrategy(Coordinator):
             return None
         try:
             found = coefficients(self.rule, before.rule, cohort, self.population.weights)
-        except ForeignError as error:
+        except PluginError as error:
             advice = (
                 "fedsim called the rule with unit vectors to find its coefficients. If the rule is not linear (for "
                 "example, it uses a norm or momentum), set linear = False"
             )
-            raise ForeignError(f"{error}; {advice}", error.details) from error
+            raise PluginError(f"{error}; {advice}", error.details) from error
         return found if self.rates is None else found.rescaled(self.rescaling(before, cohort.round))
 
 
@@ -301,14 +301,14 @@ def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: i
 
     The old state must stay intact, because the coefficients and the probe read it again.
     """
-    if not isinstance(rule, Foreign):
+    if not isinstance(rule, PluginConfig):
         return rule.step(state, cohort, sums)
-    before, where = _checksums(state), f"{rule.thing.text}: {rule.thing.place}: step"
+    before, where = _checksums(state), f"{rule.plugin_ref.text}: {rule.plugin_ref.place}: step"
     after, update = rule.step(state, cohort, given_to(rule, sums))
     if _checksums(state) != before:
-        raise ForeignError(f"{where} changed the state that it was given; return a new state instead")
+        raise PluginError(f"{where} changed the state that it was given; return a new state instead")
     if update is not None and np.shape(update) != (size,):
-        raise ForeignError(f"{where}: the update must be of shape ({size},) or None, got shape {np.shape(update)}")
+        raise PluginError(f"{where}: the update must be of shape ({size},) or None, got shape {np.shape(update)}")
     return after, update
 
 

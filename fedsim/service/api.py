@@ -16,14 +16,14 @@ from fedsim.analysis.grouping import About, differences
 from fedsim.metrics.csv_text import harmless
 from fedsim.metrics.event_json import plain
 from fedsim.service import live, overlay
-from fedsim.service.errors import ASKED, FOREIGN, MISSING, beside_text
+from fedsim.service.errors import ASKED, FOREIGN, MISSING, declare_json_errors
 from fedsim.service.event_models import EventBatch
 from fedsim.store import queries
 from fedsim.store.database import Store
 from fedsim.store.search import Filter
-from fedsim.store.senders import ForeignRunError
+from fedsim.store.senders import CustomRunError
 
-MOST_STREAMS = 100
+MAX_STREAMS = 100
 MOST_COMPARED = 60
 
 Points = Annotated[int, Query(ge=4, le=2_000, description="Maximum number of points per curve")]
@@ -39,7 +39,7 @@ class ServiceState:
     poll_s: float = 0.5
     lock: threading.Lock = field(default_factory=threading.Lock)
     closing: threading.Event = field(default_factory=threading.Event)
-    streams: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(MOST_STREAMS))
+    streams: threading.Semaphore = field(default_factory=lambda: threading.Semaphore(MAX_STREAMS))
 
     def run(self, run: str) -> dict[str, Any]:
         """Return a run's details. Raises HTTPException 404 if the id is unknown or malformed."""
@@ -52,7 +52,7 @@ class ServiceState:
     def watch(self, source: AsyncIterator[ServerSentEvent]) -> AsyncIterator[ServerSentEvent]:
         """Count a stream against the limit while it is open. Raises HTTPException 503 if too many are open."""
         if not self.streams.acquire(blocking=False):
-            raise HTTPException(503, f"{MOST_STREAMS} streams are already open; try again later", {"retry-after": "10"})
+            raise HTTPException(503, f"{MAX_STREAMS} streams are already open; try again later", {"retry-after": "10"})
         return live.limited(source, self.streams.release)
 
 
@@ -140,7 +140,7 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
             try:
                 with state.lock:  # Serialize writes here, because waiting in the database can time out.
                     state.store.write(read, request.state.sender)
-            except ForeignRunError as error:
+            except CustomRunError as error:
                 raise HTTPException(403, str(error)) from error
         return {"recorded": len(read)}
 
@@ -152,7 +152,9 @@ def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
         found = state.run(run)
         return {**found, "summary": plain(found["summary"]), "metrics": queries.names(state.store, run)}
 
-    @router.get("/runs/{run}/scenario", responses=beside_text({**ASKED, **MISSING}), response_class=PlainTextResponse)
+    @router.get(
+        "/runs/{run}/scenario", responses=declare_json_errors({**ASKED, **MISSING}), response_class=PlainTextResponse
+    )
     def scenario(run: str) -> str:
         """Return the resolved scenario as YAML."""
         return str(state.run(run)["scenario"])
@@ -231,7 +233,7 @@ def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:
     def all_runs() -> AsyncIterator[ServerSentEvent]:
         return state.watch(live.list_changes(state.store, state.poll_s, state.closing.is_set))
 
-    @router.get("/stream", responses=beside_text(ASKED), response_class=EventSourceResponse)
+    @router.get("/stream", responses=declare_json_errors(ASKED), response_class=EventSourceResponse)
     async def stream(
         source: Annotated[AsyncIterator[ServerSentEvent], Depends(all_runs)],
     ) -> AsyncIterator[ServerSentEvent]:
@@ -239,7 +241,9 @@ def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:
         async for event in source:
             yield event
 
-    @router.get("/runs/{run}/stream", responses=beside_text({**ASKED, **MISSING}), response_class=EventSourceResponse)
+    @router.get(
+        "/runs/{run}/stream", responses=declare_json_errors({**ASKED, **MISSING}), response_class=EventSourceResponse
+    )
     async def run_stream(
         source: Annotated[AsyncIterator[ServerSentEvent], Depends(known)],
     ) -> AsyncIterator[ServerSentEvent]:

@@ -9,20 +9,20 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from fedsim.service.api import ServiceState, routes
 from fedsim.service.assets import ASSETS
-from fedsim.service.errors import EVERYWHERE, LOCKED, beside_text
+from fedsim.service.errors import EVERYWHERE, LOCKED, declare_json_errors
 from fedsim.service.guard import Access, Guard
 from fedsim.service.prometheus import exposition
 from fedsim.store import queries
 from fedsim.store.database import Store
 
 
-def create_app(store: Store, door: Access | None = None, *, writes: bool = True, poll_s: float = 0.5) -> FastAPI:
+def create_app(store: Store, access: Access | None = None, *, writes: bool = True, poll_s: float = 0.5) -> FastAPI:
     """Return the FastAPI application for an open store. The caller remains responsible for closing the store.
 
     Parameters
     ----------
     store : the run database.
-    door : the access rules. By default no token is needed and only loopback host names are served.
+    access : the access rules. By default no token is needed and only loopback host names are served.
     writes : if False, POST /api/events is rejected.
     poll_s : the interval in seconds at which streams check the store for changes.
     """
@@ -53,7 +53,7 @@ def create_app(store: Store, door: Access | None = None, *, writes: bool = True,
         reason = " ".join(str(getattr(error, "orig", None) or "no answer").split())[:300]
         return JSONResponse({"detail": f"the store is temporarily unavailable: {reason}"}, 503, {"retry-after": "2"})
 
-    app.add_middleware(Guard, door=door or Access())
+    app.add_middleware(Guard, access=access or Access())
     return app
 
 
@@ -76,7 +76,7 @@ def _add_monitoring_routes(app: FastAPI, store: Store) -> None:
         queries.changed(store)
         return {"status": "ok"}
 
-    @app.get("/metrics", response_class=PlainTextResponse, responses=beside_text({**EVERYWHERE, **LOCKED}))
+    @app.get("/metrics", response_class=PlainTextResponse, responses=declare_json_errors({**EVERYWHERE, **LOCKED}))
     def metrics() -> Response:
         """Return metrics in the Prometheus text format."""
         return Response(exposition(store), media_type=CONTENT_TYPE_PLAIN_0_0_4)

@@ -48,7 +48,7 @@ MISSING: Answers = {404: _declare("There is no such run")}
 FOREIGN: Answers = {403: _declare("The run was started by another sender; nothing was recorded")}
 
 
-def beside_text(answers: Answers) -> Answers:
+def declare_json_errors(answers: Answers) -> Answers:
     """Declare errors as JSON for a route whose successful response is text."""
     return {status: _in_json(declared) for status, declared in answers.items()}
 

@@ -21,7 +21,7 @@ from pydantic import (
 
 from fedsim.metrics.event_json import array_from_bytes
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
-from fedsim.service.tally import MOST_EVENTS
+from fedsim.service.tally import MAX_EVENTS
 
 LATEST_S = 253_370_764_800
 """The start of the year 9999, the last year that date libraries support."""
@@ -204,5 +204,5 @@ AnyEvent = Annotated[Started | Done | EvaluatedEvent | Noticed | Voided | Ended,
 """One element of the body of POST /api/events. The key `event` selects the type."""
 
 
-class EventBatch(RootModel[Annotated[list[AnyEvent], FailFast(), Field(max_length=MOST_EVENTS)]]):
+class EventBatch(RootModel[Annotated[list[AnyEvent], FailFast(), Field(max_length=MAX_EVENTS)]]):
     """A list of events, in order. Validation stops at the first malformed event."""

@@ -113,9 +113,9 @@ class _RefusedError(Exception):
 class Guard:
     """ASGI middleware that applies the access rules to every request."""
 
-    def __init__(self, app: ASGIApp, door: Access) -> None:
+    def __init__(self, app: ASGIApp, access: Access) -> None:
         self._app = app
-        self._access = door
+        self._access = access
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Reject requests that break the rules. Pass on the others with a body limit, and add security headers."""
@@ -206,10 +206,10 @@ class Guard:
         return answer
 
 
-def is_near(host: str) -> bool:
+def is_loopback_host(host: str) -> bool:
     """Return whether an address is a loopback address.
 
-    >>> [is_near(host) for host in ("127.0.0.2", "::1", "localhost", "127.evil.example", "127.1", "0.0.0.0")]
+    >>> [is_loopback_host(host) for host in ("127.0.0.2", "::1", "localhost", "127.evil.example", "127.1", "0.0.0.0")]
     [True, True, True, False, False, False]
     """
     try:

@@ -35,7 +35,7 @@ FAMILIES = (
     "variance_trained",
     "variance_merged",
 )
-MOST_TAGGED = 200
+MAX_TAGGED = 200
 PHASES = (
     "choose_s",
     "send_s",
@@ -55,7 +55,7 @@ def shown(store: Store, run: str) -> list[str]:
     reported = queries.names(store, run)
     tagged = [name for name in reported if name.split(".")[0] in FAMILIES and "." in name]
     task_metrics = [name for name in reported if name.startswith(OF_TASKS) and name not in SHOWN]
-    return [name for name in SHOWN if name in reported] + task_metrics[:MOST_TAGGED] + tagged[:MOST_TAGGED]
+    return [name for name in SHOWN if name in reported] + task_metrics[:MAX_TAGGED] + tagged[:MAX_TAGGED]
 
 
 def snapshot(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 
-MOST_EVENTS = 5_000
-MOST_PER_EVENT = 40_000
+MAX_EVENTS = 5_000
+MAX_TOKENS_PER_EVENT = 40_000
 """The limit on brackets, commas and strings in one event. A round with 2,000 metrics has about 5,000."""
-MOST_IN_ALL = 1_000_000
+MAX_TOKENS_PER_BODY = 1_000_000
 DEEPEST = 40
 """The maximum nesting depth. A round with vectors has depth five."""
 
@@ -73,7 +73,7 @@ class Tally:
         self._in_all += 1
         if self._depth > DEEPEST:
             raise ValueError(f"the body is nested deeper than {DEEPEST} levels")
-        if self.events > MOST_EVENTS:
-            raise TooManyError(f"at most {MOST_EVENTS} events at once")
-        if self._in_event > MOST_PER_EVENT or self._in_all > MOST_IN_ALL:
+        if self.events > MAX_EVENTS:
+            raise TooManyError(f"at most {MAX_EVENTS} events at once")
+        if self._in_event > MAX_TOKENS_PER_EVENT or self._in_all > MAX_TOKENS_PER_BODY:
             raise TooManyError("too many values; send fewer at once")

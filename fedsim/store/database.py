@@ -114,7 +114,7 @@ class Store:
         """Write events in order, in one transaction.
 
         `sender` identifies the client of a service (see `senders.named`). None means a local process, which may write
-        any run. Raises ForeignRunError if a run belongs to another sender.
+        any run. Raises CustomRunError if a run belongs to another sender.
         """
         with self.writing() as connection:
             if sender is not None:

@@ -13,7 +13,7 @@ NOBODY = ""
 """The sender of a request without a token. It has the same rights as a local process."""
 
 
-class ForeignRunError(Exception):
+class CustomRunError(Exception):
     """The run was started by another sender. The message names the run."""
 
 
@@ -29,7 +29,7 @@ def named(token: str | None) -> str:
 def claim(connection: Connection, wanted: Collection[str], sender: str) -> None:
     """Record `sender` as the owner of the new runs in `wanted`, inside the caller's transaction.
 
-    Raises ForeignRunError if one of the runs belongs to another sender.
+    Raises CustomRunError if one of the runs belongs to another sender.
     """
     runs, table = schema.runs, schema.senders
     known = set(connection.scalars(select(runs.c.run).where(runs.c.run.in_(wanted))))
@@ -41,4 +41,4 @@ def claim(connection: Connection, wanted: Collection[str], sender: str) -> None:
     owners = {row["run"]: row["sender"] for row in found}
     for run in sorted(wanted):
         if owners.get(run, NOBODY) != sender:
-            raise ForeignRunError(f"the run {run} was begun by another sender; nothing of this was recorded")
+            raise CustomRunError(f"the run {run} was begun by another sender; nothing of this was recorded")

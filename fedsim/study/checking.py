@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from fedsim import participation, strategies
-from fedsim.compression import DOOR as CODECS
+from fedsim.compression import EXTENSION_POINT as CODECS
 from fedsim.compression import Codec
 from fedsim.compression import catalogue as codecs
 from fedsim.conformance import CLAIMED, CODEC_LAWS, LAWS, PROCESS_LAWS, WORK_LAWS, Verdict
@@ -26,15 +26,15 @@ from fedsim.conformance.work import Bench, Done
 from fedsim.core import FedsimError, Rule, ScenarioError
 from fedsim.core.client_work import OwnWork
 from fedsim.core.client_work import catalogue as works
-from fedsim.participation.plugin import DOOR as PROCESSES
-from fedsim.plugins.client_work import DOOR as WORK
-from fedsim.plugins.errors import RefusedError, format_error
-from fedsim.plugins.extension_point import Door
-from fedsim.plugins.reference import Thing, find
+from fedsim.participation.plugin import EXTENSION_POINT as PROCESSES
+from fedsim.plugins.client_work import EXTENSION_POINT as WORK
+from fedsim.plugins.errors import InvalidPluginError, format_error
+from fedsim.plugins.extension_point import ExtensionPoint
+from fedsim.plugins.reference import PluginRef, find
 from fedsim.scenario import Scenario, from_dict, plain_text
 from fedsim.scenario.messages import did_you_mean
 from fedsim.strategies import corrections
-from fedsim.strategies.plugin import DOOR as RULES
+from fedsim.strategies.plugin import EXTENSION_POINT as RULES
 from fedsim.strategies.stock import Stock
 from fedsim.study.strategies import parse
 
@@ -114,16 +114,16 @@ def check(text: str, folder: str | None = None) -> Checked:
 
 def _subject(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Law]]:
     """Return the kind of component that a name refers to, the component itself, and its checks."""
-    door = _door(name, folder)
-    if isinstance(door, Thing):
-        return "Flower strategy", _flower(door, options), FLOWER_LAWS
-    if door is PROCESSES:
+    extension_point = _door(name, folder)
+    if isinstance(extension_point, PluginRef):
+        return "Flower strategy", _flower(extension_point, options), FLOWER_LAWS
+    if extension_point is PROCESSES:
         scenario = _read({**TINY, "strategy": {"name": "fedavg"}, "participation": {"kind": name, **options}}, folder)
         return "process", scenario.participation.process, PROCESS_LAWS
-    if door is CODECS:
+    if extension_point is CODECS:
         uplink = {"codec": name, **options}
         return "codec", _read({**LEARNT, "uplink": uplink}, folder).uplink, CODEC_LAWS
-    if door is WORK:
+    if extension_point is WORK:
         client = {**LEARNT["client"], "work": {"name": name, **options}}
         return "local work", _bench(_read({**LEARNT, "client": client}, folder)), WORK_LAWS
     block: dict[str, Any] = {"name": name, **options}
@@ -141,13 +141,17 @@ def _subject(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, A
     return "rule", rule, (*LAWS, *CLAIMED, partial_named(resumes_identically, scenario))
 
 
-def _door(name: str, folder: str) -> Door | Thing:
+def _door(name: str, folder: str) -> ExtensionPoint | PluginRef:
     """Return the extension point that a name belongs to, or the plugin itself if it is a Flower strategy."""
-    known: dict[str, Door] = dict.fromkeys(participation.catalogue(), PROCESSES)
+    known: dict[str, ExtensionPoint] = dict.fromkeys(participation.catalogue(), PROCESSES)
     known |= dict.fromkeys((*strategies.catalogue(), *corrections.catalogue()), RULES)
     known |= {word: CODECS for word in codecs() if word not in known}
     known |= {word: WORK for word, work in works().items() if work is not OwnWork}
-    known |= {word: door for door in (PROCESSES, WORK, CODECS, RULES) for word in door.words()}
+    known |= {
+        word: extension_point
+        for extension_point in (PROCESSES, WORK, CODECS, RULES)
+        for word in extension_point.words()
+    }
     if name in known:
         return known[name]
     if not RULES.opens(name):
@@ -158,14 +162,14 @@ def _door(name: str, folder: str) -> Door | Thing:
             raise ScenarioError(f"{name!r} is not a strategy, participation process, codec, local work or plugin{hint}")
         name = f"flwr.serverapp.strategy:{name}"
     try:
-        thing = find(name, folder, RULES.group)
-    except RefusedError as error:
+        plugin_ref = find(name, folder, RULES.group)
+    except InvalidPluginError as error:
         raise ScenarioError(f"{name}: {error}") from error
-    target = thing.target
+    target = plugin_ref.target
     from flwr.serverapp.strategy import Strategy
 
     if isinstance(target, Strategy) or (inspect.isclass(target) and issubclass(target, Strategy)):
-        return thing
+        return plugin_ref
     if callable(getattr(target, "train", None)):
         return WORK
     if inspect.isclass(target) and issubclass(target, Codec):
@@ -174,24 +178,28 @@ def _door(name: str, folder: str) -> Door | Thing:
     return PROCESSES if has_cohort or inspect.isroutine(target) else RULES
 
 
-def _flower(thing: Thing, options: Mapping[str, Any]) -> Callable[[], Any]:
+def _flower(plugin_ref: PluginRef, options: Mapping[str, Any]) -> Callable[[], Any]:
     """Return a function that creates the user's Flower strategy."""
-    if not isinstance(thing.target, type):
-        raise ScenarioError(f"{thing.place}: {thing.name} is an object, but the checks need new ones; name its class")
+    if not isinstance(plugin_ref.target, type):
+        raise ScenarioError(
+            f"{plugin_ref.place}: {plugin_ref.name} is an object, but the checks need new ones; name its class"
+        )
     from fedsim.strategies.flower.shipped import ALONE
 
-    names = inspect.signature(thing.target).parameters
+    names = inspect.signature(plugin_ref.target).parameters
     free = any(one.kind is one.VAR_KEYWORD for one in names.values())
-    wrong = [f"{thing.text}: {key}: no such option{did_you_mean(key, names)}" for key in options if key not in names]
+    wrong = [
+        f"{plugin_ref.text}: {key}: no such option{did_you_mean(key, names)}" for key in options if key not in names
+    ]
     if wrong and not free:
         raise ScenarioError("\n".join(wrong))
     given = {**{key: value for key, value in ALONE.items() if key in names}, **options}
-    made = partial(thing.target, **given)
+    made = partial(plugin_ref.target, **given)
     try:
         with quiet():
             made()
     except Exception as error:
-        raise ScenarioError(f"{thing.text}: {thing.place}: cannot be made: {format_error(error)}") from error
+        raise ScenarioError(f"{plugin_ref.text}: {plugin_ref.place}: cannot be made: {format_error(error)}") from error
     return made
 
 

@@ -8,7 +8,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, SupportsIndex
 
-from fedsim.analysis.attendance import others_came
+from fedsim.analysis.attendance import participants_differ
 from fedsim.analysis.comparison import ComparedRun, Comparison, Target
 from fedsim.analysis.comparison_files import LIBRARIES, write
 from fedsim.analysis.curves.plot import leave
@@ -16,7 +16,7 @@ from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import Input
 from fedsim.core.config.spelling import respell
-from fedsim.metrics.registry import no_goal, out_of_reach
+from fedsim.metrics.registry import check_rankable, check_target_range
 from fedsim.scenario import Scenario, Variant, read_inputs, slug, to_mapping
 from fedsim.scenario.messages import did_you_mean
 from fedsim.study.batch import (
@@ -89,7 +89,7 @@ def compare(
     rules = {label: one.strategy for label, one in ready.items()}
     chosen = _find_baseline(baseline, rules)
     numbers = seed_numbers(seeds, scenario.seed)
-    never = None if target is None else no_goal(target.metric) or out_of_reach(target.metric, target.value)
+    never = None if target is None else check_rankable(target.metric) or check_target_range(target.metric, target.value)
     if never is not None:
         raise ScenarioError(f"--target: {never}")
     cells = None if tune is None else grid(tune, ready, explicit_keys(scenario, lines), numbers)
@@ -224,7 +224,7 @@ def _note_differences(
         ours = _hash_shared_sections(one, held[label])
         words = [word for key, word in SHARED.items() if ours[key] != shared[key]]
         seeds = [seed for name, seed in runs if name == label]
-        if any(others_came(runs[label, seed], runs[against, seed], all_replied=sure) for seed in seeds):
+        if any(participants_differ(runs[label, seed], runs[against, seed], all_replied=sure) for seed in seeds):
             words.append("different participants")
         if words:
             found[label] = ", ".join(dict.fromkeys(words))

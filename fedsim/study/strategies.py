@@ -20,7 +20,7 @@ from fedsim.scenario.messages import did_you_mean
 from fedsim.scenario.tree import plain
 from fedsim.scenario.types import keys_of
 from fedsim.strategies import catalogue
-from fedsim.strategies.plugin import DOOR
+from fedsim.strategies.plugin import EXTENSION_POINT
 from fedsim.strategies.stock import Stock
 
 Block = str | Mapping[str, Any] | Rule
@@ -119,7 +119,7 @@ def as_override(strategies: Blocks) -> str:
 def _reject_unknown(name: str, options: Iterable[str]) -> None:
     """Reject an unknown strategy name whose options are scenario keys. It would otherwise be read as a variant."""
     beside = any(key.partition(".")[0] in keys_of(Scenario) for key in options)
-    if beside and name not in catalogue() and not DOOR.opens(name):
+    if beside and name not in catalogue() and not EXTENSION_POINT.opens(name):
         hint = f"; {stock}" if (stock := Stock.suggest(name)) else did_you_mean(name, catalogue())
         raise ScenarioError(f"--strategies: unknown strategy {name!r}{hint}")
 
@@ -185,7 +185,7 @@ def parse_variant(text: str) -> AskedVariant:
     if not found["name"] or len(found) == 1:
         raise ScenarioError(f"--variant: {text!r}: write NAME:key=value,..., for instance 'x10:client.lr=0.05'")
     known = keys_of(Scenario)
-    if found["name"] not in catalogue() and not DOOR.opens(found["name"]):
+    if found["name"] not in catalogue() and not EXTENSION_POINT.opens(found["name"]):
         sections = [key.partition(".")[0] for key in found if key != "name"]
         # Without this check, the entry would be reported as a strategy with a misspelled name.
         if not any(section in known or did_you_mean(section, known) for section in sections):

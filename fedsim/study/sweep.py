@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 from fedsim.analysis.curves.plot import leave
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import Interval, t_interval
-from fedsim.analysis.tables import value_words
+from fedsim.analysis.tables import format_axis_value
 from fedsim.core import ScenarioError
-from fedsim.metrics.csv_text import harmless_texts
+from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.scenario import Scenario, expand, slug
 from fedsim.scenario.raw import Overrides
 from fedsim.study.batch import Planned, RunJob, recognised, rerun_reasons, run_folders, study_folder
@@ -44,7 +44,7 @@ class GridPoint:
     @property
     def words(self) -> str:
         """The values as text: `strategy.beta=0.5, seed=1`."""
-        return ", ".join(f"{key}={value_words(value)}" for key, value in self.values.items())
+        return ", ".join(f"{key}={format_axis_value(value)}" for key, value in self.values.items())
 
 
 @dataclass(frozen=True)
@@ -181,7 +181,7 @@ def sweep(
                     batch = batches.send(_run(batch, how, points))
         finally:
             found = Sweep(folder, tuple(points), judge)
-            atomic_write(folder / TABLE, harmless_texts(found.table).to_csv(index=False).encode())
+            atomic_write(folder / TABLE, escape_text_cells(found.table).to_csv(index=False).encode())
         if whole.figure is not None:
             leave(folder, [point.outcome for point in points if point.outcome is not None], whole.figure)
     return found
@@ -248,7 +248,7 @@ def _grid(
 
 
 def _format_values(values: Mapping[str, Any]) -> str:
-    return ", ".join(f"{key}={value_words(value)}" for key, value in values.items())
+    return ", ".join(f"{key}={format_axis_value(value)}" for key, value in values.items())
 
 
 def _final(point: GridPoint) -> dict[str, float]:

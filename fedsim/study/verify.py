@@ -29,7 +29,7 @@ from fedsim.engine.run.folder import NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, Ru
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.session import Session
 from fedsim.metrics.registry import metric_of
-from fedsim.metrics.rounds_csv import read_rows, whole_rounds
+from fedsim.metrics.rounds_csv import count_complete_rounds, read_rows
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import Checkpoint, Scenario
 from fedsim.scenario.sections import is_deterministic
@@ -123,7 +123,7 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: Signals | None) ->
     known = _find_known_states(folder, past.scenario, past.run, past.hash, summary, passed)
     first, last = _choose_interval(known, rounds, folder)
     rows = folder / ROUNDS
-    if (whole := whole_rounds(rows)) < first.round:
+    if (whole := count_complete_rounds(rows)) < first.round:
         short = f"{ROUNDS}: has only {whole} complete rounds, but verification starts after round {first.round}"
         return Verified(None, None, (), (*passed, short))
     place = Path(tempfile.mkdtemp(prefix="fs-verify-"))

@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, get_args
 import numpy as np
 
 from fedsim.core import Targets
-from fedsim.plugins.errors import ForeignError, running_user_code
-from fedsim.plugins.extension_point import Door, Option, made, options_of, refuse
+from fedsim.plugins.errors import PluginError, running_user_code
+from fedsim.plugins.extension_point import ExtensionPoint, Option, made, options_of, refuse
 from fedsim.plugins.object_state import behind, fingerprint_state
-from fedsim.plugins.reference import Thing
+from fedsim.plugins.reference import PluginRef
 from fedsim.task.loss import Answer, Loss
 from fedsim.task.metric import Measured, TaskMetric
 from fedsim.task.usual import usual_loss
@@ -41,33 +41,35 @@ TAKEN = {"loss": "the test loss", "distance": "the distance to the optimum of a 
 RENAME = "rename it, or give it an attribute `name`"
 
 
-def loss(door: Door, thing: Thing) -> type:
+def loss(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Return a user's loss as the config class `task: {loss: ...}`."""
-    call, options = _called(door, thing)
-    answers = getattr(thing.target, "answers", "any")
+    call, options = _called(extension_point, plugin_ref)
+    answers = getattr(plugin_ref.target, "answers", "any")
     if answers not in get_args(Answer):
-        raise refuse(door, thing, f"has answers = {answers!r}; it must be one of {', '.join(get_args(Answer))}")
+        raise refuse(
+            extension_point, plugin_ref, f"has answers = {answers!r}; it must be one of {', '.join(get_args(Answer))}"
+        )
 
     def of(self: Any, output: Tensor, y: Tensor) -> Tensor:
         single = output.shape != y.shape and output.numel() == y.numel()
-        with running_user_code(str(thing.text)):
-            if single and isinstance(thing.target, type):  # PyTorch's losses need equal shapes
-                return _each(thing, self.call(output.reshape(y.shape), y), len(y))
+        with running_user_code(str(plugin_ref.text)):
+            if single and isinstance(plugin_ref.target, type):  # PyTorch's losses need equal shapes
+                return _each(plugin_ref, self.call(output.reshape(y.shape), y), len(y))
             found = self.call(output, y)
             if single and tuple(getattr(found, "shape", ())) != (len(y),):
                 found = self.call(output.reshape(y.shape), y)  # the first call broadcast (B, 1) against (B,)
-        return _each(thing, found, len(y))
+        return _each(plugin_ref, found, len(y))
 
     def remembered(self: Any) -> dict[str, bytes]:
-        owner = thing.target if inspect.isroutine(thing.target) else self.call
+        owner = plugin_ref.target if inspect.isroutine(plugin_ref.target) else self.call
         found = {f"self.{name}": one for name, one in fingerprint_state(getattr(owner, "__dict__", {})).items()}
         return found | behind(owner)
 
-    methods = {"of": of, "call": _named(call, thing, "call"), "remembered": remembered, "answers": answers}
-    return made(door, thing, "kind", ForeignLoss, options=options, methods=methods)
+    methods = {"of": of, "call": _named(call, plugin_ref, "call"), "remembered": remembered, "answers": answers}
+    return made(extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods)
 
 
-class ForeignLoss(Loss):
+class CustomLoss(Loss):
     """A custom loss. The model gets as many outputs as the default loss for the targets would need."""
 
     answers = "any"
@@ -88,23 +90,25 @@ class ForeignLoss(Loss):
         return (output.flatten(0, -2), y.flatten()) if output.ndim == y.ndim + 1 else (output, y)
 
 
-def metric(door: Door, thing: Thing) -> type:
+def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Return a user's metric as an entry of `task: {metrics: [...]}`."""
-    target = thing.target
+    target = plugin_ref.target
     whose = target if isinstance(target, type) else type(target)
     higher = getattr(target, "higher_is_better", None)
     better = getattr(target, "better", None if higher is None else "higher" if higher else "lower")
     if better not in (None, "higher", "lower"):
-        raise refuse(door, thing, f"has better = {better!r}; it must be 'higher' or 'lower'")
+        raise refuse(extension_point, plugin_ref, f"has better = {better!r}; it must be 'higher' or 'lower'")
     unit, called = str(getattr(target, "unit", "1") or "1"), getattr(target, "name", None)
-    name = _snake(called if isinstance(called, str) and called else thing.name or "metric")
+    name = _snake(called if isinstance(called, str) and called else plugin_ref.name or "metric")
     if name in TAKEN:
-        raise refuse(door, thing, f"is called {name!r}, a name reserved for {TAKEN[name]}; {RENAME}")
+        raise refuse(extension_point, plugin_ref, f"is called {name!r}, a name reserved for {TAKEN[name]}; {RENAME}")
     if (unit == "s") != name.endswith("_s"):
         raise refuse(
-            door, thing, f"is called {name!r} with the unit {unit!r}, but the suffix _s means seconds; {RENAME}"
+            extension_point,
+            plugin_ref,
+            f"is called {name!r} with the unit {unit!r}, but the suffix _s means seconds; {RENAME}",
         )
-    meaning = getattr(target, "meaning", None) or (inspect.getdoc(target) or str(thing.text)).split("\n", 1)[0]
+    meaning = getattr(target, "meaning", None) or (inspect.getdoc(target) or str(plugin_ref.text)).split("\n", 1)[0]
     methods: dict[str, Any] = {
         "better": better,
         "unit": unit,
@@ -113,18 +117,18 @@ def metric(door: Door, thing: Thing) -> type:
         "name": property(lambda self: name),
     }
     if all(callable(getattr(whose, name, None)) for name in ("update", "compute", "reset")):
-        options, _ = options_of(door, thing) if isinstance(target, type) else ((), None)
-        methods |= _of_torchmetrics(thing)
+        options, _ = options_of(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
+        methods |= _of_torchmetrics(plugin_ref)
     elif all(callable(getattr(whose, name, None)) for name in ("measure", "value")):
-        options, _ = options_of(door, thing) if isinstance(target, type) else ((), None)
-        methods |= _adding_up(thing, whose)
+        options, _ = options_of(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
+        methods |= _adding_up(plugin_ref, whose)
     else:
-        call, options = _called(door, thing)
-        methods |= _mean(thing) | {"call": _named(call, thing, "call")}
-    return made(door, thing, "kind", ForeignMetric, options=options, methods=methods)
+        call, options = _called(extension_point, plugin_ref)
+        methods |= _mean(plugin_ref) | {"call": _named(call, plugin_ref, "call")}
+    return made(extension_point, plugin_ref, "kind", CustomMetric, options=options, methods=methods)
 
 
-class ForeignMetric(TaskMetric):
+class CustomMetric(TaskMetric):
     """A custom metric."""
 
     of = ("classes", "yes or no", "numbers", "any")
@@ -135,7 +139,7 @@ def on_device(part: Part, device: str) -> Part:
 
     A custom one is copied, because the driver may go on using the original on the CPU.
     """
-    if not isinstance(part, ForeignLoss | ForeignMetric):
+    if not isinstance(part, CustomLoss | CustomMetric):
         return part
     moved = copy.copy(part)
     for name in ("call", "inner"):
@@ -164,33 +168,33 @@ def _moved(user_object: Any, device: str) -> Any:
     return move(copy.deepcopy(user_object))
 
 
-def _called(door: Door, thing: Thing) -> tuple[Callable[[Any], Any], tuple[Option, ...]]:
+def _called(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> tuple[Callable[[Any], Any], tuple[Option, ...]]:
     """Return a factory that builds the function of (output, y) from a config, and that function's options."""
-    target = thing.target
+    target = plugin_ref.target
     if isinstance(target, type):
         if not any("__call__" in vars(cls) for cls in target.__mro__):
-            raise refuse(door, thing)
-        options, _ = options_of(door, thing)
+            raise refuse(extension_point, plugin_ref)
+        options, _ = options_of(extension_point, plugin_ref)
         return lambda self: target(**self.options()), options
     if not callable(target):
-        raise refuse(door, thing)
+        raise refuse(extension_point, plugin_ref)
     try:
         names = [p.name for p in inspect.signature(target).parameters.values()][:2]
     except (ValueError, TypeError):
         names = []
     if len(names) < 2:
-        raise refuse(door, thing, "must take two arguments, the outputs and the targets")
+        raise refuse(extension_point, plugin_ref, "must take two arguments, the outputs and the targets")
     if not inspect.isroutine(target):  # an object that can be called
         return lambda self: target, ()
-    options, _ = options_of(door, thing, without=names)
+    options, _ = options_of(extension_point, plugin_ref, without=names)
     return lambda self: lambda output, y: target(output, y, **self.options()), options
 
 
-def _named(make: Callable[[Any], Any], thing: Thing, name: str) -> Any:
+def _named(make: Callable[[Any], Any], plugin_ref: PluginRef, name: str) -> Any:
     """Return a cached property whose exceptions are reported with the user's file and line."""
 
     def making(self: Any) -> Any:
-        with running_user_code(str(thing.text)):
+        with running_user_code(str(plugin_ref.text)):
             return make(self)
 
     once = cached_property(making)
@@ -198,21 +202,21 @@ def _named(make: Callable[[Any], Any], thing: Thing, name: str) -> Any:
     return once
 
 
-def _each(thing: Thing, found: Any, count: int) -> Tensor:
+def _each(plugin_ref: PluginRef, found: Any, count: int) -> Tensor:
     import torch
 
     if not isinstance(found, torch.Tensor) or found.shape != (count,):
         got = f"a tensor of shape {tuple(found.shape)}" if isinstance(found, torch.Tensor) else type(found).__name__
         text = f"must give one value per example, shape ({count},); got {got}"
-        raise ForeignError(f"{thing.text}: {thing.place}: {text}")
+        raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
     return found
 
 
-def _mean(thing: Thing) -> dict[str, Any]:
+def _mean(plugin_ref: PluginRef) -> dict[str, Any]:
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
-        with running_user_code(str(thing.text)):
+        with running_user_code(str(plugin_ref.text)):
             found = self.call(output, y)
-        each = _each(thing, found, len(y))
+        each = _each(plugin_ref, found, len(y))
         return np.asarray(each.detach().double().sum().item()), np.asarray(float(len(y)))
 
     def value(self: Any, whole: Measured) -> float:
@@ -221,14 +225,16 @@ def _mean(thing: Thing) -> dict[str, Any]:
     return {"measure": measure, "value": value}
 
 
-def _adding_up(thing: Thing, whose: type) -> dict[str, Any]:
+def _adding_up(plugin_ref: PluginRef, whose: type) -> dict[str, Any]:
     """Return the config methods for a user's class with `measure`, `value` and optionally `add`."""
     inner = _named(
-        lambda self: thing.target(**self.options()) if isinstance(thing.target, type) else thing.target, thing, "inner"
+        lambda self: plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target,
+        plugin_ref,
+        "inner",
     )
 
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
-        with running_user_code(str(thing.text)):
+        with running_user_code(str(plugin_ref.text)):
             found = self.inner.measure(output, y)
             parts = found if isinstance(found, tuple | list) else (found,)
             return tuple(
@@ -238,17 +244,17 @@ def _adding_up(thing: Thing, whose: type) -> dict[str, Any]:
     def add(self: Any, one: Measured, other: Measured) -> Measured:
         if not callable(getattr(whose, "add", None)):
             return TaskMetric.add(self, one, other)
-        with running_user_code(str(thing.text)):
+        with running_user_code(str(plugin_ref.text)):
             return tuple(np.asarray(part, np.float64) for part in self.inner.add(one, other))
 
     def value(self: Any, whole: Measured) -> float:
-        with running_user_code(str(thing.text)):
+        with running_user_code(str(plugin_ref.text)):
             return float(self.inner.value(whole))
 
     return {"inner": inner, "measure": measure, "add": add, "value": value}
 
 
-def _of_torchmetrics(thing: Thing) -> dict[str, Any]:
+def _of_torchmetrics(plugin_ref: PluginRef) -> dict[str, Any]:
     """Return the config methods for a torchmetrics metric. It receives all batches at the end, in order."""
 
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
@@ -262,8 +268,8 @@ def _of_torchmetrics(thing: Thing) -> dict[str, Any]:
         import torch
 
         output, y, kinds = whole
-        with running_user_code(str(thing.text)):
-            counted = thing.target(**self.options()) if isinstance(thing.target, type) else thing.target
+        with running_user_code(str(plugin_ref.text)):
+            counted = plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target
             counted.reset()  # a given object is reused in every evaluation
             targets = torch.from_numpy(y)
             # bce passes binary targets as floats, but torchmetrics needs integers.
@@ -285,9 +291,11 @@ def _snake(name: str) -> str:
     return re.sub(r"[^a-z0-9]+", "_", words).strip("_") or "metric"
 
 
-LOSS = Door("fedsim.losses", "a loss: a function of outputs and targets that gives one value per example", loss)
+LOSS = ExtensionPoint(
+    "fedsim.losses", "a loss: a function of outputs and targets that gives one value per example", loss
+)
 """The extension point for `task.loss`."""
-METRIC = Door(
+METRIC = ExtensionPoint(
     "fedsim.metrics",
     "a metric: a function of outputs and targets, a class with measure and value, or one of torchmetrics",
     metric,

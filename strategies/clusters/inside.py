@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.contracts import Rule
-from fedsim.strategies.plugin import DOOR
+from fedsim.strategies.plugin import EXTENSION_POINT
 
 
 def rules() -> dict[str, type[Any]]:
@@ -20,5 +20,5 @@ def rules() -> dict[str, type[Any]]:
     return {name: cls for name, cls in found.items() if issubclass(cls, Rule)}
 
 
-AnyRule = Annotated[Any, OneOf("name", rules, DOOR)]
+AnyRule = Annotated[Any, OneOf("name", rules, EXTENSION_POINT)]
 """The type of the key `inner`."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from fedsim.core.contracts import Correction
-from fedsim.plugins.extension_point import Door, derived, made
-from fedsim.plugins.reference import Thing
+from fedsim.plugins.extension_point import ExtensionPoint, derived, made
+from fedsim.plugins.reference import PluginRef
 
 CALLED = (
     "begin",
@@ -22,13 +22,13 @@ CALLED = (
 """The methods that the engine calls on a correction. An error in one is reported with the user's file and line."""
 
 
-def config(door: Door, thing: Thing) -> type:
+def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's correction class and return its config class for `correction: {name: ...}`."""
-    cls = derived(door, thing, Correction, "a correction has start and step")
-    return made(door, thing, "name", cls, guard=CALLED)
+    cls = derived(extension_point, plugin_ref, Correction, "a correction has start and step")
+    return made(extension_point, plugin_ref, "name", cls, guard=CALLED)
 
 
-DOOR = Door(
+EXTENSION_POINT = ExtensionPoint(
     "fedsim.corrections",
     "a correction: a frozen dataclass derived from fedsim.core.Correction, with start and step",
     config,

@@ -1,4 +1,4 @@
-"""fedsim serve: what it opens, and what it refuses at the door."""
+"""fedsim serve: what it serves, and which requests and options it rejects."""
 
 import os
 import signal

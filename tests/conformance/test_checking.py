@@ -293,7 +293,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def some(things: Iterable[str], quick: set[str]) -> list[Any]:
     """Return all things as parameters, those that are not quick marked slow."""
-    return [pytest.param(thing, marks=[] if thing in quick else pytest.mark.slow) for thing in things]
+    return [pytest.param(plugin_ref, marks=[] if plugin_ref in quick else pytest.mark.slow) for plugin_ref in things]
 
 
 SOUND = (
@@ -309,9 +309,9 @@ SOUND = (
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("thing", some(SOUND, {SOUND[0], SOUND[1], SOUND[3]}))
-def test_what_is_sound_keeps_every_law_that_applies(thing: str, folder: Path) -> None:
-    found = check(thing, str(folder))
+@pytest.mark.parametrize("plugin_ref", some(SOUND, {SOUND[0], SOUND[1], SOUND[3]}))
+def test_what_is_sound_keeps_every_law_that_applies(plugin_ref: str, folder: Path) -> None:
+    found = check(plugin_ref, str(folder))
     assert [row for row in found.rows if row.outcome == "fails"] == []
     assert sum(row.outcome == "holds" for row in found.rows) >= 5
 

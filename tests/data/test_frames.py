@@ -10,7 +10,7 @@ from fedsim.data.plugin import takes
 from fedsim.data.reading.conversion import given
 from fedsim.data.reading.frames import Columns
 from fedsim.plugins.content_hash import digest_of
-from fedsim.plugins.errors import RefusedError
+from fedsim.plugins.errors import InvalidPluginError
 
 
 def table_of(*names: str) -> pd.DataFrame:
@@ -28,7 +28,9 @@ def test_features_are_the_same_columns_in_every_part(form: str) -> None:
         return
     found = given({"train": one, "test": other}, Columns()).arrays
     assert np.array_equal(found["x"], found["x_test"])
-    with pytest.raises(RefusedError, match="the test part has other columns than the first part: b is not in both"):
+    with pytest.raises(
+        InvalidPluginError, match="the test part has other columns than the first part: b is not in both"
+    ):
         given({"train": one, "test": table_of("a", "y")}, Columns())
 
 
@@ -53,7 +55,7 @@ def test_targets_may_stand_beside_a_frame() -> None:
     arrays = given((x, y, x, y), Columns()).arrays
     assert arrays["y"].tolist() == arrays["y_test"].tolist() == [0, 1] * 15
     assert arrays["x"][:, 0].tolist() == x["a"].tolist()
-    with pytest.raises(RefusedError, match="a frame of 30 rows needs a target for each, and y is of shape"):
+    with pytest.raises(InvalidPluginError, match="a frame of 30 rows needs a target for each, and y is of shape"):
         given((x, y[:9]), Columns())
 
 

@@ -18,11 +18,11 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 import fedsim
 from fedsim.core import ScenarioError
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.plugin import DOOR, beside, takes
+from fedsim.data.plugin import EXTENSION_POINT, beside, takes
 from fedsim.data.reading.conversion import given as arrays_given
 from fedsim.data.reading.frames import Columns
 from fedsim.plugins.content_hash import digest_of
-from fedsim.plugins.errors import RefusedError
+from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.reference import Object
 from fedsim.scenario import from_dict
 
@@ -55,7 +55,7 @@ def frame(x: Any = X, y: Any = Y) -> pd.DataFrame:
 
 
 def load(found: Any, **keys: Any) -> Partitioned:
-    made = DOOR.choose(Object(found), ".")
+    made = EXTENSION_POINT.choose(Object(found), ".")
     data: Partitioned = made(**({"clients": 4} | keys)).load(1)
     return data
 
@@ -249,7 +249,7 @@ def test_a_class_that_asks_for_something_else_is_refused() -> None:
         def load(self, url: str) -> Any:
             return X, Y
 
-    with pytest.raises(RefusedError, match=r"has load\(self, url: .*\).*; it may take seed, folder, clients"):
+    with pytest.raises(InvalidPluginError, match=r"has load\(self, url: .*\).*; it may take seed, folder, clients"):
         load(Asks)
 
 
@@ -372,7 +372,7 @@ def test_items_of_a_derived_dataset_are_its_own() -> None:
 def test_arrays_that_would_be_passed_over_are_told(more: dict[str, Any], told: str) -> None:
     found = {"x": X, "y": Y, **more}
     for given in (found, [found]):
-        with pytest.raises(RefusedError, match=told):
+        with pytest.raises(InvalidPluginError, match=told):
             arrays_given(given, Columns())
 
 

@@ -16,7 +16,7 @@ from fedsim.data.partitions.config import Dealing
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.fraction import Fraction
 from fedsim.data.partitions.iid import Iid
-from fedsim.data.partitions.label_shares import LabelShares, shared_out
+from fedsim.data.partitions.label_shares import LabelShares, divide_by_shares
 from fedsim.data.partitions.label_swap import LabelSwap
 from fedsim.data.partitions.similarity import Similarity
 from fedsim.data.partitions.two_tier import TwoTier
@@ -68,7 +68,7 @@ def test_label_shares_deals_and_has_the_probabilities_of_its_authors() -> None:
 
 
 def test_a_label_of_which_nobody_drew_a_share_is_cut_evenly() -> None:
-    owners = shared_out(np.zeros(4, np.int64), np.zeros((2, 1)), np.arange(4))
+    owners = divide_by_shares(np.zeros(4, np.int64), np.zeros((2, 1)), np.arange(4))
     assert owners.tolist() == [0, 0, 1, 1]
 
 

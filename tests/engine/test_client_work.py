@@ -1,4 +1,4 @@
-"""Local work of the user's own by reference: the example, its bits, its identity, and its mistakes at the door."""
+"""Custom local training by reference: the example, its reproducibility, its hash, and its errors."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from fedsim.clients.evaluation import Evaluator
 from fedsim.engine.experiment import build, host_evaluation
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import HostEvaluation
-from fedsim.plugins.errors import ForeignError
+from fedsim.plugins.errors import PluginError
 
 MODELS = """
 import torch
@@ -106,7 +106,7 @@ def test_a_model_with_state_between_batches_is_not_split(source: dict[str, Any],
 def test_an_error_in_the_model_names_its_line(source: dict[str, Any], tmp_path: Path) -> None:
     changed = {"model": {"name": f"{tmp_path}/models.py:Broken"}, "client": source["client"] | {"lane": 1}}
     experiment, shared, _ = on_hosts(source | changed, 2)
-    with pytest.raises(ForeignError, match=r"models\.py:\d+: ValueError"):
+    with pytest.raises(PluginError, match=r"models\.py:\d+: ValueError"):
         evaluate(experiment, shared.run)
 
 

@@ -71,7 +71,7 @@ import sys, fedsim
 from fedsim.cli import main
 from fedsim.backends.processes import fork_server as zygote
 FILE, KIND = sys.argv[1], "engine.kind=processes"
-zygote.Zygote = lambda: sys.exit("late" if "torch" in sys.modules else "early")
+zygote.ForkServer = lambda: sys.exit("late" if "torch" in sys.modules else "early")
 {call}
 """
     file = Path(__file__).parents[2] / "scenarios" / "quickstart.yaml"

@@ -10,9 +10,9 @@ import pytest
 
 import fedsim
 from fedsim.core import ScenarioError
-from fedsim.metrics.rounds_csv import whole_rounds
+from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.summary import read_summary
-from fedsim.plugins.errors import ForeignError
+from fedsim.plugins.errors import PluginError
 
 TOY: dict[str, Any] = {
     "name": "toy <b>",
@@ -82,10 +82,10 @@ def test_a_callback_that_raises_is_told_with_its_line_and_the_run_goes_on_later(
 
     line = wrong.__code__.co_firstlineno + 2
     with pytest.raises(
-        ForeignError, match=f"round {last}, callback wrong: .*test_notebook.py:{line}: ValueError: no such"
+        PluginError, match=f"round {last}, callback wrong: .*test_notebook.py:{line}: ValueError: no such"
     ):
         fedsim.run(TOY | {"checkpoint": {"every": 2}}, out=tmp_path / "run", callbacks=[wrong])
-    assert whole_rounds(tmp_path / "run" / "rounds.csv") == read_summary(tmp_path / "run")["rounds"] == last
+    assert count_complete_rounds(tmp_path / "run" / "rounds.csv") == read_summary(tmp_path / "run")["rounds"] == last
     whole = fedsim.run(TOY, out=tmp_path / "whole")
     assert fedsim.resume(tmp_path / "run").summary["params_sha256"] == whole.summary["params_sha256"]
 

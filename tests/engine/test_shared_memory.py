@@ -15,7 +15,7 @@ import pytest
 import fedsim
 from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.backends.ray import transport
-from fedsim.backends.shared_memory import Posted, Reader, SharedMemory
+from fedsim.backends.shared_memory import Reader, SharedArrayRef, SharedMemory
 
 READ = """
 import sys
@@ -68,7 +68,7 @@ def test_shared_memory_leaves_no_file_open_and_cannot_be_read_after_its_end() ->
     del reader
     assert len(os.listdir("/proc/self/fd")) == before
     with pytest.raises(OSError, match=r"No such file|Invalid|Bad"):
-        Reader().read(Posted(posted.process, 10**6, 0, 8, 0, "<f8", (1,)))
+        Reader().read(SharedArrayRef(posted.process, 10**6, 0, 8, 0, "<f8", (1,)))
 
 
 @pytest.mark.ray

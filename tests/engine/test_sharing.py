@@ -16,7 +16,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.backends.hosted_grid import NodeJob
 from fedsim.backends.processes.grid import ProcessGrid
-from fedsim.backends.processes.work_stealing import MAX_STOLEN, evened
+from fedsim.backends.processes.work_stealing import MAX_STOLEN, balance_load
 from fedsim.core import LinearSum, Task
 from fedsim.engine.experiment import build
 from fedsim.engine.run.run import Run
@@ -47,7 +47,7 @@ def test_every_client_keeps_its_place_and_its_weight_and_no_round_gets_longer(
     costs, ids = np.array(examples), np.arange(len(examples))
     own = {node: ids[node::nodes] for node in range(min(nodes, len(ids)))}
     tasks = {node: Task(1, np.zeros(1), some, {"sum": LinearSum(some + 0.5)}) for node, some in own.items()}
-    pieces = evened(tasks, {node: node % hosts for node in tasks}, hosts, costs.__getitem__)
+    pieces = balance_load(tasks, {node: node % hosts for node in tasks}, hosts, costs.__getitem__)
     assert [(node, c) for _, node, task in pieces for c in task.clients] == [(n, c) for n in own for c in own[n]]
     assert all((task.sums["sum"].fresh == task.clients + 0.5).all() for *_, task in pieces)
     taken = [(host, task) for host, node, task in pieces if task.clients[0] != node]
@@ -61,7 +61,7 @@ def test_every_client_keeps_its_place_and_its_weight_and_no_round_gets_longer(
 def test_a_sum_over_all_memories_stays_with_its_node() -> None:
     ids = np.arange(6)
     task = Task(1, np.zeros(1), ids, {"sum": LinearSum(np.ones(6), over="all memories")}, everyone=ids)
-    ((host, _, whole),) = evened({0: task}, {0: 0}, 2, lambda clients: np.full(len(clients), 100))
+    ((host, _, whole),) = balance_load({0: task}, {0: 0}, 2, lambda clients: np.full(len(clients), 100))
     assert (host, whole is task) == (0, True)
 
 

@@ -15,7 +15,7 @@ import torch
 
 import fedsim
 from fedsim.core import FedsimError
-from fedsim.data.plugin import DOOR
+from fedsim.data.plugin import EXTENSION_POINT
 from fedsim.models.modules import generators
 from fedsim.plugins.content_hash import digest_of
 from fedsim.plugins.randomness import UnseededError, keyed, no_unseeded
@@ -108,7 +108,7 @@ class Noisy:
 
 @pytest.mark.parametrize("given", [Noisy, Noisy()], ids=["class", "object"])
 def test_drawn_items_of_a_dataset_follow_the_seed(given: Any) -> None:
-    found = DOOR.choose(Object(given), ".")(clients=2)
+    found = EXTENSION_POINT.choose(Object(given), ".")(clients=2)
     first, again, other = (found.load(seed).x for seed in (1, 1, 2))
     np.testing.assert_array_equal(first, again)
     assert not np.isin(other, first).any()

@@ -14,7 +14,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.core import LinearSum, Rule, ScenarioError, World
 from fedsim.metrics.summary import read_summary
-from fedsim.plugins.errors import ForeignError
+from fedsim.plugins.errors import PluginError
 from fedsim.study.batch import Batch, Planned, recognised
 from fedsim.system.signals import listener
 
@@ -87,7 +87,7 @@ def test_objects_go_when_no_scenario_has_them_and_others_come() -> None:
 def test_an_object_that_cannot_be_copied_is_refused() -> None:
     who = Sticky()
     who.clients = (number for number in (4,))  # type: ignore[assignment]
-    with pytest.raises(ForeignError, match=r"copied .TypeError: .*generator.*its class"):
+    with pytest.raises(PluginError, match=r"copied .TypeError: .*generator.*its class"):
         read(BASE, {"participation": who}).participation.process(World(1, 4))
 
 

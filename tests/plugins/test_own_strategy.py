@@ -9,7 +9,7 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.core import ScenarioError
-from fedsim.plugins.errors import ForeignError
+from fedsim.plugins.errors import PluginError
 from fedsim.plugins.reference import find
 from fedsim.study.checking import check
 
@@ -145,5 +145,5 @@ class Linear(Mean):
 )
 def test_a_rule_that_breaks_its_contract_is_told_so(own: Path, rule: str, said: str) -> None:
     (own / "growing.py").write_text(CAREFREE)
-    with pytest.raises(ForeignError, match=said):
+    with pytest.raises(PluginError, match=said):
         fedsim.run("s.yaml", strategy={"name": f"./growing.py:{rule}"}, out="r")

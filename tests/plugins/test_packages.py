@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.plugins.reference import Thing, find, of_object
+from fedsim.plugins.reference import PluginRef, find, of_object
 
 NET = """
 import json
@@ -41,9 +41,9 @@ def write(folder: Path, files: Mapping[str, str]) -> Path:
     return folder
 
 
-def elsewhere(thing: Thing, expression: str, folder: Path) -> str:
-    """Return what an expression of `thing` gives in another process, when nothing is left of its folder."""
-    sent = pickle.dumps(thing)
+def elsewhere(plugin_ref: PluginRef, expression: str, folder: Path) -> str:
+    """Return what an expression of the variable `thing` gives in another process, when nothing is left of its folder."""
+    sent = pickle.dumps(plugin_ref)
     shutil.rmtree(folder)
     script = f"import pickle, sys\nthing = pickle.load(sys.stdin.buffer)\nprint({expression})"
     done = subprocess.run(
@@ -113,9 +113,9 @@ def test_a_package_finds_its_own_modules_on_another_machine_too(registry: Path) 
 def test_what_is_imported_by_a_name_that_the_code_puts_together_is_part_of_it(tmp_path: Path, text: str) -> None:
     files = {"pkg/__init__.py": "", "pkg/make.py": f"from importlib import import_module\n{text}", "other.py": ""}
     write(tmp_path, {**files, "pkg/nets/small.py": "WIDTH = 4", "pkg/nets/more/large.py": "WIDTH = 9"})
-    thing = find("./pkg/make.py:f", str(tmp_path), "")
-    assert thing.target("small").WIDTH == 4
-    assert sorted(thing.files) == [
+    plugin_ref = find("./pkg/make.py:f", str(tmp_path), "")
+    assert plugin_ref.target("small").WIDTH == 4
+    assert sorted(plugin_ref.files) == [
         "pkg/__init__.py",
         "pkg/make.py:f",
         "pkg/nets/more/large.py",
@@ -136,10 +136,10 @@ def f(kind):
 @pytest.mark.slow
 def test_import_module_finds_a_scripts_neighbours_as_import_does(tmp_path: Path) -> None:
     write(tmp_path, {"make.py": MAKE, "nets/small.py": "WIDTH = 4", "nets/large.py": "WIDTH = 9"})
-    thing = find("./make.py:f", str(tmp_path), "")
-    assert thing.target("small") == (4, '"small"')
+    plugin_ref = find("./make.py:f", str(tmp_path), "")
+    assert plugin_ref.target("small") == (4, '"small"')
     assert "nets" not in sys.modules
-    assert elsewhere(thing, "thing.target('large')", tmp_path) == "(9, '\"large\"')"
+    assert elsewhere(plugin_ref, "thing.target('large')", tmp_path) == "(9, '\"large\"')"
 
 
 @pytest.mark.slow
@@ -149,7 +149,7 @@ def test_an_imported_package_is_sent_whole(registry: Path, monkeypatch: pytest.M
         {"plain/__init__.py": "from plain import part\n\ndef f():\n    return part.x", "plain/part.py": "x = 3"},
     )
     monkeypatch.syspath_prepend(registry)
-    thing = of_object(importlib.import_module("plain").f)
+    plugin_ref = of_object(importlib.import_module("plain").f)
     for name in ("plain", "plain.part"):
         sys.modules.pop(name)
-    assert elsewhere(thing, "thing.target()", registry) == "3"
+    assert elsewhere(plugin_ref, "thing.target()", registry) == "3"

@@ -115,9 +115,9 @@ def free_port() -> int:
 
 
 @contextmanager
-def listening(store: Store, door: Access | None = None) -> Iterator[str]:
+def listening(store: Store, access: Access | None = None) -> Iterator[str]:
     """Serve on a free port of loopback, in a thread; yield the address."""
-    server = Server(create_app(store, door, poll_s=0.05))
+    server = Server(create_app(store, access, poll_s=0.05))
     with listener("127.0.0.1", 0) as opened:
         thread = threading.Thread(target=server.run, kwargs={"sockets": [opened]}, daemon=True)
         thread.start()

@@ -1,4 +1,4 @@
-"""What a stranger sends is refused before it costs anything, and nobody can hold the door."""
+"""Oversized requests are rejected before they cost anything, and no client can hold all connections."""
 
 import json
 import socket
@@ -12,7 +12,7 @@ import pytest
 
 from fedsim.analysis.grouping import flat
 from fedsim.service import protocol
-from fedsim.service.tally import MOST_EVENTS, Tally
+from fedsim.service.tally import MAX_EVENTS, Tally
 from fedsim.store.database import Store
 from tests.service.conftest import Client, begun
 
@@ -52,8 +52,8 @@ def test_the_count_does_not_depend_on_how_a_body_is_cut(size: int) -> None:
 
 
 def test_as_many_events_as_are_allowed_are_taken(client: Client) -> None:
-    told = [{**ROUND, "round": k} for k in range(MOST_EVENTS)]
-    assert client.post("/api/events", json=told).json() == {"recorded": MOST_EVENTS}
+    told = [{**ROUND, "round": k} for k in range(MAX_EVENTS)]
+    assert client.post("/api/events", json=told).json() == {"recorded": MAX_EVENTS}
     assert client.post("/api/events", json=[*told, ROUND]).status_code == 413
 
 

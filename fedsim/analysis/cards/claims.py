@@ -74,7 +74,7 @@ def _check_difference(claim: Claim, found: Difference, seeds: int) -> ClaimResul
     return ClaimResult(claim, "holds" if holds else "fails" if fails else "undecided", found, note)
 
 
-def judge_rounds(claim: Claim, ours: Sequence[Reached], theirs: Sequence[Reached]) -> ClaimResult:
+def check_rounds_claim(claim: Claim, ours: Sequence[Reached], theirs: Sequence[Reached]) -> ClaimResult:
     """Return the verdict on a claim about rounds to the target.
 
     If every run reached the target, the paired t-test decides. Otherwise there is no mean difference, and a claim

@@ -8,9 +8,9 @@ from functools import cached_property
 from math import isfinite
 from typing import Any
 
-from fedsim.analysis.cards.claims import ClaimResult, check_claim, judge_rounds
-from fedsim.analysis.comparison import Comparison, difference_words, tables
-from fedsim.analysis.tables import TextTable, with_interval
+from fedsim.analysis.cards.claims import ClaimResult, check_claim, check_rounds_claim
+from fedsim.analysis.comparison import Comparison, format_difference, tables
+from fedsim.analysis.tables import TextTable, format_with_interval
 from fedsim.scenario.card import Card
 from fedsim.scenario.claim import ROUNDS, Claim
 
@@ -47,7 +47,7 @@ class CardResult:
     def _check_claim(self, claim: Claim) -> ClaimResult:
         other = claim.other
         if claim.metric == ROUNDS:
-            return judge_rounds(claim, self.found.reached[claim.of], self.found.reached[str(other)])
+            return check_rounds_claim(claim, self.found.reached[claim.of], self.found.reached[str(other)])
         return check_claim(claim, self._values(claim.metric, claim.of), self._baseline_values(claim))
 
     def _baseline_values(self, claim: Claim) -> list[float] | None:
@@ -64,7 +64,7 @@ class CardResult:
             (
                 one.claim.says,
                 one.words,
-                difference_words(one.found) if isfinite(one.found.mean) else "–",
+                format_difference(one.found) if isfinite(one.found.mean) else "–",
                 str(one.found.count),
                 str(one.claim) + (f" ({one.note})" if one.note else ""),
             )
@@ -78,7 +78,7 @@ class CardResult:
         rows = []
         for one in self.card.published:
             measure = next((m for m in self.found.measures if one.metric in (m.name, m.metric)), None)
-            ours = "–" if measure is None else with_interval(self.found.summaries[measure.name][one.of].interval)
+            ours = "–" if measure is None else format_with_interval(self.found.summaries[measure.name][one.of].interval)
             theirs = f"{one.value:g}" + (f" ± {one.spread:g}" if one.spread is not None else "")
             rows.append((one.of, one.metric, theirs, ours, one.where))
         header = ("", "metric", "paper", "here (mean ± 95 %)", "where")

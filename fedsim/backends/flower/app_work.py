@@ -26,12 +26,12 @@ from fedsim.backends.flower.app_host import RUN_ID, AppHost
 from fedsim.backends.grid import FIRST_NODE_ID
 from fedsim.clients import gpu
 from fedsim.clients.custom.generators import generators, put_back
-from fedsim.clients.custom.kernel import ForeignResult, Shared, numbers
+from fedsim.clients.custom.kernel import CustomResult, Shared, numbers
 from fedsim.clients.custom.model import Loaded
 from fedsim.core import ClientData, LocalWork
 from fedsim.core.contracts import Parameters
 from fedsim.core.flower_project import Project, rate_among
-from fedsim.plugins.errors import ForeignError
+from fedsim.plugins.errors import PluginError
 from fedsim.system.files import atomic_folder
 
 EXAMPLES = "num-examples"
@@ -87,8 +87,8 @@ class _LoadedApp:
         rate = rate_among(plan.run_config)
         self._lr = None if rate is None else float(plan.run_config[rate])
 
-    def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> ForeignResult:
-        """Train one client; see `ForeignWork.train`."""
+    def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
+        """Train one client; see `CustomWork.train`."""
         config: dict[str, Any] = {"lr": self._work.rate(round) if self._lr is None else self._lr}
         config |= {**self._plan.train_config, "server-round": round}
         self._model.load(start)
@@ -109,7 +109,7 @@ class _LoadedApp:
         finally:
             put_back(before)
         if after is None:
-            raise ForeignError(self._summarize_traceback(str(reply.error.reason)))
+            raise PluginError(self._summarize_traceback(str(reply.error.reason)))
         reply_content = reply.content
         if self._legacy:
             reply_content = legacy_client.from_fit_result(reply_content, [*arrays], EXAMPLES, self._where)
@@ -135,28 +135,28 @@ class _LoadedApp:
         file, line = lines[own[-1]].strip().removeprefix('File "').split('", line ')
         return f"{file}:{line.partition(',')[0]}: {text}"
 
-    def _read_reply(self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes) -> ForeignResult:
+    def _read_reply(self, content: RecordDict, names: Sequence[str], start: Parameters, state: bytes) -> CustomResult:
         """Validate a reply and convert it to a result. `names` are the keys of the arrays that the app received."""
         found = list(content.array_records.values())
         metric_records = list(content.metric_records.values())
         if len(found) != 1:
-            raise ForeignError(f"{self._where}: the reply should hold one ArrayRecord, it holds {len(found)}")
+            raise PluginError(f"{self._where}: the reply should hold one ArrayRecord, it holds {len(found)}")
         metrics = {
             name: value for record in metric_records for name, value in record.items() if not isinstance(value, list)
         }
         examples = metrics.pop(EXAMPLES, None)
         if not isinstance(examples, int | float) or not examples >= 0:
-            raise ForeignError(f"{self._where}: the reply's metrics should hold {EXAMPLES!r}, got {examples}")
+            raise PluginError(f"{self._where}: the reply's metrics should hold {EXAMPLES!r}, got {examples}")
         arrays = {name: array.numpy() for name, array in found[0].items()}
         # ArrayRecord(list) uses the keys "0", "1", ...; such arrays are in the order in which they were sent.
         if set(arrays) == {str(place) for place in range(len(arrays))} and set(arrays) != set(names):
             if len(arrays) != len(names):
                 wanted = f"the model's state_dict() has {len(names)}: {', '.join(names)}"
-                raise ForeignError(f"{self._where}: the reply holds a list of {len(arrays)} arrays, but {wanted}")
+                raise PluginError(f"{self._where}: the reply holds a list of {len(arrays)} arrays, but {wanted}")
             arrays = {name: arrays[str(place)] for place, name in enumerate(names)}
         moved = self._model.take(arrays, self._where, "of the arrays in the reply,")
         delta = self._model.finite(moved - start[: self._model.layout.size], self._where)
-        return ForeignResult(delta, self._model.buffers(), 1, int(examples), numbers(metrics, self._where), state)
+        return CustomResult(delta, self._model.buffers(), 1, int(examples), numbers(metrics, self._where), state)
 
 
 def _serialize_state(state: RecordDict) -> bytes:

@@ -231,7 +231,7 @@ class FlowerGrid(NodeGrid):
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call `save` or `restore` (shared location, round), or `audit` (weights, name), on each given node."""
-        self.refuse_emptied(method)
+        self.check_not_emptied(method)
         self._collect()
         for node, given in arguments.items():
             if method == "audit":

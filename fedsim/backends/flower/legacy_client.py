@@ -13,7 +13,7 @@ from flwr.clientapp import ClientApp
 from flwr.common import Code, FitIns, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.compat.common.recorddict_compat import fitins_to_recorddict, recorddict_to_fitres
 
-from fedsim.plugins.errors import ForeignError
+from fedsim.plugins.errors import PluginError
 
 
 def is_legacy(app: ClientApp) -> bool:
@@ -33,16 +33,16 @@ def from_fit_result(content: RecordDict, names: Sequence[str], examples: str, wh
 
     Raises
     ------
-    ForeignError : the client reported a failure or returned the wrong number of arrays. The message starts with
+    PluginError : the client reported a failure or returned the wrong number of arrays. The message starts with
         `where`.
     """
     found = recorddict_to_fitres(content, keep_input=False)
     if found.status.code is not Code.OK:
-        raise ForeignError(f"{where}: the client refused to fit: {found.status.message}")
+        raise PluginError(f"{where}: the client refused to fit: {found.status.message}")
     arrays = parameters_to_ndarrays(found.parameters)
     if len(arrays) != len(names):
         wanted = f"{len(names)}: {', '.join(names)}"
-        raise ForeignError(f"{where}: `fit` returned {len(arrays)} arrays, the model's state_dict() has {wanted}")
+        raise PluginError(f"{where}: `fit` returned {len(arrays)} arrays, the model's state_dict() has {wanted}")
     numbers = {name: value for name, value in found.metrics.items() if isinstance(value, int | float)}
     return RecordDict(
         {

@@ -45,7 +45,7 @@ HOST = f"{LOADED}:serve"
 """The main function of a host."""
 
 
-class Zygote:
+class ForkServer:
     """Starts a fork server, without waiting for its imports, and requests workers from it.
 
     Parameters

@@ -11,9 +11,9 @@ from fedsim.backends import records
 from fedsim.backends.grid import Collected, Sent, Work
 from fedsim.backends.host import HostPlan
 from fedsim.backends.hosted_grid import HostedGrid, NodeJob
-from fedsim.backends.processes.fork_server import Zygote
+from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.backends.processes.hosts import Hosts
-from fedsim.backends.processes.work_stealing import Cost, evened, rejoined
+from fedsim.backends.processes.work_stealing import Cost, balance_load, merge_replies
 from fedsim.backends.processes.worker import Worker
 
 
@@ -35,7 +35,7 @@ class ProcessGrid(HostedGrid):
         data: Any,
         costs: Mapping[int, float],
         hosts: int,
-        zygote: Zygote,
+        zygote: ForkServer,
         *,
         cost: Cost | None = None,
         **options: Any,
@@ -52,9 +52,9 @@ class ProcessGrid(HostedGrid):
         if self._cost is None:
             pieces = [(host_of[node], node, task) for node, task in work.items()]
         else:
-            pieces = evened(work, host_of, len(self.nodes_of), self._cost)
+            pieces = balance_load(work, host_of, len(self.nodes_of), self._cost)
         sent = {str(number): piece for number, piece in enumerate(pieces)}
-        self.hand_to(next((task.round for task in work.values()), 0), sent)
+        self.dispatch_to_hosts(next((task.round for task in work.values()), 0), sent)
         return Sent([*sent], work)
 
     def collect(self, sent: Sent) -> Collected:
@@ -62,7 +62,7 @@ class ProcessGrid(HostedGrid):
         if sent.tasks is None:
             return super().collect(sent)
         replies: Any = self.gather(sent.ids).values()  # Tasks are answered with `Reply` objects.
-        return Collected(rejoined(replies), self.host_seconds)
+        return Collected(merge_replies(replies), self.host_seconds)
 
     def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[NodeJob]:
         """Build one job for each host, with its calls in node order."""

@@ -19,7 +19,7 @@ from fedsim.backends import hosted_grid
 from fedsim.backends.grid import Notice
 from fedsim.backends.host import HostPlan
 from fedsim.backends.hosted_grid import PATIENCE_S, LostError, host_name, lighter
-from fedsim.backends.processes.fork_server import Zygote
+from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.backends.processes.transport import Packed, Packer
 from fedsim.backends.shared_memory import Reader
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
@@ -87,14 +87,14 @@ class Hosts:
         plan: HostPlan,
         data: Any,
         nodes_of: Sequence[Sequence[int]],
-        zygote: Zygote,
+        zygote: ForkServer,
         notice: Notice,
     ) -> None:
         self.plan, self.nodes_of, self.notice = plan, nodes_of, notice
         self.limit_s: float | None = None
         self.packer, self.reader = Packer(), Reader()
         self._zygote = zygote
-        self._own: Zygote | None = None
+        self._own: ForkServer | None = None
         self._numbers = count(1)
         # This counts the whole machine, so only a later increase can concern our hosts.
         self._killed_for_memory = kills_for_memory()
@@ -186,7 +186,7 @@ class Hosts:
 
     def _fork(self, host: int) -> HostProcess:
         if not self._zygote.alive:  # The fork server was killed, and its hosts with it.
-            self._zygote = self._own = Zygote()
+            self._zygote = self._own = ForkServer()
         place = HostProcess(*self._zygote.fork())
         packed = self.packer.again((self._start, self.nodes_of[host], self.plan.gpus[host] if self.plan.gpus else None))
         # Regular calls are numbered from 1, so these numbers are free.

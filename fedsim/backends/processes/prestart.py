@@ -9,8 +9,12 @@ from fedsim.core import PeerRule
 from fedsim.scenario import Processes, Scenario
 
 
-def started_ahead(scenario: Scenario) -> AbstractContextManager[fork_server.Zygote | None]:
+def prestart_fork_server(scenario: Scenario) -> AbstractContextManager[fork_server.ForkServer | None]:
     """Start the fork server without waiting for it, if the scenario's engine is `processes`."""
     if not isinstance(scenario.engine, Processes):  # `auto` chooses its engine later, once the data is loaded.
         return nullcontext()
-    return fork_server.Zygote(fork_server.GOSSIP) if isinstance(scenario.strategy, PeerRule) else fork_server.Zygote()
+    return (
+        fork_server.ForkServer(fork_server.GOSSIP)
+        if isinstance(scenario.strategy, PeerRule)
+        else fork_server.ForkServer()
+    )

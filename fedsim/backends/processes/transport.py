@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.backends.shared_memory import Posted, Reader, SharedMemory, available
+from fedsim.backends.shared_memory import Reader, SharedArrayRef, SharedMemory, available
 
 INLINE_BYTES = 16_384
 """Arrays up to this size are sent with the pickle."""
@@ -30,7 +30,7 @@ class Packed:
     """A pickled value and its arrays in order. Each array is either bytes or a location in shared memory."""
 
     body: bytes
-    arrays: tuple[Posted | bytes, ...]
+    arrays: tuple[SharedArrayRef | bytes, ...]
 
     def read(self, reader: Reader, *, copy: bool = False) -> Any:
         """Unpickle the value. Unless `copy` is true, its arrays are valid only until the sender writes again.
@@ -56,7 +56,7 @@ class Packer:
 
     def __init__(self) -> None:
         self._shared = SharedMemory() if available() else None
-        self._posted: dict[Place, Posted] = {}
+        self._posted: dict[Place, SharedArrayRef] = {}
         self._held: list[Bytes] = []
 
     def write(self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps) -> list[Packed]:

@@ -30,7 +30,7 @@ MAX_STOLEN = 4
 """The most clients that a host takes over in a round. Each needs a float64 reply of the model's size."""
 
 
-def evened(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, cost: Cost) -> list[Piece]:
+def balance_load(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: int, cost: Cost) -> list[Piece]:
     """Move clients from the busiest host to the least busy one for as long as this shortens the round.
 
     The pieces are returned in node order, and within a node in the order of its clients.
@@ -73,7 +73,7 @@ def _part(task: Task, places: Ids) -> Task:
     return replace(task, clients=task.clients[places], sums=sums, order=task.order.at(places))
 
 
-def rejoined(replies: Iterable[Reply]) -> list[Reply]:
+def merge_replies(replies: Iterable[Reply]) -> list[Reply]:
     """Combine the replies to the pieces, given in order, into one reply per node."""
     found = []
     for _, (whole, *rest) in groupby(replies, lambda reply: reply.node):

@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import Connection
 from typing import Any, ClassVar
 
-from fedsim.backends.host import PULSE_S
+from fedsim.backends.host import HEARTBEAT_S
 from fedsim.backends.host_factory import create_host
 from fedsim.backends.processes.transport import Packed, Packer
 from fedsim.backends.shared_memory import Reader
@@ -125,7 +125,7 @@ def _send_heartbeats(pulse: int) -> None:
             pass  # The pipe is full because the driver is busy; it already holds enough heartbeats.
         except OSError:  # the driver is gone
             os._exit(1)
-        time.sleep(PULSE_S)
+        time.sleep(HEARTBEAT_S)
 
 
 def _end_with_parent() -> None:

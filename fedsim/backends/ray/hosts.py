@@ -19,12 +19,12 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from fedsim.backends import hosted_grid, pickling
 from fedsim.backends.grid import Notice
-from fedsim.backends.host import PULSE_S
+from fedsim.backends.host import HEARTBEAT_S
 from fedsim.backends.host_factory import create_host
 from fedsim.backends.hosted_grid import PATIENCE_S, LostError, host_name, lighter
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray import version_check
-from fedsim.backends.shared_memory import Posted, Reader, SharedMemory, available
+from fedsim.backends.shared_memory import Reader, SharedArrayRef, SharedMemory, available
 from fedsim.clients import gpu
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import carried
@@ -72,7 +72,7 @@ class HostActor:
         """Return the model name of this host's GPU."""
         return gpu.name()
 
-    def reads_shared_memory(self, posted: Posted, expected: bytes) -> bool:
+    def reads_shared_memory(self, posted: SharedArrayRef, expected: bytes) -> bool:
         """Return whether this host can read the driver's shared memory, where `posted` holds the bytes `expected`."""
         try:
             self.beside = available() and self.reader.read(posted).tobytes() == expected
@@ -99,7 +99,7 @@ def _beat(pulse: str) -> None:
             internal_kv._internal_kv_put(pulse, str(beats), overwrite=True)
         except Exception:  # the cluster is gone, and Ray will end this process
             return
-        time.sleep(PULSE_S)
+        time.sleep(HEARTBEAT_S)
 
 
 class Hosts:

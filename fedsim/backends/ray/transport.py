@@ -17,14 +17,14 @@ from flwr.app import ArrayRecord, RecordDict
 from fedsim.backends import arrays
 from fedsim.backends.arrays import ArrayView
 from fedsim.backends.hosted_grid import NodeJob
-from fedsim.backends.shared_memory import Posted, Reader, SharedMemory
+from fedsim.backends.shared_memory import Reader, SharedArrayRef, SharedMemory
 
 INLINE_BYTES = 100_000
 """Records up to this size are sent inside the call."""
 
 Call = tuple[int, RecordDict, dict[str, int]]
 """A node, its message without the large records, and the positions of those records among the call's arguments."""
-PostedRecord = dict[str, Posted]
+PostedRecord = dict[str, SharedArrayRef]
 
 
 class Large:

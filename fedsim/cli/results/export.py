@@ -26,7 +26,7 @@ def export(
     """
     from fedsim.analysis.frames import load_checked, open_for_reading, store_for
     from fedsim.core.errors import ScenarioError
-    from fedsim.metrics.csv_text import harmless_texts
+    from fedsim.metrics.csv_text import escape_text_cells
 
     kind = _kind(format, out)
     with open_for_reading(store_for(runs, store)) as opened:
@@ -35,7 +35,7 @@ def export(
         raise ScenarioError("\n".join(problems))
     content = io.BytesIO()
     if kind == "csv":
-        harmless_texts(frame).to_csv(content, index=False)
+        escape_text_cells(frame).to_csv(content, index=False)
     else:
         frame.to_parquet(content, index=False)
     from fedsim.system.files import atomic_write

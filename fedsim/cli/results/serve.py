@@ -32,10 +32,10 @@ def serve(
     fedsim serve --port 0
     """
     from fedsim.core import ScenarioError
-    from fedsim.service.guard import LOOPBACK, is_near
+    from fedsim.service.guard import LOOPBACK, is_loopback_host
 
     token = os.environ.get(token_env, "").strip() or None
-    near = is_near(host)
+    near = is_loopback_host(host)
     if not near and token is None:
         raise ScenarioError(
             f"--host {host}: other machines can reach this address, so an access token is required; "
@@ -55,12 +55,12 @@ def _open(store: str) -> tuple[Store, bool]:
     """Open the store. Return it, and whether it is writable."""
     from sqlalchemy.exc import OperationalError, SQLAlchemyError
 
-    from fedsim.analysis.frames import open_for_reading, place_of_store
+    from fedsim.analysis.frames import open_for_reading, resolve_store
     from fedsim.core import ScenarioError
     from fedsim.store.database import Store
     from fedsim.store.schema import StoreError
 
-    place = place_of_store(store)
+    place = resolve_store(store)
     try:
         return Store(place, busy_s=10.0), True
     except (OperationalError, OSError):

@@ -24,7 +24,7 @@ def run(
     --------
     fedsim run mine.yaml --set rounds=20 --out runs/short
     """
-    from fedsim.backends.processes.prestart import started_ahead
+    from fedsim.backends.processes.prestart import prestart_fork_server
     from fedsim.core import NonFiniteError
     from fedsim.scenario import load, warnings
 
@@ -32,7 +32,7 @@ def run(
     for warning in () if quiet else warnings(loaded, alone=True):
         typer.echo(str(warning), err=True)
 
-    with started_ahead(loaded) as zygote:
+    with prestart_fork_server(loaded) as zygote:
         from rich.console import Console
 
         # Import the engine only now, so that scenario errors are reported without waiting for PyTorch.

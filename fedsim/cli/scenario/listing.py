@@ -73,8 +73,8 @@ def listing(
         place, catalogue = known[word]
         typer.echo(("\n" if number else "") + f"{word}  ({place})")
         group = f"fedsim.{word.replace('-', '_')}"
-        found = {str(vars(cls)["thing"].text): cls for cls in own if vars(cls)["door"].group == group}
-        places = {text: f" ({vars(cls)['thing'].place})" for text, cls in found.items()}
+        found = {str(vars(cls)["plugin_ref"].text): cls for cls in own if vars(cls)["extension_point"].group == group}
+        places = {text: f" ({vars(cls)['plugin_ref'].place})" for text, cls in found.items()}
         registered = {name: _describe_entry_point(point) for name, point in entry_points(group).items()}
         lines = _table({**catalogue(), **found}, width, places)
         lines += [f"  {name}  {whose}" for name, whose in registered.items()]

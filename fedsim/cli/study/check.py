@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 def check(
-    thing: Annotated[
+    plugin_ref: Annotated[
         str,
         typer.Argument(
             metavar="COMPONENT",
@@ -30,7 +30,7 @@ def check(
     """
     from fedsim.study.checking import check as run_checks
 
-    found = run_checks(thing)
+    found = run_checks(plugin_ref)
     if as_json:
         typer.echo(found.as_json())
     else:

@@ -77,21 +77,21 @@ def _print_point(point: GridPoint) -> None:
 
 def _best(found: Sweep) -> str:
     """Return one line with the best trial of a search and the number of trials by outcome."""
-    from fedsim.analysis.tables import value_words
+    from fedsim.analysis.tables import format_axis_value
 
     assert found.judge is not None, "called only after a search"
     number, ended = found.judge.best, [one.how for one in found.judge.trials.values()]
     counts = ", ".join(f"{ended.count(how)} {how}" for how in dict.fromkeys(ended))
     if number is None or found.best is None:
         return f"no trial finished ({counts})"
-    words = ", ".join(f"{key}={value_words(value)}" for key, value in found.best.items())
+    words = ", ".join(f"{key}={format_axis_value(value)}" for key, value in found.best.items())
     value = found.judge.trials[number].value
     return f"best of {len(ended)} trials ({counts}): trial {number}, {words}: {found.judge.metric} {value:.4g}"
 
 
 def _table(found: Sweep) -> TextTable:
     """Return a table with one row per run. If the sweep has several seeds, each row is a mean over the seeds."""
-    from fedsim.analysis.tables import TextTable, number, value_words, with_interval
+    from fedsim.analysis.tables import TextTable, format_axis_value, format_with_interval, number
     from fedsim.metrics.registry import HEADLINES, called
 
     axes = list(found.points[0].values)
@@ -103,10 +103,10 @@ def _table(found: Sweep) -> TextTable:
         names = [name for name in HEADLINES if any(name in means for _, _, means in groups)]
         rows = [
             (
-                *(value_words(values[axis]) for axis in others),
+                *(format_axis_value(values[axis]) for axis in others),
                 *(found.ended(values["trial"]) for _ in how),
                 f"{good}/{seeds}",
-                *(with_interval(means[n]) if n in means else "–" for n in names),
+                *(format_with_interval(means[n]) if n in means else "–" for n in names),
             )
             for values, good, means in groups
         ]
@@ -115,7 +115,7 @@ def _table(found: Sweep) -> TextTable:
     names = [name for name in HEADLINES if any(name in final for final in finals)]
     rows = [
         (
-            *(value_words(point.values[axis]) for axis in axes),
+            *(format_axis_value(point.values[axis]) for axis in axes),
             *(found.ended(point.values["trial"]) for _ in how),
             point.outcome.status if point.outcome is not None else "not run",
             *(number(final.get(name, nan), ".4g") for name in names),

@@ -37,13 +37,13 @@ class Tagged:
 class OneOf(Tagged):
     """Marks a field that accepts any config class of a catalog, selected by the value of `key`.
 
-    Members are looked up on demand, because a catalog can grow and members can be nested. If `door` is set, the field
-    also accepts a plugin: `./file.py:Name`, `package.module:Name`, or a name registered by an installed package. A bare
-    name is shorthand for the mapping `{key: name}`.
+    Members are looked up on demand, because a catalog can grow and members can be nested. With an extension point, the
+    field also accepts a plugin: `./file.py:Name`, `package.module:Name`, or a name registered by an installed package.
+    A bare name is shorthand for the mapping `{key: name}`.
     """
 
     catalogue: Callable[[], Mapping[str, type]]
-    door: object = None
+    extension_point: object = None
     """The extension point that accepts plugins here, or its name `package.module:NAME`, imported on first use."""
     spelled: Callable[[str], Mapping[str, Any]] | None = None
     """Expands a shorthand that also sets options, such as `top_5`, to a mapping."""

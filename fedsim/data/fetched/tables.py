@@ -13,7 +13,7 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.data.partitioned import Partitioned, apart, deal_out, hold_out
+from fedsim.data.partitioned import Partitioned, apart, hold_out, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.files import read
 from fedsim.data.reading.normalise import Normalise, normalised
@@ -66,7 +66,7 @@ class FetchedTable:
         values, numbers = np.unique(classes, return_inverse=True)
         y = numbers.astype(np.int64)
         train = hold_out(y, self.test_fraction, seed)
-        partitioned = deal_out(x, y, self.partition, self.clients, len(values), seed=seed, train=train)
+        partitioned = partition_pool(x, y, self.partition, self.clients, len(values), seed=seed, train=train)
         return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
 
     def _file(self) -> Path:

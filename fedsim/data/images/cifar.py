@@ -15,7 +15,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
-from fedsim.data.partitioned import Partitioned, apart, deal_out
+from fedsim.data.partitioned import Partitioned, apart, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.batches import read_batch
@@ -82,7 +82,9 @@ class CifarFiles(ABC):
         """Read the files. The images stay in bytes until a batch is gathered."""
         *parts, test = self.arrays(folder)
         x, y = np.concatenate([x for x, _ in parts]), np.concatenate([y for _, y in parts])
-        partitioned = deal_out(x, y, self.partition, self.clients, self.labels, seed=seed, test=test, divisor=255.0)
+        partitioned = partition_pool(
+            x, y, self.partition, self.clients, self.labels, seed=seed, test=test, divisor=255.0
+        )
         return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
 
     @property

@@ -15,7 +15,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
-from fedsim.data.partitioned import Partitioned, apart, deal_out
+from fedsim.data.partitioned import Partitioned, apart, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.files import damages, find_all, missing, read
@@ -81,7 +81,7 @@ class IdxFiles(ABC):
         """Read the four files. The images stay in bytes until a batch is gathered."""
         x, y, test_x, test_y = self.arrays(folder)
         classes = int(max(y.max(), test_y.max())) + 1
-        partitioned = deal_out(
+        partitioned = partition_pool(
             x, y, self.partition, self.clients, classes, seed=seed, test=(test_x, test_y), divisor=255.0
         )
         return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)

@@ -14,7 +14,7 @@ from fedsim.core.config.catalogue import discover
 from fedsim.core.config.tagged import OneOf
 from fedsim.data.partitions.config import Dealing, Partition
 from fedsim.data.partitions.iid import Iid
-from fedsim.data.partitions.plugin import DOOR
+from fedsim.data.partitions.plugin import EXTENSION_POINT
 
 IID = Iid()
 """The default partition."""
@@ -31,8 +31,8 @@ def pool_partitions() -> Mapping[str, type[Dealing]]:
     return {kind: cls for kind, cls in catalogue().items() if issubclass(cls, Dealing)}
 
 
-AnyPoolPartition = Annotated[Dealing, OneOf("kind", pool_partitions, DOOR)]
+AnyPoolPartition = Annotated[Dealing, OneOf("kind", pool_partitions, EXTENSION_POINT)]
 """A partition that divides a pool of examples among the clients."""
 
-AnyPartition = Annotated[Partition, OneOf("kind", catalogue, DOOR)]
+AnyPartition = Annotated[Partition, OneOf("kind", catalogue, EXTENSION_POINT)]
 """Any partition, including `natural`, for data that may have client ids."""

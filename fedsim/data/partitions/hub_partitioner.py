@@ -11,9 +11,9 @@ import numpy as np
 from fedsim.core.rng import digest
 from fedsim.data.partitions.assignment import NOBODY, Ints
 from fedsim.data.partitions.config import Dealing
-from fedsim.plugins.errors import ForeignError, running_user_code
-from fedsim.plugins.extension_point import Door, made, options_of
-from fedsim.plugins.reference import Thing
+from fedsim.plugins.errors import PluginError, running_user_code
+from fedsim.plugins.extension_point import ExtensionPoint, made, options_of
+from fedsim.plugins.reference import PluginRef
 
 ROW = "row"
 
@@ -23,13 +23,13 @@ def is_partitioner(target: Any) -> bool:
     return isinstance(target, type) and all(hasattr(target, name) for name in ("load_partition", "num_partitions"))
 
 
-def config(door: Door, thing: Thing) -> type:
+def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class of `data: {partition: {kind: ...}}` for a flwr-datasets partitioner.
 
     `num_partitions` is set to the number of clients, and the labels are passed in the column `partition_by` (default
     `label`). Unless a seed is given, it is derived from the run's seed. Examples in no partition are left out.
     """
-    options, named = options_of(door, thing, without=("num_partitions",))
+    options, named = options_of(extension_point, plugin_ref, without=("num_partitions",))
     ours = {"partition_by": "label", "seed": None}
     passed = tuple(replace(one, default=ours.get(one.name, one.default)) for one in options)
 
@@ -37,21 +37,21 @@ def config(door: Door, thing: Thing) -> type:
         given = self.options()
         if "seed" in given and given["seed"] is None:
             given["seed"] = digest(seed, "partition.flwr_datasets") % 2**31
-        with running_user_code(str(thing.text), seed):
-            partitioner = thing.target(**given, **dict.fromkeys(named, clients))
+        with running_user_code(str(plugin_ref.text), seed):
+            partitioner = plugin_ref.target(**given, **dict.fromkeys(named, clients))
             columns = {given.get("partition_by", "label"): labels, ROW: np.arange(len(labels))}
             partitioner.dataset = import_module("datasets").Dataset.from_dict(columns)
             count = partitioner.num_partitions
             parts = [np.asarray(partitioner.load_partition(part)[ROW], np.int64) for part in range(count)]
         if count != clients:
-            raise ForeignError(f"{thing.text}: gives {count} partitions, and there are {clients} clients")
+            raise PluginError(f"{plugin_ref.text}: gives {count} partitions, and there are {clients} clients")
         owners = np.full(len(labels), NOBODY, np.int64)
         for client, rows in enumerate(parts):
             if not len(rows):
-                raise ForeignError(f"{thing.text}: client {client} gets no example")
+                raise PluginError(f"{plugin_ref.text}: client {client} gets no example")
             owners[rows] = client
         return owners
 
     looks = any(option.name == "partition_by" for option in options)
     methods = {"owners": assign_owners, "by_label": property(lambda self: looks)}
-    return made(door, thing, "kind", Dealing, options=passed, methods=methods)
+    return made(extension_point, plugin_ref, "kind", Dealing, options=passed, methods=methods)

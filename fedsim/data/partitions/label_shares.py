@@ -26,7 +26,7 @@ class LabelShares(Dealing):
     about 150 to 280, whereas `dirichlet` gives 1 to about 1,500.
 
     >>> shares = np.array([[1.0, 0.0], [0.5, 0.5], [0.5, 0.5]])
-    >>> shared_out(np.array([0, 1, 0, 1, 0, 0]), shares, order=np.array([0, 2, 4, 5, 1, 3])).tolist()
+    >>> divide_by_shares(np.array([0, 1, 0, 1, 0, 0]), shares, order=np.array([0, 2, 4, 5, 1, 3])).tolist()
     [0, 1, 0, 2, 1, 2]
     """
 
@@ -41,7 +41,7 @@ class LabelShares(Dealing):
         check_enough_examples(len(labels), clients, self.min_examples)
         classes = int(labels.max()) + 1
         shares = stream(seed, "partition.label_shares").dirichlet(np.full(classes, self.alpha), clients)
-        return top_up(shared_out(labels, shares, by_label(labels, seed)), clients, self.min_examples, seed)
+        return top_up(divide_by_shares(labels, shares, by_label(labels, seed)), clients, self.min_examples, seed)
 
     @property
     def by_label(self) -> bool:
@@ -54,7 +54,7 @@ class LabelShares(Dealing):
         return self.min_examples
 
 
-def shared_out(labels: Ints, shares: Vector, order: Ints) -> Ints:
+def divide_by_shares(labels: Ints, shares: Vector, order: Ints) -> Ints:
     """Return the client of each example (n,), dividing each label in proportion to its column of `shares` (N, C).
 
     `order` lists the examples sorted by label. A label whose shares have all underflowed to zero is divided evenly.

@@ -10,25 +10,27 @@ import numpy as np
 from fedsim.data.partitions import hub_partitioner
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.partitions.config import Dealing
-from fedsim.plugins.errors import ForeignError, running_user_code
-from fedsim.plugins.extension_point import Door, made, options_of, refuse
-from fedsim.plugins.reference import Thing
+from fedsim.plugins.errors import PluginError, running_user_code
+from fedsim.plugins.extension_point import ExtensionPoint, made, options_of, refuse
+from fedsim.plugins.reference import PluginRef
 
 GIVEN = ("labels", "clients", "seed")
 """The arguments that a custom partition is called with."""
 
 
-def config(door: Door, thing: Thing) -> type:
+def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class of `data: {partition: {kind: ...}}` for a user's partition."""
-    target = thing.target
+    target = plugin_ref.target
     if hub_partitioner.is_partitioner(target):
-        return hub_partitioner.config(door, thing)
+        return hub_partitioner.config(extension_point, plugin_ref)
     is_class = isinstance(target, type)
     owners = getattr(target, "owners", None) if is_class or not inspect.isroutine(target) else target
     if not callable(owners):
-        raise refuse(door, thing)
+        raise refuse(extension_point, plugin_ref)
     ready = not is_class and owners is not target  # An existing instance.
-    options, named = ((), frozenset[str]()) if ready else options_of(door, thing, without=() if is_class else GIVEN)
+    options, named = (
+        ((), frozenset[str]()) if ready else options_of(extension_point, plugin_ref, without=() if is_class else GIVEN)
+    )
     try:
         if owners is not target:
             inspect.signature(owners).bind(*([None] if is_class else []), *GIVEN)
@@ -36,36 +38,38 @@ def config(door: Door, thing: Thing) -> type:
             raise TypeError
     except TypeError:
         given = f"{getattr(owners, '__name__', 'owners')}{inspect.signature(owners)}"
-        raise refuse(door, thing, f"has {given}; it is called with ({', '.join(GIVEN)})") from None
+        raise refuse(extension_point, plugin_ref, f"has {given}; it is called with ({', '.join(GIVEN)})") from None
 
     def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
         values = dict(zip(GIVEN, (labels, clients, seed), strict=True))
-        with running_user_code(str(thing.text), seed):
+        with running_user_code(str(plugin_ref.text), seed):
             if owners is target:
                 found = target(**{name: values[name] for name in named}, **self.options())
             else:
-                dealer = target(**self.options()) if is_class else thing.fresh()
+                dealer = target(**self.options()) if is_class else plugin_ref.fresh()
                 found = dealer.owners(labels, clients, seed)
-        return _checked(found, len(labels), clients, thing)
+        return _checked(found, len(labels), clients, plugin_ref)
 
-    return made(door, thing, "kind", Dealing, options=options, methods={"owners": assign_owners})
+    return made(extension_point, plugin_ref, "kind", Dealing, options=options, methods={"owners": assign_owners})
 
 
-def _checked(found: Any, examples: int, clients: int, thing: Thing) -> Ints:
+def _checked(found: Any, examples: int, clients: int, plugin_ref: PluginRef) -> Ints:
     """Validate the owners that user code returned: shape (n,), values 0 to clients - 1, and no empty client."""
     owners = np.asarray(found)
     if owners.shape != (examples,) or owners.dtype.kind not in "iu":
         got = f"{owners.dtype} of shape {owners.shape}"
-        raise ForeignError(
-            f"{thing.text}: {thing.place}: owners must be whole numbers of shape ({examples},), got {got}"
+        raise PluginError(
+            f"{plugin_ref.text}: {plugin_ref.place}: owners must be whole numbers of shape ({examples},), got {got}"
         )
     held = np.bincount(owners[(owners >= 0) & (owners < clients)], minlength=clients)
     if held.sum() < examples:
-        raise ForeignError(f"{thing.text}: {thing.place}: owners must lie in 0 to {clients - 1}")
+        raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: owners must lie in 0 to {clients - 1}")
     if not held.all():
-        raise ForeignError(f"{thing.text}: {thing.place}: client {int(np.argmin(held))} gets no example")
+        raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: client {int(np.argmin(held))} gets no example")
     return owners.astype(np.int64)
 
 
-DOOR = Door("fedsim.partitions", "a partition: owners(labels, clients, seed), as a function or in a class", config)
+EXTENSION_POINT = ExtensionPoint(
+    "fedsim.partitions", "a partition: owners(labels, clients, seed), as a function or in a class", config
+)
 """The extension point for plugin references under `data: {partition: {kind: ...}}`."""

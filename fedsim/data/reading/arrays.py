@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.accepted import is_accepted
-from fedsim.data.partitioned import Features, Partitioned, deal_out, hold_out, hold_out_within, pool
+from fedsim.data.partitioned import Features, Partitioned, hold_out, hold_out_within, partition_pool, pool
 from fedsim.data.partitions.config import Dealing, Partition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.headers import Header
@@ -90,7 +90,7 @@ def partition_arrays(
         if test is None:
             # Regression targets are not stratified.
             train = hold_out(y if known.labels else np.zeros(len(y), np.int64), test_fraction, seed)
-        partitioned = deal_out(
+        partitioned = partition_pool(
             x, y, partition, clients, known.classes, seed=seed, train=train, test=test, divisor=divisor
         )
     return replace(partitioned, values=known.values if texts is None else texts)

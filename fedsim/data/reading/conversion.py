@@ -13,7 +13,7 @@ from fedsim.core.config.accepted import is_accepted
 from fedsim.data.reading.frames import CLIENT, Columns, arrays_of
 from fedsim.plugins.content_hash import as_array, is_array, is_dataset, is_frame, is_hub, is_items
 from fedsim.plugins.dataset_cache import Pairs, announce, counted_together, forget, recall
-from fedsim.plugins.errors import RefusedError
+from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.suggestions import did_you_mean
 
 Array = npt.NDArray[Any]
@@ -58,11 +58,11 @@ def given(found: Any, columns: Columns, owner: str = "client") -> GivenArrays:
 
     Raises
     ------
-    RefusedError : `found` holds no usable examples. The message lists the accepted forms.
+    InvalidPluginError : `found` holds no usable examples. The message lists the accepted forms.
     """
     if columns != Columns() and not _is_tabular(found):
         name = next(key for key in ("label", "features", "client") if getattr(columns, key) is not None)
-        raise RefusedError(
+        raise InvalidPluginError(
             f"`{name}` names columns of a frame or Hugging Face dataset, and this gives none; leave it out"
         )
     with counted_together():
@@ -91,7 +91,7 @@ def _given(found: Any, columns: Columns) -> GivenArrays:
         if len(found) in (2, 4) and all(map(_is_arrays, found)):
             return GivenArrays({name: _array(name, part) for name, part in zip(NAMES, found, strict=False)})
         held = ", ".join(type(part).__name__ for part in found)
-        raise RefusedError(f"a tuple must be (x, y), (x, y, x_test, y_test) or (train, test), got ({held})")
+        raise InvalidPluginError(f"a tuple must be (x, y), (x, y, x_test, y_test) or (train, test), got ({held})")
     if isinstance(found, Mapping):
         if "train" in found and "x" not in found:
             train, test = found["train"], found.get("test")
@@ -108,7 +108,7 @@ def _given(found: Any, columns: Columns) -> GivenArrays:
         return _of_hub(found, columns)
     if is_items(found):
         return _of_items(found)
-    raise RefusedError(f"must give {ALLOWED}; got {type(found).__name__}")
+    raise InvalidPluginError(f"must give {ALLOWED}; got {type(found).__name__}")
 
 
 def _holds_examples(part: Any) -> bool:
@@ -126,11 +126,11 @@ def _is_arrays(value: Any) -> bool:
 
 def _array(name: str, value: Any) -> Array:
     if isinstance(value, np.ma.MaskedArray) and np.ma.getmaskarray(value).any():
-        raise RefusedError(f"{name} has masked values; fill them, or leave such rows out")
+        raise InvalidPluginError(f"{name} has masked values; fill them, or leave such rows out")
     try:
         return as_array(value)
     except (ValueError, TypeError) as error:
-        raise RefusedError(f"{name} is not an array: {' '.join(str(error).split())}") from error
+        raise InvalidPluginError(f"{name} is not an array: {' '.join(str(error).split())}") from error
 
 
 def _reject_unknown_names(names: Iterable[str], *more: str) -> None:
@@ -138,7 +138,7 @@ def _reject_unknown_names(names: Iterable[str], *more: str) -> None:
     for name in names:
         if name not in (*ARRAYS, *more) and not is_accepted():
             hint = did_you_mean(name, ARRAYS) or f"; arrays are called {', '.join(ARRAYS)}"
-            raise RefusedError(f"{name} is not a known array{hint}")
+            raise InvalidPluginError(f"{name} is not a known array{hint}")
 
 
 def _with_test_set(first: Any, second: Any, columns: Columns) -> GivenArrays:
@@ -157,14 +157,16 @@ def _in_order(name: str, part: GivenArrays, first: GivenArrays) -> GivenArrays:
         return part
     if set(part.names) != set(first.names):
         other = ", ".join(map(str, sorted({*part.names} ^ {*first.names})))
-        raise RefusedError(f"{name} has other columns than the first part: {other} is not in both; name `features`")
+        raise InvalidPluginError(
+            f"{name} has other columns than the first part: {other} is not in both; name `features`"
+        )
     places = [part.names.index(one) for one in first.names]
     return replace(part, arrays={**part.arrays, "x": part.arrays["x"][:, places]}, names=first.names)
 
 
 def _tests(found: Any, columns: Columns) -> tuple[Part, ...]:
     if not isinstance(found, list | tuple):
-        raise RefusedError(f"test must be a list with one (x, y) for each client, got {type(found).__name__}")
+        raise InvalidPluginError(f"test must be a list with one (x, y) for each client, got {type(found).__name__}")
     return tuple(_part(f"test[{place}]", _given(part, columns)) for place, part in enumerate(found))
 
 
@@ -172,27 +174,29 @@ def _part(name: str, part: GivenArrays) -> Part:
     _reject_unknown_names(part.arrays)
     lacking = [one for one in ("x", "y") if one not in part.arrays]
     if lacking:
-        raise RefusedError(f"{name} lacks {' and '.join(lacking)}; it holds {', '.join(part.arrays) or 'nothing'}")
+        raise InvalidPluginError(
+            f"{name} lacks {' and '.join(lacking)}; it holds {', '.join(part.arrays) or 'nothing'}"
+        )
     x, y = part.arrays["x"], part.arrays["y"]
     if not x.ndim or not y.ndim or len(x) != len(y):
-        raise RefusedError(f"{name}: x of shape {x.shape} and y of shape {y.shape} do not belong together")
+        raise InvalidPluginError(f"{name}: x of shape {x.shape} and y of shape {y.shape} do not belong together")
     return x, y
 
 
 def _of_clients(found: Sequence[Any], columns: Columns) -> GivenArrays:
     """Return the examples of a list of datasets, one for each client."""
     if not found:
-        raise RefusedError("the list of clients' data is empty")
+        raise InvalidPluginError("the list of clients' data is empty")
     for client, one in enumerate(found):
         if not (isinstance(one, tuple | Mapping) or is_dataset(one)):
             what = f"a list holds one dataset for each client, and that of client {client} is {type(one).__name__}"
-            raise RefusedError(f"{what}; put arrays in a tuple (x, y) or a dict")
+            raise InvalidPluginError(f"{what}; put arrays in a tuple (x, y) or a dict")
     every = [_given(one, replace(columns, client=None)) for one in found]
     every = [_in_order(f"client {client}", one, every[0]) for client, one in enumerate(every)]
     parts = [_part(f"client {client}", one) for client, one in enumerate(every)]
     for client, (x, y) in enumerate(parts):
         if not len(x):
-            raise RefusedError(f"client {client} has no examples; leave it out of the list")
+            raise InvalidPluginError(f"client {client} has no examples; leave it out of the list")
         _require_same_shapes(f"client {client}", (x, y), parts[0])
     nothing = parts[0][0][:0], parts[0][1][:0]  # no examples, of the right shape and type
     tests = None
@@ -215,10 +219,10 @@ def _with_own_tests(one: GivenArrays, tests: Sequence[Part]) -> GivenArrays:
     if not {"x", "y"} <= {*arrays} or not sum(counts):
         return one
     if CLIENT not in arrays:
-        raise RefusedError("`test` has one part per client, but there is no `client` array with client IDs")
+        raise InvalidPluginError("`test` has one part per client, but there is no `client` array with client IDs")
     owners = np.unique(arrays[CLIENT])
     if len(owners) != len(tests):
-        raise RefusedError(f"test holds {len(tests)} parts, and there are {len(owners)} clients")
+        raise InvalidPluginError(f"test holds {len(tests)} parts, and there are {len(owners)} clients")
     for place, part in enumerate(tests):
         if counts[place]:
             _require_same_shapes(f"test[{place}]", part, (arrays["x"], arrays["y"]), "the others")
@@ -236,14 +240,14 @@ def _require_same_shapes(name: str, part: Part, first: Part, others: str = "clie
     for one, mine, wanted in zip("xy", part, first, strict=True):
         if mine.shape[1:] != wanted.shape[1:]:
             text = f"an example of its {one} is {mine.shape[1:]}, of {others} {wanted.shape[1:]}"
-            raise RefusedError(f"{name}: {text}")
+            raise InvalidPluginError(f"{name}: {text}")
 
 
 def _with_targets(x: Any, y: Any) -> Any:
     """Return a frame with its targets as one more column."""
     targets = _array("y", y)
     if targets.shape != (len(x),):
-        raise RefusedError(f"a frame of {len(x)} rows needs a target for each, and y is of shape {targets.shape}")
+        raise InvalidPluginError(f"a frame of {len(x)} rows needs a target for each, and y is of shape {targets.shape}")
     return x.assign(**{TARGETS: targets})
 
 
@@ -259,11 +263,11 @@ def checked_columns(columns: Columns, held: Sequence[Any], what: str) -> Columns
 
     Raises
     ------
-    RefusedError : there is no label column, or a named column does not exist.
+    InvalidPluginError : there is no label column, or a named column does not exist.
     """
     label = columns.label or next((name for name in LABELS if name in held), None)
     if label is None:
-        raise RefusedError(f"{what} needs `label`, the column to learn; it has {_listed(held)}")
+        raise InvalidPluginError(f"{what} needs `label`, the column to learn; it has {_listed(held)}")
     _require_columns(held, replace(columns, label=label))
     return replace(columns, label=label)
 
@@ -276,7 +280,7 @@ def _require_columns(held: Sequence[Any], columns: Columns) -> None:
     ):
         if name is not None and name not in held:
             hint = did_you_mean(name, map(str, held)) or f"; it has {_listed(held)}"
-            raise RefusedError(f"{key}: there is no column {name!r}{hint}")
+            raise InvalidPluginError(f"{key}: there is no column {name!r}{hint}")
 
 
 def _listed(names: Any) -> str:
@@ -289,20 +293,22 @@ def feature_columns(read: Mapping[str, Array], columns: Columns) -> list[str]:
 
     Raises
     ------
-    RefusedError : the columns are missing, do not hold numbers, or cannot be put side by side.
+    InvalidPluginError : the columns are missing, do not hold numbers, or cannot be put side by side.
     """
     _require_columns(list(read), Columns(features=columns.features))
     names = list(columns.features or (name for name in read if name not in (columns.label, columns.client)))
     if columns.features is None and len(names) > 1:
         names = [name for name in names if read[name].dtype.kind in "fiub"]
     if not names:
-        raise RefusedError(f"there is no column of numbers beside {columns.label}; it has {_listed(read)}")
+        raise InvalidPluginError(f"there is no column of numbers beside {columns.label}; it has {_listed(read)}")
     for name in names:
         if read[name].dtype.kind not in "fiub":
-            raise RefusedError(f"the column {name!r} holds no numbers, or rows of different lengths; name `features`")
+            raise InvalidPluginError(
+                f"the column {name!r} holds no numbers, or rows of different lengths; name `features`"
+            )
         if read[name].ndim > 1 and len(names) > 1:
             text = "holds arrays, so it cannot be combined with other columns; name one as `features`"
-            raise RefusedError(f"the column {name!r} {text}")
+            raise InvalidPluginError(f"the column {name!r} {text}")
     return names
 
 
@@ -335,11 +341,11 @@ def split_item(item: Any, place: int) -> Part:
 
     Raises
     ------
-    RefusedError : the item is not a pair of arrays.
+    InvalidPluginError : the item is not a pair of arrays.
     """
     if not isinstance(item, tuple | list) or len(item) != 2:
         count = f" of {len(item)}" if isinstance(item, tuple | list) else ""
-        raise RefusedError(f"item {place} of a Dataset must be a pair (x, y), got {type(item).__name__}{count}")
+        raise InvalidPluginError(f"item {place} of a Dataset must be a pair (x, y), got {type(item).__name__}{count}")
     return _array(f"x of item {place}", item[0]), _array(f"y of item {place}", item[1])
 
 
@@ -350,7 +356,7 @@ def _of_items(found: Any) -> GivenArrays:
     if isinstance(tensors, tuple) and len(tensors) == 2 and type(found).__module__.startswith("torch."):
         return GivenArrays({"x": as_array(tensors[0]), "y": as_array(tensors[1])})
     if not len(found):
-        raise RefusedError(f"the Dataset {type(found).__name__} is empty")
+        raise InvalidPluginError(f"the Dataset {type(found).__name__} is empty")
     pairs = recall(found) or _read_items(found)
     forget(found)
     return GivenArrays({"x": pairs.x, "y": np.stack(pairs.y)})
@@ -362,7 +368,9 @@ def _read_items(dataset: Any) -> Pairs:
         x, y = split_item(dataset[place], place)
         for name, array, first in zip("xy", (x, y), (pairs.x[0], pairs.y[0]), strict=True) if place else ():
             if array.shape != np.shape(first):
-                raise RefusedError(f"{name} of item {place} is of shape {array.shape}, of item 0 {np.shape(first)}")
+                raise InvalidPluginError(
+                    f"{name} of item {place} is of shape {array.shape}, of item 0 {np.shape(first)}"
+                )
         pairs.append(x, y)
     return pairs
 
@@ -374,7 +382,7 @@ def _number_labels(one: GivenArrays) -> GivenArrays:
     if not texts:
         return one
     if len(texts) < len(parts):
-        raise RefusedError(f"{texts[0]} holds text, and {next(n for n in parts if n not in texts)} numbers")
+        raise InvalidPluginError(f"{texts[0]} holds text, and {next(n for n in parts if n not in texts)} numbers")
     values = np.unique(np.concatenate([part.astype(str) for part in parts.values()]))
     coded = {name: np.searchsorted(values, part.astype(str)) for name, part in parts.items()}
     return replace(one, arrays={**one.arrays, **coded}, texts=values)

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
-from fedsim.data.partitioned import Partitioned, held_apart, hold_out_within, pool
+from fedsim.data.partitioned import Partitioned, hold_out_within, pool, split_own_test
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.windows import Overlapping
 
@@ -53,7 +53,7 @@ def validated(data: ClientData, fraction: float, seed: int) -> Partitioned:
     for array in (test.x, test.y):
         if isinstance(array, np.ndarray):  # Lazy features have not been read.
             array.setflags(write=False)
-    return replace(held_apart(held, kept, chosen), test=test)
+    return replace(split_own_test(held, kept, chosen), test=test)
 
 
 def _in_memory(data: ClientData) -> Partitioned:

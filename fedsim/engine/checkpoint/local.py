@@ -31,7 +31,7 @@ import numpy.typing as npt
 from fedsim.core import NoCheckpointError, ScenarioError
 from fedsim.core.formats import Format
 from fedsim.core.state import OUTLINE, UnsavableError, flatten, packed, restore, save_arrays
-from fedsim.plugins.errors import ForeignError
+from fedsim.plugins.errors import PluginError
 from fedsim.system.files import atomic_folder, possible
 from fedsim.system.remote_folder import CheckpointURL, Digests, digests_of
 
@@ -175,7 +175,7 @@ def _arrays(state: Any) -> Mapping[str, npt.NDArray[Any]]:
     try:
         return packed(state)
     except UnsavableError as error:  # The state of a custom rule, correction or server optimizer.
-        raise ForeignError(
+        raise PluginError(
             f"no checkpoint can hold this state: {error}; build the state from numbers, strings, arrays and None, in "
             "dataclasses, mappings, tuples and lists"
         ) from error

@@ -33,8 +33,8 @@ from fedsim.participation.devices import environment
 from fedsim.participation.environment import local_steps
 from fedsim.participation.redraw import is_independent_bernoulli, redraws
 from fedsim.scenario import Scenario, placed, read_inputs
-from fedsim.scenario.checks.probe import ungathered
-from fedsim.scenario.plugins import explain_error, refuse_edited
+from fedsim.scenario.checks.probe import probe_obstacle
+from fedsim.scenario.plugins import explain_error, reject_edited_plugins
 from fedsim.strategies.gossip import Gossip
 from fedsim.task import Loss, usual_loss
 
@@ -76,7 +76,7 @@ def build(scenario: Scenario, data: ClientData | None = None, inputs: Sequence[I
     ScenarioError : the data is missing, the components are incompatible, or an input file has changed.
     """
     try:
-        refuse_edited(scenario)
+        reject_edited_plugins(scenario)
         held = read_inputs(scenario, inputs or ())
         if inputs is not None:
             hold(inputs, held, "since this run was planned")
@@ -201,7 +201,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
 
 def _check_probe(rule: Rule, population: Population, size: int, name: str) -> None:
     """Reject a probe if the rule's update cannot be computed from deltas and memories, or from their sketches."""
-    text = ungathered(rule, population)
+    text = probe_obstacle(rule, population)
     if text is not None:
         raise ScenarioError(f"probe: {text}")
     correction = rule.corrected_by()

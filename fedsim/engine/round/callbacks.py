@@ -61,7 +61,7 @@ class Callbacks:
             self.error = error
 
     def dispatch(self) -> None:
-        """Call the callbacks for every queued round. If one raises, raise ForeignError with its file and line."""
+        """Call the callbacks for every queued round. If one raises, raise PluginError with its file and line."""
         if self.error is not None:
             raise self.error
         while self.queue:

@@ -29,7 +29,7 @@ from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import TREE, Input, here, place_of
 from fedsim.engine.checkpoint.local import list_checkpoints
 from fedsim.engine.run.folder import NOTE, NOTE_ERRORS, ROUNDS, SCENARIO, Note
-from fedsim.metrics.rounds_csv import whole_rounds
+from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.scenario import dump, holder, load
 from fedsim.system.files import atomic_folder, atomic_write, possible, reporting_disk_errors
@@ -89,7 +89,7 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         with suppress(*NOTE_ERRORS):
             saved_round = int(checkpoint.name.removeprefix("round-"))
-            if Note.read(folder).run == run.name and whole_rounds(folder / ROUNDS) >= saved_round:
+            if Note.read(folder).run == run.name and count_complete_rounds(folder / ROUNDS) >= saved_round:
                 return folder
         raise ScenarioError(f"--out {folder}: holds other files or an older state of the run; choose an empty folder")
     index, note = json.loads(files.pop(INDEX)), json.loads(files[NOTE])

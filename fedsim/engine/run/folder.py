@@ -25,7 +25,7 @@ from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import KEY, Format
 from fedsim.core.state import save_arrays
 from fedsim.metrics import outputs
-from fedsim.metrics.rounds_csv import whole_rounds
+from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.spool import SPOOL
 from fedsim.scenario import Scenario, from_dict, holder, load, override, read_inputs, to_mapping
@@ -242,7 +242,7 @@ class PreviousRun:
         """Return whether rounds.csv has so many rounds that a checkpoint must have been written."""
         every = self.scenario.checkpoint and self.scenario.checkpoint.every
         rows = folder / ROUNDS
-        return bool(every and rows.is_file() and whole_rounds(rows) > every)
+        return bool(every and rows.is_file() and count_complete_rounds(rows) > every)
 
     def round_to_repeat(self, longer: Scenario) -> int | None:
         """Return the round that had an extra evaluation as the last one, if any. A longer run must repeat it."""

@@ -19,7 +19,7 @@ from fedsim.engine.run.auto_engine import choose
 from fedsim.engine.run.capacity import CLUSTER_RAM, check_machines, check_memory, footprint
 from fedsim.engine.run.gpu_hosts import place_locally, place_on_ray, report_idle_gpus, require_device, suggest_gpu
 from fedsim.participation.environment import Environment
-from fedsim.plugins.extension_point import Foreign
+from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario import Auto, Flower, Processes, Ray, Serial
 from fedsim.scenario.sections import DEFAULT_HOSTS, requested_device
 from fedsim.server.coordinator import Coordinator
@@ -29,7 +29,7 @@ from fedsim.system.portable import cores_here
 if TYPE_CHECKING:
     from flwr.serverapp import Grid as FlowerGrid
 
-    from fedsim.backends.processes.fork_server import Zygote
+    from fedsim.backends.processes.fork_server import ForkServer
     from fedsim.backends.ray.session import RaySession
 
 log = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ def open_grid(
     ray: RaySession | None = None,
     notice: Callable[..., None] | None = None,
     flower: FlowerGrid | None = None,
-    zygote: Zygote | None = None,
+    zygote: ForkServer | None = None,
 ) -> Iterator[NodeGrid]:
     """Open the back end that the scenario selects, and close it when the `with` block ends.
 
@@ -79,7 +79,7 @@ def _open(
     ray: RaySession | None,
     notice: Notice,
     flower: FlowerGrid | None,
-    zygote: Zygote | None,
+    zygote: ForkServer | None,
 ) -> Iterator[NodeGrid]:
     memory_folder = None
     if experiment.memories and experiment.scenario.memory.tier == "disk":
@@ -113,9 +113,9 @@ def _open_serial(experiment: Experiment, memory_folder: Path | None) -> Iterator
 
 @contextmanager
 def _open_processes(
-    experiment: Experiment, engine: Processes, memory_folder: Path | None, zygote: Zygote | None, notice: Notice
+    experiment: Experiment, engine: Processes, memory_folder: Path | None, zygote: ForkServer | None, notice: Notice
 ) -> Iterator[NodeGrid]:
-    from fedsim.backends.processes.fork_server import Zygote
+    from fedsim.backends.processes.fork_server import ForkServer
     from fedsim.backends.processes.grid import ProcessGrid
 
     plan, nodes = experiment.host_plan(memory_folder=memory_folder), experiment.num_nodes
@@ -126,7 +126,7 @@ def _open_processes(
         report_idle_gpus(placement, nodes, notice)
         hosts = placement.hosts
         plan = replace(plan, gpu_share=placement.share, gpus=tuple(gpus[host % len(gpus)] for host in range(hosts)))
-    with nullcontext(zygote) if zygote is not None else Zygote() as parent:
+    with nullcontext(zygote) if zygote is not None else ForkServer() as parent:
         grid = ProcessGrid(
             plan,
             experiment.data,
@@ -224,7 +224,7 @@ def with_round_blocks(experiment: Experiment, strategy: Coordinator, grid: NodeG
     from fedsim.backends.hosted_grid import HostedGrid
 
     scenario = experiment.scenario
-    alone = scenario.participation.in_turn and not experiment.keeps and not isinstance(scenario.strategy, Foreign)
+    alone = scenario.participation.in_turn and not experiment.keeps and not isinstance(scenario.strategy, PluginConfig)
     if not alone or not isinstance(grid, HostedGrid) or not isinstance(strategy, RuleStrategy):
         return grid
     from fedsim.server.round_blocks import BlockGrid

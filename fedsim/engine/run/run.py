@@ -10,7 +10,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.backends.processes.prestart import started_ahead
+from fedsim.backends.processes.prestart import prestart_fork_server
 from fedsim.core import FedsimError, NoCheckpointError
 from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import Input, place_of
@@ -35,8 +35,8 @@ from fedsim.engine.run.plugin_files import keep_traceback
 from fedsim.engine.run.previous_result import FINISHED, remove_backup, resend_rounds
 from fedsim.engine.run.session import Session
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
-from fedsim.metrics.outputs import store_in, store_of
-from fedsim.metrics.rounds_csv import whole_rounds
+from fedsim.metrics.outputs import resolve_run_store, store_of
+from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import Scenario, dump, scenario_hash, slug
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from flwr.serverapp import Grid
     from matplotlib.figure import Figure
 
-    from fedsim.backends.processes.fork_server import Zygote
+    from fedsim.backends.processes.fork_server import ForkServer
     from fedsim.backends.ray.session import RaySession
     from fedsim.core import ClientData
 
@@ -125,7 +125,7 @@ def execute(
     inputs: Sequence[Input] | None = None,
     ray: RaySession | None = None,
     flower: Grid | None = None,
-    zygote: Zygote | None = None,
+    zygote: ForkServer | None = None,
     at: Callable[[str, int], None] = no_hook,
     callbacks: Callbacks | None = None,
 ) -> Run:
@@ -147,7 +147,7 @@ def execute(
     Stopped : a signal interrupted the run. Its summary has been written.
     """
     with (
-        started_ahead(scenario) if zygote is None else nullcontext(zygote) as parent,
+        prestart_fork_server(scenario) if zygote is None else nullcontext(zygote) as parent,
         open_new_run(
             scenario,
             out=out,
@@ -249,7 +249,7 @@ def open_existing_run(
         summary = read_summary(folder.path)
         finished = summary.get("status") in FINISHED and summary.get("rounds", 0) >= scenario.rounds
         if finished or summary.get("status") in ("stopped", "diverged"):
-            store = store_of(folder.path, summary) or store_in(folder.path, scenario.metrics.store)
+            store = store_of(folder.path, summary) or resolve_run_store(folder.path, scenario.metrics.store)
             if summary.get("store") and options.get("bound_for") is None:
                 resend_rounds(store, *_events_of(past, folder.path, store, summary))
             remove_backup(folder.path)  # A process may have been killed just before it removed the backup.
@@ -275,7 +275,7 @@ def open_existing_run(
             check_checkpoint_path(scenario)
         # A strategy with internal state cannot use a checkpoint, although earlier releases wrote them.
         barred = past.round_to_repeat(scenario) if scenario.strategy.resumable else 0
-        known = whole_rounds(folder.path / ROUNDS)
+        known = count_complete_rounds(folder.path / ROUNDS)
         # `before` is exclusive. A checkpoint can be used only if rounds.csv reaches its round.
         before = known + 1 if barred is None else min(known + 1, barred)
         session.saved = newest(session.checkpoints, past.run, past.hash, session.warn, before)

@@ -23,7 +23,7 @@ from fedsim.core.config.inputs import changes, renewed
 from fedsim.core.contracts import Parameters
 from fedsim.data import Partitioned
 from fedsim.data.npz import Npz
-from fedsim.data.plugin import ForeignData
+from fedsim.data.plugin import CustomData
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.reading.targets import target_warnings
 from fedsim.engine.checkpoint import local as checkpoint
@@ -52,7 +52,7 @@ from fedsim.engine.run.open_backend import open_grid, open_loop
 from fedsim.engine.run.plugin_files import keep_code
 from fedsim.engine.run.previous_result import PreviousResult, lost_rounds_warning, remove_backup, resend_rounds
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, appearing, columns
-from fedsim.metrics.outputs import store_in
+from fedsim.metrics.outputs import resolve_run_store
 from fedsim.metrics.recorder import Recorder
 from fedsim.metrics.registry import find
 from fedsim.metrics.rounds_csv import RoundsCsv
@@ -73,7 +73,7 @@ from fedsim.system.versions import versions
 if TYPE_CHECKING:
     from flwr.serverapp import Grid
 
-    from fedsim.backends.processes.fork_server import Zygote
+    from fedsim.backends.processes.fork_server import ForkServer
     from fedsim.backends.ray.session import RaySession
 
 log = logging.getLogger(__name__)
@@ -111,7 +111,7 @@ class Session:
         fresh: bool = True,
         ray: RaySession | None = None,
         flower: Grid | None = None,
-        zygote: Zygote | None = None,
+        zygote: ForkServer | None = None,
         at: Callable[[str, int], None] = no_hook,
         until: int | None = None,
         hash: str | None = None,
@@ -138,7 +138,9 @@ class Session:
         self.strict = strict
         self.device: str = requested_device(self.scenario.engine)
         """The requested device; once the hosts have started, `cpu` or the model names of their GPUs."""
-        self.store = store_in(folder.path, self.scenario.metrics.store, bound_for and bound_for.absolute().parent)
+        self.store = resolve_run_store(
+            folder.path, self.scenario.metrics.store, bound_for and bound_for.absolute().parent
+        )
         rows = (Database if bound_for is None else Later)(self.store, folder.path / SPOOL)
         self.recorder = Recorder([rows, *sinks, *self.scenario.metrics.open(folder.path)])
         self.loop: AnyRounds | None = None
@@ -181,7 +183,7 @@ class Session:
         for one in unhashed(self.scenario):
             self._notice(f"{one}: is unhashed: it has no source, so changes cannot be detected", kind="unhashed")
         # Validation warns about the labels of a table. It does not load the user's arrays.
-        if isinstance(self.scenario.data, Npz | ForeignData) and isinstance(data, Partitioned):
+        if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
             for line in target_warnings(data):
                 self._notice(line, kind="data")
         with self.signals.caught(), ExitStack() as ending:

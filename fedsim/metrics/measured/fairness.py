@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import of_clients
+from fedsim.metrics.metric import per_client_metrics
 from fedsim.task.metrics.accuracy import Accuracy
 
-METRICS = of_clients(Accuracy())
+METRICS = per_client_metrics(Accuracy())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, family, of_task
+from fedsim.metrics.metric import Facts, Metric, family, task_test_metric
 from fedsim.task import metrics as task
 
 OPTIMUM: Facts = ("optimum",)
@@ -13,7 +13,7 @@ METRICS = (
     Metric(
         "test_loss", "1", "loss of the global model on the held-out split (quadratic: the objective itself)", "lower"
     ),
-    *(of_task(cls()) for cls in task.catalogue().values()),
+    *(task_test_metric(cls()) for cls in task.catalogue().values()),
     Metric(
         "distance",
         "norm",

@@ -32,7 +32,7 @@ NEVER = (400, 413, 422)
 """HTTP statuses that a retry cannot change: the event is invalid or too large."""
 
 
-class RefusedError(Exception):
+class InvalidPluginError(Exception):
     """The service responded with an error status."""
 
     def __init__(self, status: int, text: str) -> None:
@@ -67,7 +67,7 @@ class HttpSink(Spooled):
         for batch in batches(events):
             try:
                 self._post(batch)
-            except RefusedError as error:
+            except InvalidPluginError as error:
                 if error.status not in NEVER:
                     raise
                 self._send_singly(batch)
@@ -77,7 +77,7 @@ class HttpSink(Spooled):
         for text in batch:
             try:
                 self._post([text])
-            except RefusedError as error:
+            except InvalidPluginError as error:
                 if error.status not in NEVER:
                     raise
                 aside = self._spool.path.with_suffix(".refused")
@@ -107,7 +107,7 @@ class HttpSink(Spooled):
         if status == http.client.FORBIDDEN:
             raise UnwelcomeError(f"it answered {status}: {_plain(text)}")
         if status != http.client.OK:
-            raise RefusedError(status, text)
+            raise InvalidPluginError(status, text)
 
     def _exchange(self, body: bytes, headers: dict[str, str]) -> tuple[int, str]:
         if self._connection is None:

@@ -10,7 +10,7 @@ from torch.jit import ScriptModule
 from fedsim.core import ScenarioError
 from fedsim.models.config import Model
 from fedsim.models.modules.attributes import STANDARD
-from fedsim.plugins.extension_point import Foreign
+from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.object_state import behind, differing, fingerprint_state
 from fedsim.plugins.reference import defined
 from fedsim.task import Loss
@@ -18,13 +18,13 @@ from fedsim.task import Loss
 
 def called(config: Model, module: nn.Module) -> str:
     """Return a model's name for messages. For a custom model, add the FILE:LINE of its `forward` or its factory."""
-    if not isinstance(config, Foreign):
+    if not isinstance(config, PluginConfig):
         return config.name
     if isinstance(module, ScriptModule):  # Its `forward` is compiled, and is not an attribute of the class.
-        return f"{config.name} ({config.thing.place})"
+        return f"{config.name} ({config.plugin_ref.place})"
     forward = type(module).forward
     theirs = not forward.__module__.startswith("torch.")
-    return f"{config.name} ({(theirs and defined(forward)) or config.thing.place})"
+    return f"{config.name} ({(theirs and defined(forward)) or config.plugin_ref.place})"
 
 
 def usable(output: Any, whose: str) -> Tensor:

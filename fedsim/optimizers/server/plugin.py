@@ -8,31 +8,31 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.server_optimizer import Server, Transform, Vector
-from fedsim.plugins.errors import ForeignError, guarded
-from fedsim.plugins.extension_point import Door, derived, made
-from fedsim.plugins.reference import Thing
+from fedsim.plugins.errors import PluginError, guarded
+from fedsim.plugins.extension_point import ExtensionPoint, derived, made
+from fedsim.plugins.reference import PluginRef
 
 CALLED = ("init", "rest")
 """The methods besides `apply` that the server calls. An error in one is reported with the user's file and line."""
 
 
-def config(door: Door, thing: Thing) -> type:
+def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's server optimizer class and return its config class for `server_optimizer:`."""
-    cls = derived(door, thing, Transform, "a server optimizer has init and apply")
-    apply = guarded(cls.apply, str(thing.text))
+    cls = derived(extension_point, plugin_ref, Transform, "a server optimizer has init and apply")
+    apply = guarded(cls.apply, str(plugin_ref.text))
 
     @wraps(cls.apply)
     def applying(self: Transform, state: Any, update: Vector, server: Server) -> Any:
         found = apply(self, state, update, server)
         if not isinstance(found, tuple) or len(found) != 2 or np.shape(found[1]) != np.shape(update):
             text = f"apply must return (state, update), the update of shape {np.shape(update)}"
-            raise ForeignError(f"{thing.text}: {thing.place}: {text}")
+            raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
         return found
 
-    return made(door, thing, "kind", cls, methods={"apply": applying}, guard=CALLED)
+    return made(extension_point, plugin_ref, "kind", cls, methods={"apply": applying}, guard=CALLED)
 
 
-DOOR = Door(
+EXTENSION_POINT = ExtensionPoint(
     "fedsim.server_optimizers",
     "a server optimizer: a frozen dataclass derived from fedsim.optimizers.server.Transform, with init and apply",
     config,

@@ -8,7 +8,7 @@ from typing import Annotated
 from fedsim.core.config.catalogue import discover
 from fedsim.core.config.tagged import OneOf
 from fedsim.participation.config import Participation
-from fedsim.participation.plugin import DOOR
+from fedsim.participation.plugin import EXTENSION_POINT
 
 
 @cache
@@ -17,5 +17,5 @@ def catalogue() -> dict[str, type[Participation]]:
     return discover(__name__, __path__, "kind")
 
 
-AnyParticipation = Annotated[Participation, OneOf("kind", catalogue, DOOR)]
+AnyParticipation = Annotated[Participation, OneOf("kind", catalogue, EXTENSION_POINT)]
 """The type of the section `participation:`: any process, chosen by its kind."""

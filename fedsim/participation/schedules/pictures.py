@@ -106,9 +106,9 @@ def draw_presence(axes: Axes, found: ScheduleSummary) -> None:
 
 def _cell(found: ScheduleSummary) -> str:
     clients, rounds = -(-found.num_clients // found.presence.shape[0]), -(-found.rounds // found.presence.shape[1])
-    of_clients = f"{clients:,} clients" if clients > 1 else "1 client"
+    per_client_metrics = f"{clients:,} clients" if clients > 1 else "1 client"
     of_rounds = f"{rounds:,} rounds" if rounds > 1 else "1 round"
-    return f"each cell averages {of_clients} x {of_rounds}"
+    return f"each cell averages {per_client_metrics} x {of_rounds}"
 
 
 def draw_cohorts(axes: Axes, found: ScheduleSummary) -> None:

@@ -7,7 +7,7 @@ from dataclasses import is_dataclass
 from typing import Any
 
 from fedsim.core import Rule
-from fedsim.metrics.registry import metric_of, no_goal, out_of_reach
+from fedsim.metrics.registry import check_rankable, check_target_range, metric_of
 from fedsim.participation import Participation
 from fedsim.scenario.checks.triggers import Found, about
 
@@ -22,7 +22,7 @@ def check_stop_metric(stop: Any, task: Any) -> Found:
     """Check that the stopping metric is recorded and that its thresholds can be reached."""
     named = () if task is None else task.metrics or ()
     measured = {f"test_{metric.name}" for metric in named}
-    why = no_goal(stop.metric)
+    why = check_rankable(stop.metric)
     if why is not None:
         yield ("stop", "metric"), why
     elif named and _of_task(stop.metric) and stop.metric not in measured:
@@ -31,7 +31,7 @@ def check_stop_metric(stop: Any, task: Any) -> Found:
         goals: dict[tuple[str, ...], float] = {} if stop.target is None else {("target",): stop.target}
         goals |= {("worse_than", str(k), "1"): value for k, (_, value) in enumerate(stop.worse_than or ())}
         for place, value in goals.items():
-            never = out_of_reach(stop.metric, value)
+            never = check_target_range(stop.metric, value)
             if never is not None:
                 yield ("stop", *place), never
 

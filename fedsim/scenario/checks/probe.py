@@ -11,7 +11,7 @@ from fedsim.core.sums import DELTA, LOST
 from fedsim.scenario.checks.triggers import Found, about, trial_population_size
 
 
-def ungathered(rule: Any, population: Population) -> str | None:
+def probe_obstacle(rule: Any, population: Population) -> str | None:
     """Return why a rule cannot be probed, or None. The probe collects only the clients' current and stored updates."""
     correction, nobody = rule.corrected_by(), Cohort(1, np.zeros(0, np.int64))
     empty = np.zeros(0, np.float32)
@@ -31,7 +31,7 @@ def check_probed_strategy(probe: Any, strategy: Any) -> Found:
         return
     ones = np.ones(trial_population_size(strategy))
     try:
-        text = ungathered(strategy, Population(ones.astype(np.int64), ones / len(ones), ones))
+        text = probe_obstacle(strategy, Population(ones.astype(np.int64), ones / len(ones), ones))
     except FedsimError:  # This separate error is reported when the run is assembled.
         return
     if text is not None:

@@ -100,10 +100,10 @@ def _options(node: Node, strategies: Shape, folder: str) -> Mapping[str, Key] | 
         return keys_of(chosen)
     # Treat text that looks like a plugin reference as one, so that its error is reported. "K: 5" and "lr:high" are
     # names.
-    module, _, thing = str(word).partition(":")
-    spelt = all(part.isidentifier() for part in (*module.split("."), *thing.split(".")))
-    meant = isinstance(word, Object) or ".py" in module or (spelt and ("." in module or thing[:1].isupper()))
-    return {} if meant and strategies.door is not None and strategies.door.opens(word) else None
+    module, _, plugin_ref = str(word).partition(":")
+    spelt = all(part.isidentifier() for part in (*module.split("."), *plugin_ref.split(".")))
+    meant = isinstance(word, Object) or ".py" in module or (spelt and ("." in module or plugin_ref[:1].isupper()))
+    return {} if meant and strategies.extension_point is not None and strategies.extension_point.opens(word) else None
 
 
 def _is_variant(node: Keys, options: Mapping[str, Key] | None, strategies: Shape, sections: Mapping[str, Key]) -> bool:

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from multiprocessing import current_process
 from multiprocessing.connection import Connection, wait
 
-from fedsim.backends.processes.fork_server import Zygote
+from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.system.portable import cores_here
 
 WORTH = 1000
@@ -29,7 +29,7 @@ MANY_SEEDS = 10
 PRELOAD = "fedsim.study.forking.parent"
 """The module that imports what workers need."""
 
-_servers: dict[int, Zygote] = {}
+_servers: dict[int, ForkServer] = {}
 """The fork server by the pid of its owner: a forked copy of this process must start its own."""
 
 
@@ -44,14 +44,14 @@ def processes(asked: int | None, rounds: int, *, own: bool) -> int:
     return cores_here() if own and rounds >= WORTH else 1
 
 
-def start() -> Zygote:
+def start() -> ForkServer:
     """Return the fork server. Start it if necessary, without waiting for its imports."""
     server = _servers.get(os.getpid())
     if server is None or not server.alive:
         _stop()
         before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGHUP, signal.SIGTERM))
         try:  # the server and its workers inherit the mask
-            server = _servers[os.getpid()] = Zygote(PRELOAD, detached=False)
+            server = _servers[os.getpid()] = ForkServer(PRELOAD, detached=False)
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
     return server

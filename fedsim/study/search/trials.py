@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.frames import load_run, rounds
 from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.tables import value_words
+from fedsim.analysis.tables import format_axis_value
 from fedsim.core import ScenarioError
 from fedsim.core.rng import digest
 from fedsim.metrics.registry import HEADLINES, higher_is_better
@@ -216,7 +216,7 @@ def _trial_runs(
     bare: Scenario, number: int, values: Mapping[str, Any], seeds: Sequence[int] | None, stop: Stop | None
 ) -> list[Proposed]:
     """Return the runs of a trial, one for each seed."""
-    words = ", ".join(f"{key}={value_words(value)}" for key, value in values.items())
+    words = ", ".join(f"{key}={format_axis_value(value)}" for key, value in values.items())
     chosen = replace(override(bare, [*values.items()]), name=f"{bare.name}: {words}"[:200], stop=stop)
     if seeds is None:
         return [({"trial": number, **values}, chosen)]

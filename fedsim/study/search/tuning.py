@@ -22,7 +22,7 @@ from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.tuned import Tried, Tuning
 from fedsim.core import FedsimError, Problem, ScenarioError
 from fedsim.core.config.spelling import field_name, respell
-from fedsim.metrics.registry import HEADLINES, no_goal
+from fedsim.metrics.registry import HEADLINES, check_rankable
 from fedsim.scenario import Scenario, as_plain, override, plain_text
 from fedsim.scenario.loading import MAX_RUNS
 from fedsim.scenario.messages import did_you_mean, show
@@ -76,7 +76,7 @@ class Asked:
         count = index(seeds)
         if count < 1:
             raise ScenarioError(f"--tune-seeds: must be at least 1, got {count}")
-        if metric is not None and (why := no_goal(metric)) is not None:
+        if metric is not None and (why := check_rankable(metric)) is not None:
             raise ScenarioError(f"--tune-metric: {why}")
         return cls(axes, count, metric)
 

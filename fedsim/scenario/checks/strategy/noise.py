@@ -8,7 +8,7 @@ from typing import Any
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.full import Full
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.plugins.extension_point import Foreign
+from fedsim.plugins.extension_point import PluginConfig
 from fedsim.scenario.checks.triggers import Found, about
 from fedsim.strategies.fedavg import FedAvg
 
@@ -93,7 +93,7 @@ def _client_state(client: Any) -> str | None:
         return "carry_batches"
     if client.app is not None:
         return "app"
-    return "work" if isinstance(client.work, Foreign) else None
+    return "work" if isinstance(client.work, PluginConfig) else None
 
 
 def _sampling_problems(strategy: Any, participation: Any) -> Iterator[str]:

@@ -24,7 +24,7 @@ from fedsim.core import LocalWork
 from fedsim.core.client_work import ClientWork, Work
 from fedsim.models import Model
 from fedsim.models.linear import Linear
-from fedsim.plugins.errors import ForeignError
+from fedsim.plugins.errors import PluginError
 from tests.clients.fakes import ragged
 from tests.models.own import LowRank, Normalised
 
@@ -194,9 +194,9 @@ MISTAKES = {
     Shape: "returned a delta of shape (3,), expected shape (28,)",
     Nothing: "should return fedsim.Work(delta or module, metrics, state), returned a NoneType",
     Itself: "changed self.count;",
-    Variable: "changed COUNT in test_foreign_work.py;",
-    Elsewhere: ", ".join(f"{name} in test_foreign_work.py" for name in ("TABLE", "STORE", "Store.last")),
-    Teaches: "changed TEACHER in test_foreign_work.py;",
+    Variable: "changed COUNT in test_custom_work.py;",
+    Elsewhere: ", ".join(f"{name} in test_custom_work.py" for name in ("TABLE", "STORE", "Store.last")),
+    Teaches: "changed TEACHER in test_custom_work.py;",
     Process: "changed the working folder, torch's default dtype;",
     Unseeded: "a numpy generator without a seed",
     Keeps: "state['optimizer'] is a SGD",
@@ -215,7 +215,7 @@ def test_a_mistake_is_told_in_one_line_with_the_users_file_and_line(made: type[A
     assert text in line
     assert trace.startswith("Traceback")
     file, number, _ = line.split(":", 2)
-    assert Path(file).name == "test_foreign_work.py"
+    assert Path(file).name == "test_custom_work.py"
     first = made.train.__code__.co_firstlineno
     assert first <= int(number) < first + 6
     assert torch.get_default_dtype() == torch.float32
@@ -298,7 +298,7 @@ def test_a_delta_needs_no_buffers_that_stand_still() -> None:
 
 def test_a_delta_that_loses_the_statistics_of_a_copy_is_refused() -> None:
     taught = trainer(Copied(parameters), model=Normalised())
-    with pytest.raises(ForeignError, match=r"a delta without norm.running_mean, .* Work\(net\)"):
+    with pytest.raises(PluginError, match=r"a delta without norm.running_mean, .* Work\(net\)"):
         list(taught.lanes(taught.initial(), np.array([5]), 1))
 
 

@@ -78,10 +78,10 @@ def test_a_login_is_short(locked: Client) -> None:
 
 
 def test_tokens_are_compared_whole() -> None:
-    door = Access(token="é", hosts=())
-    assert door.knows("é")
-    assert not door.knows("e")
-    assert not door.knows("")
+    access = Access(token="é", hosts=())
+    assert access.knows("é")
+    assert not access.knows("e")
+    assert not access.knows("")
 
 
 @pytest.mark.parametrize("host", ["evil.example", "127.0.0.1.evil.example", "", "10.0.0.1:8080"])
