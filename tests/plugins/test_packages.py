@@ -42,7 +42,7 @@ def write(folder: Path, files: Mapping[str, str]) -> Path:
 
 
 def elsewhere(plugin_ref: PluginRef, expression: str, folder: Path) -> str:
-    """Return what an expression of the variable `thing` gives in another process, when nothing is left of its folder."""
+    """Evaluate an expression of `thing` in another process, after deleting the plugin's folder."""
     sent = pickle.dumps(plugin_ref)
     shutil.rmtree(folder)
     script = f"import pickle, sys\nthing = pickle.load(sys.stdin.buffer)\nprint({expression})"

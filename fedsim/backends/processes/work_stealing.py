@@ -36,7 +36,7 @@ def balance_load(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: i
     The pieces are returned in node order, and within a node in the order of its clients.
 
     >>> tasks = {node: Task(1, np.zeros(1), np.array(ids), {}) for node, ids in {0: [0, 2, 4, 6, 8], 1: [1]}.items()}
-    >>> pieces = evened(tasks, {0: 0, 1: 1}, 2, lambda clients: np.full(len(clients), 100))
+    >>> pieces = balance_load(tasks, {0: 0, 1: 1}, 2, lambda clients: np.full(len(clients), 100))
     >>> [(host, task.clients.tolist()) for host, _, task in pieces]
     [(0, [0, 2, 4]), (1, [6]), (1, [8]), (1, [1])]
     """
