@@ -110,10 +110,10 @@ def _batches(data: Any, clients: Ids, chunks: range | None = None) -> Iterator[t
     places = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)  # 0, 1, ... for each client
     for number in range(-(-len(owners) // BATCH)) if chunks is None else chunks:
         batch = slice(number * BATCH, (number + 1) * BATCH)
-        yield _gathered(data, owners[batch], places[batch]), owners[batch]
+        yield _gather_examples(data, owners[batch], places[batch]), owners[batch]
 
 
-def _gathered(data: Any, whose: Ids, places: Ids) -> Examples:
+def _gather_examples(data: Any, whose: Ids, places: Ids) -> Examples:
     """Return examples by client and position, (B,) each. The positions of a client are consecutive.
 
     They are fetched as one padded row per client, unless most of that would be padding.

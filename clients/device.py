@@ -195,7 +195,7 @@ class DeviceArray(NDArrayOperatorsMixin):
         """Look up any other attribute of NumPy arrays, such as `tolist`, on a downloaded copy."""
         if name.startswith("_") or not hasattr(np.ndarray, name):
             raise AttributeError(name)
-        return getattr(_downloaded(self), name)
+        return getattr(_copy_to_numpy(self), name)
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:
         (out, *_) = options.get("out", (None,))
@@ -204,9 +204,11 @@ class DeviceArray(NDArrayOperatorsMixin):
             *dtypes, _ = ufunc.resolve_dtypes((*map(_dtype_or_weak, inputs), None))
             result = DeviceArray(function(*map(self.operand, inputs, dtypes)))
         elif isinstance(out, DeviceArray):
-            result = getattr(ufunc, method)(*_downloaded(inputs), **_downloaded(options) | {"out": np.asarray(out)})
+            result = getattr(ufunc, method)(
+                *_copy_to_numpy(inputs), **_copy_to_numpy(options) | {"out": np.asarray(out)}
+            )
         else:
-            return getattr(ufunc, method)(*_downloaded(inputs), **_downloaded(options))
+            return getattr(ufunc, method)(*_copy_to_numpy(inputs), **_copy_to_numpy(options))
         if out is None:
             return result
         out[...] = result
@@ -215,7 +217,7 @@ class DeviceArray(NDArrayOperatorsMixin):
     def __array_function__(self, function: Any, types: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         result = _FUNCTIONS[function](self, *args, **kwargs) if function in _FUNCTIONS else NotImplemented
         if result is NotImplemented:
-            return function(*_downloaded(args), **_downloaded(kwargs))
+            return function(*_copy_to_numpy(args), **_copy_to_numpy(kwargs))
         return DeviceArray(result) if isinstance(result, Tensor) else result
 
     def operand(self, value: Any, dtype: npt.DTypeLike) -> Tensor:
@@ -253,15 +255,15 @@ def _dtype_or_weak(value: Any) -> Any:
     return value.dtype if isinstance(value, DeviceArray) else np.asarray(value).dtype
 
 
-def _downloaded(value: Any) -> Any:
+def _copy_to_numpy(value: Any) -> Any:
     """Replace device arrays by NumPy copies. They are read-only, so that a write raises and is not silently lost."""
     if isinstance(value, DeviceArray):
         copy = np.asarray(value)
         copy.setflags(write=False)
         return copy
     if isinstance(value, dict):
-        return {name: _downloaded(one) for name, one in value.items()}
-    return type(value)(map(_downloaded, value)) if type(value) in (list, tuple) else value
+        return {name: _copy_to_numpy(one) for name, one in value.items()}
+    return type(value)(map(_copy_to_numpy, value)) if type(value) in (list, tuple) else value
 
 
 _UFUNCS: dict[np.ufunc, Callable[..., Tensor]] = {
@@ -295,32 +297,34 @@ _UFUNCS: dict[np.ufunc, Callable[..., Tensor]] = {
 # A function returns NotImplemented for arguments that it does not support.
 
 
-def _promoted(like: DeviceArray, values: Sequence[Any]) -> list[Tensor]:
+def _promote_operands(like: DeviceArray, values: Sequence[Any]) -> list[Tensor]:
     dtype = np.result_type(*(value if type(value) in (int, float) else _dtype_or_weak(value) for value in values))
     return [like.operand(value, dtype) for value in values]
 
 
 def _where(like: DeviceArray, condition: Any, *choices: Any) -> Any:
-    return torch.where(like.operand(condition, np.bool_), *_promoted(like, choices)) if choices else NotImplemented
+    return (
+        torch.where(like.operand(condition, np.bool_), *_promote_operands(like, choices)) if choices else NotImplemented
+    )
 
 
 def _concatenate(like: DeviceArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
-    return NotImplemented if others else torch.cat(_promoted(like, arrays), axis)
+    return NotImplemented if others else torch.cat(_promote_operands(like, arrays), axis)
 
 
 def _stack(like: DeviceArray, arrays: Sequence[Any], axis: int = 0, **others: Any) -> Any:
-    return NotImplemented if others else torch.stack(_promoted(like, arrays), axis)
+    return NotImplemented if others else torch.stack(_promote_operands(like, arrays), axis)
 
 
 def _broadcast_to(like: DeviceArray, array: DeviceArray, shape: tuple[int, ...]) -> Tensor:
     return array.tensor.broadcast_to(shape)
 
 
-def _zeros(like: DeviceArray, shape: Any, dtype: npt.DTypeLike = np.float64) -> Tensor:
+def _create_zeros(like: DeviceArray, shape: Any, dtype: npt.DTypeLike = np.float64) -> Tensor:
     return like.tensor.new_zeros(shape, dtype=_TORCH_DTYPES[np.dtype(dtype)])
 
 
-def _arange(like: DeviceArray, stop: int) -> Tensor:
+def _create_range(like: DeviceArray, stop: int) -> Tensor:
     return torch.arange(stop, device=like.tensor.device)
 
 
@@ -331,11 +335,11 @@ def _max(like: DeviceArray, array: DeviceArray, axis: int | None = None, initial
     return largest if initial is None else largest.clamp(min=initial)
 
 
-def _copyto(like: DeviceArray, target: Any, source: Any) -> None:
+def _copy_into(like: DeviceArray, target: Any, source: Any) -> None:
     target[...] = source
 
 
-def _bincount(like: DeviceArray, bins: Any, weights: Any = None, minlength: int = 0) -> Any:
+def _sum_by_bin(like: DeviceArray, bins: Any, weights: Any = None, minlength: int = 0) -> Any:
     """Sum weights by bin. Unlike NumPy, this requires `minlength` to cover all bins, which saves a synchronization."""
     if weights is None or not minlength:
         return NotImplemented
@@ -343,7 +347,7 @@ def _bincount(like: DeviceArray, bins: Any, weights: Any = None, minlength: int 
     return values.new_zeros(minlength).index_add_(0, like.operand(bins, np.int64), values)
 
 
-def _einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: npt.DTypeLike | None = None) -> Any:
+def _compute_einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: npt.DTypeLike | None = None) -> Any:
     """Compute a weighted sum of rows, or dot products row by row, in float64."""
     dtypes = [_dtype_or_weak(operand) for operand in operands]
     if subscripts not in ("i,ij->j", "ij,ij->i") or (dtype or np.result_type(*dtypes)) != np.float64:
@@ -363,10 +367,10 @@ _FUNCTIONS: dict[Any, Callable[..., Any]] = {
     np.concatenate: _concatenate,
     np.stack: _stack,
     np.broadcast_to: _broadcast_to,
-    np.zeros: _zeros,
-    np.arange: _arange,
+    np.zeros: _create_zeros,
+    np.arange: _create_range,
     np.max: _max,
-    np.copyto: _copyto,
-    np.bincount: _bincount,
-    np.einsum: _einsum,
+    np.copyto: _copy_into,
+    np.bincount: _sum_by_bin,
+    np.einsum: _compute_einsum,
 }

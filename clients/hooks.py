@@ -60,8 +60,10 @@ class Halves:
             shifts = [part.shift for part in parts if part.shift is not None]
             starts = [part.start for part in parts if part.start is not None]
             assert len(starts) <= 1, "only one client hook can set the starting parameters"
-            shift = None if not shifts else _float32(shifts[0] if len(shifts) == 1 else sum(shifts[1:], shifts[0]))
-            start = _float32(starts[0]) if starts else None
+            shift = (
+                None if not shifts else _cast_to_float32(shifts[0] if len(shifts) == 1 else sum(shifts[1:], shifts[0]))
+            )
+            start = _cast_to_float32(starts[0]) if starts else None
             pace = next((part.pace for part in parts if part.pace is not None), None)
             if pace is not None and (last := gpu_tensor(pace.last)) is not None:  # `Pacing` passes it to PyTorch.
                 pace = replace(pace, last=cast(Array, last))
@@ -89,7 +91,7 @@ class Halves:
             # update that it has decoded, so the client must do the same.
             deltas = computed if sent.intersection(half.memories) else lane.deltas
             kept = half.remember(*given_to(half, (before, Trained(deltas, lane.steps, way, shift, fisher))))
-            found |= {name: _float32(rows) for name, rows in kept.items()}
+            found |= {name: _cast_to_float32(rows) for name, rows in kept.items()}
         missing = set(self.names) - set(found)
         assert not missing, (
             f"a client hook declares the memories {sorted(missing)}, but `remember` does not return them"
@@ -107,7 +109,7 @@ class Halves:
         half = next((half for half in self.parts if name in half.memories), None)
         if half is None or self._last is None:
             return None
-        return _float32(half.known(given_to(half, self._last.before))[name])
+        return _cast_to_float32(half.known(given_to(half, self._last.before))[name])
 
     def _before(self, task: Task, clients: Ids) -> Before:
         own, seen = {}, np.zeros(len(clients), bool)
@@ -140,5 +142,5 @@ def _spread(rows: Rows, places: npt.NDArray[np.int64], count: int) -> Rows:
     return found
 
 
-def _float32(rows: Rows) -> Rows:
+def _cast_to_float32(rows: Rows) -> Rows:
     return rows.astype(np.float32, copy=False)

@@ -26,7 +26,7 @@ Places = dict[int, int]
 """Maps a client to the slot that holds its row."""
 
 
-def _ascending(places: Places) -> tuple[Ids, Slots]:
+def _sort_clients_and_slots(places: Places) -> tuple[Ids, Slots]:
     """Return the clients that have a row, in ascending order, and their slots."""
     clients = sorted(places)
     return np.array(clients, np.int64), [places[client] for client in clients]
@@ -155,7 +155,7 @@ class Memory:
     def save(self, folder: Path, stem: str) -> None:
         """Write the rows to the files STEM.ids.npy and STEM.rows.npy."""
         self.commit()
-        np.save(folder / f"{stem}.ids.npy", _ascending(self._known)[0])
+        np.save(folder / f"{stem}.ids.npy", _sort_clients_and_slots(self._known)[0])
         with (folder / f"{stem}.rows.npy").open("wb") as file:
             shape = (self.num_clients, self._format.width)
             header = {"descr": self._format.saved_kind.str, "fortran_order": False, "shape": shape}
@@ -177,7 +177,10 @@ class Memory:
 
     def snapshot(self) -> dict[str, Array]:
         """Return the committed and the pending rows as NumPy arrays, for `take`."""
-        (ids, slots), (pending_ids, pending_slots) = _ascending(self._known), _ascending(self._pending)
+        (ids, slots), (pending_ids, pending_slots) = (
+            _sort_clients_and_slots(self._known),
+            _sort_clients_and_slots(self._pending),
+        )
         return {
             "round": np.array([self._round], np.int64),
             "ids": ids,

@@ -53,7 +53,7 @@ def pin(device: str = "cpu") -> dict[str, str | int]:
         os.environ["MKL_CBWR"] = "COMPATIBLE"
     torch.set_num_threads(1)
     # This matters only for long vectors; short ones use one thread anyway.
-    _libraries(len(sys.modules)).limit(limits=1, user_api="blas")
+    _get_threadpool_controller(len(sys.modules)).limit(limits=1, user_api="blas")
     if torch.device(device).type == "cuda":
         configure_gpu(deterministic=_deterministic)
     return {
@@ -61,14 +61,14 @@ def pin(device: str = "cpu") -> dict[str, str | int]:
         "machine": platform.machine(),
         "processor": processor(),
         "cpu_capability": capability,
-        "mkl_cbwr": _branch(os.environ["MKL_CBWR"]),
+        "mkl_cbwr": _detect_mkl_branch(os.environ["MKL_CBWR"]),
         "threads": torch.get_num_threads(),
         "device": torch.cuda.get_device_name(device) if torch.device(device).type == "cuda" else "cpu",
     }
 
 
 @lru_cache(maxsize=1)
-def _branch(wanted: str) -> str:
+def _detect_mkl_branch(wanted: str) -> str:
     """Return the branch that MKL uses. Warn once if MKL was initialized with a branch other than `wanted`."""
     import torch
 
@@ -91,7 +91,7 @@ def _branch(wanted: str) -> str:
 
 
 @lru_cache(maxsize=1)
-def _libraries(modules: int) -> ThreadpoolController:
+def _get_threadpool_controller(modules: int) -> ThreadpoolController:
     """Return a controller for the loaded libraries. `modules` is the cache key, so new imports trigger a new scan."""
     return ThreadpoolController()
 

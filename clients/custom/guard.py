@@ -70,9 +70,9 @@ def _discard(_: object) -> None:
 
 def _hash_state(owner: Any) -> dict[str, bytes]:
     """Hash the attributes of `owner` and the global variables of its files. The keys are the names shown in errors."""
-    return {f"self.{name}": one for name, one in fingerprint_state(_attributes(owner)).items()} | behind(owner)
+    return {f"self.{name}": one for name, one in fingerprint_state(_collect_attributes(owner)).items()} | behind(owner)
 
 
-def _attributes(owner: Any) -> Mapping[str, Any]:
+def _collect_attributes(owner: Any) -> Mapping[str, Any]:
     shared = {name: value for name, value in vars(type(owner)).items() if not name.startswith("__")}
     return shared | getattr(owner, "__dict__", {})

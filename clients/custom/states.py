@@ -39,17 +39,17 @@ def encode(value: Any) -> bytes:
         tuples and mappings.
     """
     parts: list[bytes] = []
-    outline = json.dumps(_outline(value, "state", parts), separators=(",", ":")).encode()
+    outline = json.dumps(_build_outline(value, "state", parts), separators=(",", ":")).encode()
     return b"".join([len(outline).to_bytes(HEAD, "little"), outline, *parts])
 
 
 def decode(data: bytes, device: str = "cpu") -> Any:
     """Return a new copy of an encoded value. Tensors that were on a GPU are put on `device`; others stay on the CPU."""
     length = int.from_bytes(data[:HEAD], "little")
-    return _rebuild(json.loads(data[HEAD : HEAD + length]), memoryview(data)[HEAD + length :], device)
+    return _rebuild_from_outline(json.loads(data[HEAD : HEAD + length]), memoryview(data)[HEAD + length :], device)
 
 
-def _outline(value: Any, where: str, parts: list[bytes]) -> Any:
+def _build_outline(value: Any, where: str, parts: list[bytes]) -> Any:
     # `isinstance` would also accept np.float64, which would then be decoded as a Python float.
     if type(value) in (bool, int, float, str, type(None)):
         return ["plain", value]
@@ -59,10 +59,10 @@ def _outline(value: Any, where: str, parts: list[bytes]) -> Any:
             raise UnserializableStateError(
                 f"{where} has a key of type {type(odd).__name__}; keys must be strings or integers"
             )
-        return ["dict", [[key, _outline(inner, f"{where}[{key!r}]", parts)] for key, inner in value.items()]]
+        return ["dict", [[key, _build_outline(inner, f"{where}[{key!r}]", parts)] for key, inner in value.items()]]
     if isinstance(value, list | tuple):
         kind = "list" if isinstance(value, list) else "tuple"
-        return [kind, [_outline(inner, f"{where}[{k}]", parts) for k, inner in enumerate(value)]]
+        return [kind, [_build_outline(inner, f"{where}[{k}]", parts) for k, inner in enumerate(value)]]
     if isinstance(value, bytes):
         return ["bytes", *_append_bytes(value, parts)]
     if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
@@ -86,12 +86,12 @@ def _append_bytes(data: bytes, parts: list[bytes]) -> list[int]:
     return [first, len(data)]
 
 
-def _rebuild(outline: Any, data: memoryview, device: str) -> Any:
+def _rebuild_from_outline(outline: Any, data: memoryview, device: str) -> Any:
     kind, *rest = outline
     if kind == "dict":
-        return {key: _rebuild(inner, data, device) for key, inner in rest[0]}
+        return {key: _rebuild_from_outline(inner, data, device) for key, inner in rest[0]}
     if kind in ("list", "tuple"):
-        items = [_rebuild(inner, data, device) for inner in rest[0]]
+        items = [_rebuild_from_outline(inner, data, device) for inner in rest[0]]
         return items if kind == "list" else tuple(items)
     if kind == "bytes":
         return bytes(data[rest[0] : sum(rest)])
@@ -100,7 +100,7 @@ def _rebuild(outline: Any, data: memoryview, device: str) -> Any:
         found = np.frombuffer(data[first : first + count], np.dtype(dtype)).reshape(shape).copy()
         return found if kind == "array" else found[()]
     if kind == "gpu tensor":
-        return _rebuild(["tensor", *rest], data, device).to(device)
+        return _rebuild_from_outline(["tensor", *rest], data, device).to(device)
     if kind == "tensor":
         import torch
 
@@ -145,12 +145,12 @@ class States:
     def save(self, folder: Path, stem: str) -> None:
         """Write the committed states to STEM.states.npz."""
         assert not self._pending, "`settle` must be called before `save`"
-        save_arrays(folder / f"{stem}.states.npz", dict(_pack(self._held, "")))
+        save_arrays(folder / f"{stem}.states.npz", dict(_pack_states(self._held, "")))
 
     def load(self, folder: Path, stem: str, round: int) -> None:
         """Replace all states with those that `save` wrote after `round`."""
         with np.load(folder / f"{stem}.states.npz", allow_pickle=False) as arrays:
-            self._held, self._pending, self._round = _unpack(arrays, ""), {}, round
+            self._held, self._pending, self._round = _unpack_states(arrays, ""), {}, round
 
     def clear(self) -> None:
         """Remove the states of all clients."""
@@ -159,22 +159,22 @@ class States:
     def snapshot(self) -> Arrays:
         """Return the committed states and, separately, the pending writes as arrays for `take`."""
         head = {"round": np.array([self._round], np.int64)}
-        return head | dict(_pack(self._held, "")) | dict(_pack(self._pending, "pending_"))
+        return head | dict(_pack_states(self._held, "")) | dict(_pack_states(self._pending, "pending_"))
 
     def take(self, snapshot: Mapping[str, npt.NDArray[Any]]) -> None:
         """Replace all states with those of a `snapshot`."""
         self._round = int(snapshot["round"][0])
-        self._held, self._pending = _unpack(snapshot, ""), _unpack(snapshot, "pending_")
+        self._held, self._pending = _unpack_states(snapshot, ""), _unpack_states(snapshot, "pending_")
 
 
-def _pack(states: Mapping[int, bytes], prefix: str) -> Iterator[tuple[str, npt.NDArray[Any]]]:
+def _pack_states(states: Mapping[int, bytes], prefix: str) -> Iterator[tuple[str, npt.NDArray[Any]]]:
     ids = sorted(states)
     yield f"{prefix}ids", np.array(ids, np.int64)
     yield f"{prefix}ends", np.cumsum([len(states[client]) for client in ids], dtype=np.int64)
     yield f"{prefix}bytes", np.frombuffer(b"".join(states[client] for client in ids), np.uint8)
 
 
-def _unpack(arrays: Mapping[str, npt.NDArray[Any]], prefix: str) -> dict[int, bytes]:
+def _unpack_states(arrays: Mapping[str, npt.NDArray[Any]], prefix: str) -> dict[int, bytes]:
     ids, ends, data = (arrays[f"{prefix}{name}"] for name in ("ids", "ends", "bytes"))
     whole = data.tobytes()
     cuts = [0, *ends.tolist()]

@@ -201,7 +201,7 @@ class _LoadedWork:
 
     def _decode_scalars(self, given: Any, client: int, round: int) -> npt.NDArray[np.float32]:
         """Validate the scalars that a client returned, and return them as the server decodes them."""
-        values = _array(given)
+        values = _convert_to_array(given)
         if values is None or values.ndim != 1 or not callable(getattr(self._made, "restore", None)):
             raise PluginError(f"{self._where}: scalars must be an array of shape (n,), and the class needs `restore`")
         sent = values.astype(np.float32)
@@ -266,7 +266,7 @@ class _LoadedWork:
             return self._model.take(named, self._where, "the returned module's") - params
         if isinstance(given, Mapping):
             return self._flatten(given, layout.names, layout.shapes)
-        values = _array(given)
+        values = _convert_to_array(given)
         if values is None or values.shape != (layout.size,):
             got = f"a {type(given).__name__}" if values is None else f"shape {values.shape}"
             raise PluginError(f"{self._where}: returned a delta of {got}, expected shape ({layout.size},)")
@@ -312,7 +312,7 @@ class _LoadedWork:
         """Concatenate the named tensors of an update into one vector, checking their shapes."""
         parts = []
         for name, shape in zip(names, shapes, strict=True):
-            values = _array(named.get(name))
+            values = _convert_to_array(named.get(name))
             if values is None or values.shape != shape:
                 got = "is missing" if values is None else f"has shape {values.shape}"
                 raise PluginError(f"{self._where}: the delta's {name} {got}, expected {shape}")
@@ -320,7 +320,7 @@ class _LoadedWork:
         return np.concatenate(parts)
 
 
-def _array(value: Any) -> npt.NDArray[Any] | None:
+def _convert_to_array(value: Any) -> npt.NDArray[Any] | None:
     """Convert a numeric tensor or array to a NumPy array. Return None for any other value."""
     if isinstance(value, Tensor):
         value = value.detach().cpu()

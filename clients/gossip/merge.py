@@ -126,7 +126,7 @@ def merge(rows: Sequence[Row], out: Models, tensors: Tensors, *, correct: bool) 
     for first in range(0, len(rows), tensors.group):
         group = rows[first : first + tensors.group]
         for place, row in enumerate(group):
-            _average(row, wide, averages[place])
+            _write_weighted_average(row, wide, averages[place])
         here = slice(first, first + len(group))
         means = np.array([np.einsum("i,il->l", row.weights, row.means) for row in group])
         targets = np.array([np.einsum("i,il->l", row.targets, row.variances) for row in group])
@@ -140,7 +140,7 @@ def merge(rows: Sequence[Row], out: Models, tensors: Tensors, *, correct: bool) 
     return Merged(*result)
 
 
-def _average(row: Row, wide: Matrix, average: Vector) -> None:
+def _write_weighted_average(row: Row, wide: Matrix, average: Vector) -> None:
     """Write sum_j m_j w_j into `average`, adding in the order of the row."""
     whole = np.flatnonzero(row.weights == 1.0)
     if len(whole):

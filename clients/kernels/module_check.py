@@ -65,7 +65,7 @@ def look(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, out
     with generators.kept(x.device), preserved(module):
         generators.turn(_KEY, x.device)
         versions = _versions(module)
-        output = _answer(whose, module, x, y, loss, outputs)
+        output = _compute_checked_output(whose, module, x, y, loss, outputs)
         drew, moved = generators.drawn_since(_KEY, x.device), held.moved(before)
         edited = [name for name, version in _versions(module).items() if versions.get(name) != version]
         if generators.reseeded(_KEY):
@@ -130,7 +130,7 @@ def _reject_hidden_state(whose: str, module: nn.Module, x: Tensor, y: Tensor, lo
     refuse_counting(loss, own)
 
 
-def _answer(whose: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int) -> Tensor:
+def _compute_checked_output(whose: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int) -> Tensor:
     """Return the module's output, after checking that it fits the targets and the loss."""
     try:
         with no_unseeded():

@@ -62,10 +62,10 @@ class QuadraticKernel:
                 # For all other steps, `Stacked.apply` adds these terms.
                 gradient = gradient + work.weight_decay * local + work.proximal_mu * (local - start)
             if self._data.noise:
-                gradient += self._data.noise * _normals(key, clients, step, centers.shape[1])
+                gradient += self._data.noise * _draw_normals(key, clients, step, centers.shape[1])
             if given.shift is not None:
                 gradient += given.shift
-            _move(update.at(step + 1), local, start, slots, done, gradient, pacing)
+            _apply_step(update.at(step + 1), local, start, slots, done, gradient, pacing)
         taken = np.full(len(clients), steps, np.int64)
         return LaneResult(
             clients=clients,
@@ -77,7 +77,7 @@ class QuadraticKernel:
         )
 
 
-def _move(
+def _apply_step(
     update: Update,
     local: Matrix,
     start: Matrix,
@@ -103,7 +103,7 @@ def _move(
     stacked.apply(update, [torch.from_numpy(gradient)])
 
 
-def _normals(key: int, clients: Ids, step: int, size: int) -> Matrix:
+def _draw_normals(key: int, clients: Ids, step: int, size: int) -> Matrix:
     """Return standard normal numbers (C, size), keyed by (client, step, coordinate), by the Box-Muller transform."""
     coordinates = np.arange(size)[None, :]
     radius = rng.uniforms(key, clients[:, None], step, coordinates, 0)

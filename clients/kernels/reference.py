@@ -69,7 +69,7 @@ class KernelCheck:
         problem = self.disagreement(choice)
         if problem is None:
             return choice
-        for fallback in _fallbacks(choice, problem):
+        for fallback in _list_fallback_kernels(choice, problem):
             if self.disagreement(fallback) is None:
                 return fallback
         log.warning(
@@ -77,7 +77,7 @@ class KernelCheck:
             "state outside the module's parameters and buffers, so results may not be reproducible.",
             problem,
         )
-        return next(_fallbacks(choice, problem))
+        return next(_list_fallback_kernels(choice, problem))
 
     def disagreement(self, choice: KernelChoice) -> str | None:
         """Return how a kernel differs from the reference loop, or None if it agrees."""
@@ -108,9 +108,9 @@ class KernelCheck:
         """Return a rate that suits the scale of the model, or None if the gradient is zero or not finite."""
         weights = trained(self.module)
         with preserved(self.module):
-            size = _norm(weights)
+            size = _compute_norm(weights)
             self._backward(0, 1, len(self.x))
-            slope = _norm([weight.grad.to_dense() for weight in weights if weight.grad is not None])
+            slope = _compute_norm([weight.grad.to_dense() for weight in weights if weight.grad is not None])
         return _STEP * size / slope if isfinite(slope) and slope > 0 else None
 
     def _backward(self, client: int, step: int, count: int) -> None:
@@ -122,7 +122,7 @@ class KernelCheck:
         """Return the update (d,) that a plain training loop makes on the first `count` examples."""
         weights = trained(self.module)
         with preserved(self.module):
-            start = _flat(weights)
+            start = _flatten_tensors(weights)
             for step in range(1, (work.local_steps or 1) + 1):
                 self._backward(client, step, count)
                 used: list[Tensor] = [weight for weight in weights if weight.grad is not None]
@@ -141,13 +141,13 @@ class KernelCheck:
                         nesterov=False,
                         maximize=False,
                     )
-            return _flat(weights) - start
+            return _flatten_tensors(weights) - start
 
     def _train(self, choice: KernelChoice, work: LocalWork, counts: list[int]) -> Tensor:
         """Return the updates (C, d) that a kernel makes for clients that hold the first `counts` examples."""
         order = np.concatenate([np.arange(count) for count in counts])
         data = Partitioned(self.x.cpu().numpy(), self.y.cpu().numpy(), order, np.cumsum([0, *counts]), 0, None)
-        params = _flat(trained(self.module))
+        params = _flatten_tensors(trained(self.module))
         if self.held is not None and choice.kernel == "sequential":
             params = torch.cat([params, self.held.read().cpu()])
         with preserved(self.module):
@@ -157,16 +157,16 @@ class KernelCheck:
     def _first_difference(self, actual: Tensor, expected: Tensor) -> str | None:
         """Return the name of the first parameter whose two updates differ by more than rounding."""
         named = [(name, weight) for name, weight in self.module.named_parameters() if weight.requires_grad]
-        sizes, whole = [weight.numel() for _, weight in named], _norm([expected])
+        sizes, whole = [weight.numel() for _, weight in named], _compute_norm([expected])
         parts = zip(named, torch.split(actual, sizes), torch.split(expected, sizes), strict=True)
         for (name, weight), got, wanted in parts:
-            allowed = _TOLERANCE * _norm([wanted]) + _ROUNDING * (_norm([weight]) + whole)
-            if not _norm([got - wanted]) <= allowed:  # NaN is a difference too.
+            allowed = _TOLERANCE * _compute_norm([wanted]) + _ROUNDING * (_compute_norm([weight]) + whole)
+            if not _compute_norm([got - wanted]) <= allowed:  # NaN is a difference too.
                 return name
         return None
 
 
-def _fallbacks(choice: KernelChoice, reason: str) -> Iterator[KernelChoice]:
+def _list_fallback_kernels(choice: KernelChoice, reason: str) -> Iterator[KernelChoice]:
     """Yield the slower and more general kernels, in the order in which to try them."""
     sequential = KernelChoice("sequential", 1, reason)
     if choice.kernel != "sequential":
@@ -174,9 +174,9 @@ def _fallbacks(choice: KernelChoice, reason: str) -> Iterator[KernelChoice]:
     yield replace(sequential, reason=f"{reason}; using loss.backward()", backward=True)
 
 
-def _flat(tensors: list[nn.Parameter]) -> Tensor:
+def _flatten_tensors(tensors: list[nn.Parameter]) -> Tensor:
     return torch.cat([tensor.detach().reshape(-1) for tensor in tensors]).cpu()
 
 
-def _norm(tensors: list[Tensor] | list[nn.Parameter]) -> float:
+def _compute_norm(tensors: list[Tensor] | list[nn.Parameter]) -> float:
     return float(sum(float(torch.linalg.vector_norm(tensor.detach())) ** 2 for tensor in tensors) ** 0.5)

@@ -59,9 +59,11 @@ class StackStepper:
         losses, error = self.loss.errors(logits, biases[-1], batch.y, batch.scale)
         gradients: list[Tensor] = []
         for depth in reversed(range(len(weights))):
-            before = _back(error, weights[depth], inputs[depth]) if depth else error  # Before the weights change.
+            before = (
+                _backpropagate_error(error, weights[depth], inputs[depth]) if depth else error
+            )  # Before the weights change.
             if update.plain:
-                _move(weights[depth], error, inputs[depth], update.rate)
+                _update_weights(weights[depth], error, inputs[depth], update.rate)
                 biases[depth].sub_(error.sum(1), alpha=update.rate)
                 if stacked.shift:
                     weights[depth].sub_(stacked.shift[2 * depth], alpha=update.rate)
@@ -75,7 +77,7 @@ class StackStepper:
         return losses
 
 
-def _move(weight: Tensor, error: Tensor, inputs: Tensor, rate: float) -> None:
+def _update_weights(weight: Tensor, error: Tensor, inputs: Tensor, rate: float) -> None:
     """Add -rate E^T A to weights (A, out, in) in place. A client's result does not depend on the other clients."""
     if error.shape[:2] != (1, 1):
         weight.baddbmm_(error.mT, inputs, alpha=-rate)
@@ -85,7 +87,7 @@ def _move(weight: Tensor, error: Tensor, inputs: Tensor, rate: float) -> None:
     weight.copy_(pair.baddbmm_(error.mT.expand(2, -1, -1), inputs.expand(2, -1, -1), alpha=-rate)[:1])
 
 
-def _back(error: Tensor, weight: Tensor, activation: Tensor) -> Tensor:
+def _backpropagate_error(error: Tensor, weight: Tensor, activation: Tensor) -> Tensor:
     """Backpropagate the error to the previous layer, (A, B, in)."""
     # The sign of a ReLU's output is its slope. Multiplying by floats is ten times faster than by booleans.
     return torch.bmm(error, weight).mul_(activation.sign())
@@ -146,10 +148,10 @@ def left_over(lanes: Integers, broad: int, vector: int) -> Integers:
 @cache
 def vector() -> int | None:
     """Return the SIMD width of PyTorch's softmax, or None if no width makes joined lanes equal separate lanes."""
-    return next((width for width in WIDTHS if _equal(width)), None)
+    return next((width for width in WIDTHS if _joined_lanes_match(width)), None)
 
 
-def _equal(width: int) -> bool:
+def _joined_lanes_match(width: int) -> bool:
     """Return whether joined lanes are bitwise identical to separate lanes, for several shapes of random logits."""
     stream = torch.Generator().manual_seed(0)
     for classes, sizes in ((2, (5, 1, 40)), (10, (7, 16, 3, 33)), (10, (160, 9, 31, 2, 250)), (62, (100, 5))):

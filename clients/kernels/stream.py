@@ -225,7 +225,7 @@ def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Excep
         for part in _parts(group):
             count = sum(len(one.rows) for one in part)
             try:
-                found |= _stream(streams.lead(part[0].kernel), part, pool[:count])
+                found |= _train_in_stream(streams.lead(part[0].kernel), part, pool[:count])
             except Exception as error:
                 found |= {one.number: error for one in part}
             pool = pool[count:]
@@ -278,7 +278,7 @@ def _drawn(lanes: Sequence[Lane], given: Mapping[int, Given]) -> list[_Drawn]:
     return found
 
 
-def _stream(
+def _train_in_stream(
     lead: LaneKernel, part: Sequence[_Drawn], pool: npt.NDArray[np.float32]
 ) -> dict[int, LaneResult | Exception]:
     """Train lanes in one stream, and write their updates into `pool`."""

@@ -72,12 +72,12 @@ class RunGroup:
     @cached_property
     def results(self) -> dict[int, str]:
         """By seed, the id of the latest successful run. It supersedes earlier runs with the same seed."""
-        return _latest(about for about in self.runs if about.status in GOOD)
+        return _find_latest_run_per_seed(about for about in self.runs if about.status in GOOD)
 
     @property
     def by_seed(self) -> dict[int, str]:
         """By seed, the id of the run to plot: `results`, or the latest runs if none has succeeded yet."""
-        return self.results or _latest(self.runs)
+        return self.results or _find_latest_run_per_seed(self.runs)
 
     @property
     def not_counted(self) -> str:
@@ -87,7 +87,7 @@ class RunGroup:
         return ", ".join(f"{count} {word}" for word, count in found.items())
 
 
-def _latest(runs: Iterable[About]) -> dict[int, str]:
+def _find_latest_run_per_seed(runs: Iterable[About]) -> dict[int, str]:
     """Return the id of the most recently started run of each seed, in order of the seeds' first appearance."""
     found: dict[int, About] = {}
     for about in runs:
@@ -110,19 +110,19 @@ def flat(scenario: str) -> dict[str, str]:
     sections = SECTION.findall(scenario)
     if sections and "".join(sections) == scenario:
         if len(scenario) > LONGEST_SHARED:  # Parsing may stop at a limit, so put long sections last.
-            return _leaves("".join(sorted(sections, key=len)))
-        parts = [_section(one) for one in sections]
+            return _flatten_yaml("".join(sorted(sections, key=len)))
+        parts = [_flatten_section(one) for one in sections]
         if all(parts):
             return {key: value for part in parts for key, value in part.items()}
-    return _leaves(scenario)
+    return _flatten_yaml(scenario)
 
 
 @lru_cache(maxsize=1000)
-def _section(text: str) -> dict[str, str]:
-    return _leaves(text)
+def _flatten_section(text: str) -> dict[str, str]:
+    return _flatten_yaml(text)
 
 
-def _leaves(scenario: str) -> dict[str, str]:
+def _flatten_yaml(scenario: str) -> dict[str, str]:
     import yaml
 
     found: dict[str, str] = {}
@@ -186,16 +186,18 @@ def groups(runs: Sequence[About]) -> list[RunGroup]:
         # A long scenario is only partly parsed, so compare its text.
         key = text if len(text) > LONGEST_SHARED else frozenset(_grouping_settings(about).items())
         together.setdefault(key, []).append(about)
-    labels = _labels([_grouping_settings(members[0]) for members in together.values()], list(together.values()))
+    labels = _build_group_labels(
+        [_grouping_settings(members[0]) for members in together.values()], list(together.values())
+    )
     return [RunGroup(label, tuple(members)) for label, members in zip(labels, together.values(), strict=True)]
 
 
 def _grouping_settings(about: About) -> dict[str, str]:
     """Return the settings that a run is grouped by, or its name and strategy if the scenario has none."""
-    return _compared(about.scenario) or {"name": about.name, "strategy.name": about.strategy}
+    return _select_compared_keys(about.scenario) or {"name": about.name, "strategy.name": about.strategy}
 
 
-def _compared(scenario: str) -> dict[str, str]:
+def _select_compared_keys(scenario: str) -> dict[str, str]:
     return {key: value for key, value in flat(scenario).items() if key.split(".")[0] not in NOT_COMPARED}
 
 
@@ -223,7 +225,7 @@ def differences(runs: Sequence[_Listed]) -> dict[str, str]:
         if count[about.name] == 1:  # The name is unique, so the scenario need not be parsed.
             named[about.name] = {about.run: {}}
             continue
-        kept = {key: value for key, value in _compared(about.scenario).items() if key != "strategy.name"}
+        kept = {key: value for key, value in _select_compared_keys(about.scenario).items() if key != "strategy.name"}
         named.setdefault(about.name, {})[about.run] = kept
     return {run: words for members in named.values() for run, words in _describe_differences(members).items()}
 
@@ -244,7 +246,7 @@ def _describe_differences(members: Mapping[str, Mapping[str, str]]) -> dict[str,
     return found
 
 
-def _labels(leaves: Sequence[Mapping[str, str]], members: Sequence[Sequence[About]]) -> list[str]:
+def _build_group_labels(leaves: Sequence[Mapping[str, str]], members: Sequence[Sequence[About]]) -> list[str]:
     names = [{about.name for about in group} for group in members]
     if all(len(group) == 1 for group in names) and len(set().union(*names)) == len(names) > 1:
         return [next(iter(group)) for group in names]

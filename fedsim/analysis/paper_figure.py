@@ -74,7 +74,7 @@ def figure(
         ]
         made.legend(lines, labels, loc="upper center", ncols=across, handlelength=2.4, columnspacing=1.2, borderpad=0.1)
         for place, panel in enumerate(panels):
-            _panel(made.add_subplot(rows, columns, place + 1), panel, labels)
+            _draw_panel(made.add_subplot(rows, columns, place + 1), panel, labels)
         file = io.BytesIO()
         # Omit the date, so that the output is reproducible.
         about: dict[str, Any] = {"CreationDate": None} if kind == "pdf" else {"Date": None}
@@ -82,7 +82,7 @@ def figure(
     return file.getvalue()
 
 
-def _panel(axes: Axes, panel: Panel | Forest, labels: Sequence[str]) -> None:
+def _draw_panel(axes: Axes, panel: Panel | Forest, labels: Sequence[str]) -> None:
     if isinstance(panel, Panel):
         draw_curves(axes, panel, labels, scale=0.7)
         axes.set_ylabel(fill(f"{panel.title} ({panel.unit})" if panel.unit else panel.title, LINE))

@@ -67,8 +67,10 @@ _MARKDOWN = Notation(markdown, "{}e{}", "{}", "{} ± {}", "**{}**", "↑", "↓"
 
 def as_tex(found: Comparison) -> str:
     r"""Return the table in LaTeX; a paper needs `\usepackage{booktabs}` for it."""
-    header, rows = _header(found, _TEX), _rows(found, _TEX)
-    lines = [f"% {line}" for line in (*_caption(found).splitlines(), r"Needs \usepackage{booktabs} in the preamble.")]
+    header, rows = _format_header(found, _TEX), _rows(found, _TEX)
+    lines = [
+        f"% {line}" for line in (*_format_caption(found).splitlines(), r"Needs \usepackage{booktabs} in the preamble.")
+    ]
     lines += [rf"\begin{{tabular}}{{l{'r' * (len(header) - 1)}}}", r"\toprule", _tex_row(header), r"\midrule"]
     lines += [*map(_tex_row, rows), r"\bottomrule", r"\end{tabular}"]
     return "\n".join(lines) + "\n"
@@ -76,10 +78,10 @@ def as_tex(found: Comparison) -> str:
 
 def as_markdown(found: Comparison) -> str:
     """Return the table in Markdown, followed by its caption."""
-    header, rows = _header(found, _MARKDOWN), _rows(found, _MARKDOWN)
+    header, rows = _format_header(found, _MARKDOWN), _rows(found, _MARKDOWN)
     rule = ["---", *("---:" for _ in header[1:])]
     lines = ["| " + " | ".join(cells) + " |" for cells in (header, rule, *rows)]
-    return "\n".join([*lines, "", *(markdown(line) for line in _caption(found).splitlines())]) + "\n"
+    return "\n".join([*lines, "", *(markdown(line) for line in _format_caption(found).splitlines())]) + "\n"
 
 
 def as_csv(found: Comparison) -> str:
@@ -130,7 +132,7 @@ def rounded(mean: float, half: float) -> tuple[str, str]:
     return f"{mean:.{places}f}", f"{half:.{places}f}"
 
 
-def _cell(one: Interval, bold: bool, form: Notation) -> str:
+def _format_cell(one: Interval, bold: bool, form: Notation) -> str:
     if not isfinite(one.mean):
         return "–" if form is _MARKDOWN else "--"
     size = floor(log10(abs(one.mean))) if one.mean else 0
@@ -143,19 +145,21 @@ def _cell(one: Interval, bold: bool, form: Notation) -> str:
     return form.value.format(text)
 
 
-def _header(found: Comparison, form: Notation) -> list[str]:
+def _format_header(found: Comparison, form: Notation) -> list[str]:
     cells = ["strategy"]
     for measure in found.measures:
         unit = format_unit(measure.metric)
         title = f"{measure.title} ({unit})" if unit else measure.title
         arrow = {"higher": form.up, "lower": form.down, None: ""}[measure.better]
-        cells.append(_titled(title, arrow, form))
+        cells.append(_format_column_title(title, arrow, form))
     if found.target is not None:
-        cells.append(_titled(f"rounds to {called(found.target.metric)} {found.target.value:.10g}", form.down, form))
+        cells.append(
+            _format_column_title(f"rounds to {called(found.target.metric)} {found.target.value:.10g}", form.down, form)
+        )
     return cells
 
 
-def _titled(title: str, arrow: str, form: Notation) -> str:
+def _format_column_title(title: str, arrow: str, form: Notation) -> str:
     """Return a column title. In LaTeX, long titles are wrapped."""
     lines = [form.text(line) for line in (wrap(title, WIDE) if form is _TEX else [title])]
     lines[-1] = f"{lines[-1]} {arrow}".rstrip()
@@ -169,7 +173,7 @@ def _rows(found: Comparison, form: Notation) -> list[list[str]]:
         intervals = {measure.name: found.summaries[measure.name][label].interval for measure in found.measures}
         row = [
             form.text(found.shown(label)),
-            *(_cell(one, label == winners[name], form) for name, one in intervals.items()),
+            *(_format_cell(one, label == winners[name], form) for name, one in intervals.items()),
         ]
         if found.target is not None:
             row.append(form.value.format(str(median_reached(found.reached[label]))))
@@ -177,7 +181,7 @@ def _rows(found: Comparison, form: Notation) -> list[list[str]]:
     return rows
 
 
-def _caption(found: Comparison) -> str:
+def _format_caption(found: Comparison) -> str:
     count = len(found.seeds)
     failed = f"; {len(found.failed)} failed runs are excluded" if found.failed else ""
     return (

@@ -264,7 +264,7 @@ class Report:
         others = [one for one in (self.participation(width), self.clusters(width)) if one is not None]
         right = [*self.tables, self.provenance] if width > NARROW else [self.provenance]
         left = [self.setup] if width > NARROW else [self.setup, *self.tables]
-        return _stacked([*pictures, *others, _draw_tables(left, right, width)])
+        return _stack_pictures([*pictures, *others, _draw_tables(left, right, width)])
 
 
 def report(store: Store, rows: Sequence[RunRow], title: str | None = None) -> Report:
@@ -280,9 +280,9 @@ def _cut(text: str, most: int = 48) -> str:
 
 def _draw_tables(left: Sequence[TextTable], right: Sequence[TextTable], width: float) -> bytes:
     """Draw tables as text in a PNG, in two columns if they fit."""
-    longest = max((len(line) for line, title in _lines(left) if not title), default=0)
+    longest = max((len(line) for line, title in _list_table_lines(left) if not title), default=0)
     beside = width > NARROW and 0.2 + LETTER * longest < SECOND * width
-    columns = [_lines(left), _lines(right)] if beside else [_lines([*left, *right])]
+    columns = [_list_table_lines(left), _list_table_lines(right)] if beside else [_list_table_lines([*left, *right])]
     height = LINE * max(map(len, columns)) + 0.2
     figure = blank(width, height)
     for column, lines in enumerate(columns):
@@ -307,7 +307,7 @@ SECOND = 0.44
 """The start of the second column, as a fraction of the width."""
 
 
-def _lines(tables: Sequence[TextTable]) -> list[tuple[str, bool]]:
+def _list_table_lines(tables: Sequence[TextTable]) -> list[tuple[str, bool]]:
     """Return the lines of tables, each with whether it is a title."""
     found: list[tuple[str, bool]] = []
     for table in tables:
@@ -321,7 +321,7 @@ def _width(picture: bytes) -> float:
     return int.from_bytes(picture[16:20], "big") / DPI
 
 
-def _stacked(pictures: Sequence[bytes]) -> bytes:
+def _stack_pictures(pictures: Sequence[bytes]) -> bytes:
     """Stack PNGs vertically on a white background."""
     from matplotlib.image import imread, imsave
 

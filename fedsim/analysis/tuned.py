@@ -133,7 +133,7 @@ class Tuning:
         return pd.DataFrame(
             {
                 "strategy": one.label,
-                **{key: _cell(one.values.get(key)) for key in self.axes},
+                **{key: _convert_to_cell(one.values.get(key)) for key in self.axes},
                 "seed": seed,
                 "metric": self.metric,
                 "value": value,
@@ -160,5 +160,5 @@ class Tuning:
         return {"metric": self.metric, "validation": self.share, "seeds": self.seeds, "tried": cells, "kept": kept}
 
 
-def _cell(value: Any) -> Any:
+def _convert_to_cell(value: Any) -> Any:
     return value if isinstance(value, int | float | str | None) else str(value)

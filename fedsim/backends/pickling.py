@@ -21,7 +21,7 @@ def _rebuild(kind: int, content: dict[str, Any]) -> Any:
     return record
 
 
-def _reduce(record: Any) -> tuple[Any, ...]:
+def _reduce_record(record: Any) -> tuple[Any, ...]:
     return _rebuild, (_KINDS.index(type(record)), dict(record.__dict__["_data"]))
 
 
@@ -34,4 +34,4 @@ def register() -> None:
     3
     """
     for kind in _KINDS:
-        copyreg.pickle(kind, _reduce)
+        copyreg.pickle(kind, _reduce_record)

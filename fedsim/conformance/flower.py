@@ -61,7 +61,7 @@ def quiet() -> Iterator[None]:
 
 
 @contextmanager
-def _apart() -> Iterator[None]:
+def _isolate_global_state() -> Iterator[None]:
     """Give messages a sender, silence the log, and restore the global random generators afterwards."""
     state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
     identity = TaskIdentity._task_id, TaskIdentity._run_id, TaskIdentity._node_id  # the public ones raise when unset
@@ -75,12 +75,12 @@ def _apart() -> Iterator[None]:
         np.random.set_state(numpy_state)  # noqa: NPY002
 
 
-def _record(values: Vector) -> ArrayRecord:
+def _build_array_record(values: Vector) -> ArrayRecord:
     a, b = np.split(values.astype(np.float32), [3])
     return ArrayRecord({"a": Array(a), "b": Array(b.reshape(2, 1))})
 
 
-def _flat(record: ArrayRecord) -> Vector:
+def _flatten_record(record: ArrayRecord) -> Vector:
     return np.concatenate([record[name].numpy().ravel() for name in SHAPES]).astype(np.float64)
 
 
@@ -90,43 +90,47 @@ def _replies(messages: Iterable[Message]) -> list[Message]:
     for message in sorted(messages, key=lambda one: one.metadata.dst_node_id):
         client = message.metadata.dst_node_id - 1
         (arrays,) = message.content.array_records.values()
-        start = _flat(arrays)
+        start = _flatten_record(arrays)
         reported = MetricRecord({"num-examples": client + 1, "train_loss": 1.0 + client})
-        content = RecordDict({"arrays": _record(start + (CENTERS[client] - start) / 3), "metrics": reported})
+        content = RecordDict(
+            {"arrays": _build_array_record(start + (CENTERS[client] - start) / 3), "metrics": reported}
+        )
         found.append(Message(content, reply_to=message))
     return found
 
 
-def _play(made: Makes, order: Callable[[list[Message]], list[Message]] = list, empty: int = 0) -> list[Any]:
+def _run_rounds(made: Makes, order: Callable[[list[Message]], list[Message]] = list, empty: int = 0) -> list[Any]:
     """Return the aggregated record of each round, or None. In round `empty`, no client replies."""
-    with _apart():
+    with _isolate_global_state():
         strategy, params, found = made(), np.zeros(5), []
         for round in range(1, ROUNDS + 1):
             random.seed(round)
             np.random.seed(round)  # noqa: NPY002
-            messages = list(strategy.configure_train(round, _record(params), ConfigRecord({"lr": 0.1}), _Here()))
+            messages = list(
+                strategy.configure_train(round, _build_array_record(params), ConfigRecord({"lr": 0.1}), _Here())
+            )
             replies = [] if round == empty else order(_replies(messages))
             averaged, _ = strategy.aggregate_train(round, replies)
             found.append(averaged)
-            params = params if averaged is None else _flat(averaged)
+            params = params if averaged is None else _flatten_record(averaged)
     return found
 
 
 def _end(found: list[Any]) -> Vector:
     there = [one for one in found if one is not None]
-    return _flat(there[-1]) if there else np.zeros(5)
+    return _flatten_record(there[-1]) if there else np.zeros(5)
 
 
 def repeats(made: Makes) -> Verdict:
     """*repeatable*: with the same replies and global seeds, a new instance gives bitwise identical results."""
-    one, other = _end(_play(made)), _end(_play(made))
+    one, other = _end(_run_rounds(made)), _end(_run_rounds(made))
     same = one.tobytes() == other.tobytes()
     return Verdict("repeatable", same, f"two runs of {ROUNDS} rounds are {float(np.abs(one - other).max()):.1e} apart")
 
 
 def keeps_shapes(made: Makes) -> Verdict:
     """*fixed keys*: the aggregated arrays are finite, and have the names and shapes of the model."""
-    for round, record in enumerate(_play(made), 1):
+    for round, record in enumerate(_run_rounds(made), 1):
         if record is None:
             return Verdict("fixed keys", holds=False, seen=f"round {round}: nothing came back")
         got = {name: array.numpy() for name, array in record.items()}
@@ -140,28 +144,28 @@ def keeps_shapes(made: Makes) -> Verdict:
 
 def order_of_replies(made: Makes) -> Verdict:
     """*order*: the order of the replies affects only rounding."""
-    one, other = _end(_play(made)), _end(_play(made, order=lambda replies: replies[::-1]))
+    one, other = _end(_run_rounds(made)), _end(_run_rounds(made, order=lambda replies: replies[::-1]))
     off = float(np.abs(one - other).max())
     return Verdict("order", off < NEAR, f"with the replies reversed, the model differs by {off:.1e}")
 
 
 def writes_to_nothing(made: Makes) -> Verdict:
     """*pure*: the strategy modifies neither the model nor the replies that it receives."""
-    with _apart():
-        strategy, model = made(), _record(np.zeros(5))
+    with _isolate_global_state():
+        strategy, model = made(), _build_array_record(np.zeros(5))
         replies = _replies(strategy.configure_train(1, model, ConfigRecord({"lr": 0.1}), _Here()))
-        before = [_flat(one.content.array_records["arrays"]).tobytes() for one in replies]
+        before = [_flatten_record(one.content.array_records["arrays"]).tobytes() for one in replies]
         strategy.aggregate_train(1, replies)
     after = [one.content.array_records.get("arrays") for one in replies]
-    changed = sum(now is None or _flat(now).tobytes() != was for now, was in zip(after, before, strict=True))
-    same = not _flat(model).any()
+    changed = sum(now is None or _flatten_record(now).tobytes() != was for now, was in zip(after, before, strict=True))
+    same = not _flatten_record(model).any()
     seen = f"{changed} of {len(replies)} replies written to; the model {'as it was' if same else 'written to'}"
     return Verdict("pure", same and not changed, seen)
 
 
 def survives_an_empty_round(made: Makes) -> Verdict:
     """*empty rounds*: the strategy handles a round without replies, and the model stays finite."""
-    end = _end(_play(made, empty=2))
+    end = _end(_run_rounds(made, empty=2))
     return Verdict(
         "empty rounds", bool(np.isfinite(end).all()), f"nobody in round 2; ended at {np.round(end, 4).tolist()}"
     )

@@ -17,13 +17,13 @@ FAR, SHARE = 5.0, 0.02
 """The allowed error of a frequency: in standard errors, and as an absolute value for a deterministic process."""
 
 
-def _world(seed: int = 3, clients: int = CLIENTS) -> World:
+def _build_test_world(seed: int = 3, clients: int = CLIENTS) -> World:
     """Return a test environment whose clients hold three classes in different proportions."""
     counts = np.arange(clients * 3).reshape(clients, 3) % 7 + 1
     return World(seed, clients, lambda: counts)
 
 
-def _cohorts(process: Process, rounds: range = range(1, ROUNDS + 1)) -> list[list[int]]:
+def _draw_cohorts(process: Process, rounds: range = range(1, ROUNDS + 1)) -> list[list[int]]:
     return [process.cohort(round).tolist() for round in rounds]
 
 
@@ -35,7 +35,7 @@ def repeats(build: Builds) -> Verdict:
         for number in (0, 1):
             random.seed(number)
             np.random.seed(number)  # noqa: NPY002
-            found.append(_cohorts(build(_world())))
+            found.append(_draw_cohorts(build(_build_test_world())))
     finally:
         random.setstate(state)
         np.random.set_state(numpy_state)  # noqa: NPY002
@@ -46,10 +46,10 @@ def repeats(build: Builds) -> Verdict:
 
 def order_does_not_matter(build: Builds) -> Verdict:
     """*order*: a round's cohort does not depend on which rounds were requested before it."""
-    whole, backwards = _cohorts(build(_world())), build(_world())
+    whole, backwards = _draw_cohorts(build(_build_test_world())), build(_build_test_world())
     differ = {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != whole[r - 1]}
     differ |= {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != whole[r - 1]}
-    differ |= {r for r in (1, 7, ROUNDS) if build(_world()).cohort(r).tolist() != whole[r - 1]}
+    differ |= {r for r in (1, 7, ROUNDS) if build(_build_test_world()).cohort(r).tolist() != whole[r - 1]}
     seen = f"{len(differ)} of {ROUNDS} rounds differ when asked backwards, twice or alone"
     return Verdict("order", not differ, seen)
 
@@ -57,7 +57,7 @@ def order_does_not_matter(build: Builds) -> Verdict:
 def ids_are_clients(build: Builds) -> Verdict:
     """*ids*: a cohort is an ascending int64 array of valid client ids, without duplicates."""
     for round in range(1, ROUNDS + 1):
-        cohort = build(_world()).cohort(round)
+        cohort = build(_build_test_world()).cohort(round)
         good = cohort.dtype == np.int64 and (np.diff(cohort) > 0).all()
         if not good or (cohort.size and not 0 <= cohort[0] <= cohort[-1] < CLIENTS):
             return Verdict("ids", holds=False, seen=f"round {round}: {cohort.dtype} {cohort.tolist()}")
@@ -67,7 +67,7 @@ def ids_are_clients(build: Builds) -> Verdict:
 def touches_no_generator(build: Builds) -> Verdict:
     """*generators*: the process does not draw from the global random generators."""
     before = random.getstate(), np.random.get_state()[1].tolist()  # type: ignore[index]  # noqa: NPY002
-    _cohorts(build(_world()))
+    _draw_cohorts(build(_build_test_world()))
     after = random.getstate(), np.random.get_state()[1].tolist()  # type: ignore[index]  # noqa: NPY002
     moved = [name for name, one, other in zip(("random", "numpy"), before, after, strict=True) if one != other]
     return Verdict("generators", not moved, f"drawn from: {' and '.join(moved) or 'none'}")
@@ -75,8 +75,8 @@ def touches_no_generator(build: Builds) -> Verdict:
 
 def answers_are_its_own(build: Builds) -> Verdict:
     """*schedule*: modifying a returned cohort changes no later result, so all strategies see the same clients."""
-    process = build(_world())
-    whole = _cohorts(process)
+    process = build(_build_test_world())
+    whole = _draw_cohorts(process)
     differ = 0
     for round in range(1, ROUNDS + 1):
         cohort = process.cohort(round)
@@ -88,10 +88,10 @@ def answers_are_its_own(build: Builds) -> Verdict:
 
 def frequencies_are_the_probabilities(build: Builds) -> Verdict:
     """*probabilities*: observed frequencies match the reported probabilities, by a z-test over fixed seeds."""
-    first = build(_world(1))
+    first = build(_build_test_world(1))
     if first.probabilities is None:
         return not_applicable("probabilities", "the process reports no probabilities")
-    if _cohorts(first) == _cohorts(build(_world(2))) == _cohorts(build(_world(3))):
+    if _draw_cohorts(first) == _draw_cohorts(build(_build_test_world(2))) == _draw_cohorts(build(_build_test_world(3))):
         came = np.zeros(CLIENTS)
         for round in range(1, 2001):
             came[first.cohort(round)] += 1 / 2000
@@ -100,7 +100,7 @@ def frequencies_are_the_probabilities(build: Builds) -> Verdict:
     rounds = (1, 2, 9, 60)
     excess, variance = np.zeros((2, len(rounds), CLIENTS))
     for seed in range(SEEDS):
-        process = build(_world(seed))
+        process = build(_build_test_world(seed))
         p = process.probabilities
         assert p is not None
         for place, round in enumerate(rounds):

@@ -15,7 +15,7 @@ def bits_repeat(rule: Rule) -> Verdict:
     """*repeatable*: the same inputs give bitwise identical results."""
     once, again = (list(play(rule, Problem(), COHORTS)) for _ in range(2))
     for one, other in zip(once, again, strict=True):
-        if _bits(one) != _bits(other):
+        if _convert_state_to_bytes(one) != _convert_state_to_bytes(other):
             ends = f"{one.params.tolist()} and {other.params.tolist()}"
             return Verdict("repeatable", holds=False, seen=f"two runs differ in round {one.round}: {ends}")
     return Verdict("repeatable", holds=True, seen=f"two runs of {len(COHORTS)} rounds are bitwise identical")
@@ -25,10 +25,10 @@ def writes_to_nothing(rule: Rule) -> Verdict:
     """*pure*: the rule's methods modify neither their arguments nor the rule itself."""
     begun, options = next(play(rule, Problem(), [])), repr(rule)
     for clients in COHORTS:
-        before = _bits(begun)
+        before = _convert_state_to_bytes(begun)
         *_, after = play(rule, Problem(), [clients], begun)
-        changed = sorted(name for name, bits in _bits(begun).items() if before.get(name) != bits)
-        if changed or len(before) != len(_bits(begun)):
+        changed = sorted(name for name, bits in _convert_state_to_bytes(begun).items() if before.get(name) != bits)
+        if changed or len(before) != len(_convert_state_to_bytes(begun)):
             seen = f"round {after.round} wrote to the state it was given ({', '.join(changed) or 'another structure'})"
             return Verdict("pure", holds=False, seen=seen)
         if repr(rule) != options:
@@ -59,7 +59,7 @@ def goes_on_from_its_state(rule: Rule) -> Verdict:
     state, own = restore((first.rule, first.correction), saved)
     begun = Moment(half.round, half.params, state, own, half.memories, half.seen)
     rest = list(play(rule, Problem(), COHORTS[4:], begun))
-    same = _bits(rest[-1]) == _bits(whole[-1])
+    same = _convert_state_to_bytes(rest[-1]) == _convert_state_to_bytes(whole[-1])
     return Verdict("resumes", same, f"ended at {rest[-1].params.tolist()}, without a break {whole[-1].params.tolist()}")
 
 
@@ -71,7 +71,7 @@ def survives_empty_rounds(rule: Rule) -> Verdict:
     return Verdict("empty rounds", finite, f"ended at {last.params.tolist()}")
 
 
-def _bits(now: Moment) -> dict[str, bytes]:
+def _convert_state_to_bytes(now: Moment) -> dict[str, bytes]:
     parts = (now.params, now.rule, now.correction, dict(now.memories))
     return {name: array.tobytes() for name, array in flatten(parts).items()}
 

@@ -78,8 +78,8 @@ def stands_alone(rule: Rule) -> Verdict:
                     compared += 1
                     if part not in less or not np.array_equal(expected, less[part]):
                         seen = (
-                            f"round {round}, {name!r}: {_formatted(expected)} among {clients.tolist()}, "
-                            f"{_formatted(less.get(part))} without {left_out}"
+                            f"round {round}, {name!r}: {_format_values(expected)} among {clients.tolist()}, "
+                            f"{_format_values(less.get(part))} without {left_out}"
                         )
                         return Verdict("who replies", holds=False, seen=seen)
     return Verdict("who replies", holds=True, seen=f"{compared} vectors of coefficients, each with one client less")
@@ -94,7 +94,7 @@ def _by_cohort(one: LinearSum | Dot) -> bool:
     return one.over == "cohort"
 
 
-def _formatted(values: Vector | None) -> str:
+def _format_values(values: Vector | None) -> str:
     return "nothing" if values is None else str([float(f"{value:.4g}") for value in values])
 
 

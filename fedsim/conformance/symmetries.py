@@ -27,7 +27,7 @@ def names_do_not_matter(rule: Rule) -> Verdict:
         probabilities=problem.probabilities[RENAMED],
     )
     called = [sorted(int(np.flatnonzero(client == RENAMED)[0]) for client in clients) for clients in COHORTS]
-    off = _apart(_way(rule, problem, COHORTS), _way(rule, other, called))
+    off = _compute_max_difference(_compute_trajectory(rule, problem, COHORTS), _compute_trajectory(rule, other, called))
     return Verdict("names", off < NEAR, f"the models differ by at most {off:.1e}")
 
 
@@ -37,7 +37,9 @@ def place_does_not_matter(rule: Rule) -> Verdict:
         return not_applicable("translation", "checked only for a rule without a correction")
     problem = five()
     other = replace(problem, centers=problem.centers + 8.0, start=problem.start + 8.0)
-    off = _apart(_way(rule, problem, COHORTS) + 8.0, _way(rule, other, COHORTS))
+    off = _compute_max_difference(
+        _compute_trajectory(rule, problem, COHORTS) + 8.0, _compute_trajectory(rule, other, COHORTS)
+    )
     return Verdict("translation", off < NEAR, f"the models differ by at most {off:.1e}")
 
 
@@ -48,13 +50,15 @@ def size_does_not_matter(rule: Rule) -> Verdict:
         return not_applicable("scale", why)
     problem = five()
     other = replace(problem, centers=2.0 * problem.centers, start=2.0 * problem.start)
-    off = _apart(2.0 * _way(rule, problem, COHORTS), _way(rule, other, COHORTS))
+    off = _compute_max_difference(
+        2.0 * _compute_trajectory(rule, problem, COHORTS), _compute_trajectory(rule, other, COHORTS)
+    )
     return Verdict("scale", off < NEAR, f"the models differ by at most {off:.1e}")
 
 
-def _way(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> Vector:
+def _compute_trajectory(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> Vector:
     return np.array([now.params for now in play(rule, problem, cohorts)])
 
 
-def _apart(one: Vector, other: Vector) -> float:
+def _compute_max_difference(one: Vector, other: Vector) -> float:
     return float(np.abs(one - other).max())

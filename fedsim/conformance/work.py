@@ -46,12 +46,12 @@ def _kept(done: Mapping[int, Done]) -> dict[int, bytes]:
     return {client: one.state for client, one in done.items() if one.state is not None}
 
 
-def _bits(done: Mapping[int, Done]) -> dict[int, tuple[bytes, bytes | None]]:
+def _convert_results_to_bytes(done: Mapping[int, Done]) -> dict[int, tuple[bytes, bytes | None]]:
     return {client: (one.delta.tobytes(), one.state) for client, one in done.items()}
 
 
-def _differ(law: str, one: Mapping[int, Done], other: Mapping[int, Done], what: str) -> Verdict:
-    left, right = _bits(one), _bits(other)
+def _compare_results(law: str, one: Mapping[int, Done], other: Mapping[int, Done], what: str) -> Verdict:
+    left, right = _convert_results_to_bytes(one), _convert_results_to_bytes(other)
     differ = [client for client in left if left[client] != right[client]]
     return Verdict(law, not differ, f"{what}: {len(differ)} of {len(left)} clients differ")
 
@@ -59,7 +59,7 @@ def _differ(law: str, one: Mapping[int, Done], other: Mapping[int, Done], what: 
 def is_seeded(bench: Bench) -> Verdict:
     """*seeded*: two runs of the same round give bitwise identical results."""
     one, other = (bench.open()(bench.clients, 1, {}) for _ in range(2))
-    return _differ("seeded", one, other, "two runs")
+    return _compare_results("seeded", one, other, "two runs")
 
 
 def ignores_generators(bench: Bench) -> Verdict:
@@ -76,7 +76,7 @@ def ignores_generators(bench: Bench) -> Verdict:
     finally:
         random.setstate(state)
         np.random.set_state(numpy_state)  # noqa: NPY002
-    verdict = _differ("generators", found[0], found[1], "under other global seeds")
+    verdict = _compare_results("generators", found[0], found[1], "under other global seeds")
     return Verdict("generators", verdict.holds and not moved, f"{verdict.seen}; moved: {'yes' if moved else 'no'}")
 
 
@@ -93,7 +93,7 @@ def goes_on_from_its_state(bench: Bench) -> Verdict:
     kept = _kept(here(bench.clients, 1, {}))
     straight = here(bench.clients, 2, kept)
     elsewhere = bench.open()(bench.clients, 2, {client: bench.again(state) for client, state in kept.items()})
-    return _differ("resumes", straight, elsewhere, "round 2 elsewhere")
+    return _compare_results("resumes", straight, elsewhere, "round 2 elsewhere")
 
 
 def keeps_what_it_was_given(bench: Bench) -> Verdict:
@@ -102,11 +102,11 @@ def keeps_what_it_was_given(bench: Bench) -> Verdict:
     kept = _kept(here(bench.clients, 1, {}))
     if not kept:
         return not_applicable("keeps", "its clients keep nothing")
-    return _differ("keeps", here(bench.clients, 2, kept), here(bench.clients, 2, kept), "the same round twice")
+    return _compare_results("keeps", here(bench.clients, 2, kept), here(bench.clients, 2, kept), "the same round twice")
 
 
 def ignores_other_clients(bench: Bench) -> Verdict:
     """*company*: a client's result does not depend on which other clients train on the same host."""
     together = bench.open()(bench.clients, 1, {})
     alone = {client: bench.open()((client,), 1, {})[client] for client in bench.clients}
-    return _differ("company", together, alone, "alone")
+    return _compare_results("company", together, alone, "alone")

@@ -86,12 +86,12 @@ def swapped(state: T, old: Vector, new: Vector) -> T:
     >>> swapped({"count": 1, "inner": ((), mean)}, mean, np.ones(3))
     {'count': 1, 'inner': ((), array([1., 1., 1.]))}
     """
-    found: T | None = _swapped(state, old, new)
+    found: T | None = _replace_array(state, old, new)
     assert found is not None, "the array to replace is not in the state"
     return found
 
 
-def _swapped(value: Any, old: Vector, new: Vector) -> Any:
+def _replace_array(value: Any, old: Vector, new: Vector) -> Any:
     """Return `value` with the array replaced, or None if it does not contain the array."""
     if value is old:
         return new
@@ -99,12 +99,12 @@ def _swapped(value: Any, old: Vector, new: Vector) -> Any:
         return None  # a state may refer to constants, but they are not part of it
     if is_dataclass(value):
         for field in fields(value):
-            moved = _swapped(getattr(value, field.name), old, new)
+            moved = _replace_array(getattr(value, field.name), old, new)
             if moved is not None:
                 return replace(value, **{field.name: moved})  # type: ignore[type-var]  # an object, not a class
     items = value.items() if isinstance(value, Mapping) else enumerate(value) if isinstance(value, tuple) else ()
     for key, item in items:
-        moved = _swapped(item, old, new)
+        moved = _replace_array(item, old, new)
         if moved is not None:
             return {**value, key: moved} if isinstance(value, Mapping) else (*value[:key], moved, *value[key + 1 :])
     return None

@@ -69,7 +69,7 @@ class _Key(ISeedSequence):
         return np.array([self.key & 0xFFFFFFFFFFFFFFFF, self.key >> 64], np.uint64)
 
 
-def _mix(z: U64) -> U64:
+def _mix_bits(z: U64) -> U64:
     z = (z ^ (z >> np.uint64(30))) * _MIX_1
     z = (z ^ (z >> np.uint64(27))) * _MIX_2
     return z ^ (z >> np.uint64(31))
@@ -86,7 +86,7 @@ def bits(key: int, *coordinates: npt.ArrayLike) -> U64:
     # The hash relies on uint64 overflow, about which NumPy warns if a coordinate is a scalar.
     with np.errstate(over="ignore"):
         for coordinate in coordinates:
-            state = _mix(state + _GOLDEN * (np.asarray(coordinate, dtype=np.uint64) + high))
+            state = _mix_bits(state + _GOLDEN * (np.asarray(coordinate, dtype=np.uint64) + high))
     return np.broadcast_to(state, shape) if state.shape != shape else state
 
 

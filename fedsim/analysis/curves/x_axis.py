@@ -21,14 +21,14 @@ ALIKE = 1.01
 
 def over(curve: Band, metric: str, measured: Sequence[Measured]) -> Band:
     """Replace a curve's rounds by the values of `metric` in these rounds, averaged over the seeds in `measured`."""
-    ways = [_cumulative(metric, one) for one in measured]
+    ways = [_accumulate_x_values(metric, one) for one in measured]
     if not ways:
         return band([])
     places = np.mean([np.interp(curve.rounds, rounds, values) for rounds, values in ways], axis=0)
     return replace(curve, rounds=places)
 
 
-def _cumulative(metric: str, found: Measured) -> Measured:
+def _accumulate_x_values(metric: str, found: Measured) -> Measured:
     """Return a series as x values. Per-round amounts are accumulated, and bytes and times start at 0 in round 0."""
     (rounds, values), about = found, reported(metric)
     if about.adds_up:

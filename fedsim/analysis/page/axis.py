@@ -59,13 +59,13 @@ class Axis:
             found = [float(value) for value in locator.tick_values(self.low, self.high)]
         # a tick may miss the end by a rounding error
         inside = [value for value in found if self.low <= value * (1 + 1e-12) and value <= self.high * (1 + 1e-12)]
-        return [(round(float(self.places(value)), 6), _short(value)) for value in inside]
+        return [(round(float(self.places(value)), 6), _format_tick(value)) for value in inside]
 
 
-def _short(value: float) -> str:
+def _format_tick(value: float) -> str:
     """Format a tick label, with the suffixes M, G and T for large numbers.
 
-    >>> [_short(value) for value in (0.1 + 0.2, 1500, 2_000_000, 1e-7, -0.0)]
+    >>> [_format_tick(value) for value in (0.1 + 0.2, 1500, 2_000_000, 1e-7, -0.0)]
     ['0.3', '1,500', '2M', '1e-07', '0']
     """
     if abs(value) >= 1e6:

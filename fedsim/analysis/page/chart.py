@@ -24,7 +24,7 @@ Vector = npt.NDArray[np.float64]
 def curves(panel: Panel, labels: Sequence[str]) -> str:
     """Return the HTML for a panel's curves and bands. A label's index in `labels` determines its color."""
     least = panel.floor
-    drawn = {label: _positive(curve) if least else curve for label, curve in panel.curves.items()}
+    drawn = {label: _keep_positive_points(curve) if least else curve for label, curve in panel.curves.items()}
     x = Axis.around(np.concatenate([c.rounds for c in drawn.values()]), whole=panel.over == "round", margin=0.0)
     values = [c.mean for c in drawn.values()]
     if not least:
@@ -43,8 +43,10 @@ def curves(panel: Panel, labels: Sequence[str]) -> str:
             # The band's outline runs forward along the top and back along the bottom.
             across = np.concatenate([curve.rounds[there], curve.rounds[there][::-1]])
             up = np.concatenate([np.minimum(curve.high, y.high)[there], low[there][::-1]])
-            shapes.append(f'<polygon class="s{k} c{k % COLOURS}" points="{_points(x.places(across), y.places(up))}"/>')
-        points = _points(x.places(curve.rounds), y.places(curve.mean))
+            shapes.append(
+                f'<polygon class="s{k} c{k % COLOURS}" points="{_format_svg_points(x.places(across), y.places(up))}"/>'
+            )
+        points = _format_svg_points(x.places(curve.rounds), y.places(curve.mean))
         shapes.append(f'<polyline class="s{k} c{k % COLOURS}" data-label="{escape(label)}" points="{points}"/>')
     if panel.target is not None:
         place = 1000 * (1 - float(y.places(panel.target)))
@@ -56,7 +58,7 @@ def curves(panel: Panel, labels: Sequence[str]) -> str:
         f'<svg viewBox="0 0 1000 1000" preserveAspectRatio="none" aria-hidden="true">{"".join(shapes)}</svg>'
         f'{_tick_labels(x, y)}</div><p class="across">{escape(called(panel.over))}</p>'
     )
-    return _figure(panel.title, unit + body, "Line chart; the final values are in the tables below")
+    return _render_figure(panel.title, unit + body, "Line chart; the final values are in the tables below")
 
 
 def forest(panel: Forest, labels: Sequence[str]) -> str:
@@ -76,22 +78,22 @@ def forest(panel: Forest, labels: Sequence[str]) -> str:
         f'<div class="forest"><i class="zero" style="left:{zero:.2f}%"></i><ul>{"".join(rows)}</ul>{ticks}</div>'
         '<p class="across">mean over seeds with 95 % interval; filled: the interval excludes zero</p>'
     )
-    return _figure(panel.title, body, "Paired differences; the values are in a table below")
+    return _render_figure(panel.title, body, "Paired differences; the values are in a table below")
 
 
-def _figure(title: str, body: str, description: str) -> str:
+def _render_figure(title: str, body: str, description: str) -> str:
     name = escape(title)
     return (
         f'<figure class="card chart" aria-label="{name}. {description}"><figcaption>{name}</figcaption>{body}</figure>'
     )
 
 
-def _positive(curve: Band) -> Band:
+def _keep_positive_points(curve: Band) -> Band:
     kept = curve.mean > 0
     return Band(*(getattr(curve, name)[kept] for name in ("rounds", "mean", "low", "high", "count")))
 
 
-def _points(across: Vector, up: Vector) -> str:
+def _format_svg_points(across: Vector, up: Vector) -> str:
     there = np.isfinite(across) & np.isfinite(up)
     pairs = zip((1000 * across[there]).tolist(), (1000 * (1 - up[there])).tolist(), strict=True)
     return " ".join(f"{x:.1f},{y:.1f}" for x, y in pairs)

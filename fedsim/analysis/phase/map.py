@@ -157,14 +157,14 @@ class PhaseMap:
         rows = []
         for row in reversed(range(len(self.y.values))):
             line = [cell for cell in self.cells if cell.row == row]
-            rows.append((str(self.y.values[row]), *(_letter(cell, letters) for cell in line)))
+            rows.append((str(self.y.values[row]), *(_choose_cell_letter(cell, letters) for cell in line)))
         rows.append((f"{self.x.key}:", *(str(value) for value in self.x.values)))
         names = ", ".join(f"{letter} {label}" for label, letter in letters.items())
         title = f"lowest squared error of {self.judged}: {names}; lowercase: not significant"
         return TextTable(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
 
 
-def _letter(cell: Cell, letters: Mapping[str, str]) -> str:
+def _choose_cell_letter(cell: Cell, letters: Mapping[str, str]) -> str:
     if not cell.ranking:
         return "–"
     letter = letters.get(cell.ranking[0], "?")

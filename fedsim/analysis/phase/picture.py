@@ -48,7 +48,7 @@ def draw(found: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
         _label_axes(axes, found.x, found.y)
         subject = found.judged
         axes.set_title(f"Lowest squared error of {subject}, {visible(found.name)}")
-        figure.text(0.015, 0.1 / height, _legend(found), fontsize=8, va="bottom", linespacing=1.4)
+        figure.text(0.015, 0.1 / height, _format_legend(found), fontsize=8, va="bottom", linespacing=1.4)
         file = io.BytesIO()
         about: dict[str, Any] = {"CreationDate": None} if kind == "pdf" else {}
         figure.savefig(file, format=kind, dpi=150, metadata=about | {"Title": visible(found.name)})
@@ -85,7 +85,7 @@ def _label_region(axes: Axes, label: str, cells: Sequence[Cell]) -> None:
     own = [cell for cell in cells if cell.winner == label] or [cell for cell in cells if cell.ranking[:1] == [label]]
     if not own:
         return
-    region = max(_regions(own), key=len)
+    region = max(_find_connected_regions(own), key=len)
     middle = np.mean([(cell.column, cell.row) for cell in region], axis=0)
     place = min(region, key=lambda cell: (abs(cell.row - middle[1]), abs(cell.column - middle[0])))
     line = [cell.column for cell in region if cell.row == place.row]
@@ -109,7 +109,7 @@ def _label_region(axes: Axes, label: str, cells: Sequence[Cell]) -> None:
     )
 
 
-def _regions(cells: Sequence[Cell]) -> list[list[Cell]]:
+def _find_connected_regions(cells: Sequence[Cell]) -> list[list[Cell]]:
     """Split cells into connected regions."""
     left = {(cell.column, cell.row): cell for cell in cells}
     found = []
@@ -158,7 +158,7 @@ def shown(value: Any) -> str:
     return text if len(text) <= 14 else f"{text[:13]}…"
 
 
-def _legend(found: PhaseMap) -> str:
+def _format_legend(found: PhaseMap) -> str:
     strength = f"full color: runner-up has at least {CLEAR:g} times the error; hatched: no significant winner (95 %)"
     if not found.trials:
         return strength

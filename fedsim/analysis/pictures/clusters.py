@@ -60,7 +60,7 @@ def clusters(drawn: Sequence[tuple[str, Memberships]], width: float) -> bytes:
         title = f": {label}" if len(drawn) > 1 else ""
         order = np.argsort(found.of[:, -1], kind="stable")
         if len(found.joined):
-            order = found.leaves[_tree(figure.add_subplot(grid[place, 0]), found, f"Ward's linkage{title}")]
+            order = found.leaves[_draw_dendrogram(figure.add_subplot(grid[place, 0]), found, f"Ward's linkage{title}")]
             # clients that the tree lacks come last
             order = np.concatenate([order, np.setdiff1d(np.arange(len(found.of)), order)])
         axes = figure.add_subplot(grid[place, 1] if len(found.joined) else grid[place, :])
@@ -86,7 +86,7 @@ def _round(rounds: npt.NDArray[np.int64], at: float, _: int | None = None) -> st
     return str(rounds[int(at)]) if 0 <= at < len(rounds) and at == int(at) else ""
 
 
-def _tree(axes: Any, found: Memberships, title: str) -> npt.NDArray[np.int64]:
+def _draw_dendrogram(axes: Any, found: Memberships, title: str) -> npt.NDArray[np.int64]:
     """Draw the dendrogram and return its leaves from top to bottom."""
     from scipy.cluster.hierarchy import dendrogram
 

@@ -50,14 +50,14 @@ def read_app(folder: Path, overrides: Sequence[str] = ()) -> App:
         text = " ".join(str(error).split())
         raise ScenarioError(f"{project}: not the configuration of a Flower app: {text}") from error
     given = read_overrides(overrides)
-    unknown = [f"--run-config: {key}: the app has no such option; {_options(key, config)}" for key in given]
+    unknown = [f"--run-config: {key}: the app has no such option; {_describe_options(key, config)}" for key in given]
     wrong = [text for key, text in zip(given, unknown, strict=True) if key not in config]
     if wrong:
         raise ScenarioError("\n".join(wrong))
     return App(folder.absolute(), server, client, {**config, **given})
 
 
-def _options(key: str, config: Mapping[str, Any]) -> str:
+def _describe_options(key: str, config: Mapping[str, Any]) -> str:
     return f"it has {', '.join(config) or 'none'}{did_you_mean(key, config)}"
 
 

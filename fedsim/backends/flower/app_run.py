@@ -96,7 +96,9 @@ def _run_on_ray(app: App, num_nodes: int, num_hosts: int, seed: int, world: AppW
                 raise ScenarioError(problem)
         grid = AppGrid(app, num_nodes, num_hosts, world=world)
         for number, made in enumerate(actors):
-            threading.Thread(target=_drive, args=(grid, number, made), name=f"app-host-{number}", daemon=True).start()
+            threading.Thread(
+                target=_forward_messages, args=(grid, number, made), name=f"app-host-{number}", daemon=True
+            ).start()
         with _run_server(app, grid, seed) as server:
             while server.is_alive():
                 server.check()
@@ -107,7 +109,7 @@ def _run_on_ray(app: App, num_nodes: int, num_hosts: int, seed: int, world: AppW
             ray.kill(made, no_restart=True)
 
 
-def _drive(grid: AppGrid, number: int, actor: Any) -> None:
+def _forward_messages(grid: AppGrid, number: int, actor: Any) -> None:
     """Forward messages to one Ray host and return its replies, one at a time, until the grid is closed."""
     try:
         while not grid.closed:

@@ -61,7 +61,7 @@ class Packer:
 
     def write(self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps) -> list[Packed]:
         """Serialize values. This overwrites the shared memory, so the results of an earlier `write` become invalid."""
-        taken = [_pickled(value, dumps) for value in values]
+        taken = [_pickle_with_buffers(value, dumps) for value in values]
         large = {_place(one): one for _, arrays in taken for one in arrays if one.nbytes > INLINE_BYTES}
         # Keep the arrays alive, so that their addresses are not reused.
         self._posted, self._held = {}, list(large.values())
@@ -71,7 +71,7 @@ class Packer:
 
     def again(self, value: Any) -> Packed:
         """Serialize one more value without writing to shared memory. Arrays that are already there are referenced."""
-        return self._packed(*_pickled(value, pickle.dumps))
+        return self._packed(*_pickle_with_buffers(value, pickle.dumps))
 
     def _packed(self, body: bytes, arrays: Sequence[Bytes]) -> Packed:
         return Packed(body, tuple(self._posted.get(_place(one)) or one.tobytes() for one in arrays))
@@ -83,7 +83,7 @@ class Packer:
             self._shared.close()
 
 
-def _pickled(value: Any, dumps: Callable[..., bytes]) -> tuple[bytes, list[Bytes]]:
+def _pickle_with_buffers(value: Any, dumps: Callable[..., bytes]) -> tuple[bytes, list[Bytes]]:
     buffers: list[pickle.PickleBuffer] = []
     body = dumps(value, protocol=5, buffer_callback=buffers.append)
     return body, [np.frombuffer(one.raw(), np.uint8) for one in buffers]

@@ -101,14 +101,14 @@ def serve(connection: Connection, pulse: int) -> None:
             message = pickle.dumps((number, True, reply))
         # Includes SystemExit from user code, because the driver is waiting for an answer.
         except BaseException as error:
-            message = pickle.dumps((number, False, _picklable(error)))
+            message = pickle.dumps((number, False, _make_error_picklable(error)))
         try:
             connection.send_bytes(message)
         except OSError:
             return
 
 
-def _picklable(error: BaseException) -> Any:
+def _make_error_picklable(error: BaseException) -> Any:
     """Return a fedsim error unchanged, and any other error as text with the end of its traceback."""
     error = gpu.explain(error) or error
     if isinstance(error, FedsimError):

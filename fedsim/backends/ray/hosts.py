@@ -53,7 +53,7 @@ class HostActor:
 
     def __init__(self, plan: Any, data: Any, nodes: Sequence[int], pulse: str) -> None:
         pickling.register()
-        threading.Thread(target=_beat, args=(pulse,), daemon=True).start()
+        threading.Thread(target=_send_heartbeats, args=(pulse,), daemon=True).start()
         self.shared, self.reader, self.beside = SharedMemory(), Reader(), False
         self._free_ram = free_ram()
         self._failure: Exception | None = None
@@ -90,7 +90,7 @@ class HostActor:
         return found
 
 
-def _beat(pulse: str) -> None:
+def _send_heartbeats(pulse: str) -> None:
     """Keep increasing a counter in the cluster's key-value store. The counter stops when the process freezes."""
     beats = 0
     while True:
@@ -169,7 +169,7 @@ class Hosts:
         machines: dict[str, Machine] = {}
         for host, (_, node) in sorted(self._places.items()):
             if node not in machines:
-                machines[node] = Machine(_address(node), self._free_ram[node], [])
+                machines[node] = Machine(_find_node_address(node), self._free_ram[node], [])
             machines[node].nodes.extend(self.nodes_of[host])
         return list(machines.values())
 
@@ -325,7 +325,7 @@ class Hosts:
         """Check the software versions of a machine that joined the cluster after the run began."""
         if node not in self._versions.passed:
             found = ray.get(self.actors[host].software.remote(), timeout=version_check.CHECK_S)
-            self._versions.check(node, _address(node), found)
+            self._versions.check(node, _find_node_address(node), found)
 
     def _end(self, host: int) -> None:
         """Kill a host, also by its process ID, because Ray forgets a frozen process without ending it."""
@@ -336,10 +336,10 @@ class Hosts:
         if not process:
             return
         if node == ray.get_runtime_context().get_node_id():
-            _kill(process)
+            _kill_ray_process(process)
             return
         there = NodeAffinitySchedulingStrategy(node, soft=False)
-        ray.remote(num_cpus=0, max_retries=0)(_kill).options(scheduling_strategy=there).remote(process)
+        ray.remote(num_cpus=0, max_retries=0)(_kill_ray_process).options(scheduling_strategy=there).remote(process)
 
     def _lost(self, host: int, error: RayError) -> LostError:
         """Return the error for a dead host. It distinguishes running out of memory from other causes."""
@@ -379,7 +379,7 @@ def _nodes() -> list[dict[str, Any]]:
     return nodes()
 
 
-def _address(node: str) -> str:
+def _find_node_address(node: str) -> str:
     return str(next((machine["NodeManagerAddress"] for machine in _nodes() if machine["NodeID"] == node), node))
 
 
@@ -387,7 +387,7 @@ def _departed_machines() -> int:
     return sum(not machine["Alive"] for machine in _nodes())
 
 
-def _kill(process: int) -> None:
+def _kill_ray_process(process: int) -> None:
     if "ray" in command_of(process):  # the ID may have been reused by another process
         with suppress(OSError):
             os.kill(process, signal.SIGKILL)

@@ -29,16 +29,16 @@ PROC = Path("/proc")
 def processes(folder: str) -> Iterator[int]:
     """Yield the Ray processes of the session in `folder`."""
     if not PROC.is_dir():
-        yield from _elsewhere(folder)
+        yield from _find_processes_with_psutil(folder)
     for place in PROC.glob("[0-9]*"):
         try:
-            if int(place.name) != os.getpid() and _belongs(place, folder):
+            if int(place.name) != os.getpid() and _belongs_to_session(place, folder):
                 yield int(place.name)
         except OSError:  # the process has just ended, or belongs to another user
             continue
 
 
-def _elsewhere(folder: str) -> Iterator[int]:
+def _find_processes_with_psutil(folder: str) -> Iterator[int]:
     """Yield the Ray processes of the session by using psutil, on systems without /proc."""
     import psutil
 
@@ -52,7 +52,7 @@ def _elsewhere(folder: str) -> Iterator[int]:
             continue
 
 
-def _belongs(process: Path, folder: str) -> bool:
+def _belongs_to_session(process: Path, folder: str) -> bool:
     command = (process / "cmdline").read_bytes()
     marked = f"{MARK}={folder}".encode() in (process / "environ").read_bytes().split(b"\0")
     if Path(__file__).name.encode() in command:  # the reaper itself, whose path contains "ray"

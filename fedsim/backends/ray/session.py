@@ -124,12 +124,12 @@ def session(
     try:
         with listener().shielded(), warnings.catch_warnings():  # a half-started session could not be shut down
             warnings.simplefilter("ignore")  # Ray's warnings about its future versions
-            _mute()
+            _mute_worker_reports()
             if folder is None:
                 ray.init(address=address, **options)
             else:
                 os.environ.pop(JOB_CONFIG, None)
-                _configure({**LOCAL, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)})
+                _configure_ray_environment({**LOCAL, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)})
                 start(folder, lambda: ray.init(address=address, **options), notice)
             listener().listen_again()  # ray.init has replaced the signal handlers
         yield RaySession(address, folder)
@@ -152,7 +152,7 @@ def session(
             changed = (*LOCAL, *TOKEN, JOB_CONFIG)
             for name in changed:
                 os.environ.pop(name, None)
-            _configure({name: before[name] for name in changed if name in before})
+            _configure_ray_environment({name: before[name] for name in changed if name in before})
             if log is not None:
                 _keep_logs(folder, log)
             clear(str(folder))
@@ -162,7 +162,7 @@ def session(
                 gc.collect()  # collect Ray's process objects here, where their warnings are suppressed
 
 
-def _configure(environment: dict[str, str]) -> None:
+def _configure_ray_environment(environment: dict[str, str]) -> None:
     """Set environment variables for Ray's processes, and make Ray in this process reload its settings and token."""
     from ray import _raylet
 
@@ -239,7 +239,7 @@ def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | N
                 folder.mkdir(mode=0o700)  # `clear` has removed it
 
 
-def _mute() -> None:
+def _mute_worker_reports() -> None:
     """Send Ray's long reports about lost workers to the debug log. The run reports lost hosts itself."""
     from ray._private import worker
 

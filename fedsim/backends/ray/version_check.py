@@ -48,15 +48,15 @@ class VersionCheck:
         """
         for name, version in self.driver.items():
             if found[name].partition("+")[0] != version.partition("+")[0]:
-                raise _mismatch(address, name, found[name], "the driver", version)
+                raise _build_mismatch_error(address, name, found[name], "the driver", version)
         self.first = self.first or (address, found)
         for name, version in self.first[1].items():
             if found[name] != version:
-                raise _mismatch(address, name, found[name], f"machine {self.first[0]}", version)
+                raise _build_mismatch_error(address, name, found[name], f"machine {self.first[0]}", version)
         self.passed.add(node_id)
 
 
-def _mismatch(address: str, name: str, found: str, other: str, expected: str) -> ClusterLostError:
+def _build_mismatch_error(address: str, name: str, found: str, other: str, expected: str) -> ClusterLostError:
     return ClusterLostError(
         f"the cluster's machine {address} has {name} {found}, but {other} has {expected}; "
         "use the same image or environment on every machine"

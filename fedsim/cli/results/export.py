@@ -28,7 +28,7 @@ def export(
     from fedsim.core.errors import ScenarioError
     from fedsim.metrics.csv_text import escape_text_cells
 
-    kind = _kind(format, out)
+    kind = _choose_export_format(format, out)
     with open_for_reading(store_for(runs, store)) as opened:
         frame, problems = load_checked(opened, runs, metric or None)
     if problems:
@@ -44,7 +44,7 @@ def export(
     typer.echo(f"{len(frame)} values of {frame['run'].nunique()} runs in {out}")
 
 
-def _kind(format: str | None, out: Path) -> Literal["csv", "parquet"]:
+def _choose_export_format(format: str | None, out: Path) -> Literal["csv", "parquet"]:
     from fedsim.core.errors import ScenarioError
 
     word = format or out.suffix.lstrip(".")

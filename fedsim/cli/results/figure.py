@@ -51,7 +51,7 @@ def figure(
     if kind is None:
         raise ScenarioError(f"--out {out}: the file name must end in .pdf, .svg, .png or .html")
     names = None if y is None else tuple(name.strip() for name in y.split(",") if name.strip())
-    written = _scenario(what)
+    written = _load_scenario_argument(what)
     asked = _apply_options(
         None if written is None else written.figure, {"x": x, "y": names, "panels": panels, "width": width}
     )
@@ -68,7 +68,7 @@ def figure(
         typer.echo(f"not counted: {others}", err=True)
 
 
-def _scenario(what: list[str]) -> Scenario | None:
+def _load_scenario_argument(what: list[str]) -> Scenario | None:
     """Load the scenario file named in the arguments. Return None if the arguments name runs."""
     from fedsim.core import ScenarioError
     from fedsim.scenario import load

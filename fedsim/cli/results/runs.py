@@ -90,10 +90,12 @@ def _cells(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
     done = f"{row.round}/{row.rounds}"
     values = [final.get(name) for name in FINAL]
     ended = (f"{v:{form}}" if isinstance(v, float) else "" for v, form in zip(values, FINAL.values(), strict=True))
-    return (row.run, row.name, row.strategy, str(row.seed), row.status, done, _when(row.started)), tuple(ended)
+    return (row.run, row.name, row.strategy, str(row.seed), row.status, done, _format_timestamp(row.started)), tuple(
+        ended
+    )
 
 
-def _when(seconds: float) -> str:
+def _format_timestamp(seconds: float) -> str:
     """Format a timestamp as local time. Return a dash if it is out of range."""
     try:
         return datetime.fromtimestamp(seconds).strftime("%Y-%m-%d %H:%M")

@@ -48,7 +48,9 @@ def serve(
     # On a public address, the token protects the server, so any Host header is accepted.
     access = Access(token, (*LOOPBACK, host) if near else ())
     with opened:
-        _listen(create_app(opened, access, writes=writes), host, port, f"{opened}" + ("" if writes else ", read only"))
+        _serve_until_signal(
+            create_app(opened, access, writes=writes), host, port, f"{opened}" + ("" if writes else ", read only")
+        )
 
 
 def _open(store: str) -> tuple[Store, bool]:
@@ -70,7 +72,7 @@ def _open(store: str) -> tuple[Store, bool]:
         raise ScenarioError(f"{place}: cannot be used as a store: {reason}") from error
 
 
-def _listen(app: FastAPI, host: str, port: int, what: str) -> None:
+def _serve_until_signal(app: FastAPI, host: str, port: int, what: str) -> None:
     """Open the port, print the address, and serve until a signal arrives."""
     from fedsim.core import ScenarioError
     from fedsim.service.listening import Server, listener

@@ -171,13 +171,13 @@ def _describe(scenario: Scenario, split: ClientData) -> str:
     words = [config.dataset, f"{split.num_clients:,} client{'s' if split.num_clients != 1 else ''}"]
     partition = getattr(config, "partition", None)
     if partition is not None:
-        words.append(f"{partition.kind} {_options(partition)}".strip())
+        words.append(f"{partition.kind} {_format_partition_options(partition)}".strip())
     elif config.dataset == "synthetic":
         words.append("iid" if config.iid else f"alpha {config.alpha:g}, beta {config.beta:g}")
     return ", ".join([*words, f"seed {scenario.seed}"])
 
 
-def _options(partition: Any) -> str:
+def _format_partition_options(partition: Any) -> str:
     values = {field.name: getattr(partition, field.name) for field in fields(partition) if field.name != "kind"}
     return "(" + ", ".join(f"{name} {value}" for name, value in values.items()) + ")" if values else ""
 

@@ -16,7 +16,7 @@ from fedsim.core import ScenarioError
 from fedsim.plugins.entry_points import entry_points
 
 
-def _catalogues() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
+def _collect_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
     """Return, for each category, the scenario key that takes its names and a function that lists its members."""
     from fedsim import compression, data, models, optimizers, participation, strategies
     from fedsim.core import client_work
@@ -61,7 +61,7 @@ def listing(
     """
     from fedsim.scenario.messages import did_you_mean
 
-    known = _catalogues()
+    known = _collect_catalogs()
     if what is not None and what not in known:
         raise ScenarioError(f"unknown category {what!r}; choose from {', '.join(known)}{did_you_mean(what, known)}")
     from fedsim.scenario import load

@@ -92,7 +92,7 @@ def new(
     from_dict({"name": name, "rounds": 1, **quadratic})  # Raises an error if the name is invalid.
     schema = _schema_beside(path)
     text = TEMPLATE.replace("<schema>", schema.name).replace("<file>", path.name)
-    atomic_write(path, text.replace("<name>", _quoted(name)).encode())
+    atomic_write(path, text.replace("<name>", _quote_for_yaml(name)).encode())
     typer.echo(f"wrote {path}; run it: fedsim run {path}")
     if not schema.exists():
         atomic_write(schema, schema_text().encode())
@@ -106,7 +106,7 @@ def _schema_beside(path: Path) -> Path:
     return shared if ours else path.with_name(SCHEMA_FILE)
 
 
-def _quoted(name: str) -> str:
+def _quote_for_yaml(name: str) -> str:
     """Return a name as a YAML string, quoted if necessary. A JSON string is a valid YAML string."""
     plain = name.replace("-", "").replace("_", "")
     return name if plain.isascii() and plain.isalpha() and len(plain) > 5 else json.dumps(name, ensure_ascii=False)

@@ -47,7 +47,7 @@ def participation(
     from fedsim.system.terminal import visible
 
     if scenario == "fit":
-        _fit(trace, kind, round_s, rounds, out, set)
+        _fit_trace(trace, kind, round_s, rounds, out, set)
         return
     wrong = {"TRACE": trace, "--kind": kind, "--round-s": round_s}
     for name, value in wrong.items():
@@ -83,7 +83,7 @@ def _describe_process(config: Any) -> str:
     return ", ".join(filter(None, words))
 
 
-def _fit(
+def _fit_trace(
     trace: str | None,
     kind: str | None,
     round_s: float | None,

@@ -27,27 +27,29 @@ def validate(
     problems: list[Problem] = []
     for file in files:
         try:
-            typer.echo(f"{file}: ok ({_summary(file, overrides or [])})")
+            typer.echo(f"{file}: ok ({_validate_and_summarize(file, overrides or [])})")
         except ScenarioError as error:
             problems.extend(error.problems)
     if problems:
         raise ScenarioError(list(dict.fromkeys(problems)))
 
 
-def _summary(file: str, overrides: list[str]) -> str:
+def _validate_and_summarize(file: str, overrides: list[str]) -> str:
     from fedsim.scenario import expand, load, scenario_hash, warnings
 
     scenario = load(file, overrides)
     for warning in warnings(scenario):
         typer.echo(str(warning), err=True)
-    clients = "clients set by the data" if scenario.num_clients is None else _counted(scenario.num_clients, "client")
-    parts = [f"hash {scenario_hash(scenario)[:8]}", clients, _counted(scenario.rounds, "round")]
+    clients = (
+        "clients set by the data" if scenario.num_clients is None else _format_count(scenario.num_clients, "client")
+    )
+    parts = [f"hash {scenario_hash(scenario)[:8]}", clients, _format_count(scenario.rounds, "round")]
     if scenario.origin is not None and scenario.origin.search is not None:
-        parts.append(_counted(scenario.origin.search.how.trials, "trial"))
+        parts.append(_format_count(scenario.origin.search.how.trials, "trial"))
     if scenario.sweep:
-        parts.append(_counted(len(expand(scenario)), "run"))
+        parts.append(_format_count(len(expand(scenario)), "run"))
     return ", ".join(parts)
 
 
-def _counted(number: int, noun: str) -> str:
+def _format_count(number: int, noun: str) -> str:
     return f"{number:,} {noun}" + ("s" if number != 1 else "")

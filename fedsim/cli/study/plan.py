@@ -34,18 +34,26 @@ def plan(
     from fedsim.study.plan import plan as planned
 
     found = planned(loaded, probe_rounds=probe_rounds)
-    for line in (*_values(found), "", *_cohorts(found), "", *_needs(found), "", *_time(found)):
+    for line in (
+        *_values(found),
+        "",
+        *_describe_cohorts(found),
+        "",
+        *_needs(found),
+        "",
+        *_describe_time_estimate(found),
+    ):
         typer.echo(line)
     found.check()
 
 
 def _values(found: RunEstimate) -> list[str]:
-    rows = [(key, _shown(one.value), _source(one)) for key, one in found.values.items()]
+    rows = [(key, _format_value(one.value), _source(one)) for key, one in found.values.items()]
     wide, high = max(len(row[0]) for row in rows), max(len(row[1]) for row in rows)
     return ["values", *(f"  {key:<{wide}}  {value:<{high}}  {source}" for key, value, source in rows)]
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     import json
 
     text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
@@ -58,7 +66,7 @@ def _source(one: Sourced) -> str:
     return one.source
 
 
-def _cohorts(found: RunEstimate) -> list[str]:
+def _describe_cohorts(found: RunEstimate) -> list[str]:
     cohorts = found.cohorts
     looked = f"{cohorts.smallest:,} to {cohorts.largest:,} in the first {cohorts.rounds:,} rounds"
     how = "" if cohorts.exact else f", as in the first {cohorts.rounds:,} rounds"
@@ -81,25 +89,25 @@ def _needs(found: RunEstimate) -> list[str]:
     return lines
 
 
-def _time(found: RunEstimate) -> list[str]:
+def _describe_time_estimate(found: RunEstimate) -> list[str]:
     speed = found.speed
     if speed is None or found.total_s is None:
         return ["time    not estimated: no rounds were run"]
     rounds = f"{found.scenario.rounds:,} rounds, {found.evaluations:,} evaluations"
     return [
-        f"time    {_seconds(speed.round_s)} a round {_range(speed)}",
-        f"        {_seconds(found.total_s)} in all: {rounds}",
+        f"time    {_format_duration(speed.round_s)} a round {_describe_speed_range(speed)}",
+        f"        {_format_duration(found.total_s)} in all: {rounds}",
     ]
 
 
-def _range(speed: Speed) -> str:
+def _describe_speed_range(speed: Speed) -> str:
     return (
-        f"(median of {speed.rounds} here; {_seconds(speed.fastest_s)} to {_seconds(speed.slowest_s)}), "
-        f"{_seconds(speed.startup_s)} to start, {_seconds(speed.evaluate_s)} an evaluation"
+        f"(median of {speed.rounds} here; {_format_duration(speed.fastest_s)} to {_format_duration(speed.slowest_s)}), "
+        f"{_format_duration(speed.startup_s)} to start, {_format_duration(speed.evaluate_s)} an evaluation"
     )
 
 
-def _seconds(value: float) -> str:
+def _format_duration(value: float) -> str:
     if value < 1:
         return f"{1e3 * value:.3g} ms"
     if value < 120:

@@ -50,7 +50,7 @@ def reproduce(
     fedsim reproduce fedvarp-digits --quick --seeds 2
     """
     if listed:
-        _list()
+        _print_cards()
         return
     from fedsim.core import ScenarioError
 
@@ -79,12 +79,12 @@ def reproduce(
     if not quiet:
         for table in found.tables[1:]:
             typer.echo(f"\n{table.as_text()}")
-    _verdicts(found)
+    _print_verdicts(found)
     typer.echo(f"\n{found.found.folder}/: {RESULT}, {PAGE}, {PICTURE}, {FIGURE}, and the files of `fedsim compare`")
     print_remarks(found.found)
 
 
-def _verdicts(found: CardResult) -> None:
+def _print_verdicts(found: CardResult) -> None:
     form = ", quick form" if found.quick else ""
     typer.echo(f"\n{found.name}{form}: {found.card.title}")
     wide = max(len(one.words) for one in found.claim_results)
@@ -92,7 +92,7 @@ def _verdicts(found: CardResult) -> None:
         typer.echo(f"  {one.words:<{wide}}  {one.claim.says}\n  {'':<{wide}}  {row[4]}: {row[2]}, {row[3]} seeds")
 
 
-def _list() -> None:
+def _print_cards() -> None:
     from fedsim.study.reproduce import read_about, shelf
 
     typer.echo("Times are for two cores. `fedsim reproduce CARD --quick` runs the quick form.")

@@ -197,7 +197,7 @@ def content(file: InputFile, known: Sequence[Input] = ()) -> Input:
         for _ in range(ATTEMPTS):
             now = signed(place)
             before = (one.sha256 for one in known if one.path == path and one.signature == now)
-            digest = next(before, None) or (_kept_sha256 if _settled(now) else _sha256)(place, now)
+            digest = next(before, None) or (_kept_sha256 if _settled(now) else _hash_path)(place, now)
             if signed(place) == now:  # otherwise it changed while it was being read
                 return Input(file.key, file.role, path, digest, now if _settled(now) else None)
     except (OSError, ValueError) as error:
@@ -245,17 +245,17 @@ def _settled(found: Signature) -> bool:
     return time.time_ns() - max(found[1], found[2]) > SETTLED_NS
 
 
-def _sha256(path: str, state: Signature) -> str:
+def _hash_path(path: str, state: Signature) -> str:
     if os.path.isdir(path):
         found = sha256()
         for name in files_below(path):
-            found.update(os.fsencode(f"{name}\0{_sha256(os.path.join(path, name), state)}"))
+            found.update(os.fsencode(f"{name}\0{_hash_path(os.path.join(path, name), state)}"))
         return found.hexdigest()
     with open(path, "rb") as stream:
         return file_digest(stream, "sha256").hexdigest()
 
 
-_kept_sha256 = lru_cache(maxsize=1024)(_sha256)  # keyed by path and signature, so a changed file is read again
+_kept_sha256 = lru_cache(maxsize=1024)(_hash_path)  # keyed by path and signature, so a changed file is read again
 
 
 def hold(before: Sequence[Input], now: Sequence[Input] | None = None, since: str = "while it was read") -> None:

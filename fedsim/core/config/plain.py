@@ -87,7 +87,7 @@ def matches_stored(value: Any, stored: Any, ignore: Collection[str] = ()) -> boo
             return False
         known, held = {f.name: f for f in fields(value)}, options(value, preset=True)
         return stored.keys() <= held.keys() and all(
-            matches_stored(inner, stored[name]) if name in stored else inner == _default(known[name])
+            matches_stored(inner, stored[name]) if name in stored else inner == _get_field_default(known[name])
             for name, inner in held.items()
             if name not in ignore
         )
@@ -99,9 +99,9 @@ def matches_stored(value: Any, stored: Any, ignore: Collection[str] = ()) -> boo
     return bool(plain_value(value) == stored) or repr(value) == repr(stored)  # NaN does not equal itself.
 
 
-def _default(field: Field[Any]) -> Any:
+def _get_field_default(field: Field[Any]) -> Any:
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 
 def _at_default(field: Field[Any], value: Any) -> bool:
-    return bool(field.metadata.get("later") and value == _default(field))
+    return bool(field.metadata.get("later") and value == _get_field_default(field))
