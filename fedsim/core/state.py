@@ -42,7 +42,7 @@ class Growing(ABC):
         """Return a template with the same structure as the flattened state `arrays`. Its values are ignored."""
 
 
-def _children(value: Any) -> Iterator[tuple[str, Any]] | None:
+def _iterate_children(value: Any) -> Iterator[tuple[str, Any]] | None:
     if isinstance(value, Constant):
         return iter(())  # a state may refer to constants, but they are not part of it
     if is_dataclass(value) and not isinstance(value, type):
@@ -73,7 +73,7 @@ def flatten(state: Any, prefix: str = "") -> Arrays:
     ------
     UnsavableError : two values have the same dotted name, as in {"a": {"b": 1}, "a.b": 2}.
     """
-    children = _children(state)
+    children = _iterate_children(state)
     if children is not None:
         found: Arrays = {}
         for name, child in children:
@@ -98,24 +98,24 @@ def packed(state: Any) -> Arrays:
     UnsavableError : the state contains something other than numbers, strings, arrays and None, nested in dataclasses,
         mappings and sequences.
     """
-    outline = json.dumps(_outline(state, ""), separators=(",", ":"))
+    outline = json.dumps(_build_outline(state, ""), separators=(",", ":"))
     return flatten(state) | {OUTLINE: np.frombuffer(outline.encode(), np.uint8)}
 
 
-def _outline(value: Any, prefix: str) -> Any:
+def _build_outline(value: Any, prefix: str) -> Any:
     """Describe a value's structure for JSON: a type name, or a type name and the outlines of its children."""
     if value is None:
         return "none"
     if isinstance(value, Constant):
         return "constant"
     if is_dataclass(value) and not isinstance(value, type):
-        parts = {name: _outline(part, _join(prefix, name)) for name, part in _children(value) or ()}
+        parts = {name: _build_outline(part, _join(prefix, name)) for name, part in _iterate_children(value) or ()}
         return ["fields", parts, type(value).__qualname__]
     if isinstance(value, Mapping):
-        return ["mapping", [[_key(key, prefix), _outline(value[key], _join(prefix, str(key)))] for key in value]]
+        return ["mapping", [[_key(key, prefix), _build_outline(value[key], _join(prefix, str(key)))] for key in value]]
     if isinstance(value, tuple | list):
         kind = "tuple" if isinstance(value, tuple) else "list"
-        return [kind, [_outline(part, _join(prefix, str(place))) for place, part in enumerate(value)]]
+        return [kind, [_build_outline(part, _join(prefix, str(place))) for place, part in enumerate(value)]]
     # isinstance would also match np.float64, and restoring that as a Python float would change the dtype of sums.
     if type(value) in PLAIN:
         return "digits" if _is_long(value) else "plain"
@@ -147,12 +147,12 @@ def restore(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: Sequen
     >>> restore({"n": 0}, flatten({"n": 7}))
     {'n': 7}
     """
-    outline = json.loads(arrays[OUTLINE].tobytes()) if OUTLINE in arrays else _outline(template, "")
-    restored: T = _restored(template, outline, arrays, "", cache(partial(_find_dataclass, tuple(modules))))
+    outline = json.loads(arrays[OUTLINE].tobytes()) if OUTLINE in arrays else _build_outline(template, "")
+    restored: T = _restore_value(template, outline, arrays, "", cache(partial(_find_dataclass, tuple(modules))))
     return restored
 
 
-def _restored(
+def _restore_value(
     template: Any,
     outline: Any,
     arrays: Mapping[str, npt.NDArray[Any]],
@@ -160,12 +160,12 @@ def _restored(
     find: Callable[[str, frozenset[str]], Any],
 ) -> Any:
     def child(like: Any, part: Any, name: object) -> Any:
-        return _restored(like, part, arrays, _join(prefix, str(name)), find)
+        return _restore_value(like, part, arrays, _join(prefix, str(name)), find)
 
     if isinstance(template, Growing):
         head = f"{prefix}." if prefix else ""
         template = template.shaped({n.removeprefix(head): one for n, one in arrays.items() if n.startswith(head)})
-        outline = outline if OUTLINE in arrays else _outline(template, prefix)
+        outline = outline if OUTLINE in arrays else _build_outline(template, prefix)
     kind: str = outline if isinstance(outline, str) else outline[0]
     parts: Any = () if isinstance(outline, str) else outline[1]
     if kind in ("none", "constant"):

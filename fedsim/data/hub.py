@@ -116,9 +116,9 @@ class Hub:
             data = apart(partitioned(rows.arrays, name, divisor=1.0, texts=rows.texts), self.test_per_client, seed)
             return with_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
         with counted_together():
-            arrays = _arrays(splits["train"], columns)
+            arrays = _load_columns(splits["train"], columns)
             if "test" in splits:
-                arrays |= _arrays(splits["test"], {"x_test": self.features, "y_test": self.labels})
+                arrays |= _load_columns(splits["test"], {"x_test": self.features, "y_test": self.labels})
         data = partitioned(arrays, name, divisor=divisor, tokens=self.normalise is None)
         return normalised(apart(data, self.test_per_client, seed), self.normalise)
 
@@ -137,7 +137,7 @@ def _split(source: Any, name: str, split: str, columns: Iterable[str]) -> Any:
     return table
 
 
-def _arrays(table: Any, columns: dict[str, str]) -> dict[str, Array]:
+def _load_columns(table: Any, columns: dict[str, str]) -> dict[str, Array]:
     """Load some columns of a split. `columns` maps the name of each array to its column."""
     arrays, table = {}, table.with_format("numpy")
     announce_rows(table.select_columns(list(dict.fromkeys(columns.values()))))

@@ -109,7 +109,7 @@ class LazyArray:
 
     def read(self, rows: Ints, keys: npt.NDArray[np.uint64], *, training: bool) -> Array:
         """Read some of the reader's rows (B,), each with its key, and return scaled features (B, *example_shape)."""
-        x = _aligned((len(rows), *self.example_shape), self.dtype)
+        x = _allocate_aligned((len(rows), *self.example_shape), self.dtype)
         with self.reader.reading():
             for place, (row, key) in enumerate(zip(rows.tolist(), (keys >> np.uint64(1)).tolist(), strict=True)):
                 one = self._checked(self.reader.read(row, key, training=training), row)
@@ -207,20 +207,20 @@ def with_reader(
     shape = (1, *shape) if first.ndim in (0, 2) else shape  # A number is one feature, and a matrix is one channel.
     x = LazyArray(reader, rows, first.shape, shape, dtype, seed, moved, divisor)
     if normalise is not None:
-        x = _normalized(x, normalise, numbered.order)
+        x = _normalize_channels(x, normalise, numbered.order)
     values = {one.name: getattr(numbered, one.name) for one in fields(Partitioned)}
     test = Examples(cast("Any", replace(x, rows=test_rows)), numbered.test.y)
     return LazyData(**values | {"x": x, "test": test, "divisor": divisor, "mean": x.mean, "std": x.std})
 
 
-def _aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
+def _allocate_aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
     size = prod(shape) * dtype.itemsize
     memory = np.empty(size + ALIGNMENT, np.uint8)
     start = -memory.ctypes.data % ALIGNMENT
     return memory[start : start + size].view(dtype).reshape(shape)
 
 
-def _normalized(x: LazyArray, how: Normalise, training: Ints) -> LazyArray:
+def _normalize_channels(x: LazyArray, how: Normalise, training: Ints) -> LazyArray:
     channels = x.example_shape[0]
     if not isinstance(how, Statistics):
         mean, std = _statistics(x, np.sort(training))

@@ -190,19 +190,19 @@ def _add_hub(reader: DatasetReader, table: Any, columns: Columns, owner: str | N
 def _add_items(reader: DatasetReader, dataset: Any, columns: Columns, owner: str | None) -> dict[str, Array]:
     if columns != Columns():
         raise InvalidPluginError("`label`, `features` and `client` name columns, and a Dataset has none; remove them")
-    targets = _attribute(dataset, "targets")
+    targets = _find_per_item_attribute(dataset, "targets")
     if targets is None:
         if len(dataset) > _QUICK_SCAN:
             text = "%s: %s has no attribute `targets`, so fedsim reads all %d items once to find them"
             log.warning(text, reader.source, type(dataset).__name__, len(dataset))
         targets = np.stack([split_item(dataset[place], place)[1].copy() for place in range(len(dataset))])
     arrays = reader.add(dataset, targets)
-    if owner is not None and (clients := _attribute(dataset, owner)) is not None:
+    if owner is not None and (clients := _find_per_item_attribute(dataset, owner)) is not None:
         arrays[owner] = clients
     return arrays
 
 
-def _attribute(dataset: Any, name: str) -> Array | None:
+def _find_per_item_attribute(dataset: Any, name: str) -> Array | None:
     """Return an attribute with one value per item, also through `Subset` and `ConcatDataset`; None if there is none."""
     if (values := getattr(dataset, name, None)) is not None:
         array = as_array(values)
@@ -213,10 +213,10 @@ def _attribute(dataset: Any, name: str) -> Array | None:
     if kind == "TensorDataset" and name == "targets" and len(dataset.tensors) == 2:
         return as_array(dataset.tensors[1])
     if kind == "Subset":
-        inner = _attribute(dataset.dataset, name)
+        inner = _find_per_item_attribute(dataset.dataset, name)
         return None if inner is None else inner[as_array(dataset.indices)]
     if kind == "ConcatDataset":
-        known = [values for part in dataset.datasets if (values := _attribute(part, name)) is not None]
+        known = [values for part in dataset.datasets if (values := _find_per_item_attribute(part, name)) is not None]
         return np.concatenate(known) if len(known) == len(dataset.datasets) else None
     return None
 

@@ -95,7 +95,7 @@ class Partitioned:
 
     def take(self, index: Ints) -> Examples:
         """Return some rows of the pool in new arrays, scaled and normalized."""
-        x = _cast(self.x[index], self.divisor)
+        x = _cast_inputs(self.x[index], self.divisor)
         return Examples(standardised(x, self.mean, self.std), self.y[index])
 
     @property
@@ -140,7 +140,7 @@ def pool(
         held_out[order] = False
         test = x[held_out], y[held_out]
     # Use views, so that the caller's arrays stay writable.
-    held: list[Any] = [array.view() for array in (x, y, order, offsets, _cast(test[0], divisor), test[1])]
+    held: list[Any] = [array.view() for array in (x, y, order, offsets, _cast_inputs(test[0], divisor), test[1])]
     for array in held:
         array.setflags(write=False)
     x, y, order, offsets, *examples = held
@@ -250,7 +250,7 @@ def standardised(x: Inputs, mean: npt.NDArray[np.float32] | None, std: npt.NDArr
     return x if mean is None or std is None else (x - mean) / std
 
 
-def _cast(x: Features, divisor: float) -> Inputs:
+def _cast_inputs(x: Features, divisor: float) -> Inputs:
     if x.dtype == np.int64:  # tokens
         return x.astype(np.int64, copy=False)
     if divisor == 1.0:

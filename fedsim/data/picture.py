@@ -56,18 +56,18 @@ def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
     figure.text(0.075, 0.945, shown, fontsize=14, fontweight="bold", color=_INK, parse_math=False)
     figure.text(0.075, 0.9, subtitle, fontsize=9.5, color=_FAINT, parse_math=False)
 
-    colours = _colours(shares.shape[1])
+    colours = _choose_colors(shares.shape[1])
     _draw_sizes(above, sizes, edges)
     _draw_shares(below, shares, edges, colours)
     _draw_shares(whole, summary.overall[None], np.array([0, 1]), colours)
     for axes in (above, below, whole):
-        _clean(axes)
+        _style_axes(axes)
     below.set_ylabel("share of each label", color=_INK)
     below.set_xlabel(_x_label(summary, bars), color=_INK)
     _name_clients(below, summary.looked_at[order])
     whole.set_yticks([])
     whole.set_xticks([0.5], ["all"])
-    _legend(whole, summary.overall, colours)
+    _draw_legend(whole, summary.overall, colours)
     figure.align_ylabels((above, below))
     file = io.BytesIO()
     figure.savefig(file, format="png", metadata={"Software": None})
@@ -80,7 +80,7 @@ def _order(summary: DataSummary) -> npt.NDArray[np.int64]:
     return np.lexsort((-shares.max(axis=1), shares.argmax(axis=1)))
 
 
-def _colours(labels: int) -> list[str]:
+def _choose_colors(labels: int) -> list[str]:
     if labels <= len(_COLOURS):
         return list(_COLOURS[:labels])
     from matplotlib import colormaps
@@ -133,13 +133,13 @@ def _x_label(summary: DataSummary, bars: int) -> str:
     return f"{text}; each bar is the mean of about {shown / bars:.0f} (line above: the largest)"
 
 
-def _clean(axes: Axes) -> None:
+def _style_axes(axes: Axes) -> None:
     for side in ("top", "right", "left", "bottom"):
         axes.spines[side].set_visible(False)
     axes.tick_params(colors=_FAINT, labelsize=8.5, length=2)
 
 
-def _legend(axes: Axes, overall: Floats, colours: list[str]) -> None:
+def _draw_legend(axes: Axes, overall: Floats, colours: list[str]) -> None:
     """Write the labels beside the bar of the overall distribution. If there are many, write only every k-th."""
     middles = np.cumsum(overall) - overall / 2
     step = -(-len(colours) // 20)

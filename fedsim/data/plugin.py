@@ -110,16 +110,16 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, found: Any, seed: 
         if lacking:
             text = f"is client data without {' and '.join(lacking)}; see fedsim.core.ClientData"
             raise ScenarioError(f"data.dataset: {source}: {text}")
-        return _seeded(_own_clients(config, plugin_ref, found), plugin_ref, seed)
-    columns = Columns(**{name: _setting(config, name) for name in COLUMNS})
+        return _make_rows_reproducible(_own_clients(config, plugin_ref, found), plugin_ref, seed)
+    columns = Columns(**{name: _get_setting(config, name) for name in COLUMNS})
     owner = config.partition.column if isinstance(config.partition, Natural) else None
     try:
-        if _setting(config, "lazy"):
+        if _get_setting(config, "lazy"):
             rows, reader = numbered(found, columns, owner, f"data.dataset: {source}")
-            return _lazy(config, source, rows, replace(reader, code=plugin_ref.sources()), seed)
+            return _partition_lazy_data(config, source, rows, replace(reader, code=plugin_ref.sources()), seed)
         examples = given(found, columns, owner or CLIENT)
-        examples = replace(examples, arrays=channels_first(examples.arrays, _setting(config, "layout")))
-        return normalised(_partitioned(config, source, examples, seed), config.normalise)
+        examples = replace(examples, arrays=channels_first(examples.arrays, _get_setting(config, "layout")))
+        return normalised(_partition_examples(config, source, examples, seed), config.normalise)
     except InvalidPluginError as error:
         place = "" if plugin_ref.place == str(plugin_ref.text) else f"{plugin_ref.place}: "
         raise ScenarioError(f"data.dataset: {plugin_ref.text}: {place}{error}") from error
@@ -129,16 +129,16 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, found: Any, seed: 
         raise
 
 
-def _lazy(config: CustomData, source: str, rows: GivenArrays, reader: Reader, seed: int) -> ClientData:
+def _partition_lazy_data(config: CustomData, source: str, rows: GivenArrays, reader: Reader, seed: int) -> ClientData:
     """Partition row numbers, which must not be scaled, and attach the reader of the features."""
-    partitioned = _partitioned(replace(config, divide_by=None, normalise=None), source, rows, seed)
-    last = _setting(config, "layout") == "channels_last"
+    partitioned = _partition_examples(replace(config, divide_by=None, normalise=None), source, rows, seed)
+    last = _get_setting(config, "layout") == "channels_last"
     return with_reader(
         partitioned, reader, seed, divisor=config.divide_by, normalise=config.normalise, channels_last=last
     )
 
 
-def _seeded(data: ClientData, plugin_ref: PluginRef, seed: int) -> ClientData:
+def _make_rows_reproducible(data: ClientData, plugin_ref: PluginRef, seed: int) -> ClientData:
     """Return client data whose random draws in `rows()` are reproducible. The built-in classes already are."""
     if isinstance(data, Partitioned | QuadraticData):
         return data
@@ -175,7 +175,7 @@ def _own_clients(config: CustomData, plugin_ref: PluginRef, found: ClientData) -
         text = f"gives data of {found.num_clients} clients, and `clients` is {config.clients}; leave it out"
         raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.place}: {text}")
     for one in fields(CustomData):
-        used = one.name in ("dataset", "normalise", *GIVEN, *_options(config))
+        used = one.name in ("dataset", "normalise", *GIVEN, *_get_option_names(config))
         if not used and not is_accepted() and getattr(config, one.name) != one.default:
             text = f"applies only if fedsim partitions the data, but {plugin_ref.text} returns ClientData; leave it out"
             raise ScenarioError(f"data.{one.name}: {text}")
@@ -187,7 +187,7 @@ def _own_clients(config: CustomData, plugin_ref: PluginRef, found: ClientData) -
     return normalised(found, config.normalise)
 
 
-def _options(config: CustomData) -> set[str]:
+def _get_option_names(config: CustomData) -> set[str]:
     """Return the keys that are passed to the user's code."""
     return {option.name for option in getattr(config, "passed", ())}
 
@@ -198,12 +198,12 @@ def _source(plugin_ref: PluginRef) -> str:
     return text if plugin_ref.place == text else f"{text} ({plugin_ref.place})"
 
 
-def _setting(config: CustomData, key: str) -> Any:
+def _get_setting(config: CustomData, key: str) -> Any:
     """Return the value of one of the `OVERRIDABLE` keys, or None if it belongs to the user's code."""
-    return None if key in _options(config) else getattr(config, key)
+    return None if key in _get_option_names(config) else getattr(config, key)
 
 
-def _partitioned(config: CustomData, source: str, one: GivenArrays, seed: int) -> Partitioned:
+def _partition_examples(config: CustomData, source: str, one: GivenArrays, seed: int) -> Partitioned:
     """Hold out the test set and divide the other examples among the clients."""
     arrays, partition = dict(one.arrays), config.partition
     if one.natural or (CLIENT in arrays and isinstance(partition, Iid)):

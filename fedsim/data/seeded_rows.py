@@ -99,7 +99,7 @@ class SeededRows:
         try:
             with no_unseeded():
                 # The first call may import torch, whose generator cannot be seeded before that.
-                _, one, other = (_content(self._gather(clients, positions)[0]) for _ in range(3))
+                _, one, other = (_convert_to_bytes(self._gather(clients, positions)[0]) for _ in range(3))
         except UnseededError as error:
             raise ScenarioError(f"data.dataset: {source}: {format_error(error)}; in rows(), {remedy}") from error
         except _NoExamplesError as error:
@@ -133,5 +133,5 @@ def _copied(examples: Examples) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
     return np.array(examples.x), np.array(examples.y)
 
 
-def _content(examples: Examples) -> tuple[bytes, bytes]:
+def _convert_to_bytes(examples: Examples) -> tuple[bytes, bytes]:
     return np.asarray(examples.x).tobytes(), np.asarray(examples.y).tobytes()

@@ -142,9 +142,11 @@ class SyntheticData:
         """Generate the examples at `positions` (C, B) of `clients` (C,): x (C, B, dimension) and y (C, B)."""
         width = int(positions.max(initial=-1)) + 1
         if positions.shape[1] <= width:
-            return _generate(self.law, self.seed, clients, positions)
+            return _generate_examples(self.law, self.seed, clients, positions)
         # With several epochs each row is requested several times; generate it only once.
-        rows = _generate(self.law, self.seed, clients, np.broadcast_to(np.arange(width), (len(clients), width)))
+        rows = _generate_examples(
+            self.law, self.seed, clients, np.broadcast_to(np.arange(width), (len(clients), width))
+        )
         owner = np.arange(len(clients))[:, None]
         return Examples(rows.x[owner, positions], rows.y[owner, positions])
 
@@ -156,7 +158,7 @@ class SyntheticData:
         ids = np.arange(self.num_clients) if clients is None else clients
         counts = np.zeros((len(ids), self.num_classes), np.int64)
         for places, positions, mask in _blocks(self.num_examples[ids]):
-            y = _generate(self.law, self.seed, ids[places], positions).y
+            y = _generate_examples(self.law, self.seed, ids[places], positions).y
             flat = (np.arange(len(places))[:, None] * self.num_classes + y)[mask]
             counts[places] += np.bincount(flat, minlength=len(places) * self.num_classes).reshape(len(places), -1)
         return counts
@@ -169,7 +171,7 @@ def materialise(data: SyntheticData) -> Partitioned:
     x = np.empty((total, data.law.dimension), np.float32)
     y = np.empty(total, np.int64)
     for places, positions, mask in _blocks(counts):
-        rows = _generate(data.law, data.seed, places, positions)
+        rows = _generate_examples(data.law, data.seed, places, positions)
         index = (starts[places][:, None] + positions)[mask]
         x[index], y[index] = rows.x[mask], rows.y[mask]
     owners = np.repeat(np.arange(data.num_clients), counts)
@@ -190,14 +192,14 @@ def _test_split(law: Synthetic, seed: int) -> Examples:
     places = np.arange(law.test_examples)
     drawn_from = min(law.clients, law.test_examples)
     clients = places % drawn_from * law.clients // drawn_from
-    rows = _generate(law, seed, clients, (places // drawn_from)[:, None], purpose="synthetic.test")
+    rows = _generate_examples(law, seed, clients, (places // drawn_from)[:, None], purpose="synthetic.test")
     x, y = rows.x[:, 0], rows.y[:, 0]
     x.setflags(write=False)
     y.setflags(write=False)
     return Examples(x, y)
 
 
-def _generate(
+def _generate_examples(
     law: Synthetic, seed: int, clients: Ints, positions: Ints, purpose: str = "synthetic.example"
 ) -> Examples:
     """Generate the examples at `positions` (C, B) of `clients` (C,), block by block."""
@@ -216,11 +218,11 @@ def _draw_client_models(law: Synthetic, seed: int, clients: Ints) -> tuple[Float
     """Return v_k (C, dimension) and the models (C, dimension + 1, classes) in units of _MODEL_UNIT, b_k as last row."""
     size = (law.dimension + 1) * law.classes
     if law.iid:
-        models = np.rint(_normals(digest(seed, "synthetic.model"), np.zeros(1, np.int64), size) / _MODEL_UNIT)
+        models = np.rint(_draw_normals(digest(seed, "synthetic.model"), np.zeros(1, np.int64), size) / _MODEL_UNIT)
         return np.zeros((len(clients), law.dimension)), models.reshape(1, law.dimension + 1, law.classes)
-    centers = _normals(digest(seed, "synthetic.centers"), clients, 2)  # u_k / alpha and B_k / beta
-    means = law.beta * centers[:, 1:] + _normals(digest(seed, "synthetic.mean"), clients, law.dimension)
-    models = np.rint(_normals(digest(seed, "synthetic.model"), clients, size) / _MODEL_UNIT)
+    centers = _draw_normals(digest(seed, "synthetic.centers"), clients, 2)  # u_k / alpha and B_k / beta
+    means = law.beta * centers[:, 1:] + _draw_normals(digest(seed, "synthetic.mean"), clients, law.dimension)
+    models = np.rint(_draw_normals(digest(seed, "synthetic.model"), clients, size) / _MODEL_UNIT)
     models += np.rint(law.alpha * centers[:, :1] / _MODEL_UNIT)
     return means, models.reshape(len(clients), law.dimension + 1, law.classes)
 
@@ -237,7 +239,7 @@ def _fill(
 ) -> None:
     """Write the features and labels of one block."""
     deviations = np.arange(1, law.dimension + 1) ** -0.6 / _FEATURE_UNIT  # the root of j**-1.2
-    z = _normals(key, (clients[:, None], positions), law.dimension)
+    z = _draw_normals(key, (clients[:, None], positions), law.dimension)
     z *= deviations
     z += (means / _FEATURE_UNIT)[:, None, :]
     np.rint(z, out=z)
@@ -247,7 +249,7 @@ def _fill(
     np.argmax(logits, axis=-1, out=y)
 
 
-def _normals(key: int, at: Any, size: int) -> Floats:
+def _draw_normals(key: int, at: Any, size: int) -> Floats:
     """Return `size` standard normal numbers for each coordinate in `at` (an array, or several that broadcast)."""
     coordinates = [np.asarray(c)[..., None] for c in (at if isinstance(at, tuple) else (at,))]
     words = bits(key, *coordinates, np.arange(-(-size // 4)))

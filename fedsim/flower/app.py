@@ -35,7 +35,7 @@ def apps(folder: Path) -> tuple[ServerApp, ClientApp]:
 
     @server_app.main()
     def main(grid: Grid, context: Context) -> None:
-        _run(_scenario(folder, *_read_run_config(context)), grid, context)
+        _run(_load_scenario(folder, *_read_run_config(context)), grid, context)
 
     return server_app, NodeApp(
         lambda context: _host(folder, *_read_run_config(context)),
@@ -48,7 +48,7 @@ def _read_run_config(context: Context) -> tuple[str, str]:
 
 
 @lru_cache(maxsize=1)
-def _scenario(folder: Path, name: str, overrides: str) -> Scenario:
+def _load_scenario(folder: Path, name: str, overrides: str) -> Scenario:
     path = next((place for place in (Path(name), folder / name) if place.is_file()), None)
     if path is None:
         raise ScenarioError(f"scenario: the file {name} was not found in {Path.cwd()} or in {folder}")
@@ -59,7 +59,7 @@ def _scenario(folder: Path, name: str, overrides: str) -> Scenario:
 
 @lru_cache(maxsize=1)
 def _experiment(folder: Path, name: str, overrides: str) -> Experiment:
-    return build(_scenario(folder, name, overrides))
+    return build(_load_scenario(folder, name, overrides))
 
 
 @lru_cache(maxsize=1)

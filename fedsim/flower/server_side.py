@@ -93,7 +93,7 @@ def strategy(
     if options.get("server_noise", getattr(name, "server_noise", 0.0)):
         text = "the noise needs a bound on the updates, but a ClientApp's updates are not clipped; remove this option"
         raise ScenarioError(f"strategy.server_noise: {text}")
-    found = _scenario(name, num_clients, participation, seed, options)
+    found = _build_minimal_scenario(name, num_clients, participation, seed, options)
     rule = found.strategy
     called = rule.name
     if not isinstance(rule, Rule):
@@ -116,7 +116,7 @@ def strategy(
     return ServerSide(rule, population, process.cohort, FedAvg(1.0, fraction_evaluate, 1, 1, 1))
 
 
-def _scenario(
+def _build_minimal_scenario(
     name: str | Rule, num_clients: int, participation: Mapping[str, Any], seed: int, options: Mapping[str, Any]
 ) -> Scenario:
     """Build a minimal scenario with this rule and participation process, in order to validate them."""

@@ -116,7 +116,10 @@ class _SinkThread:
         if not self._thread.is_alive():
             return True
         # The sink may have written its current batch already. Repeating it is safe, because events are idempotent.
-        left = [*self._batch, *(item for item in _drain(self._queue) if not isinstance(item, threading.Event | _Stop))]
+        left = [
+            *self._batch,
+            *(item for item in _drain_queue(self._queue) if not isinstance(item, threading.Event | _Stop)),
+        ]
         log.warning("%s did not finish in time; %d events were not delivered to it", self._sink.called, len(left))
         if left:
             self._call_safely(lambda: self._sink.rescue(left))
@@ -147,7 +150,7 @@ class _SinkThread:
         if not isinstance(first, threading.Event | _Stop):  # Do not delay a caller of `flush` or `close`.
             self._hurry.wait(self._sink.interval_s)
         self._hurry.clear()
-        return [first, *_drain(self._queue)]
+        return [first, *_drain_queue(self._queue)]
 
     def _call_safely(self, call: Callable[[], None]) -> None:
         if self._broken:
@@ -164,7 +167,7 @@ class _SinkThread:
             log.debug("traceback of the failed sink", exc_info=error)
 
 
-def _drain(
+def _drain_queue(
     source: queue.SimpleQueue[Event | threading.Event | _Stop],
 ) -> list[Event | threading.Event | _Stop]:
     items = []

@@ -34,7 +34,7 @@ CHUNK = 500
 """Events per transaction when a spool is delivered."""
 
 
-def _header(store: str) -> bytes:
+def _encode_header(store: str) -> bytes:
     return json.dumps({"spool": SPOOL_FORMAT.version, "store": store}, separators=(",", ":")).encode() + b"\n"
 
 
@@ -79,7 +79,7 @@ class Spool:
         with self._mutex:
             file = self._open(create=True)
             end = os.lseek(file, 0, os.SEEK_END)
-            header = b"" if end else _header(self._store)
+            header = b"" if end else _encode_header(self._store)
             try:
                 left = memoryview(header + content)
                 while left:
@@ -135,7 +135,7 @@ class Spool:
                 sync_folder(self.path.parent)  # the file's name must survive a power cut, too
             with open(self.path, "rb") as reader:
                 read_header(reader.readline(), self.path)
-            _trim(file)
+            _trim_unfinished_line(file)
         except BaseException:
             os.close(file)
             raise
@@ -175,7 +175,7 @@ class Spool:
         self._file = None
 
 
-def _trim(file: int) -> None:
+def _trim_unfinished_line(file: int) -> None:
     """Remove an unfinished last line left by a killed process. Its `append` never returned, so it is safe to drop."""
     size = os.lseek(file, 0, os.SEEK_END)
     keep = size

@@ -65,14 +65,14 @@ def read_summary(folder: str | Path) -> dict[str, Any]:
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError, RecursionError) as error:
-        raise _damaged(path, f"cannot be read ({error})") from error
+        raise _build_damaged_file_error(path, f"cannot be read ({error})") from error
     if not isinstance(content, dict):
-        raise _damaged(path, "is not a JSON object")
+        raise _build_damaged_file_error(path, "is not a JSON object")
     rounds, status = content.get("rounds", 0), content.get("status", "completed")
     if type(rounds) is not int or rounds < 0:  # True is an int, too
-        raise _damaged(path, f"has an invalid number of rounds, {rounds!r}")
+        raise _build_damaged_file_error(path, f"has an invalid number of rounds, {rounds!r}")
     if status not in STATUSES:
-        raise _damaged(path, f"has the unknown status {status!r}")
+        raise _build_damaged_file_error(path, f"has the unknown status {status!r}")
     return content
 
 
@@ -89,6 +89,6 @@ def _encode_with_checksum(summary: dict[str, Any]) -> bytes:
     return (json.dumps({**rest, SEAL: seal}, indent=2) + "\n").encode()
 
 
-def _damaged(path: Path, how: str) -> ScenarioError:
+def _build_damaged_file_error(path: Path, how: str) -> ScenarioError:
     advice = "remove it and run `fedsim resume` to continue from the last checkpoint"
     return ScenarioError(" ".join(f"{path}: {how}; the file is damaged: {advice}".split()))

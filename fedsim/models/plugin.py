@@ -43,7 +43,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
             return copy
         shapes = {"input_shape": input_shape, "num_classes": num_classes, "num_outputs": num_classes}
         with running_user_code(str(plugin_ref.text)):
-            built = plugin_ref.target(**{name: shapes[name] for name in named}, **_options(self))
+            built = plugin_ref.target(**{name: shapes[name] for name in named}, **_get_options(self))
         if not isinstance(built, nn.Module):
             raise PluginError(
                 f"{plugin_ref.text}: {plugin_ref.place}: must return a torch.nn.Module, got {type(built).__name__}"
@@ -53,7 +53,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     return made(extension_point, plugin_ref, "name", OwnModule, options=options, methods={"module": module})
 
 
-def _options(config: PluginConfig) -> dict[str, Any]:
+def _get_options(config: PluginConfig) -> dict[str, Any]:
     return config.options()
 
 

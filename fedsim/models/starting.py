@@ -68,25 +68,25 @@ def drawn(law: Init, layout: Layout, seed: int, *numbers: int, own: Parameters |
         elif len(weight) < 2:
             continue
         elif here == "kaiming":
-            deviation = np.float32(sqrt(2 / _fans(weight)[0]))
+            deviation = np.float32(sqrt(2 / _compute_fan_in_and_out(weight)[0]))
             view[...] = stream.standard_normal(view.shape, dtype=np.float32) * deviation
         else:
-            view[...] = _uniform(stream, _bound(weight, here), view.shape)
+            view[...] = _draw_uniform(stream, _compute_uniform_bound(weight, here), view.shape)
     return flat
 
 
-def _uniform(stream: np.random.Generator, bound: float, shape: tuple[int, ...]) -> npt.NDArray[np.float32]:
+def _draw_uniform(stream: np.random.Generator, bound: float, shape: tuple[int, ...]) -> npt.NDArray[np.float32]:
     return (stream.random(shape, dtype=np.float32) * np.float32(2 * bound)) - np.float32(bound)
 
 
-def _bound(weight: tuple[int, ...], law: str) -> float:
+def _compute_uniform_bound(weight: tuple[int, ...], law: str) -> float:
     """Return the bound b of the distribution U(-b, b) for a weight of shape (out, in, *kernel)."""
-    fan_in, fan_out = _fans(weight)
+    fan_in, fan_out = _compute_fan_in_and_out(weight)
     if law in ("glorot", "xavier"):
         return sqrt(6 / (fan_in + fan_out))
     return sqrt(3 / fan_in) if law == "caffe_xavier" else 1 / sqrt(fan_in)
 
 
-def _fans(weight: tuple[int, ...]) -> tuple[int, int]:
+def _compute_fan_in_and_out(weight: tuple[int, ...]) -> tuple[int, int]:
     receptive = prod(weight[2:])
     return weight[1] * receptive, weight[0] * receptive

@@ -69,7 +69,7 @@ class Clock:
             + np.asarray(bytes_up, dtype=np.float64) / self.up_bytes_per_s[clients]
         )
         if self.jitter:
-            seconds = seconds * np.exp(self.jitter * _normals(self.seed, round, clients))
+            seconds = seconds * np.exp(self.jitter * _draw_normals(self.seed, round, clients))
         return np.asarray(seconds, dtype=np.float64)
 
     def wanted(self, num_invited: int) -> int:
@@ -115,7 +115,7 @@ class Clock:
         return Arrivals(invited[kept], invited[~in_time], invited[in_time & ~kept], seconds)
 
 
-def _normals(seed: int, round: int, clients: Ids) -> Vector:
+def _draw_normals(seed: int, round: int, clients: Ids) -> Vector:
     """Return a standard normal draw per client (Box and Muller 1958), independent of the other clients given."""
     radius, angle = (uniforms(digest(seed, "devices.jitter", round), clients, part) for part in (0, 1))
     return np.asarray(np.sqrt(-2.0 * np.log1p(-radius)) * np.cos(2.0 * np.pi * angle), dtype=np.float64)

@@ -39,7 +39,7 @@ def windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Ve
 
     By default, there is one client per device.
     """
-    entries = _entries(path, num_clients)
+    entries = _read_device_entries(path, num_clients)
     rows: list[tuple[int, float, float]] = []
     lengths, problems = np.ones(len(entries)), []
     for client, (name, held) in enumerate(entries):
@@ -62,7 +62,7 @@ def windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Ve
 
 def speeds(path: Path, num_clients: int, batch_size: int) -> list[Vector]:
     """Return the steps, uploaded bytes and downloaded bytes per second, each of shape (N,)."""
-    entries = _entries(path, num_clients)
+    entries = _read_device_entries(path, num_clients)
     found, problems = np.ones((len(entries), 2)), []
     for client, (name, held) in enumerate(entries):
         pair = _numbers([held.get("computation"), held.get("communication")])
@@ -76,7 +76,7 @@ def speeds(path: Path, num_clients: int, batch_size: int) -> list[Vector]:
     return [steps, link, link.copy()]
 
 
-def _entries(path: Path, num_clients: int | None) -> Sequence[tuple[str, dict[str, Any]]]:
+def _read_device_entries(path: Path, num_clients: int | None) -> Sequence[tuple[str, dict[str, Any]]]:
     try:
         content = unpickled(path.read_bytes())
     except Exception as error:

@@ -75,7 +75,7 @@ def cyclic(there: Presence) -> Fitted:
     if not periods.size:
         raise ScenarioError(f"--kind cyclic: {rounds} rounds are too few; the fit needs two full periods")
     sample = there[:, np.unique(np.linspace(0, there.shape[1] - 1, LOOKED_AT).astype(int))]
-    found = [_misfit(sample, int(period)) for period in periods]
+    found = [_measure_period_misfit(sample, int(period)) for period in periods]
     misfits = np.array([misfit for misfit, _ in found])
     place = int(np.argmax(misfits <= misfits.min() + 1e-3))
     period, on = int(periods[place]), found[place][1]
@@ -84,7 +84,7 @@ def cyclic(there: Presence) -> Fitted:
     return Fitted(config, yaml, {"share of client-rounds that differ": float(misfits[place])})
 
 
-def _misfit(there: Presence, period: int) -> tuple[float, int]:
+def _measure_period_misfit(there: Presence, period: int) -> tuple[float, int]:
     """Return the share of client-rounds that the best offsets for a period get wrong, and the rounds present."""
     rounds, clients = there.shape
     on = min(max(1, round(period * float(there.mean()))), period)
@@ -109,7 +109,7 @@ def sine(there: Presence) -> Fitted:
     periods = np.arange(3, min(len(share) // 2, LONGEST) + 1)
     if not periods.size:
         raise ScenarioError(f"--kind sine: {len(share)} rounds are too few; the fit needs two full periods")
-    fits = [_line(share, int(period)) for period in periods]
+    fits = [_fit_sine_wave(share, int(period)) for period in periods]
     place = int(np.argmin([squares for squares, _, _ in fits]))
     (swing, level), errors = fits[place][1], fits[place][2]
     if swing <= 0:
@@ -127,7 +127,7 @@ def sine(there: Presence) -> Fitted:
     return Fitted(config, yaml, standard_errors)
 
 
-def _line(share: Vector, period: int) -> tuple[float, tuple[float, float], tuple[float, float]]:
+def _fit_sine_wave(share: Vector, period: int) -> tuple[float, tuple[float, float], tuple[float, float]]:
     """Return the sum of squares, (p a, p (1 - a)) and their standard errors."""
     t = np.arange(1, len(share) + 1)
     columns = np.stack([np.sin(2 * np.pi * t / period), np.ones(len(t))], axis=1)

@@ -104,7 +104,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     place, builds = plugin_ref.place, isinstance(target, type) or inspect.isroutine(target)
 
     def process(self: Any, world: World) -> CustomProcess:
-        world = _seeded(world)
+        world = _shorten_seed(world)
         with running_user_code(str(plugin_ref.text), world.seed):
             given = dict.fromkeys(named, world)
             inner = target(**given, **self.options()) if builds else plugin_ref.fresh()
@@ -128,7 +128,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     )
 
 
-def _seeded(world: World) -> World:
+def _shorten_seed(world: World) -> World:
     """Reduce the seed to 63 bits. Parts of a composite process get 128-bit seeds, which PyTorch rejects."""
     return replace(world, seed=world.seed % 2**63)
 
@@ -138,7 +138,7 @@ def _checked(target: Any, plugin_ref: PluginRef) -> Any:
     build, place = guarded(written, str(plugin_ref.text)), plugin_ref.place
 
     def process(self: Any, world: World) -> CustomProcess:
-        world = _seeded(world)
+        world = _shorten_seed(world)
         return CustomProcess(world.num_clients, build(self, world), str(plugin_ref.text), place, world.seed)
 
     return process

@@ -66,13 +66,15 @@ def settled(config: Participation, world: World, *, chained: bool = False) -> Pa
     Unless `chained` is set, Markov chains become Bernoulli processes, which have the same distribution in one round.
     """
     if isinstance(config, Markov):
-        listed = _listed(resolve(config.probabilities, world))
+        listed = _convert_to_tuple(resolve(config.probabilities, world))
         if chained:
             return replace(config, probabilities=listed)
         return Bernoulli(probabilities=listed, modulate=config.modulate, select=config.select)
     if isinstance(config, Bernoulli | Cyclic):  # `phase: turns` accepts a number but not a list
         drawn = isinstance(config.probabilities, Law)
-        return replace(config, probabilities=_listed(resolve(config.probabilities, world))) if drawn else config
+        return (
+            replace(config, probabilities=_convert_to_tuple(resolve(config.probabilities, world))) if drawn else config
+        )
     if isinstance(config, Separation):
         return replace(config, of=settled(config.of, part_of(world, 0), chained=True))
     if isinstance(config, Walk):
@@ -120,5 +122,5 @@ def is_independent_bernoulli(config: Participation) -> bool:
     return isinstance(config, Full | Bernoulli)
 
 
-def _listed(probabilities: Vector) -> tuple[float, ...]:
+def _convert_to_tuple(probabilities: Vector) -> tuple[float, ...]:
     return tuple(probabilities.tolist())

@@ -67,7 +67,7 @@ class Shakespeare:
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the plays. Roles are numbered play by play, in the order in which they first speak."""
-        said = (speeches(_text(path)).values() for path in self._plays().values())
+        said = (speeches(_read_text(path)).values() for path in self._plays().values())
         texts = [text for play in said for text in play if len(text) >= self.min_characters]
         if not texts:
             raise ScenarioError(f"data.min_characters: no role has at least {self.min_characters} characters")
@@ -89,5 +89,5 @@ class Shakespeare:
         return {name.removesuffix(".txt"): source.folder / name for name in source.files}
 
 
-def _text(path: Path) -> str:
+def _read_text(path: Path) -> str:
     return read(path).decode("latin-1").replace("\r\n", "\n")

@@ -93,7 +93,7 @@ class CifarFiles(ABC):
 
     def _read(self, path: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
         """Return the images and labels of a file in either version. Raises ScenarioError for labels out of range."""
-        x, y = _records(path, self.labels) if path.suffix else read_batch(path, _PYTHON[self.labels][1])
+        x, y = _read_records(path, self.labels) if path.suffix else read_batch(path, _PYTHON[self.labels][1])
         if len(y) and not 0 <= y.min() <= y.max() < self.labels:
             wrong = y.max() if y.max() >= self.labels else y.min()
             raise ScenarioError(
@@ -105,10 +105,10 @@ class CifarFiles(ABC):
         """Return the folder with the files, and the names of the training files, then of the test file."""
         version, inner, names = "binary", _OFFICIAL[self.labels], _NAMES[self.labels]
         given = self._download.folder if self.path is None else place_of(self.path, folder)
-        place = _inside(given, inner)
+        place = _prefer_subfolder(given, inner)
         if not any((place / name).is_file() for name in names):
             pickled = [name.removesuffix(".bin") for name in names]
-            other = _inside(given, _PYTHON[self.labels][0])
+            other = _prefer_subfolder(given, _PYTHON[self.labels][0])
             if any((other / name).is_file() for name in pickled):
                 version, place, names = "python", other, pickled
         return place, {f"{name} of CIFAR-{self.labels} ({version} version)": [name] for name in names}
@@ -134,12 +134,12 @@ class Cifar(CifarFiles):
         return self.classes
 
 
-def _inside(place: Path, inner: str) -> Path:
+def _prefer_subfolder(place: Path, inner: str) -> Path:
     """Return the subfolder `inner` if it exists, otherwise the folder itself."""
     return place / inner if (place / inner).is_dir() else place
 
 
-def _records(path: Path, classes: int) -> tuple[npt.NDArray[np.uint8], Ints]:
+def _read_records(path: Path, classes: int) -> tuple[npt.NDArray[np.uint8], Ints]:
     """Return images (n, 3, 32, 32) and labels (n,). A record holds one or two label bytes, followed by the pixels.
 
     Raises

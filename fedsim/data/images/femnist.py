@@ -81,9 +81,9 @@ class Femnist:
         users, held = self.arrays(folder)
         if self.clients is not None and self.clients > len(users.names):
             raise ScenarioError(f"data.clients: {self.clients} given, and {place} has {len(users.names)} writers")
-        x, test, owners, train = _images(users.x), None, users.owners, None
+        x, test, owners, train = _reshape_to_images(users.x), None, users.owners, None
         if held is not None:
-            test = _images(held.x), held.y
+            test = _reshape_to_images(held.x), held.y
         else:
             train = hold_out_within(owners, self.test_fraction, seed)
             owners = owners[train]
@@ -96,7 +96,7 @@ class Femnist:
         return inner if inner.is_dir() else place
 
 
-def _images(
+def _reshape_to_images(
     rows: np.ndarray[tuple[int, ...], np.dtype[np.float32]],
 ) -> np.ndarray[tuple[int, ...], np.dtype[np.float32]]:
     return rows.reshape(-1, 1, _SIDE, _SIDE)

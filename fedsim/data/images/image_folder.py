@@ -75,7 +75,7 @@ class ImageFolder:
             yield "lazy", "an image folder is always read lazily; remove this key"
         for key, place in self._folders(folder).items():
             try:
-                first = next(_images(key, place))
+                first = next(_find_images(key, place))
             except ScenarioError as error:
                 yield key, str(error).removeprefix(f"data.{key}: ")
             else:
@@ -93,7 +93,7 @@ class ImageFolder:
             raise ScenarioError(f"data.{key}: {message}")
         folders = self._folders(folder)
         root = os.path.commonpath(list(folders.values()))
-        names, labels, owners = _listing("path", folders["path"], root)
+        names, labels, owners = _list_labeled_images("path", folders["path"], root)
         classes, y = np.unique(labels, return_inverse=True)
         if len(classes) < 2:
             raise ScenarioError(f"data.path: {folders['path']} has only the class {classes[0]}; two are needed")
@@ -102,7 +102,7 @@ class ImageFolder:
         if owners is not None:
             arrays["client"], partition = owners, Natural()
         if "test_path" in folders:
-            test_names, test_labels, _ = _listing("test_path", folders["test_path"], root)
+            test_names, test_labels, _ = _list_labeled_images("test_path", folders["test_path"], root)
             if len(unknown := np.setdiff1d(test_labels, classes)):
                 raise ScenarioError(f"data.test_path: the class {unknown[0]} has no training images in {self.path}")
             names = np.concatenate([names, test_names])
@@ -140,7 +140,7 @@ class ImageFolder:
             yield "partition", f"{place} has one folder per client, so it is already partitioned; remove this key"
 
 
-def _images(key: str, place: Path, skipped: list[str] | None = None) -> Iterator[list[str]]:
+def _find_images(key: str, place: Path, skipped: list[str] | None = None) -> Iterator[list[str]]:
     """Yield the path of each image below a folder as a list of names, and add other files to `skipped`.
 
     Raises
@@ -167,13 +167,13 @@ def _images(key: str, place: Path, skipped: list[str] | None = None) -> Iterator
         raise ScenarioError(f"data.{key}: {place} holds no images ({', '.join(EXTENSIONS)})")
 
 
-def _listing(key: str, place: Path, root: str) -> tuple[Array, Array, Array | None]:
+def _list_labeled_images(key: str, place: Path, root: str) -> tuple[Array, Array, Array | None]:
     """Return the path below `root`, the class and the client of each image. The clients are None for `class/file`."""
     prefix = b"" if str(place) == root else os.fsencode(os.path.relpath(place, root) + "/")
     skipped: list[str] = []
     names, labels, owners = [], [], []
     shared: dict[str, Any] = {}  # One string per folder name, because there may be millions of files.
-    for *folders, file in _images(key, place, skipped):
+    for *folders, file in _find_images(key, place, skipped):
         names.append(prefix + os.fsencode("/".join([*folders, file])))
         labels.append(shared.setdefault(folders[-1], folders[-1]))
         if len(folders) == 2:

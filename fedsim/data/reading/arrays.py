@@ -176,7 +176,7 @@ def _feature_problem(arrays: Mapping[str, Array | Header], name: str) -> Iterato
     if x.dtype.hasobject:
         yield _python_objects(name, "float")
     elif x.dtype.kind not in "fiub" or x.ndim == 0 or 0 in x.shape:
-        yield f"{name} should be numbers, shape (n, ...), got {_described(x)}"
+        yield f"{name} should be numbers, shape (n, ...), got {_describe_array(x)}"
 
 
 def _label_problem(arrays: Mapping[str, Array | Header], name: str) -> Iterator[str]:
@@ -185,7 +185,7 @@ def _label_problem(arrays: Mapping[str, Array | Header], name: str) -> Iterator[
         yield _python_objects(name, "int")
     elif y.dtype.kind not in "fiub" or y.ndim == 0 or 0 in y.shape:
         advice = f"; number them: numpy.unique({name}, return_inverse=True)[1]" if y.dtype.kind in "US" else ""
-        yield f"{name} should be integer labels or numbers, shape (n, ...), got {_described(y)}{advice}"
+        yield f"{name} should be integer labels or numbers, shape (n, ...), got {_describe_array(y)}{advice}"
     elif x is not None and x.ndim and len(y.shape) and x.shape[0] != y.shape[0]:
         yield f"{x.shape[0]} examples but {y.shape[0]} labels in {name}"
 
@@ -196,7 +196,7 @@ def _column_problem(arrays: Mapping[str, Array | Header], name: str, source: str
         yield f"{source}: {_python_objects(name, 'str')}"
     elif values.dtype.kind not in "fiubUS" or values.shape != (length,):
         wanted = f"should be integers or text of shape ({length},)"
-        yield f"{name} in {source} {wanted}, got {_described(values)}"
+        yield f"{name} in {source} {wanted}, got {_describe_array(values)}"
 
 
 def _python_objects(name: str, kind: str) -> str:
@@ -266,7 +266,7 @@ def _first_broken(values: Array) -> int | None:
     return int(np.flatnonzero(broken)[0]) if broken.any() else None
 
 
-def _described(array: Array | Header) -> str:
+def _describe_array(array: Array | Header) -> str:
     return f"{array.dtype} of shape {array.shape}"
 
 

@@ -89,7 +89,7 @@ def _given(found: Any, columns: Columns) -> GivenArrays:
             tables = [_with_targets(x, y) for x, y in zip(found[::2], found[1::2], strict=True)]
             return _given(tables[0] if len(found) == 2 else tuple(tables), replace(columns, label=TARGETS))
         if len(found) in (2, 4) and all(map(_is_arrays, found)):
-            return GivenArrays({name: _array(name, part) for name, part in zip(NAMES, found, strict=False)})
+            return GivenArrays({name: _convert_to_array(name, part) for name, part in zip(NAMES, found, strict=False)})
         held = ", ".join(type(part).__name__ for part in found)
         raise InvalidPluginError(f"a tuple must be (x, y), (x, y, x_test, y_test) or (train, test), got ({held})")
     if isinstance(found, Mapping):
@@ -98,9 +98,13 @@ def _given(found: Any, columns: Columns) -> GivenArrays:
             return _given(train, columns) if test is None else _with_test_set(train, test, columns)
         tests = found.get("test")
         marks = tests is None or is_array(tests) or (isinstance(tests, list) and set(map(type, tests)) <= {bool})
-        arrays = {str(n): _array(str(n), v) for n, v in found.items() if (marks or n != "test") and v is not None}
+        arrays = {
+            str(n): _convert_to_array(str(n), v) for n, v in found.items() if (marks or n != "test") and v is not None
+        }
         return (
-            GivenArrays(arrays) if marks else _with_own_tests(GivenArrays(arrays, natural=True), _tests(tests, columns))
+            GivenArrays(arrays)
+            if marks
+            else _with_own_tests(GivenArrays(arrays, natural=True), _convert_test_sets(tests, columns))
         )
     if is_frame(found):
         return _of_frame(found, columns)
@@ -124,7 +128,7 @@ def _is_arrays(value: Any) -> bool:
     return is_array(value) or isinstance(value, list)
 
 
-def _array(name: str, value: Any) -> Array:
+def _convert_to_array(name: str, value: Any) -> Array:
     if isinstance(value, np.ma.MaskedArray) and np.ma.getmaskarray(value).any():
         raise InvalidPluginError(f"{name} has masked values; fill them, or leave such rows out")
     try:
@@ -164,7 +168,7 @@ def _in_order(name: str, part: GivenArrays, first: GivenArrays) -> GivenArrays:
     return replace(part, arrays={**part.arrays, "x": part.arrays["x"][:, places]}, names=first.names)
 
 
-def _tests(found: Any, columns: Columns) -> tuple[Part, ...]:
+def _convert_test_sets(found: Any, columns: Columns) -> tuple[Part, ...]:
     if not isinstance(found, list | tuple):
         raise InvalidPluginError(f"test must be a list with one (x, y) for each client, got {type(found).__name__}")
     return tuple(_part(f"test[{place}]", _given(part, columns)) for place, part in enumerate(found))
@@ -245,7 +249,7 @@ def _require_same_shapes(name: str, part: Part, first: Part, others: str = "clie
 
 def _with_targets(x: Any, y: Any) -> Any:
     """Return a frame with its targets as one more column."""
-    targets = _array("y", y)
+    targets = _convert_to_array("y", y)
     if targets.shape != (len(x),):
         raise InvalidPluginError(f"a frame of {len(x)} rows needs a target for each, and y is of shape {targets.shape}")
     return x.assign(**{TARGETS: targets})
@@ -267,7 +271,7 @@ def checked_columns(columns: Columns, held: Sequence[Any], what: str) -> Columns
     """
     label = columns.label or next((name for name in LABELS if name in held), None)
     if label is None:
-        raise InvalidPluginError(f"{what} needs `label`, the column to learn; it has {_listed(held)}")
+        raise InvalidPluginError(f"{what} needs `label`, the column to learn; it has {_format_names(held)}")
     _require_columns(held, replace(columns, label=label))
     return replace(columns, label=label)
 
@@ -279,11 +283,11 @@ def _require_columns(held: Sequence[Any], columns: Columns) -> None:
         *(("features", n) for n in columns.features or ()),
     ):
         if name is not None and name not in held:
-            hint = did_you_mean(name, map(str, held)) or f"; it has {_listed(held)}"
+            hint = did_you_mean(name, map(str, held)) or f"; it has {_format_names(held)}"
             raise InvalidPluginError(f"{key}: there is no column {name!r}{hint}")
 
 
-def _listed(names: Any) -> str:
+def _format_names(names: Any) -> str:
     listed = [str(name) for name in names]
     return ", ".join(listed[:12]) + (", ..." if len(listed) > 12 else "")
 
@@ -300,7 +304,7 @@ def feature_columns(read: Mapping[str, Array], columns: Columns) -> list[str]:
     if columns.features is None and len(names) > 1:
         names = [name for name in names if read[name].dtype.kind in "fiub"]
     if not names:
-        raise InvalidPluginError(f"there is no column of numbers beside {columns.label}; it has {_listed(read)}")
+        raise InvalidPluginError(f"there is no column of numbers beside {columns.label}; it has {_format_names(read)}")
     for name in names:
         if read[name].dtype.kind not in "fiub":
             raise InvalidPluginError(
@@ -346,7 +350,7 @@ def split_item(item: Any, place: int) -> Part:
     if not isinstance(item, tuple | list) or len(item) != 2:
         count = f" of {len(item)}" if isinstance(item, tuple | list) else ""
         raise InvalidPluginError(f"item {place} of a Dataset must be a pair (x, y), got {type(item).__name__}{count}")
-    return _array(f"x of item {place}", item[0]), _array(f"y of item {place}", item[1])
+    return _convert_to_array(f"x of item {place}", item[0]), _convert_to_array(f"y of item {place}", item[1])
 
 
 def _of_items(found: Any) -> GivenArrays:

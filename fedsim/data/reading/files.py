@@ -26,11 +26,13 @@ def damages(data: InFiles, folder: str, files: Sequence[Path], most: int = MOST)
     """Yield a message if a file is damaged. Files larger than `most` bytes in total are checked by the run."""
     states = [path.stat() for path in files]
     if sum(state.st_size for state in states) <= most:
-        yield from _damages(data, folder, tuple((state.st_ino, state.st_size, state.st_mtime_ns) for state in states))
+        yield from _find_read_errors(
+            data, folder, tuple((state.st_ino, state.st_size, state.st_mtime_ns) for state in states)
+        )
 
 
 @lru_cache(maxsize=32)
-def _damages(data: InFiles, folder: str, _: tuple[tuple[int, int, int], ...]) -> tuple[str, ...]:
+def _find_read_errors(data: InFiles, folder: str, _: tuple[tuple[int, int, int], ...]) -> tuple[str, ...]:
     """Return the error of reading the files. It is cached by file state, because every run of a sweep validates."""
     try:
         data.arrays(folder)

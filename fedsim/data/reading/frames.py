@@ -55,7 +55,7 @@ def arrays_of(
     ScenarioError : a feature is not numeric, or a value is missing.
     """
     assert columns.label is not None
-    for name in _duplicates(frame.columns.tolist(), columns):
+    for name in _find_duplicate_columns(frame.columns.tolist(), columns):
         raise ScenarioError(f"data.{key}: {source} has two columns called {name!r}; rename one")
     frame = with_float_decimals(frame.infer_objects())  # An object column may hold only numbers.
     y, numbers = _label(frame[columns.label], source, where)
@@ -66,7 +66,7 @@ def arrays_of(
     return arrays, numbers, tuple(names)
 
 
-def _duplicates(names: Sequence[Any], columns: Columns) -> list[Any]:
+def _find_duplicate_columns(names: Sequence[Any], columns: Columns) -> list[Any]:
     """Return the names of used columns that occur more than once."""
     used = {columns.label, columns.client, *(columns.features or names)}
     found = dict.fromkeys(name for name in names if name and name in used and names.count(name) > 1)

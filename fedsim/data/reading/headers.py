@@ -40,10 +40,10 @@ class Header:
 def headers(path: Path) -> dict[str, Header]:
     """Return the header of every array in an .npz file; raises one of `UNREADABLE` for a damaged file."""
     with zipfile.ZipFile(path) as archive:
-        return dict(_headers(archive))
+        return dict(_read_array_headers(archive))
 
 
-def _headers(archive: zipfile.ZipFile) -> Iterator[tuple[str, Header]]:
+def _read_array_headers(archive: zipfile.ZipFile) -> Iterator[tuple[str, Header]]:
     for name in archive.namelist():
         if name.endswith(".npy"):
             with archive.open(name) as member:

@@ -42,7 +42,7 @@ def read_users(files: Sequence[Path], size: int, classes: int, most: int | None 
     names: list[str] = []
     parts: list[tuple[npt.NDArray[np.float32], Ints]] = []
     for path in files:
-        for name, x, y in _users(path, size, classes):
+        for name, x, y in _read_users(path, size, classes):
             if name in names:
                 raise ScenarioError(f"data.path: {path}: user {name} is there twice")
             names.append(name)
@@ -58,7 +58,7 @@ def read_users(files: Sequence[Path], size: int, classes: int, most: int | None 
     return Users(tuple(names), x, y, owners)
 
 
-def _users(path: Path, size: int, classes: int) -> Iterator[tuple[str, npt.NDArray[np.float32], Ints]]:
+def _read_users(path: Path, size: int, classes: int) -> Iterator[tuple[str, npt.NDArray[np.float32], Ints]]:
     """Yield the users of a file that have examples."""
     try:
         content: Any = json.loads(read(path))

@@ -218,13 +218,13 @@ class TableParser:
     def _feature(self, column: Column, key: str) -> Feature:
         if not column.is_text.any():
             return self._numeric_feature(column, key)
-        texts, codes = _distinct(column.cells())
+        texts, codes = _find_distinct_cells(column.cells())
         problem = self._number_problem(column)
         if problem is not None:
             if self.features is None or not has_few_values(len(texts), len(codes)):
                 raise ColumnError(key, f"the column {column.name!r} {problem}, or list `features` without the column")
             self._warnings.append(("features", f"the column {column.name!r} is one-hot encoded; it {problem}"))
-        categories, values = _indexed(["" if text == "?" else text for text in texts], codes)
+        categories, values = _index_texts(["" if text == "?" else text for text in texts], codes)
         if len(categories) > MAX_CATEGORIES:
             message = f"the column {column.name!r} has {len(categories):,} categories; the limit is {MAX_CATEGORIES:,}"
             raise ColumnError(key, f"{message}; list `features` without it, or merge its rare values")
@@ -252,7 +252,7 @@ class TableParser:
         self._warnings.append(("features", f"the feature {name!r} looks like a row id; list `features` without it"))
 
     def _label(self, column: Column) -> Label:
-        texts, codes = _distinct(column.cells())
+        texts, codes = _find_distinct_cells(column.cells())
         first_rows = np.unique(codes, return_index=True)[1]
         numbers, is_text = column.values[first_rows], column.is_text[first_rows]
         mark = "." if column.mark == "point" else ","
@@ -268,7 +268,7 @@ class TableParser:
                 is_text[index] = isinstance(new, str) and bool(new)
         if not is_text.any() and not np.isnan(numbers).all():
             return Label(column.name, numbers[codes], None, bool(has_decimals.any()))
-        classes, values = _indexed(texts, codes)
+        classes, values = _index_texts(texts, codes)
         if np.count_nonzero(~np.isnan(numbers[codes])) > 0.8 * len(codes):
             row = int(is_text[codes].argmax())
             found = f"the column {column.name!r} holds numbers, but also {_example(column, row)} in {self._place(row)}"
@@ -288,11 +288,11 @@ class TableParser:
 
     def _client(self, column: Column) -> Label:
         """Return the client ids. Whole numbers are compared as numbers, and all other ids as they are written."""
-        texts, codes = _distinct(column.cells())
+        texts, codes = _find_distinct_cells(column.cells())
         numbers = column.values[np.unique(codes, return_index=True)[1]]
         present = numbers[~np.isnan(numbers)]
         if column.is_text.any() or not len(present):
-            names, values = _indexed(texts, codes)
+            names, values = _index_texts(texts, codes)
             self._warn_spellings("client", "client ids", names, "correct the file")
             return Label(column.name, values, names)
         is_whole = np.isfinite(present).all() and (present == np.floor(present)).all()
@@ -302,7 +302,7 @@ class TableParser:
         ]
         ranks = np.where(np.isnan(numbers), np.inf, numbers).tolist()  # Words such as NA come after the numbers.
         order = {one: (rank, len(one), one) for one, rank in zip(ids, ranks, strict=True)}
-        names, values = _indexed(ids, codes, order)
+        names, values = _index_texts(ids, codes, order)
         return Label(column.name, values, names)
 
     def _warn_spellings(self, key: str, what: str, texts: Iterable[str], advice: str) -> None:
@@ -377,18 +377,18 @@ def _whole_number(text: str, number: float) -> str:
     return str(int(number))
 
 
-def _distinct(cells: Sequence[str]) -> tuple[list[str], Ints]:
+def _find_distinct_cells(cells: Sequence[str]) -> tuple[list[str], Ints]:
     """Return the cleaned text of each distinct cell, and the index of each cell among them. Texts may repeat."""
     index = {cell: position for position, cell in enumerate(dict.fromkeys(cells))}
     return list(map(clean, index)), np.fromiter(map(index.__getitem__, cells), np.int64, len(cells))
 
 
-def _indexed(
+def _index_texts(
     texts: Sequence[str], codes: Ints, order: Mapping[str, Any] | None = None
 ) -> tuple[tuple[str, ...], Vector]:
     """Return the distinct texts, sorted, and the index of each row among them. The empty text has the index NaN.
 
-    >>> _indexed(["b", "", "a", "b"], np.array([0, 1, 2, 3]))
+    >>> _index_texts(["b", "", "a", "b"], np.array([0, 1, 2, 3]))
     (('a', 'b'), array([ 1., nan,  0.,  1.]))
     """
     names = sorted(set(texts) - {""}, key=str if order is None else order.__getitem__)

@@ -60,7 +60,7 @@ def meant(source: str, y: Array, y_test: Array | None, *, numbers: bool = False)
         _must_be_finite(source, name, part)
     first, *others = parts.values()
     test = others[0] if others else None
-    if not numbers and all(map(_whole, parts.values())):
+    if not numbers and all(map(_are_whole_numbers, parts.values())):
         whole = [part.astype(np.int64) for part in parts.values()]
         if first.ndim == 1:
             values = np.unique(np.concatenate(whole))
@@ -136,7 +136,7 @@ def _column(y: Array) -> Array:
     return y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
 
 
-def _whole(y: Array) -> bool:
+def _are_whole_numbers(y: Array) -> bool:
     return y.dtype.kind != "f" or bool(((np.floor(y) == y) & (np.abs(y) <= LARGEST_WHOLE)).all())
 
 

@@ -57,7 +57,7 @@ class Windows:
                 f"{self.window} tokens and the one after it"
             )
         owners = np.repeat(np.arange(len(kept)), [len(windows) for windows in kept])
-        (x, y), test = _shifted(np.concatenate(kept)), _shifted(np.concatenate(held))
+        (x, y), test = _split_inputs_and_targets(np.concatenate(kept)), _split_inputs_and_targets(np.concatenate(held))
         data, overlap = pool(x, y, owners, len(kept), size, test=test), (self.window - 1) // self.stride
         return Overlapping(**vars(data), overlap=overlap) if overlap else data
 
@@ -84,21 +84,21 @@ def numbered(texts: Sequence[str]) -> tuple[list[Ints], int]:
     >>> [part.tolist() for part in numbered(["ca", "b"])[0]]
     [[2, 0], [1]]
     """
-    codes = [_codes(text) for text in texts]
+    codes = [_encode_code_points(text) for text in texts]
     alphabet = np.unique(np.concatenate(codes))
     return [np.searchsorted(alphabet, part).astype(np.int64) for part in codes], len(alphabet)
 
 
-def _codes(text: str) -> Ints:
+def _encode_code_points(text: str) -> Ints:
     """Return the characters' code points.
 
-    >>> _codes("az").tolist()
+    >>> _encode_code_points("az").tolist()
     [97, 122]
     """
     return np.frombuffer(text.encode("utf-32-le"), np.uint32).astype(np.int64)
 
 
-def _shifted(windows: Ints) -> tuple[Ints, Ints]:
+def _split_inputs_and_targets(windows: Ints) -> tuple[Ints, Ints]:
     """Return windows without their last token, and without their first."""
     # Copy, because the windows are overlapping views.
     return np.ascontiguousarray(windows[:, :-1]), np.ascontiguousarray(windows[:, 1:])

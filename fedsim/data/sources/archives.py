@@ -33,7 +33,7 @@ def extract(archive: Path, members: Mapping[str, str], into: Path) -> None:
     """
     names = {place: name for name, place in members.items()}
     try:
-        for place, stream in _members(archive, names):
+        for place, stream in _open_members(archive, names):
             with open(into / names[place], "wb") as file:
                 shutil.copyfileobj(stream, file)
     except (*UNREADABLE, tarfile.TarError) as error:
@@ -42,7 +42,7 @@ def extract(archive: Path, members: Mapping[str, str], into: Path) -> None:
         raise ScenarioError(f"{archive.name} lacks {', '.join(lacking)}; `fedsim data list` names the right files")
 
 
-def _members(archive: Path, places: Container[str]) -> Iterator[tuple[str, IO[bytes]]]:
+def _open_members(archive: Path, places: Container[str]) -> Iterator[tuple[str, IO[bytes]]]:
     """Yield the path and an open stream of each wanted file in an archive."""
     if is_zipfile(archive):
         with ZipFile(archive) as zipped:

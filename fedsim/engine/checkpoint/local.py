@@ -155,7 +155,7 @@ def write(
     base.mkdir(parents=True, exist_ok=True)
     at("checkpoint.open")
     with atomic_folder(final) as folder:
-        save_arrays(folder / STATE, _arrays(state))
+        save_arrays(folder / STATE, _pack_state(state))
         at("checkpoint.nodes")
         write_nodes(folder)
         # The hashes are computed from the disk, so that they cover the hosts' files too.
@@ -170,7 +170,7 @@ def write(
         shutil.rmtree(old)
 
 
-def _arrays(state: Any) -> Mapping[str, npt.NDArray[Any]]:
+def _pack_state(state: Any) -> Mapping[str, npt.NDArray[Any]]:
     """Return a run's state as arrays."""
     try:
         return packed(state)
@@ -199,7 +199,7 @@ def _write_remote(
     final.remove(MANIFEST)  # This also removes the files of an interrupted attempt.
     with TemporaryDirectory(prefix="fedsim-") as name:
         folder = Path(name)
-        save_arrays(folder / STATE, _arrays(state))
+        save_arrays(folder / STATE, _pack_state(state))
         at("checkpoint.nodes")
         files = final.upload(folder) | write_nodes(final)
         at("checkpoint.manifest")
@@ -262,7 +262,7 @@ def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> S
             raise rejection(f"{name} is missing")
         if file.stat().st_size != size:
             raise rejection(f"{name} has {file.stat().st_size} bytes instead of {size}")
-        if _sha256(file) != digest:
+        if _hash_file(file) != digest:
             raise rejection(f"sha256 of {name} differs")
     return Saved(path, manifest)
 
@@ -321,6 +321,6 @@ def list_checkpoints(base: Path | CheckpointURL) -> list[Path | CheckpointURL]:
     return [*sorted(base.glob("round-*"))] if base.is_dir() else []
 
 
-def _sha256(path: Path) -> str:
+def _hash_file(path: Path) -> str:
     with path.open("rb") as file:
         return file_digest(file, "sha256").hexdigest()

@@ -46,7 +46,7 @@ def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[I
     stored = set(shared.names("file")) if inputs else set()
     for one in inputs:
         # A file that has changed since the run read it is not uploaded. The run reports the change at its end.
-        if one.sha256 not in stored and _sha256(here(one.path)) == one.sha256:
+        if one.sha256 not in stored and _hash_file(here(one.path)) == one.sha256:
             shared.put(Path(here(one.path)), one.sha256)
             stored.add(one.sha256)
     index = {"home": str(place_of("~")), "files": {one.path: one.sha256 for one in inputs}}
@@ -102,9 +102,9 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
     with atomic_folder(folder) as new:
         for name, content in (files | {NOTE: json.dumps(note, indent=1).encode()}).items():
             (new / name).write_bytes(content)
-        if any(_sha256(path) != digest for path, digest in index["files"].items()):
+        if any(_hash_file(path) != digest for path, digest in index["files"].items()):
             _download_inputs(run.parent / INPUTS, index["files"], new / INPUTS)
-            _below(new / INPUTS, note["scenario"]["folder"]).mkdir(parents=True, exist_ok=True)
+            _place_under_root(new / INPUTS, note["scenario"]["folder"]).mkdir(parents=True, exist_ok=True)
             moves += _input_moves(note, index["home"], folder / INPUTS)
     try:
         if moves:
@@ -150,13 +150,13 @@ def _newest_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, bytes]
 def _download_inputs(shared: CheckpointURL, files: Mapping[str, str], root: Path) -> None:
     """Write each input file below `root`, under its original absolute path."""
     for path, digest in files.items():
-        copy = _below(root, path)
+        copy = _place_under_root(root, path)
         copy.parent.mkdir(parents=True, exist_ok=True)
-        if _sha256(path) == digest:
+        if _hash_file(path) == digest:
             shutil.copyfile(path, copy)
         elif shared.has(digest):
             shared.get(digest, copy)
-        if _sha256(copy) != digest:
+        if _hash_file(copy) != digest:
             raise NoCheckpointError(f"{shared / digest}: is missing or damaged; put the input file {path} back")
 
 
@@ -165,7 +165,7 @@ def _input_moves(note: Mapping[str, Any], home: str, root: Path) -> Iterator[tup
 
     Image folders are not uploaded. They keep their place, so their paths become absolute.
     """
-    yield "folder", str(_below(root, note["scenario"]["folder"]))
+    yield "folder", str(_place_under_root(root, note["scenario"]["folder"]))
     trees = {tuple(one["key"]): one["path"] for one in note["inputs"] if one["role"].endswith(TREE)}
     yield from ((".".join(key), path) for key, path in trees.items())
     for key in {tuple(one["key"]) for one in note["inputs"]} - trees.keys():
@@ -173,14 +173,14 @@ def _input_moves(note: Mapping[str, Any], home: str, root: Path) -> Iterator[tup
             section, name = holder(note["scenario"], key)
             path = section[name]
             if isinstance(path, str) and path.startswith(("/", "~/")):
-                yield ".".join(key), str(_below(root, home + path[1:] if path[0] == "~" else path))
+                yield ".".join(key), str(_place_under_root(root, home + path[1:] if path[0] == "~" else path))
 
 
-def _below(root: Path, path: str) -> Path:
+def _place_under_root(root: Path, path: str) -> Path:
     return root / os.path.abspath(path).lstrip("/")
 
 
-def _sha256(path: str | Path) -> str | None:
+def _hash_file(path: str | Path) -> str | None:
     try:
         with open(path, "rb") as file:
             return file_digest(file, "sha256").hexdigest()

@@ -114,7 +114,7 @@ def check_memory(experiment: Experiment, folder: Path) -> MemoryNeed | None:
     """
     need = memory_need(experiment, folder)
     if need is not None and need.free is not None and need.total > HEADROOM * need.free:
-        raise CapacityError(f"{need}: does not fit; {_remedies(experiment, need)} or fewer clients would help")
+        raise CapacityError(f"{need}: does not fit; {_suggest_remedies(experiment, need)} or fewer clients would help")
     return need
 
 
@@ -129,11 +129,11 @@ def check_machines(experiment: Experiment, need: MemoryNeed, machines: Iterable[
         clients = math.ceil(sum(need.by_node[node] for node in machine.nodes))
         share = replace(need, clients=clients, tier=f"machine {machine.address}", free=machine.free_ram)
         if share.total > HEADROOM * machine.free_ram:
-            remedies = f"more `engine.hosts` on more machines, {_remedies(experiment, need)}"
+            remedies = f"more `engine.hosts` on more machines, {_suggest_remedies(experiment, need)}"
             raise CapacityError(f"{share}: does not fit; {remedies} or fewer clients would help")
 
 
-def _remedies(experiment: Experiment, need: MemoryNeed) -> str:
+def _suggest_remedies(experiment: Experiment, need: MemoryNeed) -> str:
     if not experiment.memories:
         return "a smaller model"
     return ("" if need.tier == "disk" else "`memory: {tier: disk}`, ") + "`memory: {dtype: bfloat16}`"

@@ -24,14 +24,14 @@ def file_checksums(folder: Path) -> dict[str, str]:
     names = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS, PREPROCESSING)
     found = [path for name in names if (path := folder / name).is_file()]
     found += sorted(path for name in (CODE, checkpoint.FOLDER) for path in (folder / name).rglob("*") if path.is_file())
-    return {path.relative_to(folder).as_posix(): _sha256(path) for path in found}
+    return {path.relative_to(folder).as_posix(): _hash_file(path) for path in found}
 
 
 def rows_altered(folder: Path, summary: Mapping[str, Any]) -> bool:
     """Return whether rounds.csv has changed since the summary was written."""
     sealed, rows = summary.get(FILES), folder / ROUNDS
     known = sealed.get(ROUNDS) if isinstance(sealed, Mapping) else None
-    return known is not None and rows.is_file() and _sha256(rows) != known
+    return known is not None and rows.is_file() and _hash_file(rows) != known
 
 
 def find_damage(folder: Path) -> list[str]:
@@ -65,7 +65,7 @@ def _changed_files(folder: Path, sealed: Any) -> Iterator[str]:
     for name, digest in sealed.items():
         path = folder / name
         try:
-            now = _sha256(path)
+            now = _hash_file(path)
         except FileNotFoundError:
             yield f"{name}: is missing"
         except (OSError, ValueError) as error:
@@ -90,6 +90,6 @@ def _check_spool(path: Path) -> Iterator[str]:
             yield f"{path.name}: line {number} is not a valid event ({error})"
 
 
-def _sha256(path: Path) -> str:
+def _hash_file(path: Path) -> str:
     with path.open("rb") as file:
         return file_digest(file, "sha256").hexdigest()

@@ -36,7 +36,7 @@ class Simulation:
     def check(self) -> None:
         """Raise ClusterLostError if the simulation has ended unexpectedly."""
         if not self.thread.is_alive():
-            raise ClusterLostError(f"Flower's simulation ended: {_reason(self.failure)}")
+            raise ClusterLostError(f"Flower's simulation ended: {_describe_failure(self.failure)}")
 
 
 @contextmanager
@@ -68,7 +68,7 @@ def simulation(
     ------
     ClusterLostError : the simulation did not start.
     """
-    with _quiet(), session("local", min(num_nodes, cores_here()), log, notice):
+    with _silence_flower_log(), session("local", min(num_nodes, cores_here()), log, notice):
         import ray
         from flwr.simulation import run_simulation
         from flwr.supercore import telemetry
@@ -96,29 +96,29 @@ def simulation(
         thread = threading.Thread(target=work, name="flower-simulation", daemon=True)
         thread.start()
         try:
-            yield Simulation(_borrow(lent, thread, failure), thread, failure)
+            yield Simulation(_wait_for_grid(lent, thread, failure), thread, failure)
         finally:
             with listener().shielded(), no_collection():  # Flower shuts Ray down in that thread.
                 done.set()
                 thread.join()
 
 
-def _borrow(lent: Queue[Grid], thread: threading.Thread, failure: list[BaseException]) -> Grid:
+def _wait_for_grid(lent: Queue[Grid], thread: threading.Thread, failure: list[BaseException]) -> Grid:
     for _ in range(round(START_S / 0.1)):
         try:
             return lent.get(timeout=0.1)
         except Empty:
             if not thread.is_alive():
                 break
-    raise ClusterLostError(f"Flower's simulation did not start: {_reason(failure)}")
+    raise ClusterLostError(f"Flower's simulation did not start: {_describe_failure(failure)}")
 
 
-def _reason(failure: list[BaseException]) -> str:
+def _describe_failure(failure: list[BaseException]) -> str:
     return f"{type(failure[0]).__name__}: {failure[0]}" if failure else "it gave no reason"
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
+def _silence_flower_log() -> Iterator[None]:
     """Silence Flower's log. Failures are reported as exceptions instead."""
     logger = logging.getLogger("flwr")
     level = logger.level

@@ -343,7 +343,7 @@ class Note:
         return cls(
             str(note["run"]),
             note["scenario"],
-            None if inputs is None else tuple(_input(one) for one in inputs),
+            None if inputs is None else tuple(_parse_input_record(one) for one in inputs),
             note.get("scenario_hash"),
             int(note["first_format"]),
             None if place is None else str(place),
@@ -380,7 +380,7 @@ class Note:
         return {**moved, "folder": scenario.folder}
 
 
-def _input(noted: Mapping[str, Any]) -> Input:
+def _parse_input_record(noted: Mapping[str, Any]) -> Input:
     signature = noted["signature"]
     size, changed, touched, inode = signature or (0, 0, 0, 0)
     key = tuple(str(name) for name in noted["key"])

@@ -61,7 +61,7 @@ def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> Placement | None:
     from fedsim.backends.ray.cluster import count_hosts
 
     local = engine.address == "local"
-    if not any(machine.get("GPU") for machine in _machines()):
+    if not any(machine.get("GPU") for machine in _list_live_machines()):
         if engine.device == "auto" and not local:
             return None
         if local:
@@ -70,7 +70,7 @@ def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> Placement | None:
     if not local and not (hosts and engine.gpus_per_host):  # the placement depends on the machines that will join
         wanted, each = max(1, min(hosts or nodes, nodes)), engine.gpus_per_host or 1.0
         count_hosts("auto", wanted, each, engine.resources, capacity_s=engine.capacity_timeout_s, notice=notice)
-    machines = _machines()
+    machines = _list_live_machines()
     placement = place(
         machines,
         nodes,
@@ -102,7 +102,7 @@ def _reject_too_many(placement: Placement, machines: list[Machine]) -> None:
         )
 
 
-def _machines() -> list[Machine]:
+def _list_live_machines() -> list[Machine]:
     import ray
 
     nodes: Callable[[], list[dict[str, Any]]] = ray.nodes

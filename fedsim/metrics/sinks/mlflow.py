@@ -91,7 +91,7 @@ class MlflowSink(Sink):
         if uri.startswith(("http://", "https://")):
             check_reachable(uri, "start the MLflow server or correct `tracking`")
         try:
-            with _prepared(uri):
+            with _prepare_database(uri):
                 client = mlflow.MlflowClient(tracking_uri=uri)
                 self._experiment_id = _find_or_create_experiment(client, self._experiment)
         except Exception as error:  # MLflow passes on the errors of every database driver
@@ -189,7 +189,7 @@ class MlflowSink(Sink):
 
 
 @contextmanager
-def _prepared(uri: str) -> Iterator[None]:
+def _prepare_database(uri: str) -> Iterator[None]:
     """Create the SQLite database at `uri` if it is new, and exclude other runs meanwhile. Other URIs need nothing.
 
     MLflow creates its tables in many transactions, without a lock. A second process, or Ctrl-C, would leave a file that

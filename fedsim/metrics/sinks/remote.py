@@ -105,13 +105,13 @@ class HttpSink(Spooled):
                 raise
             status, text = self._exchange(body, headers)
         if status == http.client.FORBIDDEN:
-            raise UnwelcomeError(f"it answered {status}: {_plain(text)}")
+            raise UnwelcomeError(f"it answered {status}: {_extract_detail(text)}")
         if status != http.client.OK:
             raise InvalidPluginError(status, text)
 
     def _exchange(self, body: bytes, headers: dict[str, str]) -> tuple[int, str]:
         if self._connection is None:
-            self._connection = _connect(self._parts, self._timeout_s)
+            self._connection = _create_connection(self._parts, self._timeout_s)
         self._connection.request("POST", self._parts.path.rstrip("/") + PATH, body, headers)
         answer = self._connection.getresponse()
         return answer.status, answer.read(2_000).decode("utf-8", "replace")
@@ -156,10 +156,10 @@ def batches(events: Sequence[Event]) -> Iterator[list[str]]:
         yield waiting
 
 
-def _plain(text: str) -> str:
+def _extract_detail(text: str) -> str:
     """Return the `detail` field of an error response, or the whole response if it has none.
 
-    >>> _plain('{"detail": "not yours"}'), _plain("Forbidden")
+    >>> _extract_detail('{"detail": "not yours"}'), _extract_detail("Forbidden")
     ('not yours', 'Forbidden')
     """
     try:
@@ -169,7 +169,7 @@ def _plain(text: str) -> str:
     return str(body["detail"]) if isinstance(body, dict) and "detail" in body else text
 
 
-def _connect(parts: SplitResult, timeout_s: float) -> http.client.HTTPConnection:
+def _create_connection(parts: SplitResult, timeout_s: float) -> http.client.HTTPConnection:
     host = str(parts.hostname)
     if parts.scheme == "https":
         return http.client.HTTPSConnection(host, parts.port, timeout=timeout_s, context=ssl.create_default_context())

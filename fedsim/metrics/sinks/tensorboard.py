@@ -61,7 +61,9 @@ class TensorBoardSink(Sink):
             elif self._writer is None:
                 self._begin(event.run)
             if isinstance(event, RunStarted):
-                self._writer.add_text("scenario", _verbatim(hide_passwords(event.scenario)), 0, event.wall_time)
+                self._writer.add_text(
+                    "scenario", _format_code_block(hide_passwords(event.scenario)), 0, event.wall_time
+                )
             elif isinstance(event, RoundDone | Evaluated):
                 for name, value in event.values.items():
                     self._writer.add_scalar(name.replace(".", "/", 1), value, event.round, walltime=event.wall_time)
@@ -83,10 +85,10 @@ class TensorBoardSink(Sink):
             self._writer = None
 
 
-def _verbatim(text: str) -> str:
+def _format_code_block(text: str) -> str:
     """Format text as a Markdown code block. It is indented, because the text could close a fenced block.
 
-    >>> _verbatim("a: 1")
+    >>> _format_code_block("a: 1")
     '    a: 1'
     """
     return "\n".join(f"    {line}" for line in visible(text).splitlines())

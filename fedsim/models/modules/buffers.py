@@ -32,7 +32,7 @@ _CONSTANTS = "_fedsim_constant_buffers"
 
 def buffers_of(module: nn.Module, mode: str) -> Buffers:
     """Return the layout of the buffers that are part of the model under `average`, `local` or `frozen`."""
-    found = [(name, tensor) for name, _, _, tensor in _owned(module, mode)]
+    found = [(name, tensor) for name, _, _, tensor in _find_model_buffers(module, mode)]
     return Buffers(
         tuple(name for name, _ in found),
         tuple(tuple(tensor.shape) for _, tensor in found),
@@ -53,7 +53,7 @@ def mark_constants(module: nn.Module, mode: str, x: Tensor) -> None:
     """
     candidates = [
         (name, owner, key, tensor.detach().clone())
-        for name, owner, key, tensor in _owned(module, mode)
+        for name, owner, key, tensor in _find_model_buffers(module, mode)
         if tensor.layout != torch.strided or (tensor.is_floating_point() and not tensor.isfinite().all())
     ]
     if not candidates:
@@ -108,7 +108,9 @@ class Held:
     """Reads and writes the buffers of one module as one vector. The module must already be on its device."""
 
     def __init__(self, module: nn.Module, mode: str) -> None:
-        self._kept = [(owner, key, tensor, tensor.clone()) for _, owner, key, tensor in _owned(module, mode)]
+        self._kept = [
+            (owner, key, tensor, tensor.clone()) for _, owner, key, tensor in _find_model_buffers(module, mode)
+        ]
         mine = {id(tensor) for _, _, tensor, _ in self._kept}
         others = ((owner, key, tensor) for _, owner, key, tensor in _all(module) if id(tensor) not in mine)
         # PyTorch counts in-place writes in `_version`, which is cheaper to compare than a large table of values.
@@ -180,7 +182,7 @@ def _decode(part: Tensor, first: Tensor) -> Tensor:
     return (value if first.dtype.is_floating_point else value.round()).to(first.dtype)
 
 
-def _owned(module: nn.Module, mode: str) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
+def _find_model_buffers(module: nn.Module, mode: str) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
     """Yield (name, owner, key, tensor) for each buffer that is part of the model."""
     if mode == "frozen":
         return

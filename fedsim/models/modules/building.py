@@ -43,7 +43,7 @@ def build(
     CapacityError : the model is too large for the memory that this process may use.
     """
     if config.keeps_values:
-        return _valued(config, input_shape, num_classes, digest(seed, "module", *numbers), tokens)
+        return _build_seeded_module(config, input_shape, num_classes, digest(seed, "module", *numbers), tokens)
     try:
         with torch.device("meta"):
             module = config.module(input_shape, num_classes)
@@ -89,7 +89,9 @@ def values(module: nn.Module, mode: str = "average") -> Parameters:
     return held
 
 
-def _valued(config: Model, input_shape: tuple[int, ...], num_classes: int, key: int, tokens: bool) -> nn.Module:
+def _build_seeded_module(
+    config: Model, input_shape: tuple[int, ...], num_classes: int, key: int, tokens: bool
+) -> nn.Module:
     """Build a module whose initial values matter, with generators seeded by `key`, and check that it can train."""
     kind = torch.int64 if tokens else torch.float32
     with generators.kept():
@@ -98,7 +100,7 @@ def _valued(config: Model, input_shape: tuple[int, ...], num_classes: int, key: 
             module: Any = config.module(input_shape, num_classes)
             made = isinstance(module, nn.Module)
             if made:
-                _materialize(module, torch.zeros((1, *input_shape), dtype=kind))
+                _materialize_lazy_layers(module, torch.zeros((1, *input_shape), dtype=kind))
         except Exception as error:
             if allocation_failed(error.__cause__ or error):
                 raise CapacityError(f"model: {config.name}: {out_of_memory()}") from error
@@ -129,7 +131,7 @@ def _valued(config: Model, input_shape: tuple[int, ...], num_classes: int, key: 
     return whole
 
 
-def _materialize(module: nn.Module, example: torch.Tensor) -> None:
+def _materialize_lazy_layers(module: nn.Module, example: torch.Tensor) -> None:
     """Pass one example (1, ...) through a module with lazy layers, so that they create their parameters."""
     if any(isinstance(part, LazyModuleMixin) for part in module.modules()):
         with torch.no_grad():

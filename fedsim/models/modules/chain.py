@@ -47,10 +47,12 @@ def _same(module: nn.Module, layers: list[nn.Linear], x: Tensor) -> bool:
             return False
         h = functional.linear(h.relu() if depth else h, weight, bias)
     output = module(x)
-    return torch.equal(output, h) and all(map(torch.allclose, _gradients(output, theirs), _gradients(h, mine)))
+    return torch.equal(output, h) and all(
+        map(torch.allclose, _compute_gradients(output, theirs), _compute_gradients(h, mine))
+    )
 
 
-def _gradients(output: Tensor, weights: list[Tensor]) -> tuple[Tensor, ...]:
+def _compute_gradients(output: Tensor, weights: list[Tensor]) -> tuple[Tensor, ...]:
     return torch.autograd.grad(output.square().sum(), weights, allow_unused=True, materialize_grads=True)
 
 
@@ -69,12 +71,12 @@ def _steps(module: nn.Module) -> list[nn.Linear | None] | None:
             steps.append(part)
         elif (part is not None and _plain(part, nn.ReLU)) or node.target in _RELU:
             steps.append(None)
-        elif not (_flattens(node, part) and not steps) and not (part is not None and _plain(part, nn.Identity)):
+        elif not (_is_flatten_node(node, part) and not steps) and not (part is not None and _plain(part, nn.Identity)):
             return None
     return steps
 
 
-def _flattens(node: fx.Node, part: nn.Module | None) -> bool:
+def _is_flatten_node(node: fx.Node, part: nn.Module | None) -> bool:
     return node.target in _FLAT if part is None else _plain(part, nn.Flatten)
 
 

@@ -41,10 +41,10 @@ def _frozen(module: nn.Module, layout: Layout) -> Iterator[tuple[str, Tensor]]:
     for path, layer in module.named_modules():
         for key, value in vars(layer).items():
             if key not in STANDARD:
-                yield from _unregistered(f"{path}.{key}" if path else key, value, seen)
+                yield from _find_unregistered_tensors(f"{path}.{key}" if path else key, value, seen)
 
 
-def _unregistered(name: str, value: object, seen: dict[int, object]) -> Iterator[tuple[str, Tensor]]:
+def _find_unregistered_tensors(name: str, value: object, seen: dict[int, object]) -> Iterator[tuple[str, Tensor]]:
     """Yield the tensors and arrays in an attribute, also inside containers, unregistered modules and user objects.
 
     `seen` holds the objects to skip by id, and gains those that are visited.
@@ -65,9 +65,9 @@ def _unregistered(name: str, value: object, seen: dict[int, object]) -> Iterator
         items = value if isinstance(value, dict) else dict(enumerate(value))
         for place, (key, item) in enumerate(items.items()):
             # The text of other keys may contain a memory address.
-            yield from _unregistered(f"{name}.{key if isinstance(key, str) else place}", item, seen)
+            yield from _find_unregistered_tensors(f"{name}.{key if isinstance(key, str) else place}", item, seen)
     elif isinstance(value, nn.Module) or is_own(value):
-        yield from _unregistered(name, getattr(value, "__dict__", None), seen)
+        yield from _find_unregistered_tensors(name, getattr(value, "__dict__", None), seen)
 
 
 def _dense_parts(tensor: Tensor) -> tuple[Tensor, ...]:

@@ -23,7 +23,7 @@ CPU = torch.device("cpu")
 def kept(device: torch.device = CPU) -> Iterator[None]:
     """Restore all global generators at the end of the block."""
     with lent():
-        others = _generators(device)[1:]  # `lent` restores the CPU generator.
+        others = _list_torch_generators(device)[1:]  # `lent` restores the CPU generator.
         states = [generator.get_state() for generator in others]
         try:
             yield
@@ -36,7 +36,7 @@ def turn(key: int, device: torch.device = CPU) -> None:
     """Seed all global generators with a key. Call this only inside `kept`."""
     random.seed(key)
     np.random.seed(key % 2**32)  # noqa: NPY002
-    for generator in _generators(device):  # torch.manual_seed would take a hundred times as long.
+    for generator in _list_torch_generators(device):  # torch.manual_seed would take a hundred times as long.
         generator.manual_seed(key % 2**63)
 
 
@@ -47,19 +47,19 @@ def reseeded(key: int) -> bool:
 
 def drawn_since(key: int, device: torch.device = CPU) -> bool:
     """Return whether a random number was drawn after `turn(key, device)`."""
-    now = _state(device)
+    now = _capture_generator_state(device)
     with kept(device):
         turn(key, device)
-        return now != _state(device)
+        return now != _capture_generator_state(device)
 
 
-def _state(device: torch.device) -> tuple[Any, ...]:
+def _capture_generator_state(device: torch.device) -> tuple[Any, ...]:
     legacy: Any = np.random.get_state()  # noqa: NPY002
-    words = [generator.get_state().numpy().tobytes() for generator in _generators(device)]
+    words = [generator.get_state().numpy().tobytes() for generator in _list_torch_generators(device)]
     return (*words, legacy[1].tobytes(), legacy[2:], random.getstate())
 
 
-def _generators(device: torch.device) -> list[torch.Generator]:
+def _list_torch_generators(device: torch.device) -> list[torch.Generator]:
     if device.type != "cuda":
         return [torch.default_generator]
     # The default GPU generators exist only after CUDA is initialized.

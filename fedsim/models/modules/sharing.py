@@ -47,11 +47,13 @@ def overlapping(module: nn.Module) -> list[list[tuple[str, Tensor]]]:
     return [
         group
         for group in by_storage.values()
-        if len(group) > 1 and any(tensor.requires_grad for _, tensor in group) and _overlap([t for _, t in group])
+        if len(group) > 1
+        and any(tensor.requires_grad for _, tensor in group)
+        and _have_overlapping_storage([t for _, t in group])
     ]
 
 
-def _overlap(tensors: list[Tensor]) -> bool:
+def _have_overlapping_storage(tensors: list[Tensor]) -> bool:
     """Return whether any byte of their common storage belongs to two of the tensors."""
     used = torch.zeros(tensors[0].untyped_storage().nbytes(), dtype=torch.bool)
     for tensor in tensors:

@@ -40,7 +40,7 @@ class AllOfProcess:
 
     def expected(self, round: int) -> Vector | None:
         """Return the product of the parts' p_i(t) (N,), None when one does not know its own."""
-        return _product([rhythm.expected(part, round) for part in self.parts])
+        return _multiply_shares([rhythm.expected(part, round) for part in self.parts])
 
     @cached_property
     def probabilities(self) -> Vector | None:
@@ -50,14 +50,14 @@ class AllOfProcess:
         result is None if counting would take too long.
         """
         if rhythm.apart([rhythm.period(part) for part in self.parts]):
-            return _product([part.probabilities for part in self.parts])
+            return _multiply_shares([part.probabilities for part in self.parts])
         moving = tuple(part for part in self.parts if rhythm.period(part) != 1)
-        closed = _product([part.probabilities for part in moving])
+        closed = _multiply_shares([part.probabilities for part in moving])
         steady = [part.probabilities for part in self.parts if rhythm.period(part) == 1]
-        return _product([rhythm.mean(AllOfProcess(self.num_clients, moving), closed), *steady])
+        return _multiply_shares([rhythm.mean(AllOfProcess(self.num_clients, moving), closed), *steady])
 
 
-def _product(shares: list[Vector | None]) -> Vector | None:
+def _multiply_shares(shares: list[Vector | None]) -> Vector | None:
     known = [share for share in shares if share is not None]
     return reduce(np.multiply, known) if len(known) == len(shares) else None
 

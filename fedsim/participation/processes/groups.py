@@ -72,15 +72,15 @@ class GroupsProcess:
 
     def expected(self, round: int) -> Vector | None:
         """Return the parts' p_i(t) (N,), None when one does not know its own."""
-        return _joined([rhythm.expected(part, round) for part in self.parts])
+        return _concatenate_if_known([rhythm.expected(part, round) for part in self.parts])
 
     @property
     def probabilities(self) -> Vector | None:
         """The parts' probabilities (N,), None when one does not know its own, or a group joins late or leaves."""
-        return _joined([part.probabilities for part in self.parts]) if self._stay else None
+        return _concatenate_if_known([part.probabilities for part in self.parts]) if self._stay else None
 
 
-def _joined(parts: list[Vector | None]) -> Vector | None:
+def _concatenate_if_known(parts: list[Vector | None]) -> Vector | None:
     known = [part for part in parts if part is not None]
     return np.concatenate(known) if len(known) == len(parts) else None
 

@@ -76,7 +76,7 @@ def write_schedule(path: str | Path, process: Process, rounds: int) -> str:
     running = ScheduleHash(clients)
     with _open_atomically(path) as stream, zipfile.ZipFile(stream, "w", zipfile.ZIP_STORED) as archive:
         # force_zip64: the size is not known yet and may exceed 2 GiB.
-        with archive.open(_entry("matrix"), "w", force_zip64=True) as member:
+        with archive.open(_create_zip_entry("matrix"), "w", force_zip64=True) as member:
             header = {"descr": "|u1", "fortran_order": False, "shape": shape}
             np.lib.format.write_array_header_1_0(member, header)
             for round in range(1, rounds + 1):
@@ -85,7 +85,7 @@ def write_schedule(path: str | Path, process: Process, rounds: int) -> str:
                 member.write(packed_row(cohort, clients).tobytes())
         scalars = {"rounds": np.int64(rounds), "clients": np.int64(clients), "hash": np.str_(running.hexdigest())}
         for name, value in {**scalars, KEY: np.int64(SCHEDULE_FORMAT.version)}.items():
-            with archive.open(_entry(name), "w") as member:
+            with archive.open(_create_zip_entry(name), "w") as member:
                 np.lib.format.write_array(member, np.asarray(value), allow_pickle=False)
     return running.hexdigest()
 
@@ -128,7 +128,7 @@ def _validate(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedS
         raise ScenarioError(f"{path}: corrupted: the matrix does not match the hash stored in the file")
     if unused:
         raise ScenarioError(f"{path}: matrix has bits beyond client {clients - 1}")
-    matrix = _matrix(path, archive, start, (rounds, row_bytes))
+    matrix = _load_matrix(path, archive, start, (rounds, row_bytes))
     return SavedSchedule(rounds, clients, digest.hexdigest(), matrix, path, before)
 
 
@@ -165,7 +165,7 @@ def _blocks(member: IO[bytes], rounds: int, row_bytes: int) -> Iterator[npt.NDAr
         raise ValueError("the matrix is longer than its header declares")
 
 
-def _matrix(path: Path, archive: zipfile.ZipFile, start: int, shape: tuple[int, int]) -> npt.NDArray[np.uint8]:
+def _load_matrix(path: Path, archive: zipfile.ZipFile, start: int, shape: tuple[int, int]) -> npt.NDArray[np.uint8]:
     entry = archive.getinfo("matrix.npy")
     if entry.compress_type != zipfile.ZIP_STORED:
         return np.frombuffer(archive.read(entry)[start:], np.uint8).reshape(shape)
@@ -175,7 +175,7 @@ def _matrix(path: Path, archive: zipfile.ZipFile, start: int, shape: tuple[int, 
     return np.memmap(path, np.uint8, "r", entry.header_offset + 30 + int(lengths.sum()) + start, shape)
 
 
-def _entry(name: str) -> zipfile.ZipInfo:
+def _create_zip_entry(name: str) -> zipfile.ZipInfo:
     """Return a zip entry with a fixed date, so that equal schedules give identical files."""
     return zipfile.ZipInfo(f"{name}.npy", date_time=(1980, 1, 1, 0, 0, 0))
 

@@ -41,7 +41,9 @@ def write_pictures(
         for name in ("participation", "presence", "cohorts", "gaps", "labels"):
             if name == "labels" and labels is None:
                 continue
-            figure = _overview(title, found, labels, rates) if name == "participation" else _figure(7.2, 3.9)
+            figure = (
+                _draw_overview(title, found, labels, rates) if name == "participation" else _create_figure(7.2, 3.9)
+            )
             if name == "presence":
                 draw_presence(figure.add_subplot(), found)
             elif name == "cohorts":
@@ -56,7 +58,7 @@ def write_pictures(
     return written
 
 
-def _figure(width: float, height: float) -> Figure:
+def _create_figure(width: float, height: float) -> Figure:
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -66,8 +68,8 @@ def _figure(width: float, height: float) -> Figure:
     return figure
 
 
-def _overview(title: str, found: ScheduleSummary, labels: Counts | None, rates: Vector) -> Figure:
-    figure = _figure(12, 7.6)
+def _draw_overview(title: str, found: ScheduleSummary, labels: Counts | None, rates: Vector) -> Figure:
+    figure = _create_figure(12, 7.6)
     figure.suptitle(title, x=0.012, ha="left", fontsize=14, fontweight="bold")
     below = "gaps labels" if labels is not None else "gaps gaps"
     panels: list[Any] = [["presence", "cohorts"], below.split()]
@@ -101,10 +103,10 @@ def draw_presence(axes: Axes, found: ScheduleSummary) -> None:
     if not exact:
         bar = axes.figure.colorbar(image, ax=axes, pad=0.02, fraction=0.05)
         bar.outline.set_visible(False)
-        axes.set_title(_cell(found), loc="right", fontsize=8.5, fontweight="normal", color="#6A6A6A")
+        axes.set_title(_describe_cell_size(found), loc="right", fontsize=8.5, fontweight="normal", color="#6A6A6A")
 
 
-def _cell(found: ScheduleSummary) -> str:
+def _describe_cell_size(found: ScheduleSummary) -> str:
     clients, rounds = -(-found.num_clients // found.presence.shape[0]), -(-found.rounds // found.presence.shape[1])
     per_client_metrics = f"{clients:,} clients" if clients > 1 else "1 client"
     of_rounds = f"{rounds:,} rounds" if rounds > 1 else "1 round"
