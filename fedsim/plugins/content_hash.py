@@ -20,17 +20,17 @@ SAMPLED_ITEMS = 16
 
 def is_frame(value: Any) -> bool:
     """Return whether a value is a pandas frame."""
-    return _library(value) == "pandas" and hasattr(value, "columns")
+    return _get_library_name(value) == "pandas" and hasattr(value, "columns")
 
 
 def is_hub(value: Any) -> bool:
     """Return whether a value is a Dataset of Hugging Face's `datasets`."""
-    return _library(value) == "datasets" and hasattr(value, "column_names") and hasattr(value, "with_format")
+    return _get_library_name(value) == "datasets" and hasattr(value, "column_names") and hasattr(value, "with_format")
 
 
 def is_array(value: Any) -> bool:
     """Return whether a value is a numpy array, a tensor, or a column of a pandas frame."""
-    column = _library(value) == "pandas" and hasattr(value, "to_numpy") and not is_frame(value)
+    column = _get_library_name(value) == "pandas" and hasattr(value, "to_numpy") and not is_frame(value)
     return isinstance(value, np.ndarray) or column or (hasattr(value, "detach") and hasattr(value, "numpy"))
 
 
@@ -104,17 +104,17 @@ def _add(found: Any, value: Any) -> bool:
     """Add a value to a hash. Return False if the value cannot be hashed."""
     if isinstance(value, Mapping):
         return all(isinstance(name, str) for name in value) and all(
-            _named(found, name, value[name]) for name in sorted(value)
+            _hash_named_value(found, name, value[name]) for name in sorted(value)
         )
     if is_frame(value):
-        return all(_named(found, str(name), value[name]) for name in value.columns)
+        return all(_hash_named_value(found, str(name), value[name]) for name in value.columns)
     if is_items(value):
         return _add_items(found, value)
     if isinstance(value, list | tuple) and any(not isinstance(part, bool | int | float | str) for part in value):
         found.update(f"({len(value)})".encode())
         return all(_add(found, part) for part in value)
     array = as_array(value)
-    if array.dtype.hasobject and _library(value) == "pandas":  # text, dates, lists
+    if array.dtype.hasobject and _get_library_name(value) == "pandas":  # text, dates, lists
         array = np.array([str(one.tolist() if isinstance(one, np.ndarray) else one) for one in array])
     if array.dtype.hasobject:
         return False
@@ -134,7 +134,7 @@ def _add_items(found: Any, dataset: Any) -> bool:
         item = dataset[place]
         if not _add(found, item):
             return False
-        if pairs is not None and ((place == 0 and generator_states() != states) or not _collected(pairs, item)):
+        if pairs is not None and ((place == 0 and generator_states() != states) or not _try_append_pair(pairs, item)):
             pairs = None
     # Random transforms must be drawn again under the run's seed, which is not known yet.
     if pairs is not None and pairs.y and generator_states() == states:
@@ -142,7 +142,7 @@ def _add_items(found: Any, dataset: Any) -> bool:
     return True
 
 
-def _collected(pairs: Pairs, item: Any) -> bool:
+def _try_append_pair(pairs: Pairs, item: Any) -> bool:
     """Append an item to `pairs` if it is a pair of an array like the earlier ones and a target."""
     if not isinstance(item, tuple | list) or len(item) != 2:
         return False
@@ -160,10 +160,10 @@ def _collected(pairs: Pairs, item: Any) -> bool:
     return True
 
 
-def _named(found: Any, name: str, value: Any) -> bool:
+def _hash_named_value(found: Any, name: str, value: Any) -> bool:
     found.update(f"{name} ".encode())
     return _add(found, value)
 
 
-def _library(value: Any) -> str:
+def _get_library_name(value: Any) -> str:
     return "" if isinstance(value, type) else type(value).__module__.partition(".")[0]

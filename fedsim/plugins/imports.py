@@ -26,10 +26,10 @@ def imports(text: bytes, here: str) -> tuple[str, ...]:
         tree = ast.parse(text)
     except (SyntaxError, ValueError):
         return ()
-    return tuple(name for node in ast.walk(tree) for name in _named(node, here))
+    return tuple(name for node in ast.walk(tree) for name in _list_imported_names(node, here))
 
 
-def _named(node: ast.AST, here: str) -> Iterator[str]:
+def _list_imported_names(node: ast.AST, here: str) -> Iterator[str]:
     if isinstance(node, ast.Import):
         yield from (alias.name for alias in node.names)
     elif isinstance(node, ast.ImportFrom):
@@ -38,7 +38,7 @@ def _named(node: ast.AST, here: str) -> Iterator[str]:
         yield from ([start] if start != "." else [])
         yield from (f"{start.rstrip('.')}.{alias.name}" for alias in node.names)
     elif isinstance(node, ast.Call):
-        name = _called(node)
+        name = _find_dynamic_import(node)
         if name.startswith("."):
             name = _from_top(name, here)
         yield from ([name] if name.strip(".*") else [])  # a bare `*` would match everything in a script's folder
@@ -52,7 +52,7 @@ def _from_top(name: str, here: str) -> str:
     return "." + ".".join([*above, *([rest] if rest else [])])
 
 
-def _called(call: ast.Call) -> str:
+def _find_dynamic_import(call: ast.Call) -> str:
     """Return the name that a call to `import_module`, `iter_modules` or the like imports; empty for other calls."""
     function = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
     given = [*call.args, *(keyword.value for keyword in call.keywords)]

@@ -65,7 +65,10 @@ class _Loader:
         root = ".".join(self._name.split(".")[:2])
         if self._name.startswith(f"{PACKAGE}.") and self._name != root:
             # Separate builtins, so that only these modules get the changed import order.
-            module.__dict__["__builtins__"] = {**vars(builtins), "__import__": _importer(root, self._source.beside)}
+            module.__dict__["__builtins__"] = {
+                **vars(builtins),
+                "__import__": _make_import_function(root, self._source.beside),
+            }
         exec(self.get_code(self._name), module.__dict__)
 
     def get_code(self, name: str) -> CodeType:
@@ -132,7 +135,7 @@ class _Listing:
         """Find nothing: `_Finder` loads these modules."""
 
 
-def _importer(root: str, beside: str) -> Any:
+def _make_import_function(root: str, beside: str) -> Any:
     """Return the `__import__` for the modules of a folder, which prefers that folder's own modules."""
 
     def importing(
@@ -176,7 +179,7 @@ def _own(root: str, beside: str, first: str) -> str | None:
     if folder is not None:
         dotted = folder.meant(first)
         return dotted and folder.named(dotted)
-    near = [f"{root}.{beside}.{first}"] if beside and not _installed(first) else []
+    near = [f"{root}.{beside}.{first}"] if beside and not _is_installed(first) else []
     return next((name for name in (*near, f"{root}.{first}") if name in _finder.given), None)
 
 
@@ -204,12 +207,16 @@ class Folder:
         base = os.path.join(self.path, *dotted.split("."))
         if os.path.isfile(f"{base}.py") or os.path.isfile(os.path.join(base, "__init__.py")):
             return True
-        return os.path.isdir(base) and any(n.endswith(".py") for n in os.listdir(base)) and not _elsewhere(first)
+        return (
+            os.path.isdir(base)
+            and any(n.endswith(".py") for n in os.listdir(base))
+            and not _is_importable_elsewhere(first)
+        )
 
     def meant(self, first: str) -> str | None:
         """Return the dotted name of the module in this folder that a bare name refers to, or None."""
         near = f"{self.beside}.{first}"
-        if self.beside and first != "fedsim" and self._holds(near, first) and not _installed(first):
+        if self.beside and first != "fedsim" and self._holds(near, first) and not _is_installed(first):
             return near
         return first if self.has(first) else None
 
@@ -238,7 +245,7 @@ class Folder:
 
     def others(self) -> list[str]:
         """Return the files that have changed since they were imported."""
-        return [source.path for source in self.loaded.values() if not _unchanged(source)]
+        return [source.path for source in self.loaded.values() if not _is_source_unchanged(source)]
 
     def closure(self, dotted: str) -> dict[str, Source]:
         """Return the sources of a module, and of all it imports from this folder, also inside functions, by name.
@@ -246,12 +253,12 @@ class Folder:
         The imports are read from the text: nothing is executed.
         """
         found: dict[str, Source] = {}
-        waiting = [*_above(dotted)]
+        waiting = [*_list_module_and_parents(dotted)]
         while waiting:
             name = waiting.pop()
             if name not in found and (source := self._source(name)) is not None:
                 found[name] = source
-                waiting += [part for used in self._used(source, name) for part in _above(used)]
+                waiting += [part for used in self._used(source, name) for part in _list_module_and_parents(used)]
         return dict(sorted(found.items()))
 
     def _used(self, source: Source, dotted: str) -> list[str]:
@@ -281,14 +288,14 @@ class Folder:
         return any(self.meant(first) not in (first, None) for first in bare if first)
 
 
-def _elsewhere(first: str) -> bool:
+def _is_importable_elsewhere(first: str) -> bool:
     try:
         return find_module(first) is not None
     except (ImportError, ValueError):
         return False
 
 
-def _installed(first: str) -> bool:
+def _is_installed(first: str) -> bool:
     """Return whether a name is Python's or an installed package's."""
     if first in sys.stdlib_module_names:
         return True
@@ -300,7 +307,7 @@ def _installed(first: str) -> bool:
     return any(is_installed(place) for place in places if place)
 
 
-def _unchanged(source: Source) -> bool:
+def _is_source_unchanged(source: Source) -> bool:
     try:
         with open(source.path, "rb") as stream:
             return stream.read() == source.text
@@ -308,7 +315,7 @@ def _unchanged(source: Source) -> bool:
         return False
 
 
-def _above(dotted: str) -> list[str]:
+def _list_module_and_parents(dotted: str) -> list[str]:
     """Return a module and the packages it is in: importing it executes all of them."""
     parts = dotted.split(".")
     return [".".join(parts[: k + 1]) for k in range(len(parts))]
@@ -337,7 +344,7 @@ def opened(path: str, beside: str = "") -> Folder:
     place = f"{path}:{beside}" if beside else path
     folder = _current.get(place)
     if folder is None or folder.changed():
-        _listen()
+        _install_import_hooks()
         # Use a new package name, because objects from the old modules may still exist.
         number = _generations[place] = _generations.get(place, 0) + 1
         words = re.sub(r"\W", "_", os.path.basename(path)) or "root"
@@ -366,17 +373,19 @@ def imported(folder: Folder, dotted: str) -> ModuleType:
 
 def received(sources: Sources) -> None:
     """Make sources that another process sent importable here; a module that can be found anyway is left alone."""
-    _listen()
+    _install_import_hooks()
     tops = {name.partition(".")[0] for name in sources}
-    ours = {top for top in tops if top == PACKAGE or top in _finder.given or not _elsewhere(top)}
+    ours = {top for top in tops if top == PACKAGE or top in _finder.given or not _is_importable_elsewhere(top)}
     for name, source in sources.items():
         if name in _finder.given or whereabouts(name) is not None or name.partition(".")[0] not in ours:
             continue
-        _finder.given |= {above: Source("", b"", package="") for above in _above(name)[:-1] if above not in sources}
+        _finder.given |= {
+            above: Source("", b"", package="") for above in _list_module_and_parents(name)[:-1] if above not in sources
+        }
         _finder.given[name] = source
 
 
-def _listen() -> None:
+def _install_import_hooks() -> None:
     if _finder not in sys.meta_path:
         # First, or Python's own finders would load submodules from `__path__` with the ordinary import order.
         sys.meta_path.insert(0, _finder)

@@ -59,9 +59,9 @@ class _Teller(pickle.Pickler):
         if isinstance(value, ModuleType):
             return str, (value.__name__,)
         if isinstance(value, FunctionType | type):
-            if _importable(value):
+            if _is_importable(value):
                 return NotImplemented
-            held = dict(_around(value)) if isinstance(value, FunctionType) else dict(vars(value))
+            held = dict(_list_function_dependencies(value)) if isinstance(value, FunctionType) else dict(vars(value))
             return str, (f"{value.__qualname__} {id(value)}",), held
         try:
             return value.__reduce_ex__(PROTOCOL)
@@ -80,7 +80,7 @@ class _GeneratorFinder(_Teller):
         return super().reducer_override(value)
 
 
-def _importable(value: Any) -> bool:
+def _is_importable(value: Any) -> bool:
     """Return whether a function or class is found by its name in a module that has a file."""
     found: Any = sys.modules.get(value.__module__ or "")
     if found is None or value.__module__ == "__main__" or not getattr(found, "__file__", None):
@@ -90,7 +90,7 @@ def _importable(value: Any) -> bool:
     return bool(found is value)
 
 
-def _around(function: FunctionType) -> Iterator[tuple[str, Any]]:
+def _list_function_dependencies(function: FunctionType) -> Iterator[tuple[str, Any]]:
     """Yield what a function depends on: its code, defaults, attributes, closure and the globals that it uses."""
     yield "code", marshal.dumps(function.__code__)
     yield "given", (function.__defaults__, function.__kwdefaults__, vars(function))

@@ -55,11 +55,13 @@ def differing(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> list[s
 def behind(owner: Any) -> dict[str, bytes]:
     """Return digests of the module variables in the user files that an object or a function depends on."""
     return {
-        f"{name} in {file}": one for file, held in _variables(owner) for name, one in fingerprint_state(held).items()
+        f"{name} in {file}": one
+        for file, held in _collect_module_variables(owner)
+        for name, one in fingerprint_state(held).items()
     }
 
 
-def _variables(owner: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """Yield (file name, variables) for the file that defines an object's class or a function, and for its imports.
 
     Only the user's own files count. Class attributes count as variables.
@@ -173,7 +175,7 @@ class _Reader(pickle.Pickler):
         if torch is not None and isinstance(value, torch.Tensor):
             return tuple, ((str(value.dtype), tuple(value.shape), self._sum(value)),)
         if torch is not None and isinstance(value, torch.Generator):
-            return tuple, ((_checksum(value.get_state().numpy()),),)
+            return tuple, ((_compute_checksum(value.get_state().numpy()),),)
         if torch is not None and isinstance(value, torch.nn.Module):
             # Leave out the training mode, which is set before each use, and the many empty hook tables.
             kept = {n: v for n, v in vars(value).items() if n != "training" and (not isinstance(v, dict) or v)}
@@ -185,11 +187,11 @@ class _Reader(pickle.Pickler):
             held = value
             if not isinstance(value, np.ndarray):
                 held = value.detach().cpu().contiguous().reshape(-1).view(self._torch.uint8).numpy()
-            self._read[id(value)] = value, _checksum(held)  # keep a reference, or its id could be reused
+            self._read[id(value)] = value, _compute_checksum(held)  # keep a reference, or its id could be reused
         return self._read[id(value)][1]
 
 
-def _checksum(values: np.ndarray[Any, Any]) -> int:
+def _compute_checksum(values: np.ndarray[Any, Any]) -> int:
     flat = np.ascontiguousarray(values).reshape(-1).view(np.uint8)
     if flat.nbytes <= LARGEST:
         return crc32(flat.data)

@@ -46,7 +46,7 @@ def no_unseeded() -> Iterator[None]:
     ------
     UnseededError : at the line that uses one.
     """
-    _install()
+    _install_entropy_guards()
     token = _watching.set(True)
     try:
         yield
@@ -103,41 +103,43 @@ def generators_in_use() -> bool:
     return bool(_one_at_a_time._is_owned())  # type: ignore[attr-defined]
 
 
-def _install() -> None:
+def _install_entropy_guards() -> None:
     """Wrap the entropy functions that are not wrapped yet. PyTorch's are wrapped only once it has been imported."""
     torch: Any = sys.modules.get("torch")
     places: list[tuple[Any, str, Callable[[Any], Any]]] = [
-        (random.Random, "seed", _seeding),
+        (random.Random, "seed", _guard_seed_method),
         (random, "seed", lambda bound: bound.__self__.seed),  # rebind it to the wrapped method
-        (np.random.bit_generator, ENTROPY, partial(_asking, what="a numpy generator without a seed")),
+        (np.random.bit_generator, ENTROPY, partial(_guard_entropy_source, what="a numpy generator without a seed")),
     ]
     if hasattr(torch, "seed"):
-        places += [(holder, "seed", partial(_asking, what="torch.seed()")) for holder in (torch, torch.random)]
+        places += [
+            (holder, "seed", partial(_guard_entropy_source, what="torch.seed()")) for holder in (torch, torch.random)
+        ]
     for holder, name, watched in places:
         if (name, holder) not in _replaced:
             _replaced.add((name, holder))
             setattr(holder, name, watched(getattr(holder, name)))
 
 
-def _seeding(seed: Any) -> Any:
+def _guard_seed_method(seed: Any) -> Any:
     def seeding(self: random.Random, a: Any = None, version: int = 2) -> None:
-        if a is None and _watching.get() and _foreign(sys._getframe(1)):
-            raise UnseededError(_text("Python's random without a seed"))
+        if a is None and _watching.get() and _is_unseeded_user_code(sys._getframe(1)):
+            raise UnseededError(_format_unseeded_message("Python's random without a seed"))
         seed(self, a, version)
 
     return seeding
 
 
-def _asking(ask: Any, what: str) -> Any:
+def _guard_entropy_source(ask: Any, what: str) -> Any:
     def asking(*given: Any) -> Any:
-        if _watching.get() and _foreign(sys._getframe(1)):
-            raise UnseededError(_text(what))
+        if _watching.get() and _is_unseeded_user_code(sys._getframe(1)):
+            raise UnseededError(_format_unseeded_message(what))
         return ask(*given)
 
     return asking
 
 
-def _foreign(frame: FrameType) -> bool:
+def _is_unseeded_user_code(frame: FrameType) -> bool:
     """Return whether a frame is user code that gave no seed. NumPy's Philox gets entropy even when given a key."""
     if frame.f_back and frame.f_code is random.Random.__init__.__code__:
         frame = frame.f_back
@@ -149,5 +151,5 @@ def _foreign(frame: FrameType) -> bool:
     return not re.search(r"\bkey\b", text)
 
 
-def _text(what: str) -> str:
+def _format_unseeded_message(what: str) -> str:
     return f"{what} is not reproducible; give it a seed, or use the generator that fedsim passes to your code"

@@ -148,7 +148,7 @@ def _arrived(
     folder: str,
 ) -> PluginRef:
     received(sources)
-    target = _attribute(importlib.import_module(module), name, module)
+    target = _resolve_attribute(importlib.import_module(module), name, module)
     return PluginRef(text, target, files, module, name, given, folder=folder)
 
 
@@ -233,7 +233,7 @@ def find(word: str, folder: str, group: str) -> PluginRef:
 def _in_file(word: str, path: str, file: str, name: str) -> PluginRef:
     if not os.path.isfile(file):
         what = "is a folder" if os.path.isdir(file) else "does not exist"
-        beside = [n for n in _listed(os.path.dirname(file)) if n.endswith(".py")]
+        beside = [n for n in _list_folder(os.path.dirname(file)) if n.endswith(".py")]
         raise InvalidPluginError(f"{file} {what}{did_you_mean(os.path.basename(file), beside)}")
     if not file.endswith(".py"):
         raise InvalidPluginError(f"{file} is not a Python file; write file.py:Name")
@@ -241,9 +241,9 @@ def _in_file(word: str, path: str, file: str, name: str) -> PluginRef:
         raise InvalidPluginError(
             f"{file}: Python cannot import a file with a dot in its name before .py; rename the file"
         )
-    folder, dotted = _carefully(partial(opened_for, file), file)
-    module = _carefully(partial(imported, folder, dotted), file)
-    target = _attribute(module, name, file, path)
+    folder, dotted = _import_or_raise(partial(opened_for, file), file)
+    module = _import_or_raise(partial(imported, folder, dotted), file)
+    target = _resolve_attribute(module, name, file, path)
     return PluginRef(word, target, _files(folder, dotted, name), folder.named(dotted), name, home=folder)
 
 
@@ -252,32 +252,32 @@ def _of_module(word: str, folder: str) -> PluginRef:
     if not all(part.isidentifier() for part in dotted.split(".")):
         raise InvalidPluginError(f"{word!r} is not a plugin reference; write ./file.py:Name or package.module:Name")
     top = dotted.partition(".")[0]
-    for beside in (folder, os.getcwd()) if top not in sys.modules and not _importable(top) else ():
+    for beside in (folder, os.getcwd()) if top not in sys.modules and not _is_importable(top) else ():
         if Folder(beside).has(top):
             local = opened(beside)
-            module = _carefully(partial(imported, local, dotted), word)
+            module = _import_or_raise(partial(imported, local, dotted), word)
             return PluginRef(
                 word,
-                _attribute(module, name, dotted, dotted),
+                _resolve_attribute(module, name, dotted, dotted),
                 _files(local, dotted, name),
                 local.named(dotted),
                 name,
                 home=local,
             )
-    module = _carefully(partial(importlib.import_module, dotted), word)
-    home = _home(module)
-    files = _files(home, dotted, name) if home is not None else _installed(dotted, name)
-    return PluginRef(word, _attribute(module, name, dotted, dotted), files, dotted, name, home=home)
+    module = _import_or_raise(partial(importlib.import_module, dotted), word)
+    home = _find_import_root(module)
+    files = _files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
+    return PluginRef(word, _resolve_attribute(module, name, dotted, dotted), files, dotted, name, home=home)
 
 
-def _importable(top: str) -> bool:
+def _is_importable(top: str) -> bool:
     try:
         return find_module(top) is not None
     except (ImportError, ValueError):
         return False
 
 
-def _carefully(importing: Callable[[], Any], what: str) -> Any:
+def _import_or_raise(importing: Callable[[], Any], what: str) -> Any:
     try:
         return importing()
     except KeyboardInterrupt:
@@ -286,7 +286,7 @@ def _carefully(importing: Callable[[], Any], what: str) -> Any:
         raise InvalidPluginError(f"{what} cannot be imported: {format_error(error)}") from error
 
 
-def _attribute(module: ModuleType, name: str, where: str, path: str = "") -> Any:
+def _resolve_attribute(module: ModuleType, name: str, where: str, path: str = "") -> Any:
     own = [
         n for n, v in vars(module).items() if not n.startswith("_") and getattr(v, "__module__", "") == module.__name__
     ]
@@ -305,7 +305,7 @@ def _attribute(module: ModuleType, name: str, where: str, path: str = "") -> Any
     return found
 
 
-def _listed(folder: str) -> list[str]:
+def _list_folder(folder: str) -> list[str]:
     try:
         return sorted(os.listdir(folder))
     except OSError:
@@ -323,7 +323,7 @@ def _files(folder: Folder, dotted: str, name: str) -> dict[str, Path]:
     return found
 
 
-def _home(module: ModuleType) -> Folder | None:
+def _find_import_root(module: ModuleType) -> Folder | None:
     """Return the import root of a user's module, or None for an installed package or fedsim itself."""
     file = getattr(module, "__file__", None)
     if not file or not file.endswith(".py") or is_installed(file) or module.__name__.startswith("fedsim."):
@@ -333,11 +333,11 @@ def _home(module: ModuleType) -> Folder | None:
     return Folder(str(Path(file).parents[up]))
 
 
-def _installed(dotted: str, name: str) -> dict[str, Path]:
+def _find_package_metadata(dotted: str, name: str) -> dict[str, Path]:
     """Return the METADATA file of an installed package, which identifies its version."""
     top = dotted.partition(".")[0]
     # The cache key is sys.path, which determines what is installed.
-    names = _distributions(tuple(sys.path)).get(top, ()) if top != "fedsim" else ()
+    names = _map_packages_to_distributions(tuple(sys.path)).get(top, ()) if top != "fedsim" else ()
     found = {}
     for one in names:
         files = metadata.distribution(one).files or ()
@@ -348,7 +348,7 @@ def _installed(dotted: str, name: str) -> dict[str, Path]:
 
 
 @lru_cache(maxsize=4)
-def _distributions(_: tuple[str, ...]) -> Mapping[str, list[str]]:
+def _map_packages_to_distributions(_: tuple[str, ...]) -> Mapping[str, list[str]]:
     return metadata.packages_distributions()
 
 
@@ -370,7 +370,7 @@ def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") ->
         return PluginRef(
             ObjectText.of(said, target), target, _files(folder, dotted, name), module.__name__, name, home=folder
         )
-    home = _home(module)
+    home = _find_import_root(module)
     if module.__name__ == "__main__":
         file = os.path.abspath(str(module.__file__))
         where, dotted = folder_of(file)
@@ -378,7 +378,7 @@ def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") ->
         return PluginRef(ObjectText.of(text or f"{file}:{name}", target), target, files, name=name)
     dotted = module.__name__
     said = f"{os.path.abspath(str(module.__file__))}:{name}" if home is not None else f"{dotted}:{name}"
-    files = _files(home, dotted, name) if home is not None else _installed(dotted, name)
+    files = _files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
     return PluginRef(ObjectText.of(text or said, target), target, files, dotted, name, home=home)
 
 

@@ -25,11 +25,11 @@ def is_library(file: str) -> bool:
         or file.endswith(".pyx")  # Cython tracebacks name paths that do not exist here
         or whole.startswith(OURS + os.sep)
         or is_installed(whole)
-        or _editable(file)
+        or _is_editable_source(file)
     )
 
 
-def _editable(file: str) -> bool:
+def _is_editable_source(file: str) -> bool:
     """Return whether a file is in `strategies/` or `clients/` of a fedsim checkout."""
     there = os.path.realpath(file)
     ours = (os.path.realpath(os.path.join(OURS, name)) for name in ("strategies", "clients"))

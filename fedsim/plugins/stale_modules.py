@@ -49,7 +49,7 @@ def _is_old(module: ModuleType) -> bool:
 
 def _code(text: bytes) -> CodeType | None:
     try:
-        return _bare(compile(text, "", "exec", dont_inherit=True))
+        return _strip_line_numbers(compile(text, "", "exec", dont_inherit=True))
     except (SyntaxError, ValueError):
         return None
 
@@ -71,10 +71,10 @@ def _kept(module: ModuleType, written: int, size: int) -> CodeType | None:
     stamps = b"".join((number & 0xFFFFFFFF).to_bytes(4, "little") for number in (0, written, size))
     if data[:4] != MAGIC_NUMBER or data[4:16] == stamps or not os.access(os.path.dirname(spec.cached), os.W_OK):
         return None
-    return _bare(marshal.loads(data[16:]))
+    return _strip_line_numbers(marshal.loads(data[16:]))
 
 
-def _bare(code: CodeType) -> CodeType:
+def _strip_line_numbers(code: CodeType) -> CodeType:
     """Return the code without line numbers, so that editing a comment does not count as a change."""
-    inside = tuple(_bare(one) if isinstance(one, CodeType) else one for one in code.co_consts)
+    inside = tuple(_strip_line_numbers(one) if isinstance(one, CodeType) else one for one in code.co_consts)
     return code.replace(co_firstlineno=1, co_linetable=b"", co_filename="", co_consts=inside)

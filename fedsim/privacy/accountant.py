@@ -60,7 +60,7 @@ def _one_round(sampling: Sampling, share: float, ratio: float) -> tuple[float, .
     unsampled = [order / (2 * ratio**2) for order in ORDERS]
     if share == 1.0:  # no amplification by sampling
         return tuple(unsampled)
-    bound = _poisson if sampling == "poisson" else _fixed
+    bound = _compute_poisson_rdp if sampling == "poisson" else _fixed
     # Both bounds are valid, so use the smaller one.
     return tuple(min(bound(order, share, ratio), most) for order, most in zip(ORDERS, unsampled, strict=True))
 
@@ -71,7 +71,7 @@ def _choose(order: int, k: Vector) -> Vector:
     return found
 
 
-def _poisson(order: float, share: float, ratio: float) -> float:
+def _compute_poisson_rdp(order: float, share: float, ratio: float) -> float:
     """Return the RDP of one round under Poisson sampling. Terms are added in log space, because they overflow."""
     if order == int(order):
         k = np.arange(order + 1, dtype=np.float64)
@@ -101,7 +101,7 @@ def _fixed_log_moment(order: int, share: float, ratio: float) -> float:
         return 0.0
     j = np.arange(2, order + 1, dtype=np.float64)
     terms = _choose(order, j) + j * log(share) + j * (j - 1) / (2 * ratio**2) + log(2)
-    alternating = _alternating(ratio)
+    alternating = _compute_log_alternating_sums(ratio)
     for place, one in enumerate(range(3, min(order, TIGHT) + 1), start=1):  # terms[0] belongs to j = 2
         other = log(4) + (alternating[one // 2] + alternating[(one + 1) // 2]) / 2
         terms[place] -= max(0.0, log(2) + one * (one - 1) / (2 * ratio**2) - other)
@@ -111,7 +111,7 @@ def _fixed_log_moment(order: int, share: float, ratio: float) -> float:
 
 
 @lru_cache(maxsize=16)
-def _alternating(ratio: float) -> tuple[float, ...]:
+def _compute_log_alternating_sums(ratio: float) -> tuple[float, ...]:
     """Return log B(0), log B(2), ... log B(`TIGHT`). The terms nearly cancel, so they need 1000 digits."""
     with localcontext() as context:
         context.prec = 1000

@@ -202,17 +202,17 @@ def _choose(node: Keys, allowed: Shape, path: Path, key: Place, report: Findings
     given = tag.value if isinstance(tag, Scalar) else None
     if allowed.extension_point is not None and given not in allowed.members and allowed.extension_point.opens(given):
         keys = {name: entry.node for name, entry in node.entries.items() if name != allowed.key}
-        return _foreign(given, allowed.extension_point, keys, tag.place, (*path, allowed.key), report)
+        return _resolve_plugin_config(given, allowed.extension_point, keys, tag.place, (*path, allowed.key), report)
     if not isinstance(given, str) or given not in allowed.members:
         words = [*allowed.members, *(allowed.extension_point.words() if allowed.extension_point is not None else ())]
-        hint = (_suggestion(given, allowed) or did_you_mean(given, words)) if isinstance(given, str) else ""
+        hint = (_suggest_alternative(given, allowed) or did_you_mean(given, words)) if isinstance(given, str) else ""
         message = f"must be one of {', '.join(words)}; got {show(plain(tag))}{hint}"
         report.add(tag.place, (*path, allowed.key), message)
         return None
     return allowed.members[given]
 
 
-def _suggestion(name: str, allowed: Shape) -> str:
+def _suggest_alternative(name: str, allowed: Shape) -> str:
     """Return a hint from a choice that offers the requested method under another name, or an empty string."""
     hints = (cls.suggest(name) for cls in (allowed.members or {}).values() if hasattr(cls, "suggest"))
     return next((f"; {hint}" for hint in hints if hint), "")
@@ -229,12 +229,12 @@ def _with_closest_tag(node: Keys, allowed: Shape) -> Keys | None:
     ):
         return None
     meant = closest(given, allowed.members or ())
-    if meant is None or _suggestion(given, allowed):
+    if meant is None or _suggest_alternative(given, allowed):
         return None
     return Keys({**node.entries, str(allowed.key): Entry(tag.key, Scalar(meant, tag.node.place))}, node.place)
 
 
-def _foreign(
+def _resolve_plugin_config(
     given: Any, extension_point: ExtensionPoint, keys: Mapping[str, Node], place: Place, path: Path, report: Findings
 ) -> type | None:
     """Return the config class of a plugin, or report why it does not fit. `keys` are the rest of its section."""
@@ -313,7 +313,7 @@ def read_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, .
     try:
         text = json.dumps(value)
     except TypeError:
-        return None, list(_objects(value))
+        return None, list(_find_unwritable_objects(value))
     try:
         return adapter(annotation).validate_json(text), []
     except ValidationError as error:
@@ -321,27 +321,27 @@ def read_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, .
     errors, chosen = first, annotation
     if isinstance(value, (list, dict)):
         for arm in arms(annotation):
-            found = _errors(text, arm)
+            found = _collect_validation_errors(text, arm)
             # Report the errors of the union member that validated deepest into the value.
             if found and _depth(value, found) > _depth(value, errors if chosen is not annotation else []):
                 errors, chosen = found, arm
     return None, _format_errors(value, chosen, errors)
 
 
-def _objects(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
+def _find_unwritable_objects(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield a message for each Python object in a value that cannot be written to a file."""
     if isinstance(value, Object):
         kinds = "text, numbers, lists, mappings and the configs of its own sections"
         yield path, f"a scenario holds {kinds}; got {value}"
     elif isinstance(value, Mapping):
         for name, inner in value.items():
-            yield from _objects(inner, (*path, name))
+            yield from _find_unwritable_objects(inner, (*path, name))
     elif isinstance(value, list):
         for number, inner in enumerate(value):
-            yield from _objects(inner, (*path, str(number)))
+            yield from _find_unwritable_objects(inner, (*path, str(number)))
 
 
-def _errors(text: str, annotation: Any) -> list[ErrorDetails]:
+def _collect_validation_errors(text: str, annotation: Any) -> list[ErrorDetails]:
     try:
         adapter(annotation).validate_json(text)
     except ValidationError as error:

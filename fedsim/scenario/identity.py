@@ -61,7 +61,7 @@ def scenario_hash(scenario: Scenario, inputs: Sequence[Input] | None = None) -> 
     ----------
     inputs : the scenario's input files, already hashed. None reads them. With `()`, files count by name, as in 0.1.
     """
-    return _sha256(_hashed_settings(scenario, inputs))
+    return _hash_settings(_hashed_settings(scenario, inputs))
 
 
 def known_hashes(scenario: Scenario, inputs: Sequence[Input]) -> tuple[str, str, str]:
@@ -73,10 +73,10 @@ def known_hashes(scenario: Scenario, inputs: Sequence[Input]) -> tuple[str, str,
     first = dict(by_name)
     if scenario.devices is not None and scenario.devices.batch_size is None:  # Release 0.2 added this key to the hash.
         first["devices"] = {key: value for key, value in by_name["devices"].items() if key != "batch_size"}
-    return scenario_hash(scenario, inputs), _sha256(by_name), _sha256(first)
+    return scenario_hash(scenario, inputs), _hash_settings(by_name), _hash_settings(first)
 
 
-def _sha256(settings: Mapping[str, Any]) -> str:
+def _hash_settings(settings: Mapping[str, Any]) -> str:
     return sha256(json.dumps(settings, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 

@@ -75,7 +75,7 @@ def from_dict(mapping: Mapping[str, Any], overrides: Overrides = (), *, folder: 
 
 def override(scenario: Scenario, overrides: Overrides) -> Scenario:
     """Return a new scenario with the overrides applied to the original input, so that defaults are computed again."""
-    return _validate(_reread(scenario, overrides))
+    return _validate(_reread_with_overrides(scenario, overrides))
 
 
 def quick_form(scenario: Scenario) -> Scenario:
@@ -99,7 +99,7 @@ def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overri
     Each scenario is validated and has no sweep itself. Without a sweep, the list has one scenario.
     """
     if isinstance(source, Scenario):
-        raw = _reread(source, overrides)
+        raw = _reread_with_overrides(source, overrides)
     elif isinstance(source, Mapping):
         raw = read_mapping(source, overrides, None)
     else:
@@ -141,7 +141,7 @@ def _duplicate_values(runs: Sequence[Scenario], axes: Mapping[str, Any], sweep: 
                     yield problem_at(items[place].place, f"sweep.{key}.{place}", text)
 
 
-def _reread(scenario: Scenario, overrides: Overrides) -> Raw:
+def _reread_with_overrides(scenario: Scenario, overrides: Overrides) -> Raw:
     """Return a scenario's original input with overrides, or its fields if it was modified or has no origin."""
     if scenario.origin is not None and _validate(reread(scenario.origin, ())) == scenario:
         return reread(scenario.origin, overrides)
@@ -180,7 +180,7 @@ def _validate(raw: Raw) -> Scenario:
     # Otherwise, every variant would repeat the scenario's problems.
     if all(problem.key.startswith("compare.") for problem in report.problems):
         try:
-            lines = _variants(replace(raw, problems=()), tree, str(sound["name"]), written)
+            lines = _build_variants(replace(raw, problems=()), tree, str(sound["name"]), written)
         except ScenarioError as error:
             report.problems.extend(error.problems)
     problems = _sort_problems(report.problems, raw.file)
@@ -192,10 +192,10 @@ def _validate(raw: Raw) -> Scenario:
     if report.words:
         whole = expand_all_shorthands(whole, Scenario, report.folder)
     origin = Origin(file=raw.file, folder=raw.folder, tree=whole, variants=tuple(lines), search=search)
-    return _resolved(Scenario(**sound, origin=origin))
+    return _fill_node_and_host_counts(Scenario(**sound, origin=origin))
 
 
-def _variants(raw: Raw, tree: Keys, name: str, written: Sequence[variants.Written]) -> list[Variant]:
+def _build_variants(raw: Raw, tree: Keys, name: str, written: Sequence[variants.Written]) -> list[Variant]:
     """Return each variant under `compare:` as a complete scenario.
 
     Raises ScenarioError with all problems of all variants.
@@ -228,7 +228,7 @@ def _check_search_bounds(raw: Raw, tree: Keys, search: searches.Searched) -> Non
         raise ScenarioError(_sort_problems(list(problems), raw.file))
 
 
-def _resolved(scenario: Scenario) -> Scenario:
+def _fill_node_and_host_counts(scenario: Scenario) -> Scenario:
     """Return the scenario with the numbers of nodes and hosts filled in, where the number of clients is known."""
     count = scenario.num_clients
     if count is None:
@@ -254,11 +254,11 @@ def _sweep_problems(
         if first not in known:
             yield ("sweep", key), f"{show(key)} does not start with a scenario key{did_you_mean(first, known)}"
     for key, values in sweep.items():
-        for place in _repeated(values):
+        for place in _find_repeated_positions(values):
             yield ("sweep", key, str(place)), f"{show(values[place])} is there twice; each value is run once"
 
 
-def _repeated(values: Sequence[Any]) -> Iterator[int]:
+def _find_repeated_positions(values: Sequence[Any]) -> Iterator[int]:
     """Yield the positions of the values that equal an earlier one. 1 equals 1.0, but 1 does not equal true."""
     scalars: set[tuple[bool, Any]] = set()  # A set keeps a long list of seeds from taking quadratic time.
     others: list[Any] = []
@@ -301,23 +301,27 @@ def _with_objects(raw: Raw) -> Raw:
     """Replace the `object:` references in a tree with the objects that were passed to `given`."""
     if raw.tree is None or not _given.get():
         return raw
-    tree = _placed(raw.tree, ())
+    tree = _assign_places(raw.tree, ())
     assert isinstance(tree, Keys)
     return replace(raw, tree=tree)
 
 
-def _placed(node: Node, path: tuple[str, ...]) -> Node:
+def _assign_places(node: Node, path: tuple[str, ...]) -> Node:
     if isinstance(node, Keys):
-        inside = {name: Entry(entry.key, _placed(entry.node, (*path, name))) for name, entry in node.entries.items()}
+        inside = {
+            name: Entry(entry.key, _assign_places(entry.node, (*path, name))) for name, entry in node.entries.items()
+        }
         return Keys(inside, node.place)
     if isinstance(node, Items):
-        return Items(tuple(_placed(item, (*path, str(number))) for number, item in enumerate(node.items)), node.place)
+        return Items(
+            tuple(_assign_places(item, (*path, str(number))) for number, item in enumerate(node.items)), node.place
+        )
     if not isinstance(node.value, str) or not node.value.startswith(f"{OBJECT}:"):
         return node
     for option in _given.get():
         above = () if isinstance(option, str) else tuple(option[0].split("."))
         if above and path[: len(above)] == above:
-            found = _below(option[1], path[len(above) :], node.place)
+            found = _get_value_at_path(option[1], path[len(above) :], node.place)
             hashing: Hashing = "sample" if node.value.startswith(SAMPLED) else "all"
             # The reference must match, or this is a different object.
             if found is not None and str(of_object(found, None, hashing).text) == node.value:
@@ -325,16 +329,16 @@ def _placed(node: Node, path: tuple[str, ...]) -> Node:
     return node
 
 
-def _below(value: Any, path: Sequence[str], place: Place) -> Any:
+def _get_value_at_path(value: Any, path: Sequence[str], place: Place) -> Any:
     """Return the part of a Python value at a relative key path, or None. A final tag key gives the object itself."""
     if not path:
         return value
     name = path[0]
     if isinstance(value, Mapping) and name in value:
-        return _below(value[name], path[1:], place)
+        return _get_value_at_path(value[name], path[1:], place)
     if isinstance(value, list | tuple) and name.isdecimal() and int(name) < len(value):
-        return _below(value[int(name)], path[1:], place)
+        return _get_value_at_path(value[int(name)], path[1:], place)
     if len(path) == 1:
         word = expand_object(Object(value), place, name).entries[name].node
         return word.value.target if isinstance(word, Scalar) and isinstance(word.value, Object) else None
-    return _below(getattr(value, name), path[1:], place) if hasattr(value, name) else None
+    return _get_value_at_path(getattr(value, name), path[1:], place) if hasattr(value, name) else None

@@ -146,7 +146,7 @@ def build_tree(values: Sequence[tuple[str, Node]], report: Findings) -> Keys:
         for name in names[:-1]:
             level = level.setdefault(name, {})
         level[names[-1]] = node
-    return _tree(root)
+    return _build_tree(root)
 
 
 def split_key(dotted: str) -> list[str]:
@@ -162,7 +162,7 @@ def split_key(dotted: str) -> list[str]:
     return [first, ".".join(below), *place]
 
 
-def _tree(level: dict[str, Any]) -> Keys:
-    nodes = {name: _tree(value) if isinstance(value, dict) else value for name, value in level.items()}
+def _build_tree(level: dict[str, Any]) -> Keys:
+    nodes = {name: _build_tree(value) if isinstance(value, dict) else value for name, value in level.items()}
     entries = {name: Entry(node.place, node) for name, node in nodes.items()}
     return Keys(entries, next((node.place for node in nodes.values()), Place("")))

@@ -26,7 +26,7 @@ def show(value: Any) -> str:
     if isinstance(value, float):
         return repr(value).replace("nan", ".nan").replace("inf", ".inf")
     if isinstance(value, Mapping):
-        return f"a mapping with {_listed(value)}" if value else "an empty mapping"
+        return f"a mapping with {_format_names(value)}" if value else "an empty mapping"
     if isinstance(value, Sequence):
         return f"a list of {len(value)}" if value else "an empty list"
     text = str(getattr(value, "__qualname__", value))  # a function has a name
@@ -44,7 +44,7 @@ def printable(text: str) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text)
 
 
-def _listed(names: Iterable[Any]) -> str:
+def _format_names(names: Iterable[Any]) -> str:
     shown = [str(name)[:_MAX_TEXT] for name in names]
     return ", ".join(shown[:5]) + (f" and {len(shown) - 5} more" if len(shown) > 5 else "")
 
@@ -78,7 +78,7 @@ def describe(annotation: Any, limits: str = "") -> str:
     """
     origin, parts = get_origin(annotation), get_args(annotation)
     if origin is Annotated:
-        return describe(parts[0], limits + _limits(parts[0], parts[1:]))
+        return describe(parts[0], limits + _describe_limits(parts[0], parts[1:]))
     if origin is Literal:
         return either([show(value) for value in parts])
     if origin in (Union, UnionType):
@@ -92,11 +92,11 @@ def describe(annotation: Any, limits: str = "") -> str:
     return _NAMES.get(annotation, "a mapping") + ("" if annotation is NoneType else limits)
 
 
-def _limits(inner: Any, marks: Sequence[Any]) -> str:
-    return _bounds(marks) + _lengths(marks, "character" if inner is str else "value")
+def _describe_limits(inner: Any, marks: Sequence[Any]) -> str:
+    return _describe_bounds(marks) + _describe_lengths(marks, "character" if inner is str else "value")
 
 
-def _bounds(marks: Sequence[Any]) -> str:
+def _describe_bounds(marks: Sequence[Any]) -> str:
     low = next((f"of at least {m.ge}" if isinstance(m, at.Ge) else f"above {m.gt}" for m in marks if _low(m)), "")
     high = next((f"at most {m.le}" if isinstance(m, at.Le) else f"below {m.lt}" for m in marks if _high(m)), "")
     return "".join(f" {word}" for word in (low, "and" if low and high else "", high) if word)
@@ -110,7 +110,7 @@ def _high(mark: Any) -> bool:
     return isinstance(mark, at.Le | at.Lt)
 
 
-def _lengths(marks: Sequence[Any], unit: str) -> str:
+def _describe_lengths(marks: Sequence[Any], unit: str) -> str:
     least = max((m.min_length for m in marks if isinstance(m, at.MinLen | at.Len)), default=0)
     most = min(
         (m.max_length for m in marks if isinstance(m, at.MaxLen | at.Len) if m.max_length is not None), default=0

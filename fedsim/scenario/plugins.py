@@ -24,27 +24,27 @@ _had: dict[str, Objects] = {}
 
 def foreign(scenario: Scenario) -> dict[str, PluginRef]:
     """Return the plugins of a scenario by dotted key."""
-    return {key: config.plugin_ref for key, config in _within(scenario, ())}
+    return {key: config.plugin_ref for key, config in _find_plugin_configs(scenario, ())}
 
 
 def classes(scenario: Scenario) -> list[type]:
     """Return the distinct config classes of a scenario's plugins."""
-    return list(dict.fromkeys(type(config) for _, config in _within(scenario, ())))
+    return list(dict.fromkeys(type(config) for _, config in _find_plugin_configs(scenario, ())))
 
 
-def _within(config: Any, key: tuple[str, ...]) -> Iterator[tuple[str, PluginConfig]]:
+def _find_plugin_configs(config: Any, key: tuple[str, ...]) -> Iterator[tuple[str, PluginConfig]]:
     if isinstance(config, PluginConfig):
         yield ".".join((*key, config.key)), config
     if is_dataclass(config) and not isinstance(config, type):
         for one in fields(config):
             if not one.metadata.get("internal"):
-                yield from _within(getattr(config, one.name), (*key, one.name))
+                yield from _find_plugin_configs(getattr(config, one.name), (*key, one.name))
     elif isinstance(config, Mapping):
         for name, value in config.items():
-            yield from _within(value, (*key, str(name)))
+            yield from _find_plugin_configs(value, (*key, str(name)))
     elif isinstance(config, list | tuple):
         for number, value in enumerate(config):
-            yield from _within(value, (*key, str(number)))
+            yield from _find_plugin_configs(value, (*key, str(number)))
 
 
 def unhashed(scenario: Scenario) -> tuple[str, ...]:

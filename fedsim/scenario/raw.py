@@ -97,10 +97,10 @@ def _read_file(file: str, source: Source) -> document.Document:
         with open(file, "rb") as stream:  # Read one byte more than the limit, to detect a file that is too large.
             return document.read(stream.read(document.MAX_BYTES + 1), file, source)
     except (OSError, ValueError) as error:
-        return document.Document(None, (Problem(file, 1, 1, "", _unreadable(file, error)),), complete=False)
+        return document.Document(None, (Problem(file, 1, 1, "", _describe_read_error(file, error)),), complete=False)
 
 
-def _unreadable(file: str, error: Exception) -> str:
+def _describe_read_error(file: str, error: Exception) -> str:
     if isinstance(error, IsADirectoryError):
         inside = sorted(Path(file).glob("*.yaml"))[:3]
         hint = f"; did you mean {inside[0]}?" if inside else ""
@@ -152,7 +152,7 @@ def _with_base(raw: Raw) -> Raw:
         return reject("a scenario cannot extend itself")
     if not os.path.isfile(file):
         why = IsADirectoryError() if os.path.isdir(file) else FileNotFoundError()
-        return reject(f"{file}: {_unreadable(file, why)}")
+        return reject(f"{file}: {_describe_read_error(file, why)}")
     folder = os.path.dirname(os.path.abspath(file))
     base = _require_mapping(_read_file(file, "base"), file, folder)
     if base.tree is None:
@@ -177,7 +177,7 @@ def _resolve_paths(tree: Keys, folder: str) -> Keys:
             there = below.entries if isinstance(below, Keys) else {}
             together, entries = Keys({**there, **node.entries}, node.place), {}
             for name, entry in node.entries.items():
-                kind = _below(annotation, together, name, folder)
+                kind = _find_child_type(annotation, together, name, folder)
                 if study and kind is None:
                     value = moved(entry.node, _at(tree, folder, name), exactly(tree, name.split(".")))
                 else:
@@ -221,11 +221,11 @@ def _at(tree: Node, folder: str, dotted: str) -> Any:
     for place, name in enumerate(names := dotted.split(".")):
         above = exactly(tree, names[:place])
         inner = shape(annotation).item if annotation is not None and name.isdecimal() else None
-        annotation = inner or _below(annotation, above or Keys({}, tree.place), name, folder)
+        annotation = inner or _find_child_type(annotation, above or Keys({}, tree.place), name, folder)
     return annotation
 
 
-def _below(annotation: Any, node: Node, name: str, folder: str) -> Any:
+def _find_child_type(annotation: Any, node: Node, name: str, folder: str) -> Any:
     """Return the type of the value under a key, or None if unknown. Among several types, prefer an input path."""
     found = _candidate_types(annotation, node, name, folder) if isinstance(node, Keys) else []
     return next(filter(reads, found), found[0] if found else None)
@@ -249,10 +249,10 @@ def _with_overrides(raw: Raw, overrides: Overrides) -> Raw:
     values: list[tuple[str, Node]] = []
     problems = list(raw.problems)
     for number, option in enumerate(overrides, start=1):
-        place = Place(f"--set {_option(option)}", number, 0, "--set")
+        place = Place(f"--set {_format_override(option)}", number, 0, "--set")
         if not isinstance(option, str):
             report = Findings()
-            node = _placed(
+            node = _assign_place(
                 _node(option[1], tuple(option[0].split(".")), report, *_expected_type(raw, option[0])), place
             )
             problems.extend(replace(p, file=place.file, line=number, column=0) for p in report.problems)
@@ -266,12 +266,12 @@ def _with_overrides(raw: Raw, overrides: Overrides) -> Raw:
         if found.problems:
             problems.extend(problem_at(place, dotted.strip(), p.message) for p in found.problems)
             continue
-        values.append((dotted.strip(), _placed(found.root or Scalar(None, place), place)))
+        values.append((dotted.strip(), _assign_place(found.root or Scalar(None, place), place)))
     raw = replace(raw, problems=tuple(problems))
-    return apply_values(raw, drop_superseded(values)) if values else _respelled(raw)
+    return apply_values(raw, drop_superseded(values)) if values else _normalize_key_spellings(raw)
 
 
-def _respelled(raw: Raw) -> Raw:
+def _normalize_key_spellings(raw: Raw) -> Raw:
     """Replace alternative spellings of keys. This comes after merging, when every section's config class is known."""
     if raw.tree is None:
         return raw
@@ -301,10 +301,10 @@ def _expected_type(raw: Raw, dotted: str) -> tuple[Any, ExtensionPoint | None]:
     return _at(tree, raw.folder, dotted), over.extension_point if over.key == last else None
 
 
-def _option(option: str | tuple[str, Any]) -> str:
+def _format_override(option: str | tuple[str, Any]) -> str:
     """Format an override for an error message: shortened, and without the credentials of a URL.
 
-    >>> _option("metrics.store=postgresql://me:secret@host/runs"), _option(("seed", -1))
+    >>> _format_override("metrics.store=postgresql://me:secret@host/runs"), _format_override(("seed", -1))
     ('metrics.store=postgresql://***@host/runs', 'seed=-1')
     """
     text = option if isinstance(option, str) else f"{option[0]}={show(option[1])}"
@@ -316,11 +316,11 @@ MAX_OPTION = 80
 """The maximum number of characters of an override that a message repeats."""
 
 
-def _placed(node: Node, place: Place) -> Node:
+def _assign_place(node: Node, place: Place) -> Node:
     if isinstance(node, Keys):
-        return Keys({k: Entry(place, _placed(e.node, place)) for k, e in node.entries.items()}, place)
+        return Keys({k: Entry(place, _assign_place(e.node, place)) for k, e in node.entries.items()}, place)
     if isinstance(node, Items):
-        return Items(tuple(_placed(item, place) for item in node.items), place)
+        return Items(tuple(_assign_place(item, place) for item in node.items), place)
     return Scalar(node.value, place)
 
 
@@ -339,7 +339,7 @@ def apply_values(raw: Raw, values: Sequence[tuple[str, Node]]) -> Raw:
                 merged = set_null(merged, place.split("."))
         merged = overlay(merged, build_tree(part, report), Scenario, report)
     assert isinstance(merged, Keys)
-    return _respelled(replace(raw, tree=merged, problems=tuple(report.problems)))
+    return _normalize_key_spellings(replace(raw, tree=merged, problems=tuple(report.problems)))
 
 
 def plain_text(text: str) -> Any:

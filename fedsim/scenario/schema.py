@@ -34,10 +34,10 @@ def json_schema(things: Things = ()) -> Schema:
     only its section names are checked.
     """
     definitions: dict[str, Schema] = {}
-    whole = _object(Scenario, definitions, None, things)
+    whole = _build_object_schema(Scenario, definitions, None, things)
     lines = next(one for one in whole["properties"]["compare"]["anyOf"] if "items" in one)
-    lines["items"] = {"anyOf": [lines["items"], _variant(whole["properties"])]}
-    whole["properties"]["sweep"]["anyOf"].insert(1, _search())
+    lines["items"] = {"anyOf": [lines["items"], _build_variant_schema(whole["properties"])]}
+    whole["properties"]["sweep"]["anyOf"].insert(1, _build_search_schema())
     text = "A base scenario file. Keys that this file does not set are taken from the base."
     part = {key: _partial_section(key, value) for key, value in whole["properties"].items()}
     return {
@@ -46,18 +46,18 @@ def json_schema(things: Things = ()) -> Schema:
         "description": whole.pop("description"),
         "type": "object",
         "if": {"required": ["extends"]},
-        "then": {"additionalProperties": False, "properties": {"extends": _text(text), **part}},
+        "then": {"additionalProperties": False, "properties": {"extends": _build_string_schema(text), **part}},
         "else": whole,
         "definitions": dict(sorted(definitions.items())),
     }
 
 
-def _variant(sections: Mapping[str, Schema]) -> Schema:
+def _build_variant_schema(sections: Mapping[str, Schema]) -> Schema:
     """Return the schema of a variant under `compare:`. Its sections contain only the keys that it overrides."""
     own = {key: value for key, value in sections.items() if key not in (*FIXED_IN_VARIANTS, "name")}
     shown = {key: _partial_section(key, value) for key, value in own.items()}
     strategies = (shape(keys_of(Scenario)["strategy"].annotation).members or {}).values()
-    options = sorted({name for cls in strategies for name in (*keys_of(cls), *_aliases(cls))})
+    options = sorted({name for cls in strategies for name in (*keys_of(cls), *_list_aliases(cls))})
     dotted = rf"^({'|'.join(own)})\."
     return {
         "title": "variant",
@@ -70,11 +70,11 @@ def _variant(sections: Mapping[str, Schema]) -> Schema:
     }
 
 
-def _search() -> Schema:
+def _build_search_schema() -> Schema:
     """Return the schema of a search under `sweep:`: the search options, plus a range or list per dotted key."""
-    found = _object(Search, {}) | {"title": "search"}
+    found = _build_object_schema(Search, {}) | {"title": "search"}
     listed = {"type": "array", "minItems": 1}
-    return found | {"additionalProperties": {"anyOf": [_object(Range, {}) | {"title": "range"}, listed]}}
+    return found | {"additionalProperties": {"anyOf": [_build_object_schema(Range, {}) | {"title": "range"}, listed]}}
 
 
 def _partial_section(key: str, whole: Schema) -> Schema:
@@ -83,10 +83,10 @@ def _partial_section(key: str, whole: Schema) -> Schema:
     if not allowed.structured:
         return whole
     words = [] if allowed.spelled is None else ["string"]
-    return _text(whole["description"]) | {"type": ["object", "array", "null", *words]}
+    return _build_string_schema(whole["description"]) | {"type": ["object", "array", "null", *words]}
 
 
-def _text(description: str) -> Schema:
+def _build_string_schema(description: str) -> Schema:
     return {"type": "string", "description": description}
 
 
@@ -95,15 +95,17 @@ def schema_text(things: Things = ()) -> str:
     return json.dumps(json_schema(things), indent=1, ensure_ascii=False) + "\n"
 
 
-def _object(cls: type, definitions: dict[str, Schema], tag: str | None = None, things: Things = ()) -> Schema:
+def _build_object_schema(
+    cls: type, definitions: dict[str, Schema], tag: str | None = None, things: Things = ()
+) -> Schema:
     texts = field_texts(cls)
     properties: dict[str, Schema] = {}
     for name, key in keys_of(cls).items():
         found = {"const": key.default} if name == tag else _place(shape(key.annotation), definitions, things)
-        properties[name] = _annotated(found, texts.get(name), key, required=key.required or name == tag)
+        properties[name] = _annotate_schema(found, texts.get(name), key, required=key.required or name == tag)
     required = [name for name, key in keys_of(cls).items() if key.required or name == tag]
     # As patterns, alternative spellings are accepted without being offered twice in completion.
-    aliases = {f"^{alias}$": properties[ALIASES[alias]] for alias in _aliases(cls)}
+    aliases = {f"^{alias}$": properties[ALIASES[alias]] for alias in _list_aliases(cls)}
     return {
         "type": "object",
         "description": first_line(cls),
@@ -114,12 +116,12 @@ def _object(cls: type, definitions: dict[str, Schema], tag: str | None = None, t
     }
 
 
-def _aliases(cls: type) -> list[str]:
+def _list_aliases(cls: type) -> list[str]:
     """Return the alternative spellings that a config class accepts."""
     return [alias for alias in ALIASES if field_name(alias, keys_of(cls)) != alias]
 
 
-def _annotated(found: Schema, text: str | None, key: Key, *, required: bool) -> Schema:
+def _annotate_schema(found: Schema, text: str | None, key: Key, *, required: bool) -> Schema:
     """Add the description and the default. Draft 7 ignores keys next to a $ref, so a $ref is wrapped in allOf."""
     extra: Schema = {"description": text} if text else {}
     if not required:
@@ -133,7 +135,7 @@ def _annotated(found: Schema, text: str | None, key: Key, *, required: bool) -> 
 def _place(allowed: Shape, definitions: dict[str, Schema], things: Things = ()) -> Schema:
     choices: list[Schema] = []
     if allowed.members is not None:
-        known = [*allowed.members.values(), *_foreign(allowed, things)]
+        known = [*allowed.members.values(), *_select_plugin_configs(allowed, things)]
         members = [_reference(cls, definitions, allowed.key, things) for cls in known]
         if allowed.extension_point is not None and allowed.key is not None:
             members.append(_any_reference(allowed.key, allowed.extension_point, [*allowed.members], things))
@@ -147,13 +149,13 @@ def _place(allowed: Shape, definitions: dict[str, Schema], things: Things = ()) 
         shortest = max((mark.min_length for mark in allowed.marks if hasattr(mark, "min_length")), default=0)
         choices.append({**items, "minItems": shortest} if shortest else items)
     if allowed.leaf is not None:
-        leaf = json.loads(_leaf(adapter(allowed.leaf)))
+        leaf = json.loads(_dump_leaf_schema(adapter(allowed.leaf)))
         choices.extend(leaf["anyOf"] if set(leaf) == {"anyOf"} else [leaf])
     return choices[0] if len(choices) == 1 else {"anyOf": choices}
 
 
 @lru_cache(maxsize=1024)
-def _leaf(validator: TypeAdapter[Any]) -> str:
+def _dump_leaf_schema(validator: TypeAdapter[Any]) -> str:
     """Return the schema of a leaf type. It is cached as JSON text, so that each caller parses its own copy."""
     return json.dumps(validator.json_schema())
 
@@ -161,13 +163,15 @@ def _leaf(validator: TypeAdapter[Any]) -> str:
 def _of_default(allowed: Shape, definitions: dict[str, Schema], things: Things) -> Schema:
     """Return the schema for the default choice's options, which may be given without its tag."""
     assert allowed.members is not None, "a default is one of several"
-    found = _object(allowed.members[str(allowed.otherwise)], definitions, allowed.key, things) | {"title": SHORT}
+    found = _build_object_schema(allowed.members[str(allowed.otherwise)], definitions, allowed.key, things) | {
+        "title": SHORT
+    }
     found["properties"].pop(allowed.key)
     others = [name for name in found.pop("required") if name != allowed.key]
     return found | ({"required": others} if others else {})
 
 
-def _foreign(allowed: Shape, things: Things) -> list[type]:
+def _select_plugin_configs(allowed: Shape, things: Things) -> list[type]:
     """Return the plugin config classes that belong to this key's extension point."""
     return [
         cls
@@ -195,6 +199,6 @@ def _reference(cls: type, definitions: dict[str, Schema], tag: str | None, thing
         definitions[name] = {}  # Ends the recursion: participation groups can contain groups.
         definitions[name] = {
             "title": keys_of(cls)[tag].default if tag else cls.__name__,
-            **_object(cls, definitions, tag, things),
+            **_build_object_schema(cls, definitions, tag, things),
         }
     return {"$ref": f"#/definitions/{name}"}

@@ -31,20 +31,20 @@ def sources(scenario: Scenario) -> dict[str, Sourced]:
     [('x', 'file'), (2, '--set'), (0.1, 'default')]
     """
     found = {}
-    for path, value in _leaves(to_mapping(scenario)):
+    for path, value in _iterate_leaves(to_mapping(scenario)):
         node = exactly(scenario.origin.tree, path) if scenario.origin is not None else None
         found[".".join(path)] = Sourced(value, node.place.source, node.place) if node else Sourced(value, "default")
     return found
 
 
-def _leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+def _iterate_leaves(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Yield (path, value) for each leaf. A list is one leaf unless it contains mappings."""
     if isinstance(value, Mapping) and (value or not path):
         for key, inner in value.items():
-            yield from _leaves(inner, (*path, key))
+            yield from _iterate_leaves(inner, (*path, key))
     elif isinstance(value, list) and any(isinstance(item, Mapping) for item in value):
         for number, item in enumerate(value):
-            yield from _leaves(item, (*path, str(number)))
+            yield from _iterate_leaves(item, (*path, str(number)))
     else:
         yield path, value
 

@@ -28,7 +28,7 @@ class _Dumper(getattr(yaml, "CSafeDumper", yaml.SafeDumper)):  # type: ignore[mi
         return True
 
 
-def _float(dumper: yaml.SafeDumper, value: float) -> yaml.ScalarNode:
+def _represent_float(dumper: yaml.SafeDumper, value: float) -> yaml.ScalarNode:
     text = repr(value).replace("inf", ".inf").replace("nan", ".nan")
     # YAML 1.1 reads 1e-05 as a string, so write 1.0e-05.
     return dumper.represent_scalar(
@@ -36,7 +36,7 @@ def _float(dumper: yaml.SafeDumper, value: float) -> yaml.ScalarNode:
     )
 
 
-def _str(dumper: yaml.SafeDumper, value: str) -> yaml.ScalarNode:
+def _represent_string(dumper: yaml.SafeDumper, value: str) -> yaml.ScalarNode:
     # PyYAML quotes strings by the rules of YAML 1.1, but 1e-3 and 0o17 are numbers in YAML 1.2.
     style = None if isinstance(resolve(value), str) else "'"
     if not value.isprintable():  # Only double quotes preserve all kinds of line breaks.
@@ -45,9 +45,9 @@ def _str(dumper: yaml.SafeDumper, value: str) -> yaml.ScalarNode:
     return dumper.represent_scalar("tag:yaml.org,2002:str", str.__str__(value), style=style)
 
 
-_Dumper.add_representer(float, _float)
-_Dumper.add_representer(str, _str)
-_Dumper.add_multi_representer(str, _str)
+_Dumper.add_representer(float, _represent_float)
+_Dumper.add_representer(str, _represent_string)
+_Dumper.add_multi_representer(str, _represent_string)
 
 
 def dump(scenario: Scenario) -> str:

@@ -196,14 +196,14 @@ def expand_object(given: Object, place: Place, key: str) -> Keys:
     entries = {}
     if is_dataclass(target) and not isinstance(target, type):
         held = {f.name: _as_written(getattr(target, f.name)) for f in fields(target) if f.init and f.name != key}
-        inside = {name: Scalar(Object(held[name]), place) for name in _foreign(type(target), held)}
+        inside = {name: Scalar(Object(held[name]), place) for name in _find_plugin_fields(type(target), held)}
         if all(name in inside or is_plain(value) for name, value in held.items()):
             given = Object(type(target))
             entries = {name: Entry(place, inside.get(name) or as_node(value, place)) for name, value in held.items()}
     return Keys({key: Entry(place, Scalar(given, place)), **entries}, place)
 
 
-def _foreign(cls: type, held: Mapping[str, Any]) -> Iterator[str]:
+def _find_plugin_fields(cls: type, held: Mapping[str, Any]) -> Iterator[str]:
     """Yield the fields of a user's class that hold plugins themselves. Those are expanded separately."""
     try:
         places = {name: shape(key.annotation) for name, key in keys_of(cls).items()}

@@ -113,11 +113,13 @@ def keys_of(cls: type) -> dict[str, Key]:
     for f in fields(cls):
         if f.init and not f.metadata.get("internal"):
             factory = None if f.default_factory is MISSING else f.default_factory
-            found[f.name] = Key(_marked(hints[f.name], factory() if factory else f.default), f.default, factory)
+            found[f.name] = Key(
+                _mark_default_member(hints[f.name], factory() if factory else f.default), f.default, factory
+            )
     return found
 
 
-def _marked(annotation: Any, default: Any) -> Any:
+def _mark_default_member(annotation: Any, default: Any) -> Any:
     """Return a key's type, annotated with `Otherwise` if its default is a member of a tagged union."""
     tag = getattr(default, shape(annotation).key or "", None) if is_dataclass(default) else None
     return Annotated[annotation, Otherwise(tag)] if isinstance(tag, str) else annotation
@@ -138,7 +140,7 @@ def shape(annotation: Any) -> Shape:
         otherwise = next((mark.tag for mark in marks if isinstance(mark, Otherwise)), None)
         if tagged is not None:
             place = tagged if isinstance(tagged, OneOf) else OneOf(tagged.key, dict)
-            spelled = place.spelled or partial(_word, tagged.key)
+            spelled = place.spelled or partial(_expand_name_to_mapping, tagged.key)
             return Shape(
                 tagged.key,
                 tagged.members(inner),
@@ -151,7 +153,7 @@ def shape(annotation: Any) -> Shape:
             return Shape(leaf=annotation)
         return replace(found, marks=(*found.marks, *marks), otherwise=otherwise)
     if origin in (Union, UnionType):
-        return reduce(_both, (shape(arm) for arm in get_args(annotation)))
+        return reduce(_merge_shapes, (shape(arm) for arm in get_args(annotation)))
     if origin in (list, tuple):
         parts = get_args(annotation)
         if (origin is list or (len(parts) == 2 and parts[1] is Ellipsis)) and shape(parts[0]).structured:
@@ -162,11 +164,11 @@ def shape(annotation: Any) -> Shape:
     return Shape(leaf=annotation)
 
 
-def _word(key: str, word: str) -> Mapping[str, Any]:
+def _expand_name_to_mapping(key: str, word: str) -> Mapping[str, Any]:
     return {key: word}
 
 
-def _both(a: Shape, b: Shape) -> Shape:
+def _merge_shapes(a: Shape, b: Shape) -> Shape:
     assert not (a.members and b.members), "a union of mappings needs one Tagged marker around it"
     leaves = [part.leaf for part in (a, b) if part.leaf is not None]
     return Shape(
@@ -221,13 +223,16 @@ def configs(root: type) -> frozenset[type]:
         cls = waiting.pop()
         if cls not in found:
             found.add(cls)
-            waiting += [member for key in keys_of(cls).values() for member in _members(key.annotation)]
+            waiting += [member for key in keys_of(cls).values() for member in _list_member_classes(key.annotation)]
     return frozenset(found)
 
 
-def _members(annotation: Any) -> list[type]:
+def _list_member_classes(annotation: Any) -> list[type]:
     allowed = shape(annotation)
-    return [*(allowed.members or {}).values(), *(_members(allowed.item) if allowed.item is not None else [])]
+    return [
+        *(allowed.members or {}).values(),
+        *(_list_member_classes(allowed.item) if allowed.item is not None else []),
+    ]
 
 
 def first_line(cls: type) -> str:
@@ -254,12 +259,12 @@ def field_texts(cls: type) -> dict[str, str]:
     for base in reversed(cls.__mro__):
         if is_dataclass(base):
             if base not in _TEXTS:
-                _TEXTS[base] = _texts(base)
+                _TEXTS[base] = _read_field_docstrings(base)
             texts |= _TEXTS[base]
     return texts
 
 
-def _texts(cls: type) -> dict[str, str]:
+def _read_field_docstrings(cls: type) -> dict[str, str]:
     try:
         tree = ast.parse(dedent(inspect.getsource(cls)))
     except (OSError, TypeError):  # Without source files, fedsim still runs but has no field descriptions.
@@ -268,13 +273,13 @@ def _texts(cls: type) -> dict[str, str]:
     found: dict[str, str] = {}
     for place, following in pairwise(body):
         if isinstance(place, ast.AnnAssign) and isinstance(place.target, ast.Name):
-            text = _text(following)
+            text = _get_string_literal(following)
             if text:
                 found[place.target.id] = " ".join(text.split())
     return found
 
 
-def _text(statement: ast.stmt) -> str:
+def _get_string_literal(statement: ast.stmt) -> str:
     value = statement.value if isinstance(statement, ast.Expr) else None
     return value.value if isinstance(value, ast.Constant) and isinstance(value.value, str) else ""
 

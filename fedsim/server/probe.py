@@ -53,10 +53,10 @@ def family(numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
     for name, rule in catalogue().items():
         if issubclass(rule, Shorthand):  # It aggregates like fedavg, which is already in the family.
             continue
-        if not issubclass(rule, Rule) or not rule.linear or any(map(_required, fields(rule))):
+        if not issubclass(rule, Rule) or not rule.linear or any(map(_is_required, fields(rule))):
             continue
         if rule().corrected_by() is None:  # A correction changes the clients' updates, which shadows cannot do.
-            found |= _variants(name, rule, numbers)
+            found |= _build_rule_variants(name, rule, numbers)
     return found
 
 
@@ -91,7 +91,7 @@ def tags(rules: Sequence[Any]) -> list[str]:
     found: list[str] = []
     for rule in rules:
         own = (getattr(rule, option.name) for option in fields(rule) if option.init and option.name != "name")
-        usual = (_default(option) for option in fields(rule) if option.init and option.name != "name")
+        usual = (_get_option_default(option) for option in fields(rule) if option.init and option.name != "name")
         words = (re.findall(r"[\w.+-]+", in_short(value)) for value, at in zip(own, usual, strict=True) if value != at)
         tag = "_".join((str(rule.name), *map("-".join, words)))
         count = sum(before.rpartition("-")[0] == tag or before == tag for before in found)
@@ -99,11 +99,11 @@ def tags(rules: Sequence[Any]) -> list[str]:
     return found
 
 
-def _default(option: Field[Any]) -> Any:
+def _get_option_default(option: Field[Any]) -> Any:
     return option.default if option.default_factory is MISSING else option.default_factory()
 
 
-def _variants(name: str, rule: type[Any], numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
+def _build_rule_variants(name: str, rule: type[Any], numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
     hints, forms = get_type_hints(rule), rule.forms
     found = {} if any(option in numbers for option in forms) else {name: rule()}
     for option in forms:
@@ -113,7 +113,7 @@ def _variants(name: str, rule: type[Any], numbers: Mapping[str, Sequence[float]]
     return found
 
 
-def _required(option: Field[Any]) -> bool:
+def _is_required(option: Field[Any]) -> bool:
     return option.default is MISSING and option.default_factory is MISSING
 
 

@@ -64,7 +64,7 @@ class StockStrategy(Coordinator):
         nodes = sorted(grid.get_node_ids())
         self._first = nodes[0]  # client i is node first + i
         named = named_arrays(self.layout, state.params)
-        with _seeded(self.seed, server_round):
+        with _seed_global_generators(self.seed, server_round):
             messages = list(
                 self.inner.configure_train(server_round, named, config, _AvailableGrid(grid, self._cohort, nodes))
             )
@@ -97,7 +97,7 @@ class StockStrategy(Coordinator):
         averaged, metrics = (None, None)
         if ordered:
             try:
-                with _seeded(self.seed, server_round):
+                with _seed_global_generators(self.seed, server_round):
                     averaged, metrics = self.inner.aggregate_train(server_round, ordered)
             except AppExitException as error:
                 raise ScenarioError(f"strategy.flower: {self.name} failed in round {server_round}: {error}") from error
@@ -166,7 +166,7 @@ class _AvailableGrid(Grid):
 
 
 @contextmanager
-def _seeded(seed: int, round: int) -> Iterator[None]:
+def _seed_global_generators(seed: int, round: int) -> Iterator[None]:
     """Seed the global random generators, which Flower's strategies use, and restore them afterward."""
     number = digest(seed, "stock", round)
     with lent():

@@ -303,16 +303,16 @@ def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: i
     """
     if not isinstance(rule, PluginConfig):
         return rule.step(state, cohort, sums)
-    before, where = _checksums(state), f"{rule.plugin_ref.text}: {rule.plugin_ref.place}: step"
+    before, where = _compute_state_checksums(state), f"{rule.plugin_ref.text}: {rule.plugin_ref.place}: step"
     after, update = rule.step(state, cohort, given_to(rule, sums))
-    if _checksums(state) != before:
+    if _compute_state_checksums(state) != before:
         raise PluginError(f"{where} changed the state that it was given; return a new state instead")
     if update is not None and np.shape(update) != (size,):
         raise PluginError(f"{where}: the update must be of shape ({size},) or None, got shape {np.shape(update)}")
     return after, update
 
 
-def _checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
+def _compute_state_checksums(state: RuleState) -> dict[str, tuple[Any, ...]]:
     """Return a checksum of each array and number in a state, by name; empty if NumPy cannot read them."""
     try:
         flat = {name: (one.shape, np.ascontiguousarray(one).reshape(-1)) for name, one in flatten(state).items()}

@@ -95,7 +95,14 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         ] = False,
     ) -> list[dict[str, Any]]:
         """List runs, newest first. The header X-Total-Count has the total number of matching runs."""
-        which = Filter(_clean(text), _clean(strategy), status, seed, tag, _clean(beside))
+        which = Filter(
+            _remove_nul_characters(text),
+            _remove_nul_characters(strategy),
+            status,
+            seed,
+            tag,
+            _remove_nul_characters(beside),
+        )
         found, total = queries.listed(state.store, which, limit, offset)
         response.headers["x-total-count"] = str(total)
         if spark:
@@ -123,8 +130,8 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         Non-finite values are null. Differences are relative to the first group and paired by seed.
         """
         # Remove duplicates but keep the order, because the first group is the baseline.
-        about = [_about(state.run(one)) for one in dict.fromkeys(run)]
-        return JSONResponse(overlay.overlaid(state.store, about, _clean(metric) or "", x, points))
+        about = [_build_run_description(state.run(one)) for one in dict.fromkeys(run)]
+        return JSONResponse(overlay.overlaid(state.store, about, _remove_nul_characters(metric) or "", x, points))
 
     @router.post("/events", status_code=200, responses=FOREIGN)
     def events(batch: EventBatch, request: Request) -> dict[str, int]:
@@ -198,7 +205,7 @@ def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
         """Return all metrics as CSV with the columns run, round, metric and value."""
         state.run(run)
         headers = {"content-disposition": f'attachment; filename="{run}.csv"'}
-        return StreamingResponse(_csv(state.store, run), media_type="text/csv; charset=utf-8", headers=headers)
+        return StreamingResponse(_stream_csv(state.store, run), media_type="text/csv; charset=utf-8", headers=headers)
 
 
 def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
@@ -252,7 +259,7 @@ def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:
             yield event
 
 
-def _about(found: dict[str, Any]) -> About:
+def _build_run_description(found: dict[str, Any]) -> About:
     return About(
         found["id"],
         found["name"],
@@ -264,12 +271,12 @@ def _about(found: dict[str, Any]) -> About:
     )
 
 
-def _clean(text: str | None) -> str | None:
+def _remove_nul_characters(text: str | None) -> str | None:
     """Remove NUL characters, which databases reject."""
     return None if text is None else text.replace("\0", "")
 
 
-def _csv(store: Store, run: str) -> Iterator[str]:
+def _stream_csv(store: Store, run: str) -> Iterator[str]:
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(["run", "round", "metric", "value"])

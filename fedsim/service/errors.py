@@ -29,23 +29,27 @@ class Malformed(BaseModel):
 Answers = dict[int | str, dict[str, Any]]
 
 
-def _declare(what: str, model: Any = Refusal, header: str | None = None) -> dict[str, Any]:
+def _declare_response(what: str, model: Any = Refusal, header: str | None = None) -> dict[str, Any]:
     declared = {} if header is None else {"headers": {header: {"required": True, "schema": {"type": "string"}}}}
     return {"description": what, "model": model, **declared}
 
 
 EVERYWHERE: Answers = {
-    400: _declare("The request is invalid", Refusal | Malformed),
-    405: _declare("The method is not allowed; HEAD is not supported", header="allow"),
-    413: _declare("The body is too large"),
-    414: _declare("The query is too long"),
-    503: _declare("The store is temporarily unavailable; retry later", header="retry-after"),
+    400: _declare_response("The request is invalid", Refusal | Malformed),
+    405: _declare_response("The method is not allowed; HEAD is not supported", header="allow"),
+    413: _declare_response("The body is too large"),
+    414: _declare_response("The query is too long"),
+    503: _declare_response("The store is temporarily unavailable; retry later", header="retry-after"),
 }
 """The errors that any route may return."""
-LOCKED: Answers = {401: _declare("A token is needed", header="www-authenticate")}
-ASKED: Answers = {**EVERYWHERE, **LOCKED, 422: _declare("A parameter or the body failed validation", Malformed)}
-MISSING: Answers = {404: _declare("There is no such run")}
-FOREIGN: Answers = {403: _declare("The run was started by another sender; nothing was recorded")}
+LOCKED: Answers = {401: _declare_response("A token is needed", header="www-authenticate")}
+ASKED: Answers = {
+    **EVERYWHERE,
+    **LOCKED,
+    422: _declare_response("A parameter or the body failed validation", Malformed),
+}
+MISSING: Answers = {404: _declare_response("There is no such run")}
+FOREIGN: Answers = {403: _declare_response("The run was started by another sender; nothing was recorded")}
 
 
 def declare_json_errors(answers: Answers) -> Answers:

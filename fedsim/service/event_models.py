@@ -45,14 +45,14 @@ DEEPEST = 20
 _NOT_FINITE = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
 
 
-def _number(value: Any) -> Any:
+def _parse_non_finite(value: Any) -> Any:
     return _NOT_FINITE.get(value, value) if isinstance(value, str) else value
 
 
 Number = Annotated[
     float,
     Field(strict=True),
-    BeforeValidator(_number),
+    BeforeValidator(_parse_non_finite),
     PlainSerializer(lambda value: value if math.isfinite(value) else str(value)),
     WithJsonSchema({"anyOf": [{"type": "number"}, {"enum": list(_NOT_FINITE)}]}),
 ]
@@ -186,7 +186,7 @@ class Ended(_Event):
     def _check_depth(self) -> Ended:
         level: list[Any] = [self.summary]
         for _ in range(DEEPEST):
-            level = [inner for item in level for inner in _inner(item)]
+            level = [inner for item in level for inner in _list_children(item)]
             if not level:
                 return self
         raise ValueError(f"summary is nested deeper than {DEEPEST} levels")
@@ -196,7 +196,7 @@ class Ended(_Event):
         return RunEnded(run=self.run, status=self.status, summary=self.summary, wall_time=self.wall_time)
 
 
-def _inner(value: Any) -> list[Any]:
+def _list_children(value: Any) -> list[Any]:
     return list(value.values()) if isinstance(value, dict) else value if isinstance(value, list) else []
 
 

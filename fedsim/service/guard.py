@@ -84,7 +84,7 @@ class Access:
         kind, _, given = headers.get("authorization", "").partition(" ")
         if kind.lower() == "bearer" and self.knows(given.strip()):
             return named(given.strip())
-        cookie = _digest(_cookie(headers))
+        cookie = _digest(_read_cookie(headers))
         fitting = [token for token in self.tokens if hmac.compare_digest(cookie, _digest(session(token)))]
         return named(fitting[0]) if fitting else None
 
@@ -98,7 +98,7 @@ def _digest(text: str) -> bytes:
     return sha256(text.encode("utf-8", "surrogatepass")).digest()
 
 
-def _cookie(headers: Headers) -> str:
+def _read_cookie(headers: Headers) -> str:
     try:
         found = SimpleCookie(headers.get("cookie", "")).get(COOKIE)
     except CookieError:
@@ -161,7 +161,7 @@ class Guard:
             message = await receive()
             body = message.get("body", b"")
             counted += len(body)  # content-length may be missing, or wrong
-            refusal = _too_large(limit) if counted > limit else _unparsable(tally, body)
+            refusal = _too_large(limit) if counted > limit else _check_body_piece(tally, body)
             if refusal is not None:
                 raise _RefusedError
             return message
@@ -233,7 +233,7 @@ def _error_response(status: int, text: str) -> Response:
     return JSONResponse({"detail": text}, status)
 
 
-def _unparsable(tally: Tally, piece: bytes) -> Response | None:
+def _check_body_piece(tally: Tally, piece: bytes) -> Response | None:
     """Count the next piece of the body. Returns an error response if the JSON is too large or invalid."""
     try:
         tally.take(piece)

@@ -90,13 +90,13 @@ async def run_changes(
                 return
             if before is None or now[1] < before[1]:
                 content, lasts = await run_sync(snapshot, store, run, points)
-                yield _event("snapshot", {**_progress(now), **content})
+                yield _build_event("snapshot", {**_progress(now), **content})
             elif now != before:
                 content, fresh = await run_sync(_new_values, store, run, lasts)
                 lasts = lasts | fresh
-                yield _event("rounds", {**_progress(now), **content})
+                yield _build_event("rounds", {**_progress(now), **content})
             elif now[0] != "running":
-                yield _event("end", _progress(now))
+                yield _build_event("end", _progress(now))
                 return
             before = now
         except queries.Unreachable as error:
@@ -112,7 +112,7 @@ async def list_changes(store: Store, poll_s: float, closing: Callable[[], bool])
         try:
             now = await run_sync(queries.changed, store)
             if now != before:
-                yield _event("changed", {"runs": now[0]})
+                yield _build_event("changed", {"runs": now[0]})
             before = now
         except queries.Unreachable as error:
             yield ServerSentEvent(comment=" ".join(str(error).split())[:200])
@@ -130,7 +130,7 @@ def _progress(now: tuple[str, int, float]) -> dict[str, Any]:
     return {"status": now[0], "round": now[1], "updated": now[2]}
 
 
-def _event(name: str, content: dict[str, Any]) -> ServerSentEvent:
+def _build_event(name: str, content: dict[str, Any]) -> ServerSentEvent:
     return ServerSentEvent(event=name, raw_data=json.dumps(content, allow_nan=False, separators=(",", ":")))
 
 

@@ -45,7 +45,7 @@ def overlaid(store: Store, runs: Sequence[About], metric: str, axis: Axis, point
         for about in group.runs
         if (about.run, metric) in parts
     ]
-    bands = [_banded(group, parts, metric, axis, points) for group in grouped]
+    bands = [_build_group_band(group, parts, metric, axis, points) for group in grouped]
     return {
         "metric": metric,
         "x": axis,
@@ -66,7 +66,9 @@ def _curve(
     return {"id": about.run, "name": about.name, "seed": about.seed, "group": group.label, **curve}
 
 
-def _banded(group: RunGroup, parts: Mapping[Pair, Series], metric: str, axis: Axis, points: int) -> dict[str, Any]:
+def _build_group_band(
+    group: RunGroup, parts: Mapping[Pair, Series], metric: str, axis: Axis, points: int
+) -> dict[str, Any]:
     there = [run for run in group.by_seed.values() if (run, metric) in parts]
     found: Band = band([parts[run, metric] for run in there], ended=bool(group.results)).within(*bounds(metric))
     places = kept(found.mean, points)
@@ -122,11 +124,11 @@ def _table(grouped: Sequence[RunGroup], parts: Mapping[Pair, Series], metric: st
     adjusted = holm([found.p_value for found in differences])
     rows: list[dict[str, Any]] = []
     for place, (group, values) in enumerate(zip(grouped, lasts, strict=True)):
-        row: dict[str, Any] = {"label": group.label, "value": _interval(t_interval(list(values.values())))}
+        row: dict[str, Any] = {"label": group.label, "value": _serialize_interval(t_interval(list(values.values())))}
         if place:
             found = differences[place - 1]
             row["difference"] = {
-                **_interval(found),
+                **_serialize_interval(found),
                 "p_value": finite(found.p_value),
                 "p_holm": finite(adjusted[place - 1]),
                 "verdict": found.verdict,
@@ -139,7 +141,7 @@ def _last(found: Series) -> float:
     return float(found[1][-1])
 
 
-def _interval(found: Interval) -> dict[str, Any]:
+def _serialize_interval(found: Interval) -> dict[str, Any]:
     return {"mean": finite(found.mean), "low": finite(found.low), "high": finite(found.high), "count": found.count}
 
 

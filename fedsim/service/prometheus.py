@@ -66,7 +66,7 @@ class _Runs(Collector):
         yield from (round, age)
         values = latest(store, [(run, name) for run in named for name in GAUGES])
         for name in GAUGES:
-            gauge = GaugeMetricFamily(f"fedsim_{name}", _help(name), labels=LABELS)
+            gauge = GaugeMetricFamily(f"fedsim_{name}", _format_help_text(name), labels=LABELS)
             for run, labels in named.items():
                 if (run, name) in values:
                     gauge.add_metric(labels, values[run, name])
@@ -91,6 +91,6 @@ class _Runs(Collector):
         yield speed
 
 
-def _help(name: str) -> str:
+def _format_help_text(name: str) -> str:
     metric = METRICS[name]
     return metric.meaning if metric.unit == "1" else f"{metric.meaning} ({metric.unit})"

@@ -39,7 +39,7 @@ def lacking(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) ->
     If the file is gone or is no longer a fedsim store, all rounds are returned.
     """
     try:
-        with _reader(address, get_ident()).open() as store:
+        with _get_cached_store(address, get_ident()).open() as store:
             known = bool(store.runs([run]))
             wanted = Counter(name for event in rounds for name in event.values)
             # The store holds only values that the run reported, so equal counts mean that nothing is missing.
@@ -54,7 +54,7 @@ def lacking(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) ->
 
 
 @lru_cache(maxsize=1)
-def _reader(address: str | Path | URL, thread: int) -> Store:
+def _get_cached_store(address: str | Path | URL, thread: int) -> Store:
     """Return a closed store for reuse. The runs of a study query the same store, one after another."""
     with Store(address, create=False) as store:
         return store

@@ -41,13 +41,13 @@ def listed(store: Store, which: Filter, limit: int, offset: int) -> tuple[list[d
 
 
 def _short(row: Row[*tuple[Any, ...]]) -> dict[str, Any]:
-    found = _timed(dict(row._mapping))
+    found = _replace_non_finite_times(dict(row._mapping))
     summary = json.loads(found.pop("summary"))
     final = summary.get("final") if isinstance(summary, dict) else None
     return {"id": found.pop("run"), **found, "seed": int(found["seed"]), "final": final or {}}
 
 
-def _timed(row: Mapping[str, Any]) -> dict[str, Any]:
+def _replace_non_finite_times(row: Mapping[str, Any]) -> dict[str, Any]:
     """Replace non-finite times by None. An old store may hold them, and JSON cannot represent them."""
     return {**row, **{name: finite(row[name]) for name in ("started", "updated", "ended") if name in row}}
 
@@ -58,7 +58,7 @@ def detailed(store: Store, run: str) -> dict[str, Any] | None:
         row = connection.execute(select(schema.runs).where(RUNS.run == run)).one_or_none()
     if row is None:
         return None
-    found = _timed(dict(row._mapping))
+    found = _replace_non_finite_times(dict(row._mapping))
     parsed = {name: json.loads(found[name]) for name in ("versions", "summary")}
     return {"id": found.pop("run"), **found, **parsed, "seed": int(found["seed"])}
 

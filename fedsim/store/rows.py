@@ -40,7 +40,7 @@ class _Batch:
             rows.clear()
         if self.progress:
             connection.execute(
-                _progressing(),
+                _build_progress_update(),
                 [{"of": run, "reached": round, "time": time} for run, (round, time) in self.progress.items()],
             )
             self.progress.clear()
@@ -70,12 +70,12 @@ def apply(connection: Connection, events: Iterable[Event]) -> None:
 
 def upsert(connection: Connection, table: Table, keep: tuple[str, ...] = ()) -> Any:
     """Return an INSERT that overwrites the row with the same key, except for the columns in `keep`."""
-    return _upsert(connection.dialect.name, table, keep)
+    return _build_upsert(connection.dialect.name, table, keep)
 
 
 # Cached, because building and compiling a statement takes longer than writing a round.
 @cache
-def _upsert(dialect: str, table: Table, keep: tuple[str, ...]) -> Any:
+def _build_upsert(dialect: str, table: Table, keep: tuple[str, ...]) -> Any:
     statement = schema.inserting(dialect, table)
     changed = {c.name: statement.excluded[c.name] for c in table.columns if not c.primary_key and c.name not in keep}
     return statement.on_conflict_do_update(index_elements=list(table.primary_key.columns), set_=changed)
@@ -101,7 +101,7 @@ def _upsert_all(connection: Connection, table: Table, rows: Sequence[Row]) -> No
 
 
 @cache
-def _progressing() -> Any:
+def _build_progress_update() -> Any:
     done = schema.runs.c.round
     statement = update(schema.runs).where(schema.runs.c.run == bindparam("of"))
     # A repeated event must not lower the progress.
@@ -114,7 +114,7 @@ def text(value: object, limit: int | None = None) -> str:
     return str(value).encode("utf-8", "replace").decode().replace("\0", "\ufffd")[:limit]
 
 
-def _json(value: Mapping[str, Any]) -> str:
+def _dump_json(value: Mapping[str, Any]) -> str:
     return text(json.dumps(plain(value), allow_nan=False))
 
 
@@ -150,7 +150,7 @@ def _start(connection: Connection, event: RunStarted) -> None:
             "scenario": text(event.scenario),
             "scenario_hash": text(event.scenario_hash),
             "schedule_hash": text(event.schedule_hash),
-            "versions": _json(event.versions),
+            "versions": _dump_json(event.versions),
             "folder": text(event.folder),
             "status": "running",
             "round": 0,
@@ -179,7 +179,7 @@ def _end(connection: Connection, event: RunEnded) -> None:
         .where(schema.runs.c.run == event.run)
         .values(
             status=text(event.status, 20),
-            summary=_json(event.summary),
+            summary=_dump_json(event.summary),
             updated=event.wall_time,
             ended=event.wall_time,
         )

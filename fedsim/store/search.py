@@ -67,7 +67,7 @@ def found(store: Store, which: Filter) -> list[Found]:
     with store.reading() as connection:
         rows = connection.execute(query).cursor.fetchall()  # much faster than Row objects for thousands of runs
         together = connection.execute(select(RUNS.folder).where(RUNS.run == which.beside)).scalar() or ""
-    tags, home, words = tags_of(store), _home(store), (which.text or "").casefold().split()
+    tags, home, words = tags_of(store), _find_store_folder(store), (which.text or "").casefold().split()
     place = _study(together, home)
     kept = []
     for row in rows:
@@ -85,7 +85,7 @@ def found(store: Store, which: Filter) -> list[Found]:
     return kept
 
 
-def _home(store: Store) -> str:
+def _find_store_folder(store: Store) -> str:
     """Return the folder of the store's file. Runs directly in that folder belong to no study."""
     file = file_of(store.url)
     return "" if file is None else str(file.absolute().parent)

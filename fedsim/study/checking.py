@@ -108,15 +108,15 @@ def check(text: str, folder: str | None = None) -> Checked:
         raise ScenarioError(f"{text}: names several components; check one at a time")
     ((name, written),) = found
     options = {key: plain_text(value) for key, value in written.items()}
-    kind, subject, laws = _subject(name, options, folder)
+    kind, subject, laws = _resolve_component(name, options, folder)
     return Checked(text, kind, tuple(_run_checks(laws, subject)))
 
 
-def _subject(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Law]]:
+def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Law]]:
     """Return the kind of component that a name refers to, the component itself, and its checks."""
-    extension_point = _door(name, folder)
+    extension_point = _find_extension_point(name, folder)
     if isinstance(extension_point, PluginRef):
-        return "Flower strategy", _flower(extension_point, options), FLOWER_LAWS
+        return "Flower strategy", _make_flower_factory(extension_point, options), FLOWER_LAWS
     if extension_point is PROCESSES:
         scenario = _read({**TINY, "strategy": {"name": "fedavg"}, "participation": {"kind": name, **options}}, folder)
         return "process", scenario.participation.process, PROCESS_LAWS
@@ -125,7 +125,7 @@ def _subject(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, A
         return "codec", _read({**LEARNT, "uplink": uplink}, folder).uplink, CODEC_LAWS
     if extension_point is WORK:
         client = {**LEARNT["client"], "work": {"name": name, **options}}
-        return "local work", _bench(_read({**LEARNT, "client": client}, folder)), WORK_LAWS
+        return "local work", _build_training_fixture(_read({**LEARNT, "client": client}, folder)), WORK_LAWS
     block: dict[str, Any] = {"name": name, **options}
     if name not in strategies.catalogue() and name in corrections.catalogue():
         block = {"name": "fedavg", "correction": block}
@@ -141,7 +141,7 @@ def _subject(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, A
     return "rule", rule, (*LAWS, *CLAIMED, partial_named(resumes_identically, scenario))
 
 
-def _door(name: str, folder: str) -> ExtensionPoint | PluginRef:
+def _find_extension_point(name: str, folder: str) -> ExtensionPoint | PluginRef:
     """Return the extension point that a name belongs to, or the plugin itself if it is a Flower strategy."""
     known: dict[str, ExtensionPoint] = dict.fromkeys(participation.catalogue(), PROCESSES)
     known |= dict.fromkeys((*strategies.catalogue(), *corrections.catalogue()), RULES)
@@ -178,7 +178,7 @@ def _door(name: str, folder: str) -> ExtensionPoint | PluginRef:
     return PROCESSES if has_cohort or inspect.isroutine(target) else RULES
 
 
-def _flower(plugin_ref: PluginRef, options: Mapping[str, Any]) -> Callable[[], Any]:
+def _make_flower_factory(plugin_ref: PluginRef, options: Mapping[str, Any]) -> Callable[[], Any]:
     """Return a function that creates the user's Flower strategy."""
     if not isinstance(plugin_ref.target, type):
         raise ScenarioError(
@@ -223,7 +223,7 @@ def _first_that_fits(block: Mapping[str, Any], folder: str) -> Scenario:
     raise min(refused, key=lambda error: len(error.problems) or 1)
 
 
-def _bench(scenario: Scenario) -> Bench:
+def _build_training_fixture(scenario: Scenario) -> Bench:
     """Return the test fixture for a scenario's custom local training."""
     from fedsim.clients.custom.kernel import Carried
     from fedsim.clients.custom.states import decode, encode
@@ -299,21 +299,21 @@ def _run_checks(laws: Sequence[Law], subject: Any) -> Iterator[Row]:
         try:
             verdict = law(subject)
         except ScenarioError as error:
-            verdict = not_applicable(name, f"the component rejects this check's scenario: {_line(error)}")
+            verdict = not_applicable(name, f"the component rejects this check's scenario: {_summarize_error(error)}")
         except FedsimError as error:
-            verdict = _failing(name, _line(error), failures)
+            verdict = _build_failure_verdict(name, _summarize_error(error), failures)
         except Exception as error:
-            verdict = _failing(name, format_error(error), failures)
+            verdict = _build_failure_verdict(name, format_error(error), failures)
         outcome = ("holds" if verdict.holds else "fails") if verdict.applies else "does not apply"
         yield Row(name, text, outcome, verdict.seen)
 
 
-def _failing(name: str, text: str, failures: set[str]) -> Verdict:
+def _build_failure_verdict(name: str, text: str, failures: set[str]) -> Verdict:
     if text in failures:
         return not_applicable(name, "the same error as above")
     failures.add(text)
     return Verdict(name, holds=False, seen=text)
 
 
-def _line(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     return str(error).splitlines()[0] if str(error) else type(error).__name__

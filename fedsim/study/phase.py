@@ -158,14 +158,23 @@ def phase(
             errors = _read_errors(mine, named)
             cells.append(Cell(column, row, x.values[column], y.values[row], errors, updates or world.rounds))
         found = PhaseMap(
-            scenario.name, folder, x, y, tuple(rules), tuple(seeds), updates, tuple(cells), (), _failed(ended)
+            scenario.name,
+            folder,
+            x,
+            y,
+            tuple(rules),
+            tuple(seeds),
+            updates,
+            tuple(cells),
+            (),
+            _select_failed_runs(ended),
         )
         write(found)  # save the diagram now, in case the border trials are interrupted
         pairs = _select_evenly(borders(cells), trials)
         if pairs:
             plain = {place: replace(world, probe=None) for place, world in worlds.items()}
             tried, others = _run_border_trials(runs, pairs, plain, rules, seeds)
-            found = replace(found, trials=tuple(tried), failed=(*found.failed, *_failed(others)))
+            found = replace(found, trials=tuple(tried), failed=(*found.failed, *_select_failed_runs(others)))
             write(found)
     return found
 
@@ -345,5 +354,5 @@ def _load_final_model(run: RunResult, names: frozenset[str] | None) -> Vector:
         return np.concatenate([held[name].ravel() for name in sorted(names or held.files)]).astype(np.float64)
 
 
-def _failed(runs: Sequence[RunResult]) -> tuple[RunResult, ...]:
+def _select_failed_runs(runs: Sequence[RunResult]) -> tuple[RunResult, ...]:
     return tuple(run for run in runs if run.exit_code)

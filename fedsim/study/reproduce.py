@@ -99,7 +99,7 @@ def read_about(path: Path) -> tuple[Card | None, str]:
 
 def _check_labels(scenario: Scenario) -> Iterator[Problem]:
     """Yield a problem for each label in the card that matches no entry of its comparison."""
-    card, lines = _card(scenario), lineup(scenario)
+    card, lines = _get_card(scenario), lineup(scenario)
     named: list[tuple[tuple[str, ...], Any]] = [(("baseline",), card.baseline)]
     for k, claim in enumerate(card.claims):
         named += [(("claims", str(k), key), getattr(claim, key)) for key in ("of", claim.side)]
@@ -112,7 +112,7 @@ def _check_labels(scenario: Scenario) -> Iterator[Problem]:
             yield Problem(place.file, place.line, place.column, ".".join(("card", *path)), text)
 
 
-def _card(scenario: Scenario) -> Card:
+def _get_card(scenario: Scenario) -> Card:
     assert scenario.card is not None, "read_card rejects a scenario without a card"
     return scenario.card
 
@@ -149,7 +149,7 @@ def reproduce(
     Stopped : the study was interrupted.
     """
     scenario = read_card(word, overrides, quick=quick)
-    card, name = _card(scenario), find_card(word).stem
+    card, name = _get_card(scenario), find_card(word).stem
     folder = Path(out) if out is not None else Path("runs") / "cards" / (f"{name}-quick" if quick else name)
     chosen = seed_numbers(card.seeds if seeds is None else seeds, scenario.seed)
     before, began = _read_hours_spent(folder), monotonic()

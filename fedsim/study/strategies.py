@@ -124,7 +124,7 @@ def _reject_unknown(name: str, options: Iterable[str]) -> None:
         raise ScenarioError(f"--strategies: unknown strategy {name!r}{hint}")
 
 
-def _override(strategies: Blocks) -> str | tuple[str, Any]:
+def _build_compare_override(strategies: Blocks) -> str | tuple[str, Any]:
     """Return strategies as a `compare` override. Python objects that have no text form are passed unchanged."""
     blocks = (
         [strategies] if isinstance(strategies, str | Mapping) or not isinstance(strategies, Iterable) else strategies
@@ -224,7 +224,9 @@ def read_with_strategies(
 
     Raises ScenarioError with every problem in the scenario, the overrides and the strategies.
     """
-    options: list[str | tuple[str, Any]] = [*overrides] if strategies is None else [*overrides, _override(strategies)]
+    options: list[str | tuple[str, Any]] = (
+        [*overrides] if strategies is None else [*overrides, _build_compare_override(strategies)]
+    )
     try:
         if isinstance(source, Scenario):
             return override(source, options) if options else source

@@ -129,7 +129,7 @@ class Sweep:
         found = []
         for points in groups.values():
             others = {key: value for key, value in points[0].values.items() if key != "seed"}
-            finals = [_final(point) for point in points]
+            finals = [_collect_final_metrics(point) for point in points]
             names = list(dict.fromkeys(name for final in finals for name in final))
             means = {name: t_interval([final.get(name, nan) for final in finals]) for name in names}
             found.append((others, sum(bool(final) for final in finals), means))
@@ -251,7 +251,7 @@ def _format_values(values: Mapping[str, Any]) -> str:
     return ", ".join(f"{key}={format_axis_value(value)}" for key, value in values.items())
 
 
-def _final(point: GridPoint) -> dict[str, float]:
+def _collect_final_metrics(point: GridPoint) -> dict[str, float]:
     good = point.outcome is not None and not point.outcome.exit_code
     final = point.outcome.final.items() if point.outcome is not None and good else ()
     return {name: float(value) for name, value in final if name != "round"}
@@ -268,6 +268,6 @@ def _row(point: GridPoint) -> dict[str, Any]:
         "exit_code": outcome.exit_code if outcome is not None else None,
         "rounds_done" if "rounds" in row else "rounds": summary.get("rounds"),
     }
-    row |= _final(point)
+    row |= _collect_final_metrics(point)
     row |= {name: summary.get(name) for name in ("run", "scenario_hash", "schedule_hash", "params_sha256")}
     return row | {"folder": point.folder.name, "error": outcome.error if outcome is not None else ""}

@@ -234,11 +234,11 @@ def _diff_checkpoints(before: Saved, now: Saved, *, is_old: bool) -> Iterator[st
     for name in sorted({*stored, *(() if is_old else computed)} - ignored):
         if name not in stored or name not in computed:
             yield f"{checkpoint.STATE} of the checkpoint: {name} is {'missing' if name in computed else 'not computed'}"
-        elif _content(stored[name]) != _content(computed[name]):
+        elif _build_comparison_key(stored[name]) != _build_comparison_key(computed[name]):
             yield f"{checkpoint.STATE} of the checkpoint: {name} differs"
 
 
-def _content(array: npt.NDArray[Any]) -> tuple[object, ...]:
+def _build_comparison_key(array: npt.NDArray[Any]) -> tuple[object, ...]:
     return array.dtype, array.shape, array.tobytes()
 
 

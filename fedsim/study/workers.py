@@ -117,7 +117,7 @@ def run_all(
     places = list(jobs)
     bound = any(objects(job.scenario) for job in jobs.values())
     batch = Batch(signals, max_hosts([job.scenario for job in jobs.values()]))
-    gpus = _gpus([*jobs.values()])
+    gpus = _list_worker_gpus([*jobs.values()])
     if parallel is None and gpus:
         parallel = len(gpus)  # Each worker is a host that keeps its GPU, and the data on it, from run to run.
     if parallel is None and not bound and _few_but_heavy([*jobs.values()], batch, here=here):
@@ -178,7 +178,7 @@ def _build_runs(sent: Sequence[tuple[Any, str, Sequence[Input]]], connection: Co
     return 0
 
 
-def _gpus(jobs: Sequence[RunJob]) -> list[str]:
+def _list_worker_gpus(jobs: Sequence[RunJob]) -> list[str]:
     """Return this machine's GPUs if the jobs train on them in the workers themselves, and not on hosts of their own."""
     engines = [job.scenario.engine for job in jobs]
     if any(engine.kind != "serial" for engine in engines) or {*map(requested_device, engines)} == {"cpu"}:

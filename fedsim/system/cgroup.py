@@ -20,7 +20,7 @@ MEMORY_FILES = (("memory.max", "memory.current", ""), ("memory.limit_in_bytes", 
 def cpu_limit(proc: Path) -> float | None:
     """Return the CPU quota in cores, or None if there is no quota."""
     limits = []
-    for group in _groups(proc, "cpu"):
+    for group in _find_cgroup_folders(proc, "cpu"):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
             with suppress(OSError, ValueError):  # the other version, or the quota "max"
                 quota, period = (int(word) for name in names for word in (group / name).read_text().split())
@@ -32,7 +32,7 @@ def cpu_limit(proc: Path) -> float | None:
 def memory_limit(proc: Path) -> int | None:
     """Return the memory limit in bytes, or None if there is no limit."""
     limits = []
-    for group in _groups(proc, "memory"):
+    for group in _find_cgroup_folders(proc, "memory"):
         for limit_file, _, _ in MEMORY_FILES:
             with suppress(OSError, ValueError):  # the other version, or the limit "max"
                 limits.append(int((group / limit_file).read_text()))
@@ -42,7 +42,7 @@ def memory_limit(proc: Path) -> int | None:
 def free_memory(proc: Path) -> int | None:
     """Return the bytes that can still be allocated below the memory limit, or None if there is no limit."""
     free = []
-    for group in _groups(proc, "memory"):
+    for group in _find_cgroup_folders(proc, "memory"):
         for limit_file, usage_file, prefix in MEMORY_FILES:
             with suppress(OSError, ValueError):  # the other version, or the limit "max"
                 limit = int((group / limit_file).read_text())
@@ -61,7 +61,7 @@ def _page_cache(group: Path, prefix: str) -> int:
     return sum(int(stat.get(prefix + key, 0)) for key in ("active_file", "inactive_file"))
 
 
-def _groups(proc: Path, controller: str) -> Iterator[Path]:
+def _find_cgroup_folders(proc: Path, controller: str) -> Iterator[Path]:
     """Yield the folders of this process's group and of its visible ancestors, for the controller `cpu` or `memory`."""
     try:
         memberships = (proc / "self" / "cgroup").read_text(errors="replace").splitlines()

@@ -10,10 +10,10 @@ from fedsim.system import cgroup, portable
 
 def memory_limit() -> tuple[int, str]:
     """Return the tightest limit on the memory of this process in bytes, and the name of that limit."""
-    return min(_limits())
+    return min(_collect_memory_limits())
 
 
-def _limits() -> Iterator[tuple[int, str]]:
+def _collect_memory_limits() -> Iterator[tuple[int, str]]:
     yield os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), "the memory of this machine"
     for command, size in portable.memory_ulimits().items():
         yield size, f"the limit set by `{command}`"

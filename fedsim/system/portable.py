@@ -180,12 +180,12 @@ def has_children() -> bool:
 def parents() -> dict[int, int]:
     """Return the parent process ID of every visible process."""
     if _has_proc():
-        return {int(name): _parent(name) for name in os.listdir(PROC) if name.isdigit()}
-    ps = _psutil()
+        return {int(name): _read_parent_pid(name) for name in os.listdir(PROC) if name.isdigit()}
+    ps = _import_psutil()
     return {} if ps is None else {one.pid: one.info["ppid"] or 0 for one in ps.process_iter(["ppid"])}
 
 
-def _parent(process: str) -> int:
+def _read_parent_pid(process: str) -> int:
     try:
         # The format is "pid (name) state ppid ...", and the name may contain parentheses.
         with open(f"{PROC}/{process}/stat", "rb") as file:
@@ -225,7 +225,7 @@ def _has_proc() -> bool:
     return (PROC / "self" / "status").exists()
 
 
-def _psutil() -> Any:
+def _import_psutil() -> Any:
     try:
         import psutil
     except ImportError:  # a dependency only on systems without /proc
@@ -235,7 +235,7 @@ def _psutil() -> Any:
 
 def _asked(process: int, what: str) -> Any:
     """Call the psutil method `what` on a process. Return None if it has ended or access is denied."""
-    ps = _psutil()
+    ps = _import_psutil()
     if ps is None:
         return None
     try:

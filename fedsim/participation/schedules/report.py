@@ -33,9 +33,11 @@ def facts(found: ScheduleSummary, label_counts: Counts | None = None, rates: Vec
         "age_worst": int(found.worst_age.max()),
         "tau_avg": float(found.mean_age.mean()),
         "tau_max": int(found.worst_age.max()),
-        "run_present_mean": _defined(found.mean_run_present),
-        "run_away_mean": _defined(found.mean_run_away),
-        "gap_mean": _defined(float((np.arange(found.rounds + 1) * found.gaps).sum() / max(found.gaps.sum(), 1)))
+        "run_present_mean": _replace_nan_with_none(found.mean_run_present),
+        "run_away_mean": _replace_nan_with_none(found.mean_run_away),
+        "gap_mean": _replace_nan_with_none(
+            float((np.arange(found.rounds + 1) * found.gaps).sum() / max(found.gaps.sum(), 1))
+        )
         if gap_places.size
         else None,
         "gap_median": _gap_quantile(found, 0.5),
@@ -43,7 +45,9 @@ def facts(found: ScheduleSummary, label_counts: Counts | None = None, rates: Vec
         "gap_max": int(gap_places[-1]) if gap_places.size else None,
     }
     if label_counts is not None and rates is not None and label_counts.shape[1] > 1:
-        known["label_correlation"] = [_defined(float(value)) for value in correlations(rates, label_counts)]
+        known["label_correlation"] = [
+            _replace_nan_with_none(float(value)) for value in correlations(rates, label_counts)
+        ]
     return known
 
 
@@ -53,24 +57,24 @@ def rows(known: dict[str, Any]) -> list[tuple[str, str, str]]:
     table = [
         (
             "cohort size",
-            _number(known["cohort_expected"]),
-            f"{_number(known['cohort_mean'])} ({known['cohort_min']:,} to {known['cohort_max']:,})",
+            _format_number(known["cohort_expected"]),
+            f"{_format_number(known['cohort_mean'])} ({known['cohort_min']:,} to {known['cohort_max']:,})",
         ),
-        ("empty rounds", _percent(known["empty_probability"]), f"{known['empty_rounds']:,} of {rounds:,}"),
-        ("p_i, mean (range)", _range(known["p_asked"]), _range(known["p_realised"])),
-        ("largest difference of a p_i", "", _number(known["p_largest_difference"])),
+        ("empty rounds", _format_percent(known["empty_probability"]), f"{known['empty_rounds']:,} of {rounds:,}"),
+        ("p_i, mean (range)", _format_range(known["p_asked"]), _format_range(known["p_realised"])),
+        ("largest difference of a p_i", "", _format_number(known["p_largest_difference"])),
         ("clients never seen", "", f"{known['clients_never_seen']:,} of {clients:,}"),
-        ("age, mean over clients", "", _number(known["age_mean"])),
+        ("age, mean over clients", "", _format_number(known["age_mean"])),
         ("age, worst", "", f"{known['age_worst']:,}"),
-        ("tau_max, tau_avg", "", f"{known['tau_max']:,}, {_number(known['tau_avg'])}"),
-        ("rounds present in a row", "", _number(known["run_present_mean"])),
-        ("rounds away in a row", "", _number(known["run_away_mean"])),
+        ("tau_max, tau_avg", "", f"{known['tau_max']:,}, {_format_number(known['tau_avg'])}"),
+        ("rounds present in a row", "", _format_number(known["run_present_mean"])),
+        ("rounds away in a row", "", _format_number(known["run_away_mean"])),
         (
             "gap between participations",
             "",
             "-"
             if known["gap_mean"] is None
-            else f"{_number(known['gap_mean'])} (median {known['gap_median']:,}, longest {known['gap_max']:,})",
+            else f"{_format_number(known['gap_mean'])} (median {known['gap_median']:,}, longest {known['gap_max']:,})",
         ),
     ]
     related = [(abs(v), k, v) for k, v in enumerate(known.get("label_correlation", [])) if v is not None]
@@ -98,7 +102,7 @@ def _spread(values: Vector) -> dict[str, float]:
     return {"mean": float(values.mean()), "min": float(values.min()), "max": float(values.max())}
 
 
-def _defined(value: float) -> float | None:
+def _replace_nan_with_none(value: float) -> float | None:
     return None if isnan(value) else value
 
 
@@ -107,18 +111,18 @@ def _gap_quantile(found: ScheduleSummary, share: float) -> int | None:
     return int(np.searchsorted(summed, share * summed[-1])) if summed[-1] else None
 
 
-def _number(value: float | None) -> str:
+def _format_number(value: float | None) -> str:
     if value is None:
         return "-"
     return f"{value:,.0f}" if abs(value) >= 10_000 else f"{value:.4g}"
 
 
-def _percent(value: float | None) -> str:
+def _format_percent(value: float | None) -> str:
     return "-" if value is None else f"{100 * value:.3g} %"
 
 
-def _range(spread: dict[str, float] | None) -> str:
+def _format_range(spread: dict[str, float] | None) -> str:
     if spread is None:
         return "-"
-    mean, low, high = (_number(spread[key]) for key in ("mean", "min", "max"))
+    mean, low, high = (_format_number(spread[key]) for key in ("mean", "min", "max"))
     return mean if low == high else f"{mean} ({low} to {high})"

@@ -57,13 +57,15 @@ def about(*topics: str, each: bool = False) -> Callable[[F], F]:
     """
 
     def noted(check: F) -> F:
-        check.__dict__["check"] = Check(check, tuple(signature(check).parameters), tuple(map(_topic, topics)), each)
+        check.__dict__["check"] = Check(
+            check, tuple(signature(check).parameters), tuple(map(_parse_topic, topics)), each
+        )
         return check
 
     return noted
 
 
-def _topic(text: str) -> Topic:
+def _parse_topic(text: str) -> Topic:
     key, _, word = text.partition("=")
     section, _, inner = key.partition(".")
     return Topic(section, inner.removesuffix("()"), word, inner.endswith("()"))

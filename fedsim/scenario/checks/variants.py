@@ -47,7 +47,7 @@ class Written:
     @property
     def says(self) -> tuple[str, ...]:
         """The dotted keys that the variant sets, except the name of its strategy."""
-        said = (key for key, _ in _leaves(self.values))
+        said = (key for key, _ in _iterate_leaves(self.values))
         return tuple(key for key in said if key not in STRATEGY_KEYS)
 
     def key_in_compare(self, key: str) -> str:
@@ -72,7 +72,7 @@ def extract_variants(
     kept: dict[int, Node] = {}
     found: list[Written] = []
     for position, node in enumerate(listed.node.items):
-        options = _options(node, strategies, report.folder)
+        options = _find_strategy_options(node, strategies, report.folder)
         if not isinstance(node, Keys) or not _is_variant(node, options, strategies, sections):
             kept[position] = node
             continue
@@ -91,7 +91,7 @@ def extract_variants(
     return Keys(entries, tree.place), tuple(found), tuple(kept)
 
 
-def _options(node: Node, strategies: Shape, folder: str) -> Mapping[str, Key] | None:
+def _find_strategy_options(node: Node, strategies: Shape, folder: str) -> Mapping[str, Key] | None:
     """Return the options of the strategy that an entry is named after, or None if the name is not a strategy."""
     named = node.entries.get("name") if isinstance(node, Keys) else None
     word = named.node.value if named is not None and isinstance(named.node, Scalar) else None
@@ -109,11 +109,11 @@ def _options(node: Node, strategies: Shape, folder: str) -> Mapping[str, Key] | 
 def _is_variant(node: Keys, options: Mapping[str, Key] | None, strategies: Shape, sections: Mapping[str, Key]) -> bool:
     keys = [key for key in node.entries if key != "name" and key not in (options or {})]
     if options is None and not did_you_mean(plain(node).get("name"), strategies.members or {}):
-        return any(_section(key) in sections or did_you_mean(key, sections) for key in keys)
-    return any(_section(key) in sections for key in keys)
+        return any(_get_section_name(key) in sections or did_you_mean(key, sections) for key in keys)
+    return any(_get_section_name(key) in sections for key in keys)
 
 
-def _section(key: str) -> str:
+def _get_section_name(key: str) -> str:
     return key.partition(".")[0]
 
 
@@ -126,10 +126,12 @@ def _read(
     own = options if options is not None and method else {}
     values = {key: entry for key, entry in node.entries.items() if key != "name" and key not in own}
     for key, entry in values.items():
-        if _section(key) in FIXED_IN_VARIANTS:
-            report.add(entry.key, (*path, key), f"cannot be changed by a variant: {FIXED_IN_VARIANTS[_section(key)]}")
+        if _get_section_name(key) in FIXED_IN_VARIANTS:
+            report.add(
+                entry.key, (*path, key), f"cannot be changed by a variant: {FIXED_IN_VARIANTS[_get_section_name(key)]}"
+            )
             sound = False
-        elif _section(key) not in sections:
+        elif _get_section_name(key) not in sections:
             whose = f", and not an option of {plain(node)['name']}" if method else ""
             report.add(entry.key, (*path, key), f"is not a scenario key{whose}{did_you_mean(key, {**sections, **own})}")
             sound = False
@@ -140,7 +142,7 @@ def _read(
     name = plain(named.node)
     if method:  # A Python object is labeled with its reference.
         said = {key: entry.node for key, entry in node.entries.items() if key != "name"}
-        name = _with(str(own["name"].default if "name" in own else name), said)
+        name = _format_label(str(own["name"].default if "name" in own else name), said)
     if not isinstance(name, str) or not name.strip() or len(name) > MAX_NAME:
         report.add(named.node.place, (*path, "name"), f"must be text of 1 to {MAX_NAME} characters, got {show(name)}")
         return None
@@ -161,16 +163,16 @@ def _reject_misleading_name(one: Written, own: str, strategies: Shape, report: F
         report.add(one.place, ("compare", str(one.position), "name"), text)
 
 
-def _with(name: str, options: Mapping[str, Node]) -> str:
+def _format_label(name: str, options: Mapping[str, Node]) -> str:
     """Return a label of the form `name:key=value:...`, as on the command line."""
-    return ":".join([name, *(f"{key}={value}" for key, value in _leaves(options))])[:MAX_NAME]
+    return ":".join([name, *(f"{key}={value}" for key, value in _iterate_leaves(options))])[:MAX_NAME]
 
 
-def _leaves(values: Mapping[str, Node], above: str = "") -> Iterator[tuple[str, Any]]:
+def _iterate_leaves(values: Mapping[str, Node], above: str = "") -> Iterator[tuple[str, Any]]:
     """Yield (dotted key, value as text) for each leaf."""
     for key, node in values.items():
         if isinstance(node, Keys) and node.entries:
-            yield from _leaves({name: entry.node for name, entry in node.entries.items()}, f"{above}{key}.")
+            yield from _iterate_leaves({name: entry.node for name, entry in node.entries.items()}, f"{above}{key}.")
         else:
             value = plain(node)
             yield f"{above}{key}", value if isinstance(value, str) else show(value)

@@ -154,7 +154,7 @@ class _Dispatcher:
             raise
 
     def _send(self, group: _Group) -> None:
-        jobs = {place: replace(job, scenario=_stored(job)) for place, job in group.jobs.items()}
+        jobs = {place: replace(job, scenario=_attach_study_store(job)) for place, job in group.jobs.items()}
         paths = {one.path for job in jobs.values() for one in job.inputs if not one.is_tree}
         paths |= {str(path) for job in jobs.values() for path in code(job.scenario).values()}
         begun = {
@@ -217,7 +217,7 @@ class _Dispatcher:
 
     def _write_metrics(self, job: RunJob) -> None:
         """Write a run's buffered metrics to the database. If that fails, the next study or run there writes them."""
-        store = _stored(job).metrics.store or job.folder.absolute().parent / STORE
+        store = _attach_study_store(job).metrics.store or job.folder.absolute().parent / STORE
         try:
             deliver(job.folder / SPOOL, store)
         except Exception as error:  # any database error; the run's folder is complete regardless
@@ -244,7 +244,7 @@ class _Dispatcher:
                     self._store_run(self._running[task].jobs[place], one)
 
 
-def _stored(job: RunJob) -> Scenario:
+def _attach_study_store(job: RunJob) -> Scenario:
     """Return a job's scenario with the study's database, as an absolute path or a URL."""
     scenario = in_common_store(job.scenario, job.folder)
     store = scenario.metrics.store

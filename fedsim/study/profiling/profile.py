@@ -113,13 +113,15 @@ class Profiler(Sink):
         # A round ends when the next one starts, so that no time is unaccounted for.
         ends = [self.marks[number].times["choose"] for number in numbers[1:]] + [self.end]
         found = [
-            _phases(number, self.marks[number], end, self.evaluations.get(number, 0.0) if serial else 0.0, serial)
+            _split_into_phases(
+                number, self.marks[number], end, self.evaluations.get(number, 0.0) if serial else 0.0, serial
+            )
             for number, end in zip(numbers, ends, strict=True)
         ]
         return found[1:] or found
 
 
-def _phases(round: int, marks: _Marks, end: float, evaluated: float, serial: bool) -> RoundProfile:
+def _split_into_phases(round: int, marks: _Marks, end: float, evaluated: float, serial: bool) -> RoundProfile:
     """Split one round into phases. A serial run has one actor; otherwise, driver and hosts wait for each other."""
     at = marks.times
     wall = end - at["choose"]

@@ -143,10 +143,10 @@ def trials(scenario: Scenario, search: Searched, scorer: TrialScorer) -> Trials:
     study, how = _study(), search.how
     bare = override(scenario, [("sweep", None), ("compare", None)])
     own = without_target(bare.stop)
-    axes, known = _distributions(bare, search), dict[str, TrialScore]()
+    axes, known = _build_search_space(bare, search), dict[str, TrialScore]()
     for first in range(0, how.trials, how.batch):
         # Optuna takes seeds of 32 bits
-        study.sampler = _sampler(how.search, digest(scenario.seed, "search", first) % 2**32)
+        study.sampler = _create_sampler(how.search, digest(scenario.seed, "search", first) % 2**32)
         asked = [study.ask(axes) for _ in range(min(how.batch, how.trials - first))]
         drawn = [_values(one, search) for one in asked]
         new: dict[str, tuple[int, dict[str, Any]]] = {}
@@ -178,14 +178,14 @@ def _study() -> optuna.Study:
     return optuna.create_study(direction="maximize")
 
 
-def _sampler(kind: str, seed: int) -> optuna.samplers.BaseSampler:
+def _create_sampler(kind: str, seed: int) -> optuna.samplers.BaseSampler:
     from optuna.samplers import RandomSampler, TPESampler
 
     # A whole batch is proposed before any result arrives. Without `constant_liar`, its trials would be very similar.
     return RandomSampler(seed=seed) if kind == "random" else TPESampler(seed=seed, constant_liar=True)
 
 
-def _distributions(bare: Scenario, search: Searched) -> dict[str, BaseDistribution]:
+def _build_search_space(bare: Scenario, search: Searched) -> dict[str, BaseDistribution]:
     """Return Optuna's search space. For a list, Optuna samples an index, because the values can have any type."""
     from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
 

@@ -159,9 +159,9 @@ def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequenc
     kept: dict[tuple[str, str], str] = {}
     for label, one in ready.items():
         for key in asked.axes:
-            if _lacks(one, key):
+            if _lacks_key(one, key):
                 kept[label, key] = "it has no such option"
-            elif any(_overlap(key, own) for own in said[label]):
+            elif any(_do_keys_overlap(key, own) for own in said[label]):
                 kept[label, key] = "the entry sets it explicitly"
     _reject_unknown(asked.axes, ready, kept)
     tuned = {label: [key for key in asked.axes if (label, key) not in kept] for label in ready}
@@ -179,7 +179,7 @@ def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequenc
         for values in product(*(asked.axes[key] for key in keys)) if keys else ():
             chosen = dict(zip(keys, values, strict=True))
             try:
-                cells.append(_cell(label, ready[label], chosen, share))
+                cells.append(_build_cell(label, ready[label], chosen, share))
             except ScenarioError as error:
                 where = f"--tune {_format_values(chosen)} ({label})"
                 problems.update({replace(p, file=where, line=1, column=0): None for p in error.problems})
@@ -192,20 +192,20 @@ def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequenc
     )
 
 
-def _cell(label: str, whole: Scenario, values: Mapping[str, Any], share: float | None) -> Cell:
+def _build_cell(label: str, whole: Scenario, values: Mapping[str, Any], share: float | None) -> Cell:
     chosen = override(whole, [*values.items(), ("validation", None)])
     tried = override(whole, [*values.items(), ("validation", share), ("probe", None)])  # a probe would only take time
     name = f"{whole.name}, {_format_values(values)}"[:200]
     return Cell(label, values, replace(tried, name=name, stop=without_target(tried.stop)), chosen)
 
 
-def _overlap(first: str, second: str) -> bool:
+def _do_keys_overlap(first: str, second: str) -> bool:
     """Return whether two dotted keys are equal or one contains the other, in any spelling."""
     first, second = f"{respell(first)}.", f"{respell(second)}."
     return first.startswith(second) or second.startswith(first)
 
 
-def _lacks(config: Any, key: str) -> bool:
+def _lacks_key(config: Any, key: str) -> bool:
     """Return whether a config lacks a dotted key. Any key is allowed below a value that is not a config."""
     for part in key.split("."):
         if not is_dataclass(config) or isinstance(config, type):
@@ -226,7 +226,7 @@ def _reject_unknown(axes: Axes, ready: Mapping[str, Scenario], kept: Mapping[tup
             near = did_you_mean(key.split(".")[0], SECTIONS)
             wrong.append(f"--tune {key}: only keys under {', '.join(SECTIONS)} can be tuned{near}")
         elif all((label, key) in kept for label in ready):
-            lacking = [_lacks(one, key) for one in ready.values()]
+            lacking = [_lacks_key(one, key) for one in ready.values()]
             if all(lacking):
                 holders = (_get_dotted(one, section) for one in ready.values())
                 known = {name for held in holders if is_dataclass(held) for name in _keys(held)}

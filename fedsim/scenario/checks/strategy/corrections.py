@@ -57,7 +57,7 @@ def check_plain_average(strategy: Any) -> Found:
     for key in ("server_lr", "server_schedule", "server_optimizer", "server_weight_decay"):
         if getattr(strategy, key) != getattr(Rule, key):
             yield ("strategy", key), text
-    if not _averages(strategy, correction):
+    if not _matches_fedavg(strategy, correction):
         text = f"cannot be used with {strategy.name}, which does not take a plain average: {correction.everybody}"
         yield ("strategy", "correction"), f"{text}; use fedavg"
 
@@ -68,7 +68,7 @@ def _full_participation_correction(strategy: Any) -> Any:
     return None if correction is None or correction.everybody is None else correction
 
 
-def _averages(rule: Rule, correction: Correction) -> bool:
+def _matches_fedavg(rule: Rule, correction: Correction) -> bool:
     """Return whether the rule equals FedAvg under full participation, when both use the correction."""
     count = trial_population_size(rule)
     # The centers are far apart, so that a rule's small epsilon terms are negligible.
