@@ -83,7 +83,7 @@ def _relative_work(population: Population, cohort: Cohort) -> tuple[Vector, Vect
         return np.ones(len(cohort)), np.ones(len(cohort))
     most, work = int(population.steps.max()), population.work
     if work is not None and work.ours and work.optimizer == "sgd":
-        normalizers, effective = _distances(work, 1 if work.constant_rate else cohort.round, most)
+        normalizers, effective = _compute_step_distances(work, 1 if work.constant_rate else cohort.round, most)
     else:
         normalizers = effective = np.arange(most + 1, dtype=np.float64)
     steps = population.steps[cohort.clients]
@@ -91,7 +91,7 @@ def _relative_work(population: Population, cohort: Cohort) -> tuple[Vector, Vect
 
 
 @lru_cache(maxsize=32)
-def _distances(work: LocalWork, round: int, most: int) -> tuple[Vector, Vector]:
+def _compute_step_distances(work: LocalWork, round: int, most: int) -> tuple[Vector, Vector]:
     """Return n and e after 0, 1, ..., `most` steps of SGD in a round."""
     rates = [work.rate(round, step) for step in range(1, most + 1)]
     unit = max(rates, default=0.0)  # distances are in units of the largest learning rate

@@ -40,11 +40,11 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
             raise refuse(
                 extension_point, plugin_ref, f"has {name}{given}; it is called with ({', '.join(arguments)})"
             ) from None
-    checked = {"ask": _asking(plugin_ref, cls), "step": _stepping(plugin_ref, cls)} if issubclass(cls, Rule) else {}
+    checked = {"ask": _wrap_ask(plugin_ref, cls), "step": _wrap_step(plugin_ref, cls)} if issubclass(cls, Rule) else {}
     return made(extension_point, plugin_ref, "name", cls, methods=checked, guard=[*called, *ALWAYS])
 
 
-def _asking(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
+def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
     """Wrap a rule's `ask` so that invalid requests raise an error that names the user's code."""
     ask = guarded(cls.ask, str(plugin_ref.text))
 
@@ -71,7 +71,7 @@ def _asking(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
     return asking
 
 
-def _stepping(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
+def _wrap_step(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
     """Wrap a rule's `step` so that an update that cannot be added to the parameters raises an error."""
     step = guarded(cls.step, str(plugin_ref.text))
 
@@ -86,14 +86,14 @@ def _stepping(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
             raise _wrong(
                 plugin_ref, f"step: the update must be of shape ({length},) or None, got {_describe_value(found[1])}"
             )
-        if found[1] is not None and (bad := _spoilt(found[1], sums)):
+        if found[1] is not None and (bad := _count_new_non_finite(found[1], sums)):
             raise _wrong(plugin_ref, f"step: {bad} of {np.size(found[1])} numbers of the update are not finite")
         return found
 
     return stepping
 
 
-def _spoilt(update: Vector, sums: Sums) -> int:
+def _count_new_non_finite(update: Vector, sums: Sums) -> int:
     """Return the number of non-finite entries of an update, or 0 if the sums were already non-finite."""
     bad = np.size(update) - int(np.isfinite(update).sum())
     # If the clients diverged, the rule is not at fault.

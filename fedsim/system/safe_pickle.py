@@ -11,7 +11,7 @@ import numpy as np
 _RECONSTRUCT, _SCALAR = np.empty(0, np.uint8).__reduce__()[0], np.float64(0).__reduce__()[0]
 
 
-def _latin1(text: str, encoding: str) -> bytes:
+def _encode_latin1(text: str, encoding: str) -> bytes:
     """Replace `_codecs.encode`, which Python 3 uses to store bytes in pickles for Python 2."""
     if encoding != "latin1":
         raise pickle.UnpicklingError(f"the pickle uses the encoding {encoding}; only latin1 is allowed")
@@ -23,7 +23,7 @@ _ALLOWED = {
     ("numpy", "dtype"): np.dtype,
     **{(f"numpy.{core}.multiarray", "_reconstruct"): _RECONSTRUCT for core in ("core", "_core")},
     **{(f"numpy.{core}.multiarray", "scalar"): _SCALAR for core in ("core", "_core")},
-    ("_codecs", "encode"): _latin1,
+    ("_codecs", "encode"): _encode_latin1,
 }
 
 

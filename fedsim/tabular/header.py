@@ -90,13 +90,21 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> Header | N
         return None
     wanted = {name_key(name) for name in expected}
     for place, cells in rows:
-        if wanted <= set(map(name_key, cells)) and _filled(cells) > 1 and _is_preamble(sample[:place], cells):
-            found = _header(sample, place, cells, is_match=True)
+        if (
+            wanted <= set(map(name_key, cells))
+            and _count_filled_cells(cells) > 1
+            and _is_preamble(sample[:place], cells)
+        ):
+            found = _build_header(sample, place, cells, is_match=True)
             if found.regularity or not cells[0].startswith("#"):
                 return found
     width = Counter(len(cells) for _, cells in rows).most_common(1)[0][0]
-    full = (row for row in rows if len(row[1]) == width and _filled(row[1]) > 1 and not is_comment(row[1], width))
-    return _header(sample, *next(full, rows[0]), is_match=False)
+    full = (
+        row
+        for row in rows
+        if len(row[1]) == width and _count_filled_cells(row[1]) > 1 and not is_comment(row[1], width)
+    )
+    return _build_header(sample, *next(full, rows[0]), is_match=False)
 
 
 def given_header(sample: Sequence[Record], names: Sequence[str]) -> Header | None:
@@ -104,23 +112,25 @@ def given_header(sample: Sequence[Record], names: Sequence[str]) -> Header | Non
     rows = [(place, cells) for place, (_, cells) in enumerate(sample) if not is_blank(cells)]
     if not rows:
         return None
-    data = (row for row in rows if _filled(row[1]) > 1 and not is_comment(row[1], len(names)))
+    data = (row for row in rows if _count_filled_cells(row[1]) > 1 and not is_comment(row[1], len(names)))
     start, first = next(data, rows[0])
     is_match = len(trimmed(first)) <= len(names) <= len(first)
-    return Header(start, sample[start][0], tuple(names), is_match, _regularity(sample[start:], len(names)))
+    return Header(start, sample[start][0], tuple(names), is_match, _measure_regularity(sample[start:], len(names)))
 
 
-def _header(sample: Sequence[Record], place: int, cells: list[str], *, is_match: bool) -> Header:
+def _build_header(sample: Sequence[Record], place: int, cells: list[str], *, is_match: bool) -> Header:
     names = tuple(map(clean, cells))
-    return Header(place + 1, sample[place][0], names, is_match, _regularity(sample[place + 1 :], len(trimmed(cells))))
+    return Header(
+        place + 1, sample[place][0], names, is_match, _measure_regularity(sample[place + 1 :], len(trimmed(cells)))
+    )
 
 
-def _regularity(records: Sequence[Record], width: int) -> float:
+def _measure_regularity(records: Sequence[Record], width: int) -> float:
     rows = [cells for _, cells in records if not is_blank(cells)]
     return sum(len(trimmed(cells)) <= width <= len(cells) for cells in rows) / max(1, len(rows))
 
 
-def _filled(cells: list[str]) -> int:
+def _count_filled_cells(cells: list[str]) -> int:
     return sum(1 for cell in cells if cell.strip())
 
 
@@ -133,4 +143,4 @@ def _is_preamble(above: Sequence[Record], header: list[str]) -> bool:
     if any(map(_FRACTION.fullmatch, header)):  # This is a data row in which a value equals a column name.
         return False
     is_set_apart = is_blank(uncommented[-1]) and len(rows) < 3
-    return is_set_apart or all(_filled(cells) < _filled(header) for cells in rows)
+    return is_set_apart or all(_count_filled_cells(cells) < _count_filled_cells(header) for cells in rows)

@@ -60,7 +60,7 @@ def plain_number(cell: str, mark: DecimalMark) -> str | None:
     ('1234.5', None, 'nan')
     """
     if not cell.isascii():  # no-break spaces, full-width digits, the typographic minus; but 10² is not 102
-        cell = "".join(one if one.isdigit() and not one.isdecimal() else _compatible(one) for one in cell)
+        cell = "".join(one if one.isdigit() and not one.isdecimal() else _normalize_character(one) for one in cell)
     cell = cell.strip().lower()
     if cell in MISSING:
         return "nan"
@@ -70,7 +70,7 @@ def plain_number(cell: str, mark: DecimalMark) -> str | None:
     return cell.replace(group, "").replace(" ", "").replace("'", "").replace("’", "").replace(point, ".")
 
 
-def _compatible(character: str) -> str:
+def _normalize_character(character: str) -> str:
     return "-" if character == "\u2212" else unicodedata.normalize("NFKC", character)
 
 
@@ -94,11 +94,11 @@ class NumberParser:
     def parse(self, column: int) -> Numbers:
         """Return a column as numbers. Raise ReadError if its decimal mark is ambiguous."""
         cells = self._cells.column(column)
-        readings = _readings(cells)
+        readings = _parse_candidate_readings(cells)
         if len(readings) == 1:
             return readings[0]
         point, comma = readings
-        row = int(np.flatnonzero(_differ(point.values, comma.values))[0])
+        row = int(np.flatnonzero(_find_differences(point.values, comma.values))[0])
         mark = self._decimal or self._mark_of_file(has_comma=any("," in cell for cell in cells))
         if mark is None:
             meanings = f"{point.values[row]:.15g} or {comma.values[row]:.15g}"
@@ -121,7 +121,7 @@ class NumberParser:
         return next(iter(self._marks)) if len(self._marks) == 1 else None
 
 
-def _readings(cells: Sequence[str]) -> list[Numbers]:
+def _parse_candidate_readings(cells: Sequence[str]) -> list[Numbers]:
     """Return the reading in which most cells are numbers, or both readings (point, comma) if they tie and differ."""
     joined = "".join(cells)
     if joined.isascii() and "_" not in joined and not ("," in joined and "." in joined):  # Python accepts 1_000.
@@ -132,12 +132,12 @@ def _readings(cells: Sequence[str]) -> list[Numbers]:
         return [point]
     comma = _read(cells, "comma")
     as_point, as_comma = point.is_text.sum(), comma.is_text.sum()
-    if as_point == as_comma <= len(cells) / 2 and _differ(point.values, comma.values).any():
+    if as_point == as_comma <= len(cells) / 2 and _find_differences(point.values, comma.values).any():
         return [point, comma]
     return [comma if as_comma < as_point else point]
 
 
-def _differ(one: Vector, other: Vector) -> Mask:
+def _find_differences(one: Vector, other: Vector) -> Mask:
     different: Mask = (one != other) & ~np.isnan(one) & ~np.isnan(other)
     return different
 
@@ -161,7 +161,7 @@ def _read(cells: Sequence[str], mark: DecimalMark) -> Numbers:
 
 def _shown_mark(cells: Sequence[str]) -> DecimalMark | None:
     """Return the decimal mark that a column of numbers shows, or None."""
-    readings = _readings([cell for cell in cells if "." in cell or "," in cell])
+    readings = _parse_candidate_readings([cell for cell in cells if "." in cell or "," in cell])
     only = readings[0]
     shows = len(readings) == 1 and len(only.values) and not only.is_text.any()
     return only.mark if shows and not _read(cells[:1000], only.mark).is_text.any() else None

@@ -45,11 +45,11 @@ def text_records(text: str, delimiter: str, path: Path) -> Iterator[Record]:
             yield number, line.split() if delimiter == " " else line.split(delimiter)
         else:
             # A quote in a comment must not swallow the lines below it.
-            source = [line] if line.startswith("# ") else _continued(line, lines, path, number)
+            source = [line] if line.startswith("# ") else _yield_continuation_lines(line, lines, path, number)
             yield number, next(csv.reader(source, delimiter=delimiter, skipinitialspace=True))
 
 
-def _continued(first: str, lines: Iterator[tuple[int, str]], path: Path, number: int) -> Iterator[str]:
+def _yield_continuation_lines(first: str, lines: Iterator[tuple[int, str]], path: Path, number: int) -> Iterator[str]:
     """Yield a line, and further lines for as long as the CSV parser asks for them, which it does inside quotes."""
     yield first
     for _, line in lines:

@@ -43,7 +43,7 @@ RENAME = "rename it, or give it an attribute `name`"
 
 def loss(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Return a user's loss as the config class `task: {loss: ...}`."""
-    call, options = _called(extension_point, plugin_ref)
+    call, options = _make_function_factory(extension_point, plugin_ref)
     answers = getattr(plugin_ref.target, "answers", "any")
     if answers not in get_args(Answer):
         raise refuse(
@@ -65,7 +65,12 @@ def loss(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         found = {f"self.{name}": one for name, one in fingerprint_state(getattr(owner, "__dict__", {})).items()}
         return found | behind(owner)
 
-    methods = {"of": of, "call": _named(call, plugin_ref, "call"), "remembered": remembered, "answers": answers}
+    methods = {
+        "of": of,
+        "call": _make_guarded_property(call, plugin_ref, "call"),
+        "remembered": remembered,
+        "answers": answers,
+    }
     return made(extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods)
 
 
@@ -123,8 +128,8 @@ def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         options, _ = options_of(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
         methods |= _adding_up(plugin_ref, whose)
     else:
-        call, options = _called(extension_point, plugin_ref)
-        methods |= _mean(plugin_ref) | {"call": _named(call, plugin_ref, "call")}
+        call, options = _make_function_factory(extension_point, plugin_ref)
+        methods |= _mean(plugin_ref) | {"call": _make_guarded_property(call, plugin_ref, "call")}
     return made(extension_point, plugin_ref, "kind", CustomMetric, options=options, methods=methods)
 
 
@@ -144,11 +149,11 @@ def on_device(part: Part, device: str) -> Part:
     moved = copy.copy(part)
     for name in ("call", "inner"):
         if hasattr(type(part), name):
-            vars(moved)[name] = _moved(getattr(part, name), device)
+            vars(moved)[name] = _copy_to_device(getattr(part, name), device)
     return moved
 
 
-def _moved(user_object: Any, device: str) -> Any:
+def _copy_to_device(user_object: Any, device: str) -> Any:
     """Return a copy of an object with its modules and tensor attributes on `device`; or itself if it has none."""
     import torch
 
@@ -168,7 +173,9 @@ def _moved(user_object: Any, device: str) -> Any:
     return move(copy.deepcopy(user_object))
 
 
-def _called(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> tuple[Callable[[Any], Any], tuple[Option, ...]]:
+def _make_function_factory(
+    extension_point: ExtensionPoint, plugin_ref: PluginRef
+) -> tuple[Callable[[Any], Any], tuple[Option, ...]]:
     """Return a factory that builds the function of (output, y) from a config, and that function's options."""
     target = plugin_ref.target
     if isinstance(target, type):
@@ -190,7 +197,7 @@ def _called(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> tuple[Cal
     return lambda self: lambda output, y: target(output, y, **self.options()), options
 
 
-def _named(make: Callable[[Any], Any], plugin_ref: PluginRef, name: str) -> Any:
+def _make_guarded_property(make: Callable[[Any], Any], plugin_ref: PluginRef, name: str) -> Any:
     """Return a cached property whose exceptions are reported with the user's file and line."""
 
     def making(self: Any) -> Any:
@@ -227,7 +234,7 @@ def _mean(plugin_ref: PluginRef) -> dict[str, Any]:
 
 def _adding_up(plugin_ref: PluginRef, whose: type) -> dict[str, Any]:
     """Return the config methods for a user's class with `measure`, `value` and optionally `add`."""
-    inner = _named(
+    inner = _make_guarded_property(
         lambda self: plugin_ref.target(**self.options()) if isinstance(plugin_ref.target, type) else plugin_ref.target,
         plugin_ref,
         "inner",

@@ -56,13 +56,13 @@ def names() -> list[str]:
     return sorted(name for name in shipped.__all__ if name not in ("Strategy", "Result"))
 
 
-def _class(name: str) -> type[FlowerStrategy]:
+def _get_strategy_class(name: str) -> type[FlowerStrategy]:
     found: type[FlowerStrategy] = getattr(shipped, name)
     return found
 
 
 def _parameters(name: str) -> Mapping[str, inspect.Parameter]:
-    return inspect.signature(_class(name)).parameters
+    return inspect.signature(_get_strategy_class(name)).parameters
 
 
 def wraps(name: str) -> bool:
@@ -72,7 +72,7 @@ def wraps(name: str) -> bool:
 
 def make(config: StockConfig) -> FlowerStrategy:
     """Construct the Flower strategy of a validated config, including its inner strategy."""
-    with _silent():
+    with _silence_flower_warnings():
         if not wraps(config.flower):
             return _made(config.flower, config.options)
         inside = _made(config.inside.flower, config.inside.options)
@@ -81,7 +81,7 @@ def make(config: StockConfig) -> FlowerStrategy:
 
 def _made(name: str, options: Mapping[str, Any]) -> FlowerStrategy:
     alone = {key: value for key, value in ALONE.items() if key in _parameters(name)}
-    return _class(name)(**{**alone, **options})
+    return _get_strategy_class(name)(**{**alone, **options})
 
 
 def problems(config: StockConfig) -> Iterator[tuple[str, str]]:
@@ -123,18 +123,18 @@ def _wrong(place: str, name: str, options: Mapping[str, Any]) -> Iterator[tuple[
         elif key not in parameters:
             yield f"{place}options", f"{name} has no option '{key}'; it takes {', '.join(parameters)}"
         elif isinstance(value, str) != isinstance(parameters[key].default, str):
-            yield f"{place}options", f"{name}: {key} must be a {_kind(parameters[key])}, got {value!r}"
+            yield f"{place}options", f"{name}: {key} must be a {_infer_option_type(parameters[key])}, got {value!r}"
     missing = [key for key, known in parameters.items() if known.default is known.empty and key not in options]
     if missing:
         yield f"{place}options", f"{name} needs {', '.join(missing)}"
 
 
-def _kind(parameter: inspect.Parameter) -> str:
+def _infer_option_type(parameter: inspect.Parameter) -> str:
     return "string" if isinstance(parameter.default, str) else "number"
 
 
 @contextmanager
-def _silent() -> Iterator[None]:
+def _silence_flower_warnings() -> Iterator[None]:
     """Suppress the warnings that a Flower strategy logs about fedsim's default options."""
     logger = logging.getLogger("flwr")
     level = logger.level

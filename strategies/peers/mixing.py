@@ -122,10 +122,10 @@ def rows(
     mixed = np.concatenate([weights, own])[order]
     starts = np.concatenate([[0], np.cumsum(counts + 1)]).astype(np.int64)
     found = Rows(clients.astype(np.int64), starts, whose[order], when[order].astype(np.int64), mixed, mixed)
-    return found if target == "all" else _aimed(found, target)
+    return found if target == "all" else _set_target_weights(found, target)
 
 
-def _aimed(found: Rows, target: Target) -> Rows:
+def _set_target_weights(found: Rows, target: Target) -> Rows:
     """Set the weights of the variance target: the client alone, or its neighbors with renormalized weights."""
     mine = found.receivers == found.senders
     if target == "self":
@@ -147,11 +147,13 @@ def spectral_gap(window: Sequence[Rows], num_clients: int) -> float:
     """
     if not window or num_clients < 2:
         return 0.0 if num_clients > 1 else 1.0
-    modulus = _dense(window, num_clients) if num_clients <= DENSE else _power(window, num_clients)
+    modulus = (
+        _compute_dense_lambda2(window, num_clients) if num_clients <= DENSE else _estimate_lambda2(window, num_clients)
+    )
     return float(1.0 - modulus ** (1.0 / len(window)))
 
 
-def _dense(window: Sequence[Rows], num_clients: int) -> float:
+def _compute_dense_lambda2(window: Sequence[Rows], num_clients: int) -> float:
     product = np.eye(num_clients)
     for step in window:
         product = step.matrix(num_clients) @ product
@@ -160,7 +162,7 @@ def _dense(window: Sequence[Rows], num_clients: int) -> float:
     return min(1.0, float(np.abs(np.linalg.eigvals(centred)).max()))
 
 
-def _power(window: Sequence[Rows], num_clients: int) -> float:
+def _estimate_lambda2(window: Sequence[Rows], num_clients: int) -> float:
     """Estimate |lambda_2| by power iteration on a centered vector, from its growth in the second half of the steps."""
     vector = np.cos(np.arange(num_clients) * 2.399963229728653)  # the golden angle avoids any symmetry of the graph
     grown, halfway = 0.0, 0.0

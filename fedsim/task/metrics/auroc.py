@@ -54,10 +54,10 @@ class Auroc(TaskMetric):
             powers = np.exp(output - output.max(axis=1, keepdims=True))
             output, y = powers / powers.sum(axis=1, keepdims=True), y[:, None] == np.arange(output.shape[1])
         mixed = [k for k in range(y.shape[1]) if 0 < np.count_nonzero(y[:, k]) < len(y)]
-        return float(np.mean([_area(output[:, k], y[:, k]) for k in mixed])) if mixed else nan
+        return float(np.mean([_compute_binary_auroc(output[:, k], y[:, k]) for k in mixed])) if mixed else nan
 
 
-def _area(scores: npt.NDArray[np.float64], y: npt.NDArray[Any]) -> float:
+def _compute_binary_auroc(scores: npt.NDArray[np.float64], y: npt.NDArray[Any]) -> float:
     """Return the area for binary targets (n,). Ranks replace the scores, which torchmetrics would pass to a sigmoid."""
     import torch
     from torchmetrics.functional.classification import binary_auroc
