@@ -62,7 +62,7 @@ class FedAR(Rule):
     """In a round without participants, apply the stored updates or skip the round."""
 
     def start(self, params: Parameters, population: Population) -> Ages:
-        """Start with all ages at 0."""
+        """Return the initial state, in which every client's stored update has age 0."""
         return Ages(np.zeros(population.num_clients, np.int64), population)
 
     def ask(self, state: Ages, cohort: Cohort) -> dict[str, LinearSum]:

@@ -148,7 +148,7 @@ class LazyData(Partitioned):
         return Examples(self.features[index], self.y[index])
 
     def take(self, index: Ints) -> Examples:
-        """Return some rows of the pool (n,) without reading their features."""
+        """Select the examples at the given indices (n,), without reading their features."""
         return Examples(cast("Any", replace(self.features, rows=self.features.rows[index])), self.y[index])
 
     def batches(self, clients: Ints, positions: Ints, sizes: Ints, round: int, first: int) -> Examples:

@@ -38,7 +38,7 @@ def check_setup(url: URL) -> None:
 
 
 def create_store_engine(url: URL, busy_s: float, writes: bool) -> Engine:
-    """Return the engine for a store's URL. `busy_s` and `writes` apply to SQLite only."""
+    """Create the SQLAlchemy engine for a store's URL. `busy_s` and `writes` apply to SQLite only."""
     check_setup(url)
     return _postgres_engine(url) if file_of(url) is None else _sqlite_engine(url, busy_s, writes)
 

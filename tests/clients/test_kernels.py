@@ -272,7 +272,7 @@ def test_a_pool_on_the_device_gives_the_same_examples(divisor: float) -> None:
     assert torch.equal(y, wanted_y)
 
 
-@pytest.mark.parametrize(("lane", "told"), [(6, "write `lane: 3`"), (1, "a single client")])
+@pytest.mark.parametrize(("lane", "told"), [(6, "`lane: 3`"), (1, "a single client")])
 def test_a_full_gpu_names_the_lane_to_write(lane: int, told: str, monkeypatch: pytest.MonkeyPatch) -> None:
     trainer = Trainer(Linear(), LocalWork(lane=lane), ragged((6,)), seed=7)
 

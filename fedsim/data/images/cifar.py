@@ -53,7 +53,7 @@ class CifarFiles(ABC):
     @property
     @abstractmethod
     def labels(self) -> int:
-        """10 or 100."""
+        """The number of classes: 10 or 100."""
 
     @property
     def num_clients(self) -> int | None:

@@ -105,7 +105,7 @@ def weight_metrics(diagnostics: Diagnostics, population: Population) -> dict[str
 
 @dataclass(frozen=True)
 class WeightTotals:
-    """Per-client totals of a strategy's estimates w_i of 1/p_i: the sums of w_i and w_i^2, and the cutoff hits."""
+    """Per-client sums of w_i and w_i^2, where w_i estimates 1/p_i, and how often w_i was capped at its cutoff."""
 
     rounds: int
     total: Vector

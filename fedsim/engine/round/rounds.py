@@ -217,7 +217,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
 
     @abstractmethod
     def restore_strategy(self, progress: ProgressT) -> None:
-        """Give the strategy its part of a state."""
+        """Restore the strategy's state from `progress`."""
 
     def probe(self, round: int) -> dict[str, float]:
         """Measure the bias and variance of this round's update, before the participants are drawn."""

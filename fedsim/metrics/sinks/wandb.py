@@ -93,7 +93,7 @@ class WandbSink(Sink):
             group=self._folder.parent.name,
             config={**flat_settings(event), "scenario": hide_passwords(event.scenario)},
             allow_val_change=True,  # a resumed run may have more rounds
-            dir=str(self._folder),
+            dir=str(self._folder.absolute()),  # the service of wandb keeps the working directory of its first run
             mode=self._mode,
             resume="allow",
             reinit="create_new",  # a study has several runs open in one process
