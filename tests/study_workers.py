@@ -16,4 +16,5 @@ def study_workers() -> list[psutil.Process]:
 def kill_study_workers() -> None:
     for worker in study_workers():
         worker.kill()
-        assert until(lambda worker=worker: worker.status() == psutil.STATUS_ZOMBIE)
+        # Its sockets close only when its last thread has exited.
+        assert until(lambda worker=worker: worker.status() == psutil.STATUS_ZOMBIE and worker.num_threads() == 1)
