@@ -105,6 +105,7 @@ def test_flwr_run_in_flowers_simulation_gives_the_bits_of_one_process(machine: M
     assert summary["params_sha256"] == serial["params_sha256"]
 
 
+@pytest.mark.full
 def test_supernodes_give_the_bits_of_one_process_one_of_them_killed_and_one_joining_late(
     machine: Machine, tmp_path: Path
 ) -> None:

@@ -53,7 +53,8 @@ def _reached(count: int, out: Path, alive: Callable[[], Any]) -> None:
         time.sleep(0.02)
 
 
-@pytest.mark.parametrize("runs", [32, pytest.param(1000, marks=[pytest.mark.full, pytest.mark.timeout(1800)])])
+@pytest.mark.full
+@pytest.mark.parametrize("runs", [32, pytest.param(1000, marks=pytest.mark.timeout(1800))])
 def test_a_study_killed_twice_ends_complete_with_each_run_once(runs: int, net: Network, tmp_path: Path) -> None:
     seeds = list(range(runs // 2))
     world = WORLD | {"sweep": {"client.lr": [0.1, 0.05], "seed": seeds}}
