@@ -93,5 +93,5 @@ def test_cuda_without_a_gpu_exits_with_code_4(words, tmp_path: Path):
     (tmp_path / "a.yaml").write_text(yaml.safe_dump(SCENARIO))
     done = fedsim(*words, "--device", "cuda", cwd=tmp_path, env={"CUDA_VISIBLE_DEVICES": ""})
     assert done.returncode == 4
-    assert done.stderr.count("engine.device") == 1
+    assert done.stderr.count("engine.device: cuda") == 1
     assert not list(tmp_path.rglob("summary.json"))

@@ -181,8 +181,8 @@ def test_a_full_database_keeps_what_it_had(tmp_path: Path) -> None:
     ("given", "words"),
     [
         ("mysql://x/y", "'mysql'"),
-        ("sqlite://", "in memory"),
-        ("sqlite:///:memory:", "in memory"),
+        ("sqlite://", "in-memory"),
+        ("sqlite:///:memory:", "in-memory"),
         ("  ", "empty"),
         ("://", "not a URL"),
     ],
