@@ -21,7 +21,7 @@ from fedsim.data.partitions.shards import Shards
 
 def test_the_catalogue_names_every_dataset() -> None:
     words = "digits synthetic quadratic idx emnist cifar cifar10 cifar100 npz hub table text femnist"
-    words += " mnist fashion-mnist shakespeare letter magic mushroom"
+    words += " mnist fashion-mnist shakespeare letter magic mushroom image_folder"
     assert set(catalogue()) == set(words.split())
 
 
