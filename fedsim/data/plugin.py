@@ -32,7 +32,7 @@ from fedsim.data.reading.normalise import Normalise, normalised
 from fedsim.data.seeded_rows import SeededRows
 from fedsim.plugins.content_hash import is_array, is_dataset, is_frame
 from fedsim.plugins.errors import InvalidPluginError, running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig, made, options_of, refuse
+from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig, made, options_of, refuse, takes_any_keyword
 from fedsim.plugins.reference import PluginRef
 
 GIVEN = ("seed", "folder", "clients", "test_fraction")
@@ -236,6 +236,13 @@ def _partition_examples(config: CustomData, source: str, one: GivenArrays, seed:
     return apart(pooled, config.test_per_client, seed)
 
 
+@dataclass(frozen=True, kw_only=True)
+class _KeywordData(CustomData):
+    """Custom data whose function has `**kwargs`. A saved `lazy: false` would reach that function on resume."""
+
+    lazy: bool = field(default=False, metadata={"internal": True})
+
+
 def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class of `data: {dataset: ...}` for a user's function, class or examples."""
     target = plugin_ref.target
@@ -277,7 +284,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         extension_point,
         plugin_ref,
         "dataset",
-        CustomData,
+        _KeywordData if not whole and takes_any_keyword(target) and "lazy" not in plugin_ref.given else CustomData,
         options=options,
         methods={"found": found},
         yields=OVERRIDABLE,

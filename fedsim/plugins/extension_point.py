@@ -133,7 +133,7 @@ class ExtensionPoint:
     def config_of(self, plugin_ref: PluginRef) -> type:
         """Return the config class of a plugin. The same class is returned for as long as it is in use."""
         kept = (
-            plugin_ref.given if _takes_any(plugin_ref.target) else ()
+            plugin_ref.given if takes_any_keyword(plugin_ref.target) else ()
         )  # with **kwargs, the section's keys are its options
         # The id cannot be reused, because the cached class keeps the target alive.
         files = tuple(plugin_ref.files.items())
@@ -148,7 +148,8 @@ class ExtensionPoint:
 _made: WeakValueDictionary[Any, type] = WeakValueDictionary()
 
 
-def _takes_any(target: Any) -> bool:
+def takes_any_keyword(target: Any) -> bool:
+    """Return whether a function or class has `**kwargs`, and so receives the unknown keys of its section."""
     if is_dataclass(target) or not callable(target):
         return False
     try:
