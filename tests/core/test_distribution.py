@@ -59,11 +59,12 @@ def test_the_source_distribution_has_scenarios_docs_tests_and_the_changelog(sour
         assert {str(path) for path in here} == set(tracked.stdout.splitlines())
 
 
-def test_an_index_shows_a_readme_whose_links_lead_there_from_anywhere(source: Path) -> None:
+def test_the_metadata_has_the_readme_and_names_no_public_repository(source: Path) -> None:
     text = (source / "PKG-INFO").read_text()
     links = re.findall(r"\]\(([^)\s]+)|(?:src|href)=\"([^\"]+)\"", text)
     assert len(links) > 20
-    assert not [one for one in map("".join, links) if not one.startswith(("https://", "#"))]
+    assert "Project-URL" not in text
+    assert not [one for one in map("".join, links) if "github.com" in one]
 
 
 def test_a_wheel_from_the_source_distribution_runs_by_itself(source: Path, tmp_path: Path) -> None:

@@ -217,7 +217,7 @@ def damaged_femnist(folder: Path) -> Femnist:
     [
         (damaged_idx, "cannot be read, or is damaged"),
         (damaged_cifar, "not a whole number of CIFAR-10 records"),
-        (damaged_femnist, "is no file of LEAF's"),
+        (damaged_femnist, "LEAF file"),
     ],
 )
 def test_damaged_files_are_told_before_a_run(

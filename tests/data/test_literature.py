@@ -164,7 +164,7 @@ def test_the_test_folder_is_the_test_split(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changed", "message"),
     [
-        ({"users": ["f1", "f9"]}, "is no file of LEAF's .*: lacks 'f9'"),
+        ({"users": ["f1", "f9"]}, "LEAF file .*: lacks 'f9'"),
         ({"user_data": {"f1": {"x": ["to be"], "y": ["o"]}}}, "user f1: x and y should be lists of numbers"),
         (
             {"user_data": {"f1": {"x": [[0.0] * 783], "y": [1]}}},
