@@ -109,7 +109,7 @@ def test_a_personal_model_is_not_sent_and_not_clipped() -> None:
 
 
 def test_gossip_is_refused_and_the_default_is_no_part_of_a_run() -> None:
-    with pytest.raises(ScenarioError, match=r"client\.clip_update: .*buffers"):
+    with pytest.raises(ScenarioError, match=r"client\.clip_update: .*gossip"):
         from_dict({**CLIPPED, "strategy": {"name": "gossip", "topology": {"kind": "ring"}}})
     null = {**WORLD, "client": {**WORLD["client"], "clip_update": None}}
     assert scenario_hash(from_dict(null)) == scenario_hash(from_dict(WORLD)) != scenario_hash(from_dict(CLIPPED))

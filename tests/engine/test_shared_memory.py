@@ -19,9 +19,9 @@ from fedsim.backends.shared_memory import Reader, SharedArrayRef, SharedMemory
 
 READ = """
 import sys
-from fedsim.backends.shared_memory import Posted, Reader
+from fedsim.backends.shared_memory import SharedArrayRef, Reader
 posted = eval(sys.argv[1])
-sys.stdout.buffer.write(Reader().read(Posted(*posted)).tobytes())
+sys.stdout.buffer.write(Reader().read(SharedArrayRef(*posted)).tobytes())
 """
 
 

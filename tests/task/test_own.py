@@ -232,7 +232,7 @@ def test_a_loss_may_take_whole_numbers_as_they_are(tmp_path: Path, monkeypatch: 
         "task": {"loss": "./own.py:poisson", "metrics": ["./own.py:seen", "mae"]},
     }
     (tmp_path / "own.py").write_text(POISSON)
-    with pytest.raises(ScenarioError, match="says answers = 'numbers'"):
+    with pytest.raises(ScenarioError, match="answers = 'numbers'"):
         fedsim.run(about, model={"name": "./own.py:net"})
     (tmp_path / "more.py").write_text(f'{POISSON}\n\npoisson.answers = "numbers"\n')
     about["task"] = {"loss": "./more.py:poisson", "metrics": ["./more.py:seen", "mae"]}
