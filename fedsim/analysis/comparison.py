@@ -13,7 +13,7 @@ from functools import cached_property
 from html import escape
 from math import floor, isfinite, log10, nan
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -221,6 +221,21 @@ class Comparison:
         good = {e.seed for e in self.entries if e.label == label and not e.outcome.exit_code}
         series = self._series.get((measure.metric, label), {})
         return [self._value(measure, *series[s]) if s in good and s in series else nan for s in self.seeds]
+
+    def values_at(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
+        """Return a strategy's value of a metric in one round, or its best value in any round, for each seed.
+
+        The value is NaN for a run that failed or was not evaluated in that round.
+        """
+        completed = {e.seed for e in self.entries if e.label == label and not e.outcome.exit_code}
+        series = self._series.get((metric, label), {})
+        found = dict.fromkeys(self.seeds, nan)
+        for seed in completed & series.keys():
+            rounds, values = series[seed]
+            kept = values[(rounds > 0 if at == "best" else rounds == at) & np.isfinite(values)]
+            if len(kept):
+                found[seed] = float(kept.max() if at == "best" and higher_is_better(metric) else kept.min())
+        return list(found.values())
 
     def _value(self, measure: Measure, rounds: Any, values: Any) -> float:
         if measure.name == "objective_tv":

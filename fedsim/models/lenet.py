@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Literal
 
+from fedsim.core.config.plain import LATER
 from fedsim.models.config import Network
 from fedsim.models.images import image_shape
 
@@ -22,12 +23,15 @@ class LeNet(Network):
     """
 
     name: Literal["lenet"] = "lenet"
+    padded: bool = field(default=True, metadata=LATER)
+    """Whether the first convolution is padded. Without padding, as in NIID-Bench, 28x28 images give 256 features and
+    the smallest image is 16x16."""
     convolves: ClassVar[bool] = True
 
     @property
     def smallest_side(self) -> int:
-        """Two 5x5 convolutions, the first padded, and two poolings."""
-        return 12
+        """Two 5x5 convolutions, and two poolings."""
+        return 12 if self.padded else 16
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Return the network: (B, channels, H, W) -> logits (B, C)."""
@@ -36,12 +40,15 @@ class LeNet(Network):
         from fedsim.models.modules.pooling import halve
 
         channels, height, width = image_shape(self.name, input_shape, self.smallest_side)
-        features = 16 * ((height // 2 - 4) // 2) * ((width // 2 - 4) // 2)  # A side of 28 becomes 14, 10 and then 5.
+        padding = 2 if self.padded else 0
+        # With padding, a side of 28 becomes 14, 10 and then 5.
+        rows, columns = (((side + 2 * padding - 4) // 2 - 4) // 2 for side in (height, width))
+        features = 16 * rows * columns
 
         class LeNetModule(nn.Module):
             def __init__(self) -> None:
                 super().__init__()
-                self.conv1 = nn.Conv2d(channels, 6, 5, padding=2)
+                self.conv1 = nn.Conv2d(channels, 6, 5, padding=padding)
                 self.conv2 = nn.Conv2d(6, 16, 5)
                 self.dense1 = nn.Linear(features, 120)
                 self.dense2 = nn.Linear(120, 84)

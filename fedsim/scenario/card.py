@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 from annotated_types import Ge, Gt, MinLen
 
-from fedsim.metrics.registry import check_rankable, check_target_range, unknown
-from fedsim.scenario.claim import ROUNDS, Claim
+from fedsim.core.config.plain import LATER
+from fedsim.metrics.registry import check_rankable, check_target_range
+from fedsim.scenario.claim import ROUNDS, At, Claim, check_measure
 
 Text = Annotated[str, MinLen(1)]
 NOT_READ = "not read"
+NEEDS_TARGET = "needs card.target, the value that the metric has to reach"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,13 +53,15 @@ class Published:
     of: Text
     """The label of the `compare:` entry that corresponds to the result."""
     metric: Text = "test_accuracy"
-    """The metric, in fedsim's units: accuracies are fractions, not percentages."""
+    """The metric, or rounds_to_target. Use fedsim's units: accuracies are fractions, not percentages."""
     value: float
     """The reported value."""
     spread: float | None = None
     """The reported uncertainty: the number after the plus-minus sign."""
     where: Text
     """The table, figure or page of the paper."""
+    at: At = field(default=None, metadata=LATER)
+    """The round that the result refers to, or `best` for the best evaluation. The default is the final value."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,7 +116,9 @@ class Card:
         """Yield (key, message) for a missing target and for unknown metrics."""
         for place, claim in enumerate(self.claims):
             if claim.metric == ROUNDS and self.target is None:
-                yield f"claims.{place}.metric", "needs card.target, the value that the metric has to reach"
+                yield f"claims.{place}.metric", NEEDS_TARGET
         for place, one in enumerate(self.published):
-            if (why := unknown(one.metric)) is not None:
-                yield f"published.{place}.metric", why
+            if one.metric == ROUNDS and self.target is None:
+                yield f"published.{place}.metric", NEEDS_TARGET
+            for key, why in check_measure(one.metric, one.at):
+                yield f"published.{place}.{key}", why

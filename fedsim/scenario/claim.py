@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
-from annotated_types import Gt, MinLen
+from annotated_types import Ge, Gt, MinLen
 
-from fedsim.metrics.registry import unknown
+from fedsim.core.config.plain import LATER
+from fedsim.metrics.registry import check_rankable, unknown
 
 ROUNDS = "rounds_to_target"
 """The name of the measure that counts the rounds until the card's target is reached."""
 Side = Literal["above", "below", "within"]
+At = Annotated[int, Ge(1)] | Literal["best"] | None
+"""Which value of a run counts: that of one round, the best of all rounds, or the final value."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,6 +44,8 @@ class Claim:
     """The margin, in the metric's unit. A negative margin means "not worse by more than this"."""
     times: Annotated[float, Gt(0)] = 1.0
     """A factor for the other entry's value: {of: a, below: b, times: 0.25} claims that a is below a quarter of b."""
+    at: At = field(default=None, metadata=LATER)
+    """The round whose value counts, or `best` for each run's best evaluation. The default is the final value."""
 
     @property
     def side(self) -> Side:
@@ -70,10 +75,7 @@ class Claim:
             yield "times", "applies only to a comparison with another entry, not with a number"
         if self.of == self.other and self.times == 1:
             yield self.side, f"{self.of} is compared with itself"
-        if self.metric == ROUNDS and not isinstance(self.other, str):
-            yield self.side, "rounds to the target can only be compared with another entry; give its label"
-        if self.metric != ROUNDS and (why := unknown(self.metric, ROUNDS)) is not None:
-            yield "metric", why
+        yield from check_measure(self.metric, self.at)
 
     def __str__(self) -> str:
         """Return the claim as a short formula.
@@ -83,4 +85,25 @@ class Claim:
         """
         other = self.other if isinstance(self.other, str) else f"{self.other:g}"
         scaled = other if self.times == 1 else f"{self.times:g} x {other}"
-        return f"{self.metric} of {self.of} {self.side} {scaled}" + (f" by {self.by:g}" if self.by else "")
+        margin = f" by {self.by:g}" if self.by else ""
+        return f"{describe_measure(self.metric, self.at)} of {self.of} {self.side} {scaled}{margin}"
+
+
+def check_measure(metric: str, at: At) -> Iterator[tuple[str, str]]:
+    """Yield (key, message) if the metric is unknown, or has no value at `at`."""
+    if metric == ROUNDS:
+        if at is not None:
+            yield "at", f"does not apply to {ROUNDS}, which is one number per run; remove it"
+    elif (why := unknown(metric, ROUNDS)) is not None:
+        yield "metric", why
+    elif at == "best" and (why := check_rankable(metric)) is not None:
+        yield "at", why
+
+
+def describe_measure(metric: str, at: At) -> str:
+    """Return the name of a metric with the round that counts.
+
+    >>> [describe_measure("test_loss", at) for at in (None, 10, "best")]
+    ['test_loss', 'test_loss in round 10', 'best test_loss']
+    """
+    return metric if at is None else f"best {metric}" if at == "best" else f"{metric} in round {at}"

@@ -94,3 +94,27 @@ def check_rounds_claim(claim: Claim, ours: Sequence[Reached], theirs: Sequence[R
         return ClaimResult(claim, "undecided", none, note)
     sooner = z > 0
     return ClaimResult(claim, "holds" if sooner == (claim.side == "below") else "fails", none, note)
+
+
+def check_rounds_limit(claim: Claim, ours: Sequence[Reached]) -> ClaimResult:
+    """Return the verdict on a claim that compares the rounds to the target with a number.
+
+    A run that never reached the target counts with its last round, which is a lower bound. Such runs can therefore
+    show that more rounds are needed than the number, but never that fewer are enough.
+
+    >>> claim = Claim(says="", metric="rounds_to_target", of="a", below=87)
+    >>> check_rounds_limit(claim, [Reached(45), Reached(48), Reached(46)]).verdict
+    'holds'
+    >>> [check_rounds_limit(claim, [Reached(last, censored=True)] * 3).verdict for last in (50, 100)]
+    ['undecided', 'fails']
+    """
+    limit = float(claim.other)
+    latest = paired_difference([one.round for one in ours], [limit] * len(ours))
+    earliest = paired_difference([one.earliest for one in ours], [limit] * len(ours))
+    result = _check_difference(claim, replace(latest, low=earliest.low), len(ours))
+    missed = sum(one.censored for one in ours)
+    if not missed:
+        return result
+    needs_more = earliest.low > (-claim.by if claim.side == "below" else claim.by)
+    note = f"{missed} run{'s' * (missed > 1)} never reached the target; the difference is a lower bound"
+    return replace(result, verdict=result.verdict if needs_more else "undecided", note=note)

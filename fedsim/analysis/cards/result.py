@@ -8,11 +8,12 @@ from functools import cached_property
 from math import isfinite
 from typing import Any
 
-from fedsim.analysis.cards.claims import ClaimResult, check_claim, check_rounds_claim
+from fedsim.analysis.cards.claims import ClaimResult, check_claim, check_rounds_claim, check_rounds_limit
 from fedsim.analysis.comparison import Comparison, format_difference, tables
+from fedsim.analysis.paired import t_interval
 from fedsim.analysis.tables import TextTable, format_with_interval
-from fedsim.scenario.card import Card
-from fedsim.scenario.claim import ROUNDS, Claim
+from fedsim.scenario.card import Card, Published
+from fedsim.scenario.claim import ROUNDS, At, Claim, describe_measure
 
 
 @dataclass(frozen=True)
@@ -47,15 +48,25 @@ class CardResult:
     def _check_claim(self, claim: Claim) -> ClaimResult:
         other = claim.other
         if claim.metric == ROUNDS:
-            return check_rounds_claim(claim, self.found.reached[claim.of], self.found.reached[str(other)])
-        return check_claim(claim, self._values(claim.metric, claim.of), self._baseline_values(claim))
+            ours = self.found.reached[claim.of]
+            if isinstance(other, str):
+                return check_rounds_claim(claim, ours, self.found.reached[other])
+            return check_rounds_limit(claim, ours)
+        theirs = self._values(claim.metric, other, claim.at) if isinstance(other, str) else None
+        return check_claim(claim, self._values(claim.metric, claim.of, claim.at), theirs)
 
-    def _baseline_values(self, claim: Claim) -> list[float] | None:
-        return self._values(claim.metric, claim.other) if isinstance(claim.other, str) else None
-
-    def _values(self, metric: str, label: str) -> list[float]:
+    def _values(self, metric: str, label: str, at: At) -> list[float]:
+        if at is not None:
+            return self.found.values_at(metric, label, at)
         measure = next((one for one in self.found.measures if metric in (one.name, one.metric)), None)
         return [float("nan")] * len(self.found.seeds) if measure is None else self.found.values(measure, label)
+
+    def _format_measured(self, published: Published) -> str:
+        """Return the measured counterpart of a published number."""
+        if published.metric == ROUNDS:
+            return ", ".join(map(str, self.found.reached[published.of]))
+        interval = t_interval(self._values(published.metric, published.of, published.at))
+        return format_with_interval(interval) if interval.count else "–"
 
     @property
     def claims(self) -> TextTable:
@@ -77,10 +88,8 @@ class CardResult:
         """The paper's numbers next to the measured ones, or None if the card lists no published numbers."""
         rows = []
         for one in self.card.published:
-            measure = next((m for m in self.found.measures if one.metric in (m.name, m.metric)), None)
-            ours = "–" if measure is None else format_with_interval(self.found.summaries[measure.name][one.of].interval)
             theirs = f"{one.value:g}" + (f" ± {one.spread:g}" if one.spread is not None else "")
-            rows.append((one.of, one.metric, theirs, ours, one.where))
+            rows.append((one.of, describe_measure(one.metric, one.at), theirs, self._format_measured(one), one.where))
         header = ("", "metric", "paper", "here (mean ± 95 %)", "where")
         return TextTable("Published numbers", header, tuple(rows)) if rows else None
 
