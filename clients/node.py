@@ -33,14 +33,14 @@ from fedsim.core import ClientHalf, Reply, Task
 from fedsim.core.client_hooks import NOTHING, PLAIN, Given, Order
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import PAYLOAD
-from fedsim.core.sums import BUFFERS, DELTA, LOST, Over, Terms, Vector, add_rows
+from fedsim.core.sums import BUFFERS, DELTA, LOST, Over, Terms, Total, Vector, add_rows
 
 TAKEN = "taken"
 """The memory that counts the rounds in which a client delivered, if batches carry over between rounds."""
 PROBE_ROWS = 64
 """The number of stored rows that are read at a time by the probe, or for a sum over all memories."""
 
-Totals = dict[str, Vector | None]
+Totals = dict[str, Total]
 """The running total of each requested sum; None before its first term."""
 
 
@@ -136,10 +136,7 @@ class Node:
             sent = {"delta_square": self._sending.square, PAYLOAD: float(self._sending.payload)}
             statistics = {**statistics, **sent}
         lengths = self.trainer.layout.size, self.trainer.layout.buffers.size
-        sums = {
-            name: np.zeros(task.sums[name].length(*lengths)) if total is None else np.asarray(total)
-            for name, total in totals.items()
-        }
+        sums = {name: task.sums[name].finish(total, *lengths) for name, total in totals.items()}
         return Reply(
             node=self.index,
             round=task.round,
@@ -294,7 +291,7 @@ class Node:
         places: dict[Over, Ids] = {"cohort": task.clients.searchsorted(clients)}
         if task.everyone is not None:
             places["all memories"] = task.everyone.searchsorted(clients)
-        terms = Terms(places, vectors, self._read_memories(task, clients), rounded)
+        terms = Terms(places, vectors, self._read_memories(task, clients), rounded, clients)
         for name, request in task.sums.items():
             totals[name] = request.add(totals[name], terms)
         self._store(task, lane, vectors)

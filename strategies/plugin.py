@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.core.contracts import Cohort, Dot, LinearSum, Rule, Sums, Vector
+from fedsim.core.contracts import Asked, ClientRows, Cohort, Dot, Rule, Sums, Vector
 from fedsim.plugins.errors import PluginError, guarded
 from fedsim.plugins.extension_point import ExtensionPoint, derived, made, refuse
 from fedsim.plugins.reference import PluginRef
@@ -54,13 +54,13 @@ def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
         if not isinstance(found, Mapping):
             raise _wrong(plugin_ref, f"ask must return sums by name, got {type(found).__name__}")
         for name, one in found.items():
-            if not isinstance(one, LinearSum | Dot):
-                raise _wrong(
-                    plugin_ref, f"ask: {name!r} must be a LinearSum(coefficients) or a Dot, got {_describe_value(one)}"
-                )
-            coefficients = (one.fresh, one.stale) if isinstance(one, LinearSum) and one.over == "cohort" else ()
-            for given in coefficients:
-                if given is not None and np.shape(given) != (len(cohort),):
+            if not isinstance(one, Asked):
+                kinds = "a LinearSum(coefficients) or a Dot, or else ClientRows or ClientDots"
+                raise _wrong(plugin_ref, f"ask: {name!r} must be {kinds}, got {_describe_value(one)}")
+            if isinstance(one, ClientRows) and self.linear:
+                raise _wrong(plugin_ref, f"ask: {name!r} requests individual rows; set linear = False on the class")
+            for given in one.coefficients if one.over == "cohort" and not isinstance(one, Dot) else ():
+                if np.shape(given) != (len(cohort),):
                     text = f"of shape {np.shape(given)} for {len(cohort)} clients"
                     raise _wrong(plugin_ref, f"ask: {name!r} has coefficients {text}")
             if one.reads and not self.remembers:
@@ -80,8 +80,8 @@ def _wrap_step(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
         found = step(self, state, cohort, sums)
         if not isinstance(found, tuple) or len(found) != 2:
             raise _wrong(plugin_ref, f"step must return (state, update), got {_describe_value(found)}")
-        # The longest sum has length d. The sum of a Dot has length 1, so d is unknown if there are only Dots.
-        length, shape = max((np.size(one) for one in sums.values()), default=1), np.shape(found[1])
+        # The longest sum or row has length d. Dot products have length 1, so d is unknown if there is nothing else.
+        length, shape = max((np.shape(one)[-1] for one in sums.values()), default=1), np.shape(found[1])
         if found[1] is not None and (len(shape) != 1 or shape[0] != length > 1):
             raise _wrong(
                 plugin_ref, f"step: the update must be of shape ({length},) or None, got {_describe_value(found[1])}"

@@ -13,7 +13,7 @@ from fedsim.conformance.play import Moment, Problem, Verdict, not_applicable, pl
 from fedsim.core import Cohort, Rule
 from fedsim.core.coefficients import coefficients, swapped
 from fedsim.core.contracts import Ids
-from fedsim.core.sums import DELTA, Dot, LinearSum, Vector
+from fedsim.core.sums import DELTA, Asked, ClientDots, ClientRows, Vector
 
 COHORTS = [[0, 1, 4], [], [2], [0, 3, 4], [1, 2], [0, 1, 2, 3, 4]]
 CHANCES = (1.0, 0.3, 0.5, 0.9, 0.2)
@@ -38,14 +38,16 @@ def adds_up(rule: Rule) -> Verdict:
     worst, count = 0.0, 0
     for now, clients in _asked(rule):
         sums: Mapping[str, Any] = rule.ask(now.rule, Cohort(now.round + 1, clients))
-        names = {*now.memories, *(one.of for one in sums.values() if isinstance(one, LinearSum))}
+        names = {*now.memories, *(one.of for one in sums.values() if isinstance(one, Asked))}
         made = {name: np.ones_like(now.memories[DELTA])[clients] * (clients[:, None] + 0.3) for name in names}
         for name, one in sums.items():
-            if not isinstance(one, LinearSum | Dot):
-                seen = f"{name!r} is a {type(one).__name__}, neither LinearSum nor Dot"
+            if not isinstance(one, Asked):
+                seen = f"{name!r} is a {type(one).__name__}, neither LinearSum nor Dot, nor a request for rows"
                 return Verdict("adds up", holds=False, seen=seen)
             if not all(np.isfinite(part).all() for part in one.coefficients):
                 return Verdict("adds up", holds=False, seen=f"{name!r} has coefficients that are not finite")
+            if isinstance(one, ClientRows | ClientDots):
+                continue  # nothing is added: each client has its own row
             if one.over != "cohort":
                 continue  # a sum over all stored updates: each node sums the ones it holds
             count += 1
@@ -86,11 +88,11 @@ def stands_alone(rule: Rule) -> Verdict:
 
 
 def _of_each(one: Any) -> dict[str, Vector]:
-    found = {name: getattr(one, name, None) for name in ("fresh", "stale", "weights")}
+    found = {name: getattr(one, name, None) for name in ("fresh", "stale", "weights", "selected")}
     return {name: value for name, value in found.items() if value is not None}
 
 
-def _by_cohort(one: LinearSum | Dot) -> bool:
+def _by_cohort(one: Asked) -> bool:
     return one.over == "cohort"
 
 

@@ -6,6 +6,8 @@ participation process and `ClientData` for a dataset. This package imports neith
 
 from fedsim.core.client_hooks import ClientHalf, Order
 from fedsim.core.contracts import (
+    ClientDots,
+    ClientRows,
     Cohort,
     Correction,
     Diagnostics,
@@ -43,8 +45,10 @@ __all__ = [
     "Buffers",
     "CapacityError",
     "ClientData",
+    "ClientDots",
     "ClientError",
     "ClientHalf",
+    "ClientRows",
     "ClusterLostError",
     "Cohort",
     "Correction",

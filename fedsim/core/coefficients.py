@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fedsim.core.contracts import Cohort, Constant, Rule
-from fedsim.core.sums import DELTA, Asked, Dot, Vector
+from fedsim.core.sums import DELTA, Asked, ClientDots, ClientRows, Dot, Vector
 
 T = TypeVar("T")
 
@@ -65,6 +65,9 @@ def _sum_unit_vectors(asked: Asked, cohort: Cohort, width: int) -> Vector:
     """Evaluate a requested sum on unit vectors: first the participants' deltas, then all clients' stored updates."""
     if isinstance(asked, Dot):
         return np.zeros(1)  # in a linear rule, a dot product affects only the next state
+    if isinstance(asked, ClientDots):
+        return np.zeros((len(cohort), 1))
+    assert not isinstance(asked, ClientRows), "a rule that requests individual rows must set linear = False"
     assert asked.of == DELTA, "a linear rule may only request sums of deltas"
     found, present = np.zeros(width), len(cohort)
     if asked.over == "cohort":

@@ -29,9 +29,9 @@ from fedsim.core.config.tagged import OneOf
 from fedsim.core.local_work import LocalWork
 from fedsim.core.schedule import AnySchedule
 from fedsim.core.server_optimizer import ServerOptimizer
-from fedsim.core.sums import Asked, Dot, LinearSum, Sums, Vector
+from fedsim.core.sums import Asked, ClientDots, ClientRows, Dot, LinearSum, Sums, Vector
 
-__all__ = ["Asked", "Dot", "LinearSum", "Order", "Sums", "Vector"]
+__all__ = ["Asked", "ClientDots", "ClientRows", "Dot", "LinearSum", "Order", "Sums", "Vector"]
 
 Ids = npt.NDArray[np.int64]
 Parameters = npt.NDArray[np.float32]
@@ -396,7 +396,8 @@ class Rule(Strategy, ClientHalf, ABC):
 
         Returns
         -------
-        The requests, such as `LinearSum` or `Dot`, under names that the rule chooses.
+        The requests, under names that the rule chooses: `LinearSum` and `Dot` for sums over the clients, and
+        `ClientRows` and `ClientDots` for one row per client.
         """
 
     @abstractmethod

@@ -1,8 +1,9 @@
-"""The sums that a rule requests from the clients. Nodes compute them in float64, so no client's vector travels.
+"""The requests that a rule sends to the clients. Nodes answer them in float64.
 
-A request is a `LinearSum` or a `Dot`. Each knows its length, its serialized form, how a node adds a batch of clients
-to it, and its value when all vectors are at hand. `plan` decides which requests are sent, `share` splits them by node,
-and `reduce` adds the nodes' replies.
+`LinearSum` and `Dot` request sums, so that no client's vector travels. `ClientRows` and `ClientDots` request one row
+per client. Each request knows its serialized form, how a node adds a batch of clients to it, how the nodes' replies are
+combined, and its value when all vectors are at hand. `plan` decides which requests are sent, `share` splits them by
+node, and `reduce` combines the nodes' replies.
 
 Vectors have names. `delta` is a client's update, and its memory h_i is the last update that the client sent. Client
 hooks (`fedsim.core.client_hooks`) can produce other vectors, such as SCAFFOLD's `control`, and store them under the
@@ -32,7 +33,11 @@ LOST = "lost of "
 
 It is an artifact of the simulation and does not count as traffic. With float32 memories the sum is left out."""
 Sums = Mapping[str, Vector]
-"""The float64 results by the names that `ask` gave them: length d for a `LinearSum`, length 1 for a `Dot`."""
+"""The float64 results by the names that `ask` gave them.
+
+Their shapes are (d,) for `LinearSum`, (1,) for `Dot`, (k, d) for `ClientRows` and (|S|, 1) for `ClientDots`."""
+Total = Any
+"""A node's unfinished answer to a request, which only that request reads. None is the empty total."""
 
 _Ids = npt.NDArray[np.int64]
 _Rows = npt.NDArray[Any]
@@ -48,16 +53,65 @@ class Terms:
     vectors : the clients' vectors (C, d) of this round, by name.
     memories : by name, the positions in the batch (k,) of the clients that have a memory, and their rows (k, d).
     rounded : returns the vectors of a name as their memory will store them.
+    clients : the clients' ids (C,).
     """
 
     places: Mapping[Over, _Ids]
     vectors: Mapping[str, _Rows]
     memories: Mapping[str, tuple[_Ids, _Rows]]
     rounded: Callable[[str], _Rows]
+    clients: _Ids
+
+
+class _Summed:
+    """Base class of requests whose result is a sum over the clients."""
+
+    def length(self, size: int, buffers: int = 0) -> int:
+        """Return the length of the result for a model with `size` parameters and `buffers` buffer entries."""
+        raise NotImplementedError
+
+    def finish(self, total: Total, size: int, buffers: int = 0) -> Vector:
+        """Return a node's reply, given its running total."""
+        return np.zeros(self.length(size, buffers)) if total is None else np.asarray(total)
+
+    def combine(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
+        """Return the result, given the nodes' replies. They are added in the given order."""
+        total = np.zeros(self.length(size, buffers))
+        for reply in replies:
+            total += reply
+        return total
+
+
+class _PerClient:
+    """Base class of requests whose result has one row per client. In a reply, each row starts with its client's id."""
+
+    over: ClassVar[Literal["cohort"]] = "cohort"
+
+    def length(self, size: int, buffers: int = 0) -> int:
+        """Return the length of a row for a model with `size` parameters and `buffers` buffer entries."""
+        raise NotImplementedError
+
+    def uniform_weight(self, *, coarse: bool) -> None:
+        """Return None: the result is not a multiple of sum_S delta_i."""
+
+    def finish(self, total: Total, size: int, buffers: int = 0) -> Vector:
+        """Return a node's reply, given the blocks of rows that it has collected."""
+        return np.concatenate(total or [np.zeros((0, 1 + self.length(size, buffers)))])
+
+    def combine(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
+        """Return the rows of the nodes' replies in ascending order of clients, without the ids."""
+        rows = sorted((row for reply in replies for row in reply), key=lambda row: row[0])
+        return np.stack([row[1:] for row in rows]) if rows else np.zeros((0, self.length(size, buffers)))
+
+    @staticmethod
+    def _append_rows(total: Total, clients: _Ids, rows: _Rows) -> Total:
+        block = np.empty((len(clients), 1 + rows.shape[1]))
+        block[:, 0], block[:, 1:] = clients, rows
+        return [*(total or ()), block]
 
 
 @dataclass(frozen=True)
-class LinearSum:
+class LinearSum(_Summed):
     """A request for the vector sum_i fresh_i delta_i + stale_i h_i (d,) over the cohort S, in ascending order of ids.
 
     Attributes
@@ -160,7 +214,7 @@ class LinearSum:
 
 
 @dataclass(frozen=True)
-class Dot:
+class Dot(_Summed):
     """A request for the number sum_i weights_i <one_i, other_i> over the cohort, as a vector of length 1.
 
     Its methods have the same meaning as those of `LinearSum`.
@@ -227,15 +281,9 @@ class Dot:
 
     def add(self, total: Vector | None, terms: Terms) -> Vector | None:
         """Add a batch to a node's running total client by client, so that the size of batches does not matter."""
-        deltas, places = terms.vectors[DELTA], terms.places["cohort"]
-        rows = deltas
-        if self.reads:  # A client without a memory contributes 0.
-            seen, rows = terms.memories.get(DELTA, (places[:0], deltas[:0]))
-            deltas, places = deltas[seen], places[seen]
-        one, other = (rows if name == "h" else deltas for name in (self.one, self.other))
-        products = np.einsum("ij,ij->i", one, other, dtype=np.float64)
+        seen, products = _compute_products(terms, self.one, self.other)
         total = np.zeros(1) if total is None else total
-        for weight, product in zip(self.weights[places].tolist(), products.tolist(), strict=True):
+        for weight, product in zip(self.weights[terms.places["cohort"][seen]].tolist(), products.tolist(), strict=True):
             total[0] += weight * product
         return total
 
@@ -245,8 +293,164 @@ class Dot:
         return np.array([self.weights @ (one * other).sum(axis=1)])
 
 
-Asked = LinearSum | Dot
-"""A request for a sum."""
+def _compute_products(terms: Terms, one: str, other: str) -> tuple[_Ids, Vector]:
+    """Return positions in the batch (k,) and <one_i, other_i> there (k,). Clients without a needed h_i are left out."""
+    deltas = rows = terms.vectors[DELTA]
+    seen = np.arange(len(deltas))
+    if "h" in (one, other):
+        seen, rows = terms.memories.get(DELTA, (seen[:0], deltas[:0]))
+        deltas = deltas[seen]
+    left, right = (rows if name == "h" else deltas for name in (one, other))
+    return seen, np.einsum("ij,ij->i", left, right, dtype=np.float64)
+
+
+@dataclass(frozen=True)
+class ClientRows(_PerClient):
+    """A request for the individual updates of clients, as an array (k, d) with one row per client.
+
+    The rows belong to the selected clients that replied, in ascending order of ids. By default these are the
+    `cohort.clients` of `step`. The server holds all k rows at once, so prefer a `LinearSum` where one is enough. A rule
+    with this request must set `linear = False`.
+
+    Attributes
+    ----------
+    selected : (|S|,) true for each invited client whose row is needed. None selects all.
+    of : the vector to return: `delta`, or one that a client hook produces.
+
+    >>> deltas = {"delta": np.array([[1.0, 2.0], [3.0, 4.0]])}
+    >>> ClientRows(np.array([False, True])).compute(np.array([3, 7]), deltas, {})
+    array([[3., 4.]])
+    """
+
+    selected: npt.NDArray[Any] | None = None
+    of: str = DELTA
+
+    reads: ClassVar[bool] = False
+    cohort_memory: ClassVar[None] = None
+
+    @property
+    def vector(self) -> str:
+        """The name of the vector that clients send for this request."""
+        return self.of
+
+    @property
+    def coefficients(self) -> tuple[Vector, ...]:
+        """The selection as ones and zeros, if there is one."""
+        return () if self.selected is None else (np.asarray(self.selected, np.float64),)
+
+    @property
+    def options(self) -> list[Any]:
+        """Everything but the selection, as JSON values."""
+        return ["rows", self.selected is not None, self.of]
+
+    def length(self, size: int, buffers: int = 0) -> int:
+        """Return the length of a row."""
+        return buffers if self.of == BUFFERS else size
+
+    def in_float64(self) -> ClientRows:
+        """Return the request with a float64 array as selection."""
+        return self if self.selected is None else ClientRows(self.coefficients[0], self.of)
+
+    def at(self, places: npt.NDArray[Any]) -> ClientRows:
+        """Return the part of the request that belongs to some positions of the cohort."""
+        return self if self.selected is None else ClientRows(self.selected[places], self.of)
+
+    def rescaled(self, factors: Vector, clients: _Ids) -> ClientRows:
+        """Return the request itself, because it reads no memory."""
+        return self
+
+    def same(self, other: Asked, *, coarse: bool) -> bool:
+        """Return whether another request has the same result."""
+        if not isinstance(other, ClientRows) or self.options != other.options:
+            return False
+        return all(map(np.array_equal, self.coefficients, other.coefficients))
+
+    def add(self, total: Total, terms: Terms) -> Total:
+        """Append the selected rows of a batch to a node's running total."""
+        here = slice(None) if self.selected is None else np.flatnonzero(self.selected[terms.places["cohort"]])
+        return self._append_rows(total, terms.clients[here], terms.vectors[self.of][here])
+
+    def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
+        """Compute the result directly from the cohort's `vectors` (|S|, d)."""
+        return vectors[self.of][np.arange(len(clients)) if self.selected is None else np.flatnonzero(self.selected)]
+
+
+@dataclass(frozen=True)
+class ClientDots(_PerClient):
+    """A request for the terms weights_i <one_i, other_i> of a `Dot`, as an array (|S|, 1) with one row per client.
+
+    The rows belong to the `cohort.clients` of `step`. The attributes are those of `Dot`.
+
+    >>> deltas = {"delta": np.array([[1.0, 2.0], [3.0, 4.0]])}
+    >>> ClientDots(np.ones(2)).compute(np.array([3, 7]), deltas, {}).tolist()
+    [[5.0], [25.0]]
+    """
+
+    weights: Vector
+    one: Literal["delta", "h"] = "delta"
+    other: Literal["delta", "h"] = "delta"
+
+    of: ClassVar[str] = DELTA
+    vector: ClassVar[None] = None
+
+    @property
+    def reads(self) -> bool:
+        """Whether the request reads h_i."""
+        return "h" in (self.one, self.other)
+
+    @property
+    def cohort_memory(self) -> str | None:
+        """`delta` if the request reads h_i."""
+        return DELTA if self.reads else None
+
+    @property
+    def coefficients(self) -> tuple[Vector, ...]:
+        """The weights."""
+        return (self.weights,)
+
+    @property
+    def options(self) -> list[Any]:
+        """Everything but the weights, as JSON values."""
+        return ["dots", self.one, self.other]
+
+    def length(self, size: int, buffers: int = 0) -> int:
+        """Return 1."""
+        return 1
+
+    def in_float64(self) -> ClientDots:
+        """Return the request with a float64 array as weights."""
+        return replace(self, weights=np.asarray(self.weights, np.float64))
+
+    def at(self, places: npt.NDArray[Any]) -> ClientDots:
+        """Return the part of the request that belongs to some positions of the cohort."""
+        return replace(self, weights=self.weights[places])
+
+    def rescaled(self, factors: Vector, clients: _Ids) -> ClientDots:
+        """Return the request with each h_i multiplied by `factors` (N,)."""
+        return replace(self, weights=Dot(self.weights, self.one, self.other).rescaled(factors, clients).weights)
+
+    def same(self, other: Asked, *, coarse: bool) -> bool:
+        """Return whether another request has the same result."""
+        if not isinstance(other, ClientDots) or self.options != other.options:
+            return False
+        return np.array_equal(self.weights, other.weights)
+
+    def add(self, total: Total, terms: Terms) -> Total:
+        """Append the terms of a batch to a node's running total."""
+        seen, products = _compute_products(terms, self.one, self.other)
+        rows = np.zeros((len(terms.clients), 1))
+        rows[seen, 0] = self.weights[terms.places["cohort"][seen]] * np.asarray(products)
+        return self._append_rows(total, terms.clients, rows)
+
+    def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
+        """Compute the result directly from the cohort's `vectors` (|S|, d) and everyone's `memories` (N, d)."""
+        one, other = (vectors[DELTA] if name == DELTA else memories[DELTA][clients] for name in (self.one, self.other))
+        terms: Vector = self.weights * (one * other).sum(axis=1)
+        return terms[:, None]
+
+
+Asked = LinearSum | Dot | ClientRows | ClientDots
+"""A request."""
 
 
 def restored(options: Sequence[Any], coefficients: Iterator[Vector]) -> Asked:
@@ -256,6 +460,10 @@ def restored(options: Sequence[Any], coefficients: Iterator[Vector]) -> Asked:
     >>> restored(request.options, iter(request.coefficients)).same(request, coarse=True)
     True
     """
+    if options[0] == "rows":
+        return ClientRows(next(coefficients) if options[1] else None, options[2])
+    if options[0] == "dots":
+        return ClientDots(next(coefficients), *options[1:])
     if len(options) == 2:  # A Dot has two options, and a LinearSum four.
         return Dot(next(coefficients), *options)
     stale, stored, of, over = options
@@ -278,8 +486,8 @@ def add_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
 
 
 def zeros(asked: Mapping[str, Asked], size: int, buffers: int = 0) -> dict[str, Vector]:
-    """Return a zero for each request, for a model with `size` parameters and `buffers` buffer entries."""
-    return {name: np.zeros(one.length(size, buffers)) for name, one in asked.items()}
+    """Return each request's result without clients, for a model with `size` parameters and `buffers` buffer entries."""
+    return {name: one.combine([], size, buffers) for name, one in asked.items()}
 
 
 COHORT = "cohort"
@@ -365,12 +573,13 @@ def share(asked: Asked, places: _Ids, everyone: _Ids) -> Asked:
 
 
 def reduce(parts: Sequence[Sums], asked: Mapping[str, Asked], size: int, buffers: int = 0) -> Sums:
-    """Add the nodes' sums in the given order (ascending nodes), in float64. Without replies the sums are zero."""
-    totals = zeros(asked, size, buffers)
-    for name, total in totals.items():
-        for part in parts:
-            total += part[name]
-    return totals
+    """Combine the nodes' replies in the given order (ascending nodes), in float64. Without replies, sums are zero."""
+    return {name: one.combine([part[name] for part in parts], size, buffers) for name, one in asked.items()}
+
+
+def join(reply: Vector, later: Vector) -> Vector:
+    """Return a node's reply to a request, given the replies for its first clients and for its later ones."""
+    return reply + later if reply.ndim == 1 else np.concatenate([reply, later])
 
 
 Statistics = Mapping[str, float]

@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from fedsim.core import Reply, Task
 from fedsim.core.contracts import Ids
-from fedsim.core.sums import add
+from fedsim.core.sums import add, join
 
 Cost = Callable[[Ids], npt.NDArray[np.int64]]
 """Returns the number of examples that each of the given clients processes in a round."""
@@ -81,7 +81,7 @@ def merge_replies(replies: Iterable[Reply]) -> list[Reply]:
             whole = replace(
                 whole,
                 clients=np.concatenate([whole.clients, piece.clients]),
-                sums={name: total + piece.sums[name] for name, total in whole.sums.items()},
+                sums={name: join(total, piece.sums[name]) for name, total in whole.sums.items()},
                 statistics=add(whole.statistics, piece.statistics),
                 failures=whole.failures + piece.failures,
                 seconds=add(whole.seconds, piece.seconds),
