@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 
 from annotated_types import Ge
 
 from fedsim.core import Layout
+from fedsim.core.config.plain import LATER
 from fedsim.core.contracts import Parameters
+from fedsim.models.lora import Lora
 from fedsim.models.starting import Init, Weights, drawn
 
 if TYPE_CHECKING:
@@ -60,6 +62,10 @@ class Model(ABC):
     def with_files(self, folder: str) -> Model:
         """Return the config with its files read from `folder`, so that hosts do not need to read them."""
         return self
+
+    def find_head(self, module: nn.Module) -> tuple[str, ...]:
+        """Return the names of the submodules that train in full when the model has LoRA adapters."""
+        return ()
 
     @property
     def smallest_side(self) -> int:
@@ -125,6 +131,9 @@ class OwnModule(Network):
     """How to treat running statistics and other buffers. average takes the mean over the participants, with the
     objective weights. local keeps each client's own buffers, as in FedBN (Li et al. 2021). frozen keeps the initial
     values."""
+    lora: Lora | None = field(default=None, metadata=LATER)
+    """Freeze the module and train low-rank adapters on its linear layers. A module that has a parameter `lora` or
+    `**kwargs` receives this key instead."""
     brought: ClassVar[bool] = True
 
     @property

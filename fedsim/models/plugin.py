@@ -7,11 +7,13 @@ The callable receives `input_shape`, `num_classes` and `num_outputs` if its sign
 from __future__ import annotations
 
 from copy import deepcopy
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from fedsim.models.config import OwnModule
+from fedsim.models.lora import Lora
 from fedsim.plugins.errors import PluginError, running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig, made, options_of, refuse
+from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig, made, options_of, refuse, takes_any_keyword
 from fedsim.plugins.reference import PluginRef
 
 if TYPE_CHECKING:
@@ -19,6 +21,15 @@ if TYPE_CHECKING:
 
 SHAPES = ("input_shape", "num_classes", "num_outputs")
 """The arguments that fedsim supplies to a custom model."""
+YIELDED = ("lora",)
+"""The keys of `model:` that go to the module instead of fedsim if its signature accepts them."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _KeywordModule(OwnModule):
+    """A custom model with `**kwargs`. The saved defaults of the `YIELDED` keys would reach it on resume."""
+
+    lora: Lora | None = field(default=None, metadata={"internal": True})
 
 
 def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
@@ -50,7 +61,10 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
             )
         return built
 
-    return made(extension_point, plugin_ref, "name", OwnModule, options=options, methods={"module": module})
+    # A module with `**kwargs` received these keys before fedsim had them, and still does.
+    options = tuple(replace(option, loose=False) if option.name in YIELDED else option for option in options)
+    base = _KeywordModule if not ready and takes_any_keyword(plugin_ref.target) else OwnModule
+    return made(extension_point, plugin_ref, "name", base, options=options, methods={"module": module}, yields=YIELDED)
 
 
 def _get_options(config: PluginConfig) -> dict[str, Any]:

@@ -15,6 +15,8 @@ from fedsim.core.contracts import Parameters
 from fedsim.core.errors import FedsimError
 from fedsim.core.rng import digest
 from fedsim.models.config import Model
+from fedsim.models.lora import find_lora
+from fedsim.models.lora.layers import add_adapters
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import Held, buffers_of, into_training, mark_constants
 from fedsim.models.modules.files import load_file
@@ -114,10 +116,15 @@ def _build_seeded_module(
                 f"model: {config.name} seeds torch's global generator; remove that call, because fedsim seeds the "
                 "generator with the run's seed so that each seed gets different initial weights"
             )
+        lora = find_lora(config)
+        if lora is not None:
+            if config.start_file is not None:  # The file holds the base, under the names that it has without adapters.
+                load_file(module, config.start_file)
+            add_adapters(module, lora, config.find_head(module))
     if lines := [f"model: {config.name}: {line}" for line in _unfit(module)]:
         raise ScenarioError("\n".join(lines))
     _check_size(config, module)
-    if config.start_file is not None:
+    if config.start_file is not None and lora is None:
         load_file(module, config.start_file)
     into_training(module, config.buffer_mode)
     if any(isinstance(part, torch.jit.ScriptModule) for part in module.modules()):

@@ -1,0 +1,11 @@
+"""Low-rank adapters (LoRA; Hu et al. 2022): a linear layer computes with W = W0 + s B A, and only B and A train.
+
+`config` holds the options, `methods` the federated variants, and `layers` adds the adapters to a module with peft.
+Only `layers` imports torch.
+"""
+
+from __future__ import annotations
+
+from fedsim.models.lora.config import Lora, find_lora
+
+__all__ = ["Lora", "find_lora"]

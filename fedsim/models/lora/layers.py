@@ -1,0 +1,191 @@
+"""Add peft's LoRA layers to a module, and merge them back into plain layers.
+
+A target layer X gets the tensors `X.base_layer.weight`, `X.lora_A.default.weight` (r, n) and `X.lora_B.default.weight`
+(m, r). If the base moves, its accumulated change is the buffer `X.base_layer.lora_residual` (m, n). The pretrained
+tensor itself is never written, so it can be shared, tied to another layer, or held in 16 bits.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Collection, Iterator
+from copy import copy
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from fedsim.core import ScenarioError
+from fedsim.models.lora.config import Lora
+
+if TYPE_CHECKING:
+    from peft import LoraConfig
+
+ADAPTER = "default"
+"""peft's name for a module's only adapter."""
+RESIDUAL = "lora_residual"
+"""The name of the buffer that holds the change of a moving base."""
+
+
+def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> LoraConfig:
+    """Add adapters to the target layers of a module in place, and freeze all other parameters.
+
+    A is drawn from torch's global generator, which the caller seeds.
+
+    Parameters
+    ----------
+    module : any module. Targets must be `nn.Linear` layers or GPT-2's `Conv1D`.
+    lora : the options.
+    head : modules that train in full, in addition to those in `lora.train`.
+
+    Returns
+    -------
+    The configuration that peft used.
+
+    Raises
+    ------
+    ScenarioError : peft is not installed, a name matches no layer, or a target is not a linear layer.
+
+    Examples
+    --------
+    >>> module = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2))  # doctest: +SKIP
+    >>> add_adapters(module, Lora(rank=1, targets=("0",)), head=["1"])  # doctest: +SKIP
+    """
+    try:
+        from peft import LoraConfig, inject_adapter_in_model
+    except ImportError as error:
+        raise ScenarioError(f"model.lora: needs peft; run pip install 'fedsim-lab[huggingface]' ({error})") from error
+    if any(_is_adapted(layer) for layer in module.modules()):
+        raise ScenarioError("model.lora: the module already has LoRA layers; remove them, or remove `lora`")
+    trained = [part for name in (*head, *lora.train) for part in _find_trained_modules(module, name)]
+    inside_head = {id(layer) for part in trained for layer in part.modules()}
+    targets = _resolve_targets(module, lora, inside_head)
+    matched = {name: layer for name, layer in module.named_modules() if any(_matches(name, one) for one in targets)}
+    config = LoraConfig(
+        r=lora.rank,
+        lora_alpha=int(lora.alpha) if float(lora.alpha).is_integer() else lora.alpha,
+        lora_dropout=lora.dropout,
+        target_modules=targets,
+        exclude_modules=[name for name, layer in matched.items() if id(layer) in inside_head] or None,
+        fan_in_fan_out=any(map(_is_transposed, matched.values())),
+    )
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it for each layer.
+        warnings.filterwarnings("ignore", ".*tie_word_embeddings")  # `merge_adapters` unties the weights.
+        inject_adapter_in_model(config, module, ADAPTER)
+    module.requires_grad_(False)
+    for part in trained:
+        part.float().requires_grad_(True)
+    for _, layer in adapted_layers(module):
+        layer.lora_A.float().requires_grad_(lora.variant.frozen != "A")
+        layer.lora_B.float().requires_grad_(lora.variant.frozen != "B")
+        if lora.moves_base:
+            # float32, because a round's change would be rounded away in 16 bits.
+            layer.base_layer.register_buffer(RESIDUAL, torch.zeros(layer.out_features, layer.in_features))
+            layer.base_layer.register_forward_hook(_add_residual)
+    for layer in module.modules():
+        if isinstance(layer, nn.TransformerEncoderLayer):
+            # In eval mode this layer reads the base weights directly and would skip the adapters, unless it has a hook.
+            layer.register_forward_pre_hook(_keep_inputs)
+    return config
+
+
+def adapted_layers(module: nn.Module) -> Iterator[tuple[str, Any]]:
+    """Yield the name and the peft layer of every layer with an adapter, in the module's order."""
+    return ((name, layer) for name, layer in module.named_modules() if _is_adapted(layer))
+
+
+def merge_adapters(module: nn.Module) -> None:
+    """Replace each adapted layer, in place, by a plain layer with the weight W0 + residual + s B A.
+
+    The merged weight is a new tensor of the base's dtype, so a layer that was tied to it keeps the pretrained values.
+    """
+    for name, layer in list(adapted_layers(module)):
+        base = layer.base_layer
+        with torch.no_grad():
+            change = layer.scaling[ADAPTER] * layer.lora_B[ADAPTER].weight @ layer.lora_A[ADAPTER].weight
+            change = change + getattr(base, RESIDUAL, 0.0)
+            weight = base.weight.float() + (change.T if _is_transposed(base) else change)
+        plain = copy(base)
+        plain._parameters = {**base._parameters, "weight": nn.Parameter(weight.to(base.weight.dtype), False)}
+        plain._buffers = {key: value for key, value in base._buffers.items() if key != RESIDUAL}
+        plain._forward_hooks = type(base._forward_hooks)(
+            (key, hook) for key, hook in base._forward_hooks.items() if hook is not _add_residual
+        )
+        parent, _, key = name.rpartition(".")
+        setattr(module.get_submodule(parent), key, plain)
+    vars(module).pop("peft_config", None)
+
+
+def _add_residual(layer: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
+    residual = layer.get_buffer(RESIDUAL)
+    return output + nn.functional.linear(inputs[0].to(residual.dtype), residual).to(output.dtype)
+
+
+def _keep_inputs(layer: nn.Module, inputs: tuple[Tensor, ...]) -> None:
+    return None
+
+
+def _resolve_targets(module: nn.Module, lora: Lora, inside_head: Collection[int]) -> list[str]:
+    """Return the target names for peft, after checking that each one matches linear layers and nothing else."""
+    layers = {name: layer for name, layer in module.named_modules() if name and id(layer) not in inside_head}
+    # MultiheadAttention reads the weight of its `out_proj` without calling it, so an adapter would have no effect.
+    bypassed = {id(layer.out_proj) for layer in module.modules() if isinstance(layer, nn.MultiheadAttention)}
+    linear = [name for name, layer in layers.items() if _is_linear(layer) and id(layer) not in bypassed]
+    known = ", ".join(dict.fromkeys(map(_short_name, linear)))
+    advice = f"the model's linear layers are {known}" if known else "the model has no linear layer as a submodule"
+    if lora.targets == "all-linear":
+        vocabulary = getattr(module, "get_output_embeddings", lambda: None)()
+        targets = [name for name in linear if layers[name] is not vocabulary]
+    else:
+        targets = list(lora.targets or _find_default_targets(module))
+    if not targets:
+        raise ScenarioError(f"model.lora.targets: name the layers that get an adapter; {advice}")
+    if missing := [target for target in targets if not any(_matches(name, target) for name in layers)]:
+        raise ScenarioError(f"model.lora.targets: no layer matches {', '.join(map(repr, missing))}; {advice}")
+    for name, layer in layers.items():
+        if name not in linear and any(_matches(name, target) for target in targets):
+            what = "never called by its attention layer" if id(layer) in bypassed else f"a {type(layer).__name__}"
+            raise ScenarioError(f"model.lora.targets: {name} is {what}, so it cannot have an adapter; {advice}")
+    return targets
+
+
+def _find_default_targets(module: nn.Module) -> list[str]:
+    """Return peft's usual targets for the architecture of a Hugging Face model; none for any other module."""
+    from peft.utils import TRANSFORMERS_MODELS_TO_LORA_TARGET_MODULES_MAPPING as USUAL
+
+    kinds = (getattr(getattr(part, "config", None), "model_type", None) for part in module.modules())
+    return next((list(USUAL[kind]) for kind in kinds if kind in USUAL), [])
+
+
+def _find_trained_modules(module: nn.Module, wanted: str) -> list[nn.Module]:
+    found = [layer for name, layer in module.named_modules() if _matches(name, wanted)]
+    if not found:
+        known = ", ".join(name for name, _ in module.named_children())
+        raise ScenarioError(f"model.lora.train: no module matches {wanted!r}; the top-level modules are {known}")
+    return found
+
+
+def _matches(name: str, target: str) -> bool:
+    return name == target or name.endswith(f".{target}")
+
+
+def _short_name(name: str) -> str:
+    """Return the last part of a layer's name, together with its container if that part is a number."""
+    parts = name.split(".")
+    return ".".join(parts[-2:]) if parts[-1].isdigit() else parts[-1]
+
+
+def _is_adapted(layer: nn.Module) -> bool:
+    return "lora_A" in layer._modules and "base_layer" in layer._modules
+
+
+def _is_linear(layer: nn.Module) -> bool:
+    return isinstance(layer, nn.Linear) or _is_transposed(layer)
+
+
+def _is_transposed(layer: nn.Module) -> bool:
+    """Return whether a layer is GPT-2's `Conv1D`, a linear layer that stores its weight as (n, m)."""
+    from transformers.pytorch_utils import Conv1D
+
+    return isinstance(layer, Conv1D)

@@ -1,0 +1,24 @@
+"""FFA-LoRA (Sun et al., "Improving LoRA in Privacy-preserving Federated Learning", ICLR 2024).
+
+A keeps its random initial value, and clients train only B. The product is then linear in what trains:
+
+    (sum_i a_i B_i) A = sum_i a_i B_i A
+
+There is no aggregation error, and a strategy that is unbiased for B is unbiased for the model. A is never sent, because
+every client can draw it from the seed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar
+
+from fedsim.models.lora.methods.base import Factor, LoraMethod
+
+
+@dataclass(frozen=True)
+class Ffa(LoraMethod):
+    """Freeze A, and train and aggregate B."""
+
+    name: str = "ffa"
+    frozen: ClassVar[Factor] = "A"

@@ -1,0 +1,25 @@
+"""RoLoRA (Chen et al., "Robust Federated Finetuning of LLMs via Alternating Optimization of LoRA", 2025).
+
+Clients train B in odd rounds and A in even rounds. The other factor is the same for all clients, so there is no
+aggregation error. B comes first, because A has no gradient while B is zero.
+
+The paused factor is left alone everywhere. The server does not move it, and a client's stored update keeps the entries
+from the last round in which that client trained it. A client that is only ever present in even rounds never trains B.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from fedsim.models.lora.methods.base import Factor, LoraMethod
+
+
+@dataclass(frozen=True)
+class RoLora(LoraMethod):
+    """Train and aggregate the two factors in alternate rounds."""
+
+    name: str = "rolora"
+
+    def paused(self, round: int) -> Factor:
+        """Return A in odd rounds and B in even rounds."""
+        return "A" if round % 2 else "B"
