@@ -36,6 +36,7 @@ class LaneResult:
     states : the state that custom training code keeps for each client's next round, or None.
     metrics : the metrics that custom training code reports for each client, by name, or None.
     scalars : the decoded numbers that each client sent instead of its update. None if clients send updates.
+    personal : (C, s) float32, the state that a personalization method keeps for each client's next round, or None.
     """
 
     clients: Ids
@@ -48,6 +49,7 @@ class LaneResult:
     states: tuple[bytes | None, ...] | None = None
     metrics: tuple[Mapping[str, float], ...] | None = None
     scalars: tuple[npt.NDArray[np.float32], ...] | None = None
+    personal: npt.NDArray[np.float32] | None = None
 
     def at(self, places: npt.NDArray[np.int64]) -> LaneResult:
         """Return a copy of the rows at `places`."""
@@ -62,6 +64,7 @@ class LaneResult:
             None if self.states is None else tuple(self.states[place] for place in places),
             None if self.metrics is None else tuple(self.metrics[place] for place in places),
             None if self.scalars is None else tuple(self.scalars[place] for place in places),
+            personal=None if self.personal is None else self.personal[places],
         )
 
 

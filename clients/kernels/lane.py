@@ -19,6 +19,7 @@ from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.feed import Buffer, Source, fresh, shared, source
 from fedsim.clients.kernels.stacked import Stacked, completed, parted
+from fedsim.clients.kernels.step_hook import HookedStep
 from fedsim.clients.kernels.update import Update
 from fedsim.core import ClientData, Layout, LocalWork
 from fedsim.core.client_hooks import PLAIN, Given
@@ -92,7 +93,9 @@ class LaneKernel:
         If `into` (C, d) is given, the updates are written into it. It is on the device, and may be `params` itself.
         """
         steps, order = batches.steps, batches.order
-        update = self.update.begun(round, given)
+        update, step = self.update.begun(round, given), (stepper or self.stepper).step
+        if given.on_step is not None:
+            step = HookedStep(step, given.on_step, np.arange(len(clients)) if order is None else order).step
         with torch.inference_mode():
             shift = () if given.shift is None else self._cut(self._beside(given.shift, order))
             stacked = self._load(params, kept, len(clients), order, shift)
@@ -102,7 +105,7 @@ class LaneKernel:
             for number, batch in enumerate(self._steps(source, clients, batches, order, round), 1):
                 count = len(batch.x)
                 here = stacked if count == len(clients) else stacked.first(count)  # Finished clients are last.
-                losses[:count].add_((stepper or self.stepper).step(here, batch, update.at(number)))
+                losses[:count].add_(step(here, batch, update.at(number)))
             rows = self._deltas.rows(len(clients)) if into is None else as_tensor(into)
             deltas, slots = self._take(stacked, rows)  # (C, d), (C, slots * d), most steps first
         back = slice(None) if order is None else np.argsort(order)  # the inverse of a permutation

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 import numpy.typing as npt
 import torch
@@ -10,7 +12,7 @@ from fedsim.clients.kernels.base import LaneResult
 from fedsim.clients.kernels.stacked import Stacked, completed, parted
 from fedsim.clients.kernels.update import Update
 from fedsim.core import LocalWork, rng
-from fedsim.core.client_hooks import PLAIN, Given
+from fedsim.core.client_hooks import PLAIN, Given, LocalStep
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.data import QuadraticData
 from fedsim.optimizers.pacing import Pacing
@@ -58,11 +60,17 @@ class QuadraticKernel:
             away = local - centers  # (C, d)
             losses += 0.5 * curvature[:, 0] * (away * away).sum(axis=1)
             gradient = curvature * away
+            noise = self._data.noise * _draw_normals(key, clients, step, centers.shape[1]) if self._data.noise else None
+            if given.on_step is not None:
+                at = partial(_compute_gradient, centers, curvature, noise)
+                found = given.on_step(LocalStep(np.arange(len(clients)), local.copy(), update.at(step + 1).rate, at))
+                if found is not None:
+                    gradient, noise = np.array(found, np.float64), None
             if update.heavy_ball:
                 # For all other steps, `Stacked.apply` adds these terms.
                 gradient = gradient + work.weight_decay * local + work.proximal_mu * (local - start)
-            if self._data.noise:
-                gradient += self._data.noise * _draw_normals(key, clients, step, centers.shape[1])
+            if noise is not None:
+                gradient += noise
             if given.shift is not None:
                 gradient += given.shift
             _apply_step(update.at(step + 1), local, start, slots, done, gradient, pacing)
@@ -75,6 +83,11 @@ class QuadraticKernel:
             examples=taken,
             kept=completed(update.optimizer, slots.reshape(len(clients), -1).astype(np.float32), taken, kept),
         )
+
+
+def _compute_gradient(centers: Matrix, curvature: Matrix, noise: Matrix | None, points: Matrix) -> Matrix:
+    gradient = curvature * (points - centers)
+    return gradient if noise is None else gradient + noise
 
 
 def _apply_step(

@@ -18,9 +18,10 @@ from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.base import AT_ONCE, LaneResult
 from fedsim.clients.kernels.feed import Buffer, fresh, shared, source
 from fedsim.clients.kernels.stacked import Stacked, completed, parted, writable
+from fedsim.clients.kernels.step_hook import call_hook
 from fedsim.clients.kernels.update import Update
 from fedsim.core import ClientData, Layout, LocalWork, rng
-from fedsim.core.client_hooks import PLAIN, Given
+from fedsim.core.client_hooks import PLAIN, Given, StepHook
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import Held, resting
@@ -104,7 +105,7 @@ class SequentialKernel:
                     stacked = replace(stacked, shift=tuple(part.unsqueeze(0) for part in shift))
                 if given.pace is not None:
                     stacked = replace(stacked, pacing=Pacing(given.pace, given.rate))
-                losses[place] = self._train_one(stacked, clients, batches, place, update, round)
+                losses[place] = self._train_one(stacked, clients, batches, place, update, round, given.on_step)
                 with torch.no_grad():
                     for weight, start, delta in zip(self._weights, starts, self._cut(deltas[place]), strict=True):
                         torch.sub(weight, start, out=delta)
@@ -149,17 +150,27 @@ class SequentialKernel:
         )
 
     def _train_one(
-        self, stacked: Stacked, clients: Ids, batches: Batches, place: int, update: Update, round: int
+        self,
+        stacked: Stacked,
+        clients: Ids,
+        batches: Batches,
+        place: int,
+        update: Update,
+        round: int,
+        hook: StepHook | None = None,
     ) -> Tensor:
         """Train the client in row `place`, whose weights are loaded, and return the sum of its steps' losses."""
         total = torch.zeros((), dtype=torch.float64, device=self._device)
         augment = Augment(self._work.augment, self._seed, round) if self._work.augment else None
         examples = feed.alone(self._source, clients[place : place + 1], batches, place, augment)
         for number, (x, y) in enumerate(examples, 1):
-            if self._own:
-                generators.turn(step_key(self._seed, round, int(clients[place]), number), self._device)
-            with resting(self._few if len(x) == 1 else ()):
-                loss, found = self._gradient(x, y)
+            key = step_key(self._seed, round, int(clients[place]), number) if self._own else 0
+            if hook is not None:
+                loss = self._call_hook(hook, place, stacked, update.at(number), x, y, key)
+                if loss is not None:
+                    total += loss[0]
+                    continue
+            loss, found = self._seeded_gradient(x, y, key)
             if self._own:
                 # The forward pass may give a parameter new memory: `weight.data = ...`, `flatten_parameters()`.
                 stacked = replace(stacked, weights=self._current_views())
@@ -172,6 +183,35 @@ class SequentialKernel:
                 ]
                 stacked.apply(update.at(number), writable(gradients) if self._own else gradients, unused)
         return total
+
+    def _call_hook(
+        self, hook: StepHook, place: int, stacked: Stacked, update: Update, x: Tensor, y: Tensor, key: int
+    ) -> Tensor | None:
+        """Call the hook of a step; see `call_hook`. Unless it takes the step, it leaves the buffers unchanged."""
+
+        def differentiate(points: tuple[Tensor, ...]) -> tuple[Tensor, list[Tensor]]:
+            for weight, point in zip(self._weights, points, strict=True):
+                weight.data = point[0]
+            try:
+                loss, found = self._seeded_gradient(x.clone(), y, key)  # A custom module may modify its input.
+            finally:
+                for weight, view in zip(self._weights, stacked.weights, strict=True):
+                    weight.data = view[0]
+            gradients = zip(points, found, strict=True)
+            return loss[None], [torch.zeros_like(at) if one is None else one.to_dense()[None] for at, one in gradients]
+
+        buffers = None if self._held is None else self._held.read()
+        loss = call_hook(hook, np.array([place]), stacked, update, differentiate)
+        if loss is None and self._held is not None and buffers is not None:
+            self._held.load(buffers)
+        return loss
+
+    def _seeded_gradient(self, x: Tensor, y: Tensor, key: int) -> tuple[Tensor, Sequence[Tensor | None]]:
+        """Call `_gradient`, with the random draws of a custom module seeded by `key`."""
+        if self._own:
+            generators.turn(key, self._device)
+        with resting(self._few if len(x) == 1 else ()):
+            return self._gradient(x, y)
 
     def _gradient(self, x: Tensor, y: Tensor) -> tuple[Tensor, Sequence[Tensor | None]]:
         """Return the mean loss of a batch and its gradients. A parameter that the loss does not use gets None."""

@@ -65,6 +65,9 @@ class Stacked:
         if not update.heavy_ball or update.work.weight_decay or update.work.proximal_mu or self.shift:
             # Of all steps, only SGD with momentum can use the sparse gradients of `nn.Embedding(sparse=True)`.
             gradients = [gradient.to_dense() if gradient.is_sparse else gradient for gradient in gradients]
+        if update.frozen and (self.pacing is not None or update.work.clip_norm is not None):
+            # Both read the gradients of all tensors.
+            gradients = [torch.zeros_like(one) if k in update.frozen else one for k, one in enumerate(gradients)]
         if self.pacing is not None:
             # Read the gradients before `apply` overwrites them, then rescale the common step for each client.
             factor, before = self.pacing.follow(gradients), [weight.clone() for weight in self.weights]
@@ -74,13 +77,16 @@ class Stacked:
             return
         work = update.work
         if self.shift:
-            for gradient, shift in zip(gradients, self.shift, strict=True):
-                gradient.add_(shift)
+            for k, (gradient, shift) in enumerate(zip(gradients, self.shift, strict=True)):
+                if k not in update.frozen:
+                    gradient.add_(shift)
         if work.clip_norm is not None:
             if work.proximal_mu:
-                self._pull(work.proximal_mu, gradients)
+                self._pull(update, gradients)
             gradients = clipped(gradients, work.clip_norm)
         for k, (weight, gradient) in enumerate(zip(self.weights, gradients, strict=True)):
+            if k in update.frozen:
+                continue
             optimizer = update.optimizer
             if k in unused:
                 if not (work.proximal_mu or self.shift):
@@ -89,14 +95,15 @@ class Stacked:
                 optimizer = replace(optimizer, weight_decay=0.0)
             elif work.weight_decay and not optimizer.decoupled:
                 gradient.add_(weight, alpha=work.weight_decay)
-            if work.proximal_mu and work.clip_norm is None:
+            if work.proximal_mu and work.clip_norm is None and k not in update.private:
                 gradient.add_(torch.sub(weight, self.starts[k]), alpha=work.proximal_mu)
             count = self._count(update.number - self.skipped[k] if optimizer.counts else update.number, weight)
             optimizer.step(weight, gradient, self.slots[k], update.rate, count)
 
-    def _pull(self, mu: float, gradients: Sequence[Tensor]) -> None:
-        for weight, start, gradient in zip(self.weights, self.starts, gradients, strict=True):
-            gradient.add_(torch.sub(weight, start), alpha=mu)
+    def _pull(self, update: Update, gradients: Sequence[Tensor]) -> None:
+        for k, (weight, start, gradient) in enumerate(zip(self.weights, self.starts, gradients, strict=True)):
+            if k not in update.private:
+                gradient.add_(torch.sub(weight, start), alpha=update.work.proximal_mu)
 
     def _count(self, number: int, weight: Tensor) -> float | Tensor:
         """Return the optimizer's step count: a number, or (A, 1, ...) if clients bring counts from earlier rounds."""

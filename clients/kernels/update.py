@@ -35,6 +35,7 @@ class Update:
     alike : whether all steps of a round have the same settings.
     steady : whether all rounds have the same settings.
     factor : the strategy's multiplier for the round's learning rates.
+    frozen, private : the indices of the tensors that do not train, and of those without a proximal term.
     """
 
     work: LocalWork
@@ -47,6 +48,8 @@ class Update:
     alike: bool
     steady: bool
     factor: float = 1.0
+    frozen: frozenset[int] = frozenset()
+    private: frozenset[int] = frozenset()
 
     @classmethod
     def of(cls, work: LocalWork) -> Update:
@@ -60,12 +63,14 @@ class Update:
 
     def begun(self, round: int, given: Given = PLAIN) -> Update:
         """Return the first step of a round, with the strategy's proximal term and learning rate multiplier."""
-        if self.steady and given.pull == 0.0 and given.rate == 1.0 and given.pace is None:
+        private = given.private if given.pull or self.work.proximal_mu else frozenset()
+        special = given.pace is not None or bool(given.frozen or private)
+        if self.steady and given.pull == 0.0 and given.rate == 1.0 and not special:
             return self
         begun = replace(self, round=round, number=1, rate=self.work.rate(round) * given.rate, factor=given.rate)
-        if given.pace is not None:
-            # The fast paths bypass `Stacked.apply`, which adapts the learning rate.
-            begun = replace(begun, plain=False, heavy_ball=False)
+        if special:
+            # The fast paths bypass `Stacked.apply`, which adapts the learning rate and treats tensors differently.
+            begun = replace(begun, plain=False, heavy_ball=False, frozen=given.frozen, private=private)
         if not given.pull:
             return begun
         # `pull` adds to FedProx's coefficient of (w - start).

@@ -11,7 +11,7 @@ arrays with the same interface (`fedsim.clients.device`).
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, SupportsIndex
 
@@ -144,6 +144,28 @@ class Pace:
 
 
 @dataclass(frozen=True)
+class LocalStep:
+    """One local step of the A clients of a lane that are still training, before it is taken.
+
+    Attributes
+    ----------
+    rows : (A,) the clients' rows in the lane.
+    params : (A, d) a copy of the clients' current parameters.
+    lr : the step's learning rate.
+    gradient : returns the gradients (A, d) of the loss on this step's batches, at any parameters (A, d).
+    """
+
+    rows: npt.NDArray[np.int64]
+    params: Rows
+    lr: float
+    gradient: Callable[[Rows], Rows]
+
+
+StepHook = Callable[[LocalStep], Rows | None]
+"""Is called before each local step. It returns None, or rows (A, d) that replace the gradients of the loss."""
+
+
+@dataclass(frozen=True)
 class Given:
     """A lane's training inputs besides the model; none by default.
 
@@ -155,6 +177,9 @@ class Given:
     rate : a factor for the learning rates.
     taken : (C,) the number of earlier rounds in which each client delivered, if batches carry over between rounds.
     pace : how each client's learning rate adapts to its gradients; None for no adaptation.
+    frozen : the indices of the layout's tensors that do not train. Their update is exactly zero.
+    private : the indices of the tensors that are not sent to the server. No proximal term applies to them.
+    on_step : is called before each local step.
     """
 
     shift: Rows | None = None
@@ -163,6 +188,9 @@ class Given:
     rate: float = 1.0
     taken: npt.NDArray[np.int64] | None = None
     pace: Pace | None = None
+    frozen: frozenset[int] = frozenset()
+    private: frozenset[int] = frozenset()
+    on_step: StepHook | None = None
 
 
 PLAIN = Given()

@@ -1,0 +1,86 @@
+"""Calls `Given.on_step` before each local step, and lets it compute gradients on the step's batches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedsim.clients.device import as_array
+from fedsim.clients.kernels.feed import Step, fresh
+from fedsim.clients.kernels.stacked import Stacked
+from fedsim.clients.kernels.update import Update
+from fedsim.core.client_hooks import LocalStep, Rows, StepHook
+from fedsim.core.contracts import Ids
+
+Differentiate = Callable[[tuple[Tensor, ...]], tuple[Tensor, Sequence[Tensor]]]
+"""Returns the losses (A,) and the gradients of one step's batches, at parameters that are given tensor by tensor."""
+
+
+def call_hook(
+    hook: StepHook, rows: Ids, stacked: Stacked, update: Update, differentiate: Differentiate
+) -> Tensor | None:
+    """Call the hook for the A clients in `rows` of a lane.
+
+    If the hook returns gradients, take the step with them and return the losses (A,) of the hook's first gradient.
+    Otherwise return None; the kernel then takes its usual step.
+    """
+    losses: list[Tensor] = []
+
+    def split(flat: Rows) -> tuple[Tensor, ...]:
+        ends = np.cumsum([weight[0].numel() for weight in stacked.weights]).tolist()
+        return tuple(
+            fresh(flat[:, first:last].astype(np.float32, copy=False), weight.device).view(weight.shape)
+            for first, last, weight in zip([0, *ends], ends, stacked.weights, strict=False)
+        )
+
+    def compute_gradient(points: Rows) -> Rows:
+        loss, gradients = differentiate(split(points))
+        losses.append(loss)
+        return _flatten(gradients)
+
+    found = hook(LocalStep(rows, _flatten(stacked.weights), update.rate, compute_gradient))
+    if found is None:
+        return None
+    with torch.no_grad():
+        stacked.apply(update, split(found))
+    return losses[0] if losses else differentiate(tuple(weight.clone() for weight in stacked.weights))[0]
+
+
+def _flatten(tensors: Sequence[Tensor]) -> Rows:
+    """Join stacked tensors (A, ...) into new rows (A, d)."""
+    return as_array(torch.cat([tensor.detach().to_dense().reshape(len(tensor), -1) for tensor in tensors], dim=1))
+
+
+@dataclass(frozen=True)
+class _GradientRecorder(Stacked):
+    """Stacked parameters that record the gradients of a step instead of taking it."""
+
+    gradients: list[Tensor] = field(default_factory=list)
+
+    def apply(self, update: Update, gradients: Sequence[Tensor], *args: object, **kwargs: object) -> None:
+        """Record the gradients."""
+        self.gradients.extend(gradients)
+
+
+@dataclass(frozen=True)
+class HookedStep:
+    """Wraps the `step` of a batched kernel. `order` holds the lane's row of each stacked client."""
+
+    usual: Callable[[Stacked, Step, Update], Tensor]
+    hook: StepHook
+    order: Ids
+
+    def step(self, stacked: Stacked, batch: Step, update: Update) -> Tensor:
+        """Call the hook, and take the step; see `Stepper.step`."""
+
+        def differentiate(points: tuple[Tensor, ...]) -> tuple[Tensor, Sequence[Tensor]]:
+            recorder = _GradientRecorder(points, stacked.starts, stacked.slots)
+            # The fast paths would change the parameters without storing a gradient.
+            return self.usual(recorder, batch, replace(update, plain=False, heavy_ball=False)), recorder.gradients
+
+        losses = call_hook(self.hook, self.order[: len(stacked.weights[0])], stacked, update, differentiate)
+        return self.usual(stacked, batch, update) if losses is None else losses
