@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.evaluation import BATCH, Chunks, Evaluator, Runner
+from fedsim.clients.evaluation import Chunks, Evaluator, Runner
 from fedsim.core import ClientData, Examples, LocalWork, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.task import TaskMetric
@@ -56,7 +56,7 @@ class ClientEvaluator:
     def evaluate(self, params: Parameters, run: Runner | None = None) -> Vector:
         """Return the metric of a model (d + b,) for each client, (M,). A chunk is a batch of examples."""
         job = partial(_evaluate_batches, params=params, clients=self.clients)
-        return self._values((run or self.evaluator.run)(job, -(-self.num_examples // BATCH)))
+        return self._values((run or self.evaluator.run)(job, -(-self.num_examples // self.evaluator.batch_size)))
 
     def personalized(self, params: Parameters, round: int, run: Runner | None = None) -> Vector:
         """Fine-tune a model (d + b,) on each client, and return the metric of each client's own model, (M,).
@@ -80,13 +80,13 @@ class ClientEvaluator:
 
 
 def _evaluate_batches(evaluator: Evaluator, chunks: range, params: Parameters, clients: Ids) -> Chunks:
-    return evaluator.by_owner(params, _batches(_evaluated_data(evaluator), clients, chunks))
+    return evaluator.by_owner(params, _batches(evaluator, clients, chunks))
 
 
 def _personalize_groups(
     evaluator: Evaluator, chunks: range, params: Parameters, groups: list[Ids], work: LocalWork, round: int
 ) -> Chunks:
-    trainer, data, found = evaluator.personal_trainer(work), _evaluated_data(evaluator), []
+    trainer, found = evaluator.personal_trainer(work), []
     params, size = evaluator.arrays.cached("model", params), trainer.layout.size
     for number in chunks:
         for lane in trainer.lanes(params, groups[number], round):
@@ -95,7 +95,7 @@ def _personalize_groups(
                 own[:size] += lane.deltas[place]
                 if lane.buffers is not None:
                     own[size:] = lane.buffers[place]
-                found += evaluator.by_owner(own, _batches(data, np.array([client])), check=False).results
+                found += evaluator.by_owner(own, _batches(evaluator, np.array([client])), check=False).results
     return Chunks(found)  # Generators and buffers are reset for each client, so the chunks are independent.
 
 
@@ -103,13 +103,14 @@ def _evaluated_data(evaluator: Evaluator) -> Any:
     return own_part(evaluator.data) or evaluator.data
 
 
-def _batches(data: Any, clients: Ids, chunks: range | None = None) -> Iterator[tuple[Examples, Ids]]:
+def _batches(evaluator: Evaluator, clients: Ids, chunks: range | None = None) -> Iterator[tuple[Examples, Ids]]:
     """Cut the clients' examples into batches, and yield those numbered in `chunks` (or all) with their owners."""
+    data, size = _evaluated_data(evaluator), evaluator.batch_size
     counts = data.num_examples[clients]
     owners = np.repeat(clients, counts)
     places = np.arange(len(owners)) - np.repeat(np.cumsum(counts) - counts, counts)  # 0, 1, ... for each client
-    for number in range(-(-len(owners) // BATCH)) if chunks is None else chunks:
-        batch = slice(number * BATCH, (number + 1) * BATCH)
+    for number in range(-(-len(owners) // size)) if chunks is None else chunks:
+        batch = slice(number * size, (number + 1) * size)
         yield _gather_examples(data, owners[batch], places[batch]), owners[batch]
 
 

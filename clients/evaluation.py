@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from copy import copy
 from dataclasses import dataclass
-from functools import partial, reduce
+from functools import cached_property, partial, reduce
 from itertools import pairwise
 from typing import Any
 
@@ -20,6 +20,7 @@ from torch import Tensor
 
 from fedsim.clients import gpu
 from fedsim.clients.device import ArrayDevice
+from fedsim.clients.evaluation_batch import choose_batch_size, measure_example_bytes
 from fedsim.clients.kernels.feed import fresh, shared
 from fedsim.clients.numerics import pin
 from fedsim.clients.training import Trainer
@@ -30,14 +31,13 @@ from fedsim.models import Model
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import Held
 from fedsim.models.modules.building import build, layout, trained
+from fedsim.models.modules.frozen_memory import share_frozen
 from fedsim.models.modules.output_check import called, refuse_counting, usable
 from fedsim.plugins.errors import failed, place_of_error
 from fedsim.plugins.randomness import no_unseeded
 from fedsim.task import LearningTask
 from fedsim.task.metric import Measured
 
-BATCH = 512
-"""The number of examples in an evaluation batch. It is a constant because it affects the last bit of the loss."""
 _KEY = 1
 
 
@@ -68,6 +68,8 @@ class Evaluator:
     Parameters
     ----------
     device : the device's name, or the host's `ArrayDevice`, so that training and evaluation share the model's upload.
+    batch_size : the number of examples in a batch. By default, `choose_batch_size` decides.
+    sized_for : the device for which the default batch size is chosen, if the run's hosts use another than `device`.
 
     Raises
     ------
@@ -82,11 +84,14 @@ class Evaluator:
         device: str | ArrayDevice = "cpu",
         task: LearningTask | None = None,
         seed: int = 0,
+        batch_size: int | None = None,
+        sized_for: str | None = None,
     ) -> None:
         self.arrays = ArrayDevice(device) if isinstance(device, str) else device
         self._device = self.arrays.device
         pin(str(self._device))
         self.data, self._config, self._seed = data, config, seed
+        self._batch_size, self._sized_for = batch_size, sized_for or str(self._device)
         self._quadratic = None
         if isinstance(data, QuadraticData):
             assert weights is not None, "the objective of a quadratic problem depends on the clients' weights"
@@ -100,12 +105,21 @@ class Evaluator:
         assert filled.loss is not None
         self._loss, self._metrics = filled.loss, filled.metrics or ()
         module = build(config, data.input_shape, self._loss.outputs(targets), seed, tokens=targets.integers)
-        self._module, self._name = module.to(self._device).eval(), called(config, module)
+        share_frozen(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
+        self._module, self._name = module.to(self._device), called(config, module)
         self._layout = layout(self._module, config.buffer_mode)
         self._custom = config.brought or self._loss.brought  # Only user code can draw random numbers in eval mode.
         self._held = Held.of(self._module, config.buffer_mode) if config.brought else None
         self._resident: dict[int, tuple[Tensor, Tensor]] = {}
         self._personal: tuple[LocalWork, Trainer] | None = None
+
+    @cached_property
+    def batch_size(self) -> int:
+        """The number of examples in a batch. It affects the last bits of the loss, so all hosts use the driver's."""
+        if self._batch_size is not None:
+            return self._batch_size
+        x = fresh(self._test.x[:2], self._device)
+        return choose_batch_size(measure_example_bytes(self._module, x), self._sized_for)
 
     def try_out(self) -> None:
         """Check on two test examples that the loss can compare the model's outputs with the targets.
@@ -148,7 +162,8 @@ class Evaluator:
         """Return the metrics of a model (d + b,) in eval mode. `run` computes the batches; by default `self.run`."""
         if self._quadratic is not None:
             return self._quadratic.evaluate(params)
-        batches = (run or self.run)(partial(Evaluator._test_batches, params=params), -(-len(self._test) // BATCH))
+        count = -(-len(self._test) // self.batch_size)
+        batches = (run or self.run)(partial(Evaluator._test_batches, params=params), count)
         total = 0.0
         for loss, _ in batches:  # The built-in `sum` rounds differently in different versions of Python.
             total += loss
@@ -221,13 +236,14 @@ class Evaluator:
                 losses.append(self._loss.of(output, y).double().sum())
                 read = self._loss.read(output, y)
                 measured.append([metric.measure(*read) for metric in self._metrics])
-                del x  # Free a batch of large images before the next one is read.
+                del x, output, read  # Free large images and logits before the next batch is computed.
             return Chunks([*zip(torch.stack(losses).tolist(), measured, strict=True)], independent())
 
     def _test_batch(self, number: int) -> tuple[Tensor, Tensor]:
         """Return a batch of the test set in new tensors. It stays on a GPU for later evaluations if there is room."""
         if number not in self._resident:
-            x, y = (array[number * BATCH : (number + 1) * BATCH] for array in (self._test.x, self._test.y))
+            rows = slice(number * self.batch_size, (number + 1) * self.batch_size)
+            x, y = self._test.x[rows], self._test.y[rows]
             batch = fresh(x, self._device), fresh(y, self._device)
             if not self.arrays.has_free_memory(0):  # The batch is already allocated.
                 return batch

@@ -40,6 +40,7 @@ from fedsim.models.modules.building import build, layout, values
 from fedsim.models.modules.fisher import information
 from fedsim.models.modules.flops import forward_flops
 from fedsim.models.modules.frozen import frozen_sha256
+from fedsim.models.modules.frozen_memory import share_frozen
 from fedsim.models.modules.sharing import move
 from fedsim.privacy.clipping import shorten
 from fedsim.system.memory_limit import allocation_failed, out_of_memory
@@ -96,6 +97,8 @@ class Trainer:
         self.frozen_sha256 = frozen_sha256(module, self.layout) if config.brought else None
         """The hash of the tensors that a custom module holds but does not train; None if there are none."""
         custom = config.brought or self._loss.brought
+        # Custom training may write into frozen parameters, which must not reach the other modules of this process.
+        base = share_frozen(module, self._device) if foreign is None else share_frozen(module, writable=True)
         if custom or foreign is not None:
             move(module, self._device)
         self._full_batch_trainer: Trainer | None = None
@@ -103,7 +106,7 @@ class Trainer:
         self._fisher_module: torch.nn.Module | None = None
         brought = config.brought or foreign is not None
         mode, lent = config.buffer_mode, foreign is not None
-        whole = Loaded(module, self.layout, mode, self._device, self._loss, lent=lent) if brought else None
+        whole = Loaded(module, self.layout, mode, self._device, self._loss, lent=lent, base=base) if brought else None
         self._loaded = whole
         self._held = whole.held if whole is not None and any(True for _ in module.buffers()) else None
         self.plan: KernelChoice
@@ -225,6 +228,7 @@ class Trainer:
         if self._full_batch_trainer is None:
             examples, decay = max(1, int(self._counts.max(initial=1))), self._work.weight_decay
             work = LocalWork(local_epochs=1, batch_size=examples, lr=1.0, weight_decay=decay)
+            work = replace(work, began_in_old_release=self._work.began_in_old_release)
             if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too
                 work = replace(work, lane_bytes=self._work.lane_bytes)
             # The exact objective has no gradient noise.
@@ -237,7 +241,9 @@ class Trainer:
         if isinstance(self._data, QuadraticData):
             return np.repeat(self._data.curvature[clients, None], self.layout.size, axis=1).astype(np.float32)
         if self._fisher_module is None:
-            self._fisher_module = self._build().to(self._device).eval()
+            self._fisher_module = self._build().eval()
+            share_frozen(self._fisher_module, self._device)
+            self._fisher_module.to(self._device)
         found = np.zeros(deltas.shape, np.float32, like=deltas)
         for place in np.flatnonzero(self._counts[clients]):
             x, _ = self._all_examples(clients[place])

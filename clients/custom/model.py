@@ -17,6 +17,7 @@ from fedsim.models.modules import generators
 from fedsim.models.modules.attributes import Beside
 from fedsim.models.modules.buffers import Held, into_training
 from fedsim.models.modules.building import trained
+from fedsim.models.modules.frozen_memory import have_equal_bytes
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.task import Loss
 
@@ -29,6 +30,7 @@ class Loaded:
     mode : the value of `model.buffers`.
     loss : the loss that the run minimizes.
     lent : whether user code gets the module. It could then modify frozen parameters, so `load` restores them.
+    base : the values of frozen parameters that are held in shared memory, by name; see `share_frozen`.
     """
 
     def __init__(
@@ -40,13 +42,16 @@ class Loaded:
         loss: Loss | None = None,
         *,
         lent: bool = True,
+        base: Mapping[str, Tensor] | None = None,
     ) -> None:
         self.module, self.layout, self.device, self.loss = module.to(device), layout, device, loss
         self._mode, self.held = mode, Held(module, mode)
         self._trains = {name: value.requires_grad for name, value in module.named_parameters()}
         self._weights = trained(module)
-        frozen = [value for value in module.parameters() if not value.requires_grad] if lent else []
-        self._frozen = [(value, value.detach().clone()) for value in frozen]
+        self._base, self._lent = base or {}, lent
+        frozen = {name: value for name, value in module.named_parameters() if lent and not value.requires_grad}
+        self._frozen = [(value, value.detach().clone()) for name, value in frozen.items() if name not in self._base]
+        self._shared = [(value, self._base[name]) for name, value in frozen.items() if name in self._base]
         self._beside = Beside(module)
         self._moving: tuple[str, ...] | None = None
 
@@ -64,6 +69,10 @@ class Loaded:
         with torch.no_grad():
             for value, first in self._frozen:
                 value.copy_(first)
+            for value, first in self._shared:
+                # On the CPU, writing to a shared page would make a private copy of it.
+                if not (value.is_cpu and value.is_contiguous() and have_equal_bytes(value, first)):
+                    value.copy_(first)
             for weight, values in zip(self._weights, self.layout.views(start).values(), strict=True):
                 weight.copy_(fresh(np.asarray(values, order="C"), self.device))
                 weight.grad = None  # The previous client may have left a gradient.
@@ -97,10 +106,18 @@ class Loaded:
         return self._moving
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
-        """Return copies of the dense tensors in the module's `state_dict`, by name."""
-        found = {name: value.detach().cpu() for name, value in self._dense_state().items()}
-        # numpy has no bfloat16
-        return {n: (v.float() if v.dtype == torch.bfloat16 else v).numpy().copy() for n, v in found.items()}
+        """Return the dense tensors in the module's `state_dict`, by name.
+
+        They are copies, except for the shared frozen parameters of a module that is not lent, which are read-only.
+        """
+        found = {}
+        for name, value in self._dense_state().items():
+            # numpy has no bfloat16
+            array = (value.float() if value.dtype == torch.bfloat16 else value).detach().cpu().numpy()
+            if name in self._base and not self._lent:
+                array.setflags(write=False)
+            found[name] = array.copy() if array.flags.writeable else array
+        return found
 
     def _dense_state(self) -> dict[str, Tensor]:
         """Return the `state_dict` without sparse constants, which NumPy cannot represent."""

@@ -14,12 +14,15 @@ from torch.nn.modules.conv import _ConvNd
 from fedsim.clients.kernels.module_check import Found
 from fedsim.core import LocalWork
 from fedsim.models import Model
+from fedsim.models.modules.activations import measure_forward_bytes
 from fedsim.models.modules.building import trained
 from fedsim.optimizers import chosen
 from fedsim.task import Loss
 
 LANE_BYTES = {"cpu": 8 << 20, "cuda": 8 << 30}
 """The default of `client.lane_bytes`: about one core's cache on a CPU, and part of the memory on a GPU."""
+TRANSIENT_FACTOR = 8
+"""On a CPU, activations that autograd does not save may take this many times `lane_bytes`. They are freed at once."""
 LONGEST = 4096
 """The most clients in a lane under `lane: auto`. Larger lanes are not faster."""
 
@@ -56,6 +59,7 @@ def plan(
     - `lane: auto` takes as many clients as fit into `lane_bytes`. On a CPU, where the limit stands for a cache,
       a client counts twice the size of the parameters plus the activations of one batch, and convolutional models
       train one client at a time. On a GPU, where the limit is memory, a client counts all that it allocates.
+    - Autograd saves nothing in a frozen backbone, so the activations of a custom model's forward pass count too.
     """
     kind = torch.device(device).type
     budget = work.lane_bytes or LANE_BYTES[kind]
@@ -76,6 +80,9 @@ def plan(
         return KernelChoice("sequential", 1, "convolutions on a CPU are not faster in batches of clients")
     activations = work.batch_size * kept_bytes(module, input_shape, tokens=tokens)
     each = 2 * 4 * size + activations if kind == "cpu" else _peak_bytes(work, size, activations)
+    if config.brought and not work.began_in_old_release:
+        passing = work.batch_size * measure_forward_bytes(module, _make_example(module, input_shape, tokens))
+        each = max(each, passing // TRANSIENT_FACTOR if kind == "cpu" else _peak_bytes(work, size, 0) + passing)
     return KernelChoice(name, fit(budget, each), f"{each} bytes a client, {budget} bytes a lane on {kind}{note}")
 
 
@@ -116,7 +123,12 @@ def kept_bytes(module: nn.Module, input_shape: tuple[int, ...], *, tokens: bool 
         return tensor
 
     with torch.autograd.graph.saved_tensors_hooks(count, lambda tensor: tensor):
-        kind, place = torch.int64 if tokens else torch.float32, next(module.parameters()).device
-        result = module(torch.zeros((1, *input_shape), dtype=kind, device=place))
+        result = module(_make_example(module, input_shape, tokens))
     del result  # The output kept the saved tensors alive, so that no address was reused.
     return total
+
+
+def _make_example(module: nn.Module, input_shape: tuple[int, ...], tokens: bool) -> Tensor:
+    """Return a batch of one example of zeros on the module's device."""
+    kind, place = torch.int64 if tokens else torch.float32, next(module.parameters()).device
+    return torch.zeros((1, *input_shape), dtype=kind, device=place)

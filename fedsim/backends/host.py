@@ -59,6 +59,7 @@ class HostPlan:
     deterministic : the value of `engine.deterministic`.
     gpu_share : the fraction of a GPU's memory that one host may plan to use.
     gpus : the CUDA_VISIBLE_DEVICES of each worker process. Ray assigns GPUs itself.
+    evaluation_batch : the number of examples in an evaluation batch.
     """
 
     model: Any
@@ -77,6 +78,7 @@ class HostPlan:
     deterministic: bool = True
     gpu_share: float = 1.0
     gpus: tuple[str, ...] = ()
+    evaluation_batch: int | None = None
 
 
 class Host:
@@ -93,7 +95,9 @@ class Host:
         device = ArrayDevice(plan.device)
         # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
         self.device = CPU if self.trainer.plan.kernel in ("foreign", "quadratic") else device
-        evaluator = cache(partial(Evaluator, plan.model, data, None, device, plan.task, plan.seed))
+        evaluator = cache(
+            partial(Evaluator, plan.model, data, None, device, plan.task, plan.seed, plan.evaluation_batch)
+        )
         self.nodes = {
             index: Node(
                 index,

@@ -115,6 +115,8 @@ class LocalWork:
     a random crop of the original size. `crop_mean` pads with the mean color of `data.normalise` instead. `flip`
     mirrors horizontally with probability 1/2.
     """
+    began_in_old_release: bool = field(default=False, repr=False, metadata={"internal": True})
+    """Whether release 0.1 or 0.2 began the run. Its lanes and evaluation batches then keep their sizes."""
 
     def __post_init__(self) -> None:
         """Use the training method's default number of steps if neither steps nor epochs are set."""

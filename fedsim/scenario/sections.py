@@ -39,6 +39,11 @@ class Evaluate:
     """Also evaluate each client after fine-tuning the global model on its data for this many epochs, reported as
     personal_<metric>_mean and so on. The fine-tuned models are discarded and do not affect the run.
     """
+    batch_size: Count | None = field(default=None, metadata=LATER)
+    """The number of examples that are evaluated at once. The default is 512 if their inputs, activations and outputs
+    need at most 512 MiB. Otherwise it is as many as fit into 64 MiB on a CPU or 512 MiB on a GPU. It can change the
+    last bits of the reported metrics, but not the training.
+    """
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,7 +18,7 @@ from fedsim.core import (
     ScenarioError,
     Targets,
 )
-from fedsim.core.config.accepted import is_accepted
+from fedsim.core.config.accepted import began_in_old_release, is_accepted
 from fedsim.core.config.inputs import Input, hold
 from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned
@@ -148,6 +148,8 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
     data = _convert_data(scenario, data)
     world = world_of(scenario, data, inputs)
     scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
+    if began_in_old_release():
+        scenario = replace(scenario, client=replace(scenario.client, began_in_old_release=True))
     process, clock = environment(scenario.participation, scenario.devices, world)
     strategy = scenario.strategy
     if strategy.name == "stock" and (nodes := scenario.nodes_for(data.num_clients)) != data.num_clients:

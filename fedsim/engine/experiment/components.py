@@ -16,6 +16,7 @@ from fedsim.clients import gpu, numerics
 from fedsim.clients.custom.kernel import Opens
 from fedsim.clients.custom.work import ClassWork
 from fedsim.clients.evaluation import Evaluator
+from fedsim.clients.evaluation_batch import USUAL_ROWS
 from fedsim.clients.gossip.node import PeerPlan
 from fedsim.clients.sketch import Sketch
 from fedsim.clients.training import Trainer
@@ -220,7 +221,9 @@ class Experiment:
     def evaluator(self) -> Evaluator:
         """The evaluator of the global model."""
         scenario = self.scenario
-        return Evaluator(scenario.model, self.data, self.population.weights, task=self.task, seed=scenario.seed)
+        rows = scenario.evaluate.batch_size or (USUAL_ROWS if scenario.client.began_in_old_release else None)
+        weights = self.population.weights
+        return Evaluator(scenario.model, self.data, weights, "cpu", self.task, scenario.seed, rows, self.device)
 
     @cached_property
     def judge(self) -> ClientEvaluation | None:
@@ -308,6 +311,7 @@ class Experiment:
             peers=self.peer_plan,
             foreign=self.foreign,
             task=self.task,
+            evaluation_batch=None if self.task is None else self.evaluator.batch_size,
             uplink=self.uplink,
             faults=None if self.scenario.faults is None else partial(self.scenario.faults.events, self.scenario.seed),
         )

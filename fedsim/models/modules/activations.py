@@ -1,0 +1,64 @@
+"""Estimate the memory that a forward pass needs while it runs, apart from what autograd saves."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils.weak import WeakIdKeyDictionary
+
+LIVE_TENSORS = 3
+"""An operation's input and output, and a residual or a softmax of that size, exist at the same time."""
+
+
+def measure_forward_bytes(module: nn.Module, x: Tensor) -> int:
+    """Return the bytes per example that a forward pass on the batch x (B, ...) needs, even without gradients.
+
+    The estimate is `LIVE_TENSORS` times the largest tensor that is computed from x, including the output. It depends
+    only on shapes, so it is the same on every machine.
+
+    >>> measure_forward_bytes(nn.Sequential(nn.Linear(5, 100), nn.Linear(100, 2)), torch.ones(2, 5))
+    1200
+    """
+    with torch.no_grad(), _LargestActivation(x) as watched:
+        output = module(x)
+    # TorchScript hides its operations, so the output is counted separately.
+    largest = max(watched.largest, *map(_count_bytes, _find_tensors([x, output])))
+    return LIVE_TENSORS * -(-largest // len(x))
+
+
+class _LargestActivation(TorchFunctionMode):
+    """Records the size of the largest tensor that depends on the input. Other tensors do not grow with the batch."""
+
+    def __init__(self, x: Tensor) -> None:
+        super().__init__()
+        self.largest = 0
+        self._derived = WeakIdKeyDictionary({x: True})  # type: ignore[no-untyped-call]
+
+    def __torch_function__(
+        self,
+        func: Callable[..., object],
+        types: object,
+        args: Sequence[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+    ) -> object:
+        result = func(*args, **(kwargs or {}))
+        if any(tensor in self._derived for tensor in _find_tensors([args, kwargs])):
+            for tensor in _find_tensors(result):
+                self._derived[tensor] = True
+                self.largest = max(self.largest, _count_bytes(tensor))
+        return result
+
+
+def _find_tensors(value: object) -> Iterator[Tensor]:
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _find_tensors(item)
+
+
+def _count_bytes(tensor: Tensor) -> int:
+    return tensor.numel() * tensor.element_size() if tensor.layout == torch.strided else 0

@@ -1,0 +1,205 @@
+"""Hold the large frozen parameters of a model once per machine.
+
+The trainers and evaluators of the driver, of its hosts and of the runs of a study each build the module. `share_frozen`
+moves the frozen parameters of each copy into one memory segment. A parameter is replaced only by bytes that were
+compared with its own, so sharing cannot change a result.
+
+On Linux a segment is an anonymous, sealed file. Other processes of the same user find it through an empty marker file
+whose name gives the holder's process id and file descriptor. The system frees the segment when its last user ends, even
+after a crash. On other systems, only the modules of one process share a segment.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import mmap
+import os
+import tempfile
+import weakref
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from hashlib import sha256
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+SMALLEST_TENSOR = 256 << 10
+"""Smaller parameters stay private. They include those that depend on the seed, such as a frozen factor of LoRA."""
+SMALLEST_BASE = 8 << 20
+"""A model with fewer bytes of large frozen parameters is left as it is."""
+_ALIGNMENT = 64
+_COMPARED_BYTES = 1 << 20
+
+_segments: weakref.WeakSet[Segment] = weakref.WeakSet()
+"""The segments that modules of this process use."""
+
+
+def share_frozen(module: nn.Module, device: torch.device | None = None, *, writable: bool = False) -> dict[str, Tensor]:
+    """Point the large frozen parameters of a module on the CPU to memory that equal modules share.
+
+    Parameters
+    ----------
+    module : a newly built module. Its frozen parameters keep their values and types.
+    device : where the module will run. The modules of one process also share their copy on a GPU.
+    writable : whether the module's frozen parameters may be modified in place. The module then gets a copy-on-write
+        view, which takes memory only for the pages that are written.
+
+    Returns
+    -------
+    The shared values by parameter name. Nobody may modify them.
+
+    >>> first, second = (nn.Embedding.from_pretrained(torch.ones(1 << 16, 64)) for _ in range(2))
+    >>> [*share_frozen(first)], [*share_frozen(second)], first.weight.data_ptr() == second.weight.data_ptr()
+    (['weight'], ['weight'], True)
+    """
+    frozen = _find_shareable(module)
+    if sum(value.nbytes for value in frozen.values()) < SMALLEST_BASE:
+        return {}
+    try:
+        segment, names = _find_or_create_segment(frozen)
+        private = segment.map_tensors() if writable else None
+    except OSError:  # Sharing only saves memory, so a limit on files or mappings does not stop the run.
+        return {}
+    weakref.finalize(module, lambda _: None, segment)  # The segment stays open for as long as the module lives.
+    shared = {name: segment.get_tensor(name, device or torch.device("cpu")) for name in names}
+    for name, value in shared.items():
+        frozen[name].data = value if private is None else private[name]
+    return shared
+
+
+def have_equal_bytes(one: Tensor, other: Tensor) -> bool:
+    """Return whether two contiguous CPU tensors of the same size hold the same bytes, without copying them."""
+    left, right = _view_bytes(one), _view_bytes(other)
+    parts = (slice(first, first + _COMPARED_BYTES) for first in range(0, len(left), _COMPARED_BYTES))
+    return all(np.array_equal(left[part], right[part]) for part in parts)
+
+
+class Segment:
+    """An open file with the frozen parameters of one model. The segment owns the descriptor `file`."""
+
+    def __init__(self, file: int, key: str, frozen: Mapping[str, Tensor]) -> None:
+        self.key, self._file, self._offsets = key, file, _compute_offsets(frozen)
+        self._types = {name: (value.dtype, value.shape) for name, value in frozen.items()}
+        weakref.finalize(self, os.close, file)
+        self._copies = {"cpu": self.map_tensors()}
+
+    def map_tensors(self) -> dict[str, Tensor]:
+        """Return the parameters in a new copy-on-write mapping."""
+        memory = mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY)
+        return {
+            name: torch.frombuffer(memory, dtype=dtype, count=shape.numel(), offset=self._offsets[name]).view(shape)
+            for name, (dtype, shape) in self._types.items()
+        }
+
+    def get_tensor(self, name: str, device: torch.device) -> Tensor:
+        """Return this process's copy of a parameter on a device."""
+        copies = self._copies.setdefault(str(device), {})
+        if name not in copies:
+            copies[name] = self._copies["cpu"][name].to(device)
+        return copies[name]
+
+    def find_equal(self, frozen: Mapping[str, Tensor]) -> list[str]:
+        """Return the names of the parameters that have the same bytes here."""
+        return [name for name, value in frozen.items() if have_equal_bytes(value, self._copies["cpu"][name])]
+
+    def publish(self, folder: Path) -> None:
+        """Create the marker file that leads other processes to this segment."""
+        marker = folder / f"{self.key}.{os.getpid()}.{self._file}"
+        marker.touch()
+        weakref.finalize(self, marker.unlink, missing_ok=True)
+
+
+def _find_shareable(module: nn.Module) -> dict[str, Tensor]:
+    """Return the large, plain frozen parameters that are not views of a trainable parameter or of a buffer."""
+    changing = (*(value for value in module.parameters() if value.requires_grad), *module.buffers())
+    storages = {value.untyped_storage().data_ptr() for value in changing if value.layout == torch.strided}
+    return {
+        name: value
+        for name, value in module.named_parameters()
+        if type(value) is nn.Parameter
+        and (value.device.type, value.layout, value.is_quantized) == ("cpu", torch.strided, False)
+        and value.is_contiguous()
+        and value.nbytes >= SMALLEST_TENSOR
+        and value.untyped_storage().data_ptr() not in storages
+    }
+
+
+def _compute_offsets(frozen: Mapping[str, Tensor]) -> dict[str, int]:
+    """Return each parameter's position in a segment. It keeps its alignment, on which MKL's rounding can depend."""
+    offsets, end = {}, 0
+    for name, value in frozen.items():
+        offsets[name] = end + (value.data_ptr() - end) % _ALIGNMENT
+        end = offsets[name] + value.nbytes
+    return offsets
+
+
+def _find_or_create_segment(frozen: Mapping[str, Tensor]) -> tuple[Segment, list[str]]:
+    """Return a segment that holds most of the bytes of the parameters, and the names of those that it holds."""
+    form = [(name, value.dtype, value.shape) for name, value in frozen.items()], _compute_offsets(frozen)
+    key, total = sha256(repr(form).encode()).hexdigest()[:16], sum(value.nbytes for value in frozen.values())
+    with _lock_marker_folder() as folder:
+        for segment in _list_segments(key, frozen, folder):
+            names = segment.find_equal(frozen)
+            if 2 * sum(frozen[name].nbytes for name in names) > total:  # Otherwise it is another model of this form.
+                break
+        else:
+            segment, names = Segment(_write_file(key, frozen), key, frozen), [*frozen]
+        if folder is not None and segment not in _segments:
+            segment.publish(folder)
+        _segments.add(segment)
+    return segment, names
+
+
+def _list_segments(key: str, frozen: Mapping[str, Tensor], folder: Path | None) -> Iterator[Segment]:
+    """Yield the segments for a model of this form: first this process's, then those that other processes published."""
+    yield from [segment for segment in _segments if segment.key == key]
+    for marker in [] if folder is None else sorted(folder.glob("*.*.*")):
+        theirs, process, file = marker.name.split(".", 2)
+        path = f"/proc/{process}/fd/{file}"
+        with suppress(OSError):  # The holder may end at any moment.
+            if not os.path.exists(path) or not os.readlink(path).startswith(f"/memfd:fedsim-frozen-{theirs}"):
+                marker.unlink()  # Its process was killed.
+            elif theirs == key and process != str(os.getpid()):
+                yield Segment(os.open(path, os.O_RDONLY | os.O_CLOEXEC), key, frozen)
+
+
+def _write_file(key: str, frozen: Mapping[str, Tensor]) -> int:
+    """Write the parameters into a new anonymous file, and return its descriptor."""
+    seals = hasattr(os, "memfd_create")
+    flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING if seals else 0
+    with open(os.memfd_create(f"fedsim-frozen-{key}", flags), "wb") if seals else tempfile.TemporaryFile() as file:
+        for name, offset in _compute_offsets(frozen).items():
+            file.seek(offset)
+            file.write(_view_bytes(frozen[name]).data)
+        file.flush()
+        if seals:
+            fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_WRITE | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
+        return os.dup(file.fileno())
+
+
+@contextmanager
+def _lock_marker_folder() -> Iterator[Path | None]:
+    """Yield the user's folder of marker files, or None if there can be none.
+
+    The folder is locked, so that processes that start together create only one segment.
+    """
+    if not hasattr(os, "memfd_create"):
+        yield None
+        return
+    folder = Path(tempfile.gettempdir()) / f"fedsim-frozen-{os.getuid()}"
+    folder.mkdir(mode=0o700, exist_ok=True)
+    if folder.is_symlink() or folder.stat().st_uid != os.getuid():
+        yield None
+        return
+    lock = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield folder
+    finally:
+        os.close(lock)
+
+
+def _view_bytes(tensor: Tensor) -> np.ndarray[tuple[int, ...], np.dtype[np.uint8]]:
+    return tensor.detach().reshape(-1).view(torch.uint8).numpy()
