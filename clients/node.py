@@ -26,14 +26,17 @@ from fedsim.clients.hooks import Halves
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.stream import Lane, Results
 from fedsim.clients.memory import Memory
+from fedsim.clients.paused import PausedEntries
 from fedsim.clients.sketch import Sketch
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
 from fedsim.core import ClientHalf, Reply, Task
 from fedsim.core.client_hooks import NOTHING, PLAIN, Given, Order
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.messages import PAYLOAD
-from fedsim.core.sums import BUFFERS, DELTA, LOST, Over, Terms, Total, Vector, add_rows
+from fedsim.core.messages import CARRY, PAYLOAD
+from fedsim.core.sums import BUFFERS, DELTA, LOST, LinearSum, Over, Terms, Total, Vector
+from fedsim.models.lora import Lora
+from fedsim.models.lora.factors import find_paused_entries
 
 TAKEN = "taken"
 """The memory that counts the rounds in which a client delivered, if batches carry over between rounds."""
@@ -58,6 +61,7 @@ class Node:
     uplink : how clients compress what they send; None sends vectors as they are.
     device : where updates are checked, corrected and summed.
     evaluator : returns the host's evaluator, for `evaluate`.
+    lora : the model's LoRA options. Their method may pause a factor in some rounds.
     """
 
     def __init__(
@@ -72,6 +76,7 @@ class Node:
         uplink: UplinkPlan | None = None,
         device: ArrayDevice = CPU,
         evaluator: Callable[[], Evaluator] | None = None,
+        lora: Lora | None = None,
     ) -> None:
         self.index = index
         self.trainer = trainer
@@ -82,8 +87,10 @@ class Node:
         self.device = device
         self._evaluator = evaluator
         buffers = trainer.layout.buffers
-        if buffers.local and buffers.size:
-            self.memories[BUFFERS] = Memory(buffers.size)
+        self._lora = lora
+        self._paused: PausedEntries | None = None
+        if buffers.local and buffers.writable:
+            self.memories[BUFFERS] = Memory(buffers.writable)
         if trainer.carries:
             # The count is a Memory because a message that arrives twice must not count twice.
             self.memories[TAKEN] = Memory(1)
@@ -126,7 +133,10 @@ class Node:
         delivered: list[Ids] = []
         self._scalars = []
         plan = None if task.order.silent else self._uplink
-        self._sending = None if plan is None else Uplink(plan, self.memories, self.trainer.rate, task.round)
+        paused = None if self._lora is None else find_paused_entries(self._lora, self.trainer.layout, task.round)
+        self._paused = None if paused is None else PausedEntries(paused, self.device)
+        active = None if paused is None else ~paused
+        self._sending = None if plan is None else Uplink(plan, self.memories, self.trainer.rate, task.round, active)
         done = turn.delivery.run(partial(self._add, task, totals, delivered), lanes)
         clients = np.concatenate(delivered) if delivered else np.zeros(0, np.int64)
         if task.everyone is not None:
@@ -187,7 +197,7 @@ class Node:
         """Return another node on the same host. This is only possible if the clients store nothing."""
         assert not self.memories, "a node with memories exists only once"
         shared: dict[str, Any] = {"halves": self.halves.parts, "uplink": self._uplink, "device": self.device}
-        return Node(index, self.trainer, None, self.faults, self.timeout_s, **shared)
+        return Node(index, self.trainer, None, self.faults, self.timeout_s, **shared, lora=self._lora)
 
     def deltas(self, params: Parameters, clients: Ids, round: int, sketch: Sketch) -> Vector:
         """Return the sketches (C, s) of the clients' updates in `round`, for clustering. Nothing is stored.
@@ -249,18 +259,21 @@ class Node:
         """Return the keyword arguments of `Trainer.lanes` for some clients of a task; none for plain training."""
         inputs: dict[str, Any] = {}
         if BUFFERS in self.memories:
-            inputs["buffers"] = self._buffers(clients)
+            inputs["buffers"] = self._buffers(clients, task.params)
         if self.halves.there or task.order is not NOTHING or TAKEN in self.memories:
             inputs["given"] = self._given(task)
         if self.states is not None:
             inputs["foreign"] = Carried(self.states.open(task.round), task.order.shared)
         return inputs
 
-    def _buffers(self, clients: Ids) -> Rows:
+    def _buffers(self, clients: Ids, params: Parameters) -> Rows:
         """Return the clients' stored buffers (C, b). A client without any starts from the module's initial ones."""
         rows = np.tile(self.trainer.initial()[self.trainer.layout.size :], (len(clients), 1))
         places, known = self.memories[BUFFERS].read(clients)
-        rows[places] = known
+        writable = self.trainer.layout.buffers.writable
+        rows[places, :writable] = known
+        if writable < rows.shape[1]:  # Only the server writes the others.
+            rows[:, writable:] = params[self.trainer.layout.size + writable :]
         return rows
 
     def _given(self, task: Task) -> Callable[[Ids], Given] | None:
@@ -281,7 +294,9 @@ class Node:
         """Add a lane to every requested sum, and then store what its clients keep."""
         clients = lane.clients
         delivered.append(clients)
-        vectors = self._vectors(task, lane)
+        vectors, paused = self._vectors(task, lane), self._paused
+        if paused is not None:
+            vectors = self._carry_paused(task, clients, vectors, paused)
 
         def rounded(name: str) -> Rows:
             return self.memories[name].stored(clients, vectors[name]) if name in self.memories else vectors[name]
@@ -293,8 +308,21 @@ class Node:
             places["all memories"] = task.everyone.searchsorted(clients)
         terms = Terms(places, vectors, self._read_memories(task, clients), rounded, clients)
         for name, request in task.sums.items():
-            totals[name] = request.add(totals[name], terms)
+            totals[name] = request.add(totals[name], terms if paused is None else paused.select_terms(request, terms))
         self._store(task, lane, vectors)
+
+    def _carry_paused(
+        self, task: Task, clients: Ids, vectors: dict[str, Rows], paused: PausedEntries
+    ) -> dict[str, Rows]:
+        """Return a lane's vectors with the paused entries as its memories hold them, or zero without a memory."""
+        carried = {
+            name: paused.fill(rows, self.halves.known(name)) for name, rows in vectors.items() if name != BUFFERS
+        }
+        if DELTA in self.memories:
+            factors = task.order.numbers.get(CARRY)
+            own = None if factors is None else factors[task.clients.searchsorted(clients)]
+            carried[DELTA] = paused.carry(vectors[DELTA], *self.memories[DELTA].read(clients), own)
+        return vectors | carried
 
     def _vectors(self, task: Task, lane: LaneResult) -> dict[str, Rows]:
         """Return a lane's vectors by name. Those that are sent are returned as the server decodes them."""
@@ -305,7 +333,7 @@ class Node:
             self._scalars.extend(lane.scalars)
         elif sending is not None:
             if lane.buffers is not None and BUFFERS in sent:
-                sending.sent_whole(*lane.buffers.shape)
+                sending.sent_whole(len(lane.clients), self.trainer.layout.buffers.writable)
             lane = replace(lane, deltas=self.device.put(sending.send(DELTA, lane.clients, computed)))
         vectors = {DELTA: lane.deltas} | ({} if lane.buffers is None else {BUFFERS: lane.buffers})
         for name, rows in self.halves.made(task, lane, computed).items():
@@ -339,21 +367,23 @@ class Node:
                 self.memories[WRITTEN].write(clients, np.full((len(clients), 1), task.round, np.float32))
         if TAKEN in self.memories:
             self.memories[TAKEN].write(clients, (self._taken(clients) + 1).astype(np.float32)[:, None])
-        for name in (*self.halves.names, BUFFERS):
+        for name in self.halves.names:
             if name in self.memories:
                 self.memories[name].write(clients, vectors[name])
+        if BUFFERS in self.memories:
+            self.memories[BUFFERS].write(clients, vectors[BUFFERS][:, : self.memories[BUFFERS].size])
 
     def _add_absent(self, task: Task, totals: Totals, absent: Ids) -> None:
         """Add the memories of the clients that did not deliver to the sums over all memories, in ascending order."""
         assert task.everyone is not None, "a task with a sum over all memories lists all clients"
         for name, request in task.sums.items():
-            if request.over == "cohort" or request.stale is None:
+            if request.over == "cohort" or (isinstance(request, LinearSum) and request.stale is None):
                 continue
-            stale = request.stale[np.searchsorted(task.everyone, absent)]
+            places = np.searchsorted(task.everyone, absent)
             for first in range(0, len(absent), PROBE_ROWS):
                 seen, rows = self.memories[request.of].read(absent[first : first + PROBE_ROWS])
                 if len(seen):
-                    totals[name] = add_rows(totals[name], stale[first + seen], rows)
+                    totals[name] = request.add_absent(totals[name], absent[first + seen], places[first + seen], rows)
 
 
 @dataclass

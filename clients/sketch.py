@@ -22,10 +22,10 @@ WIDTH = 2048
 
 
 class Sketch:
-    """Projects rows (k, d) to (k, width). For d <= EXACT it only converts them to float64."""
+    """Projects rows (k, d) to (k, width). For d <= EXACT, or with `exact`, it only converts them to float64."""
 
-    def __init__(self, seed: int, size: int) -> None:
-        self._exact = size <= EXACT
+    def __init__(self, seed: int, size: int, *, exact: bool = False) -> None:
+        self._exact = exact or size <= EXACT
         self.width = size if self._exact else WIDTH
         if not self._exact:
             drawn = bits(digest(seed, "sketch"), np.arange(size))

@@ -23,6 +23,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
+import numpy.typing as npt
 
 from fedsim.clients.formats import Ids, Rows
 from fedsim.clients.memory import Memory
@@ -65,6 +66,8 @@ class Uplink:
     memories: Mapping[str, Memory]
     rates: Rates
     round: int
+    active: npt.NDArray[np.bool_] | None = None
+    """The mask (d,) of the entries that are sent in this round; None sends all. The others are decoded as zero."""
     payload: int = 0
     square: float = 0.0
     notes: dict[str, Rows] = field(default_factory=dict)
@@ -74,7 +77,7 @@ class Uplink:
         """Return the clients' vectors (C, d) as the server decodes them. `known` is the server's previous copy."""
         feedback = self.plan.codec.feedback
         if known is not None and feedback != "ef21":
-            if self.plan.codec.whole(rows.shape[1]):  # `known + (rows - known)` would be rounded
+            if self.plan.codec.whole(self._width(rows)):  # `known + (rows - known)` would be rounded
                 return self._coded(name, clients, rows)
             return known + self._coded(name, clients, rows - known, contract=True)
         memory = self.memories.get(name if feedback == "ef21" else ERROR + name)
@@ -91,8 +94,13 @@ class Uplink:
                 read = self._coded(name, clients, whole, contract=True)
                 self.notes[ERROR + name] = whole - read
         if name == DELTA:  # `Delivery` computes the same statistic before compression.
+            read = read if self.active is None else np.where(self.active, read, np.float32(0.0))
             self.square += float(np.einsum("ij,ij->i", read, read, dtype=np.float64).sum())
         return read
+
+    def _width(self, rows: Rows) -> int:
+        """Return the number of entries that are sent of each row."""
+        return rows.shape[1] if self.active is None else int(self.active.sum())
 
     def sent_scalars(self, scalars: Sequence[Rows], deltas: Rows) -> None:
         """Count scalars that were sent instead of updates, and the updates reconstructed from them."""
@@ -105,9 +113,10 @@ class Uplink:
 
     def _changed(self, name: str, clients: Ids, rows: Rows, places: Ids, old: Rows) -> Rows:
         """Return the old vectors plus the compressed change. A client without an old vector sends all of it."""
-        self.sent_whole(len(clients) - len(places), rows.shape[1])
-        if self.plan.codec.whole(rows.shape[1]):
-            self.payload += self.plan.codec.nbytes(rows.shape[1]) * len(places)
+        width = self._width(rows)
+        self.sent_whole(len(clients) - len(places), width)
+        if self.plan.codec.whole(width):
+            self.payload += self.plan.codec.nbytes(width) * len(places)
             return rows
         known, scales = clients[places], self.plan.scales
         change = rows[places] - old
@@ -121,15 +130,15 @@ class Uplink:
         return read
 
     def _coded(self, name: str, clients: Ids, rows: Rows, *, contract: bool = False) -> Rows:
-        codec, seed, size = self.plan.codec, self.plan.seed, rows.shape[1]
+        codec, seed, size = self.plan.codec, self.plan.seed, self._width(rows)
         self.payload += codec.nbytes(size) * len(clients)
         if codec.whole(size):
-            return rows
+            return rows if self.active is None else np.where(self.active, rows, np.float32(0.0))
         rows = np.asarray(rows)  # This downloads them from a GPU.
-        read = np.empty_like(rows)
+        read, sent = np.zeros_like(rows), slice(None) if self.active is None else self.active
         for place, client in enumerate(clients.tolist()):
             chance = rng.stream(seed, f"uplink {name}", self.round, client)
-            read[place] = codec.code(rows[place].copy(), chance)  # A codec may modify its argument.
+            read[place, sent] = codec.code(rows[place, sent].copy(), chance)  # A codec may modify its argument.
         if contract and codec.unbiased:
             read /= np.float32(1.0 + (codec.variance(size) or 0.0))
         return read

@@ -30,6 +30,7 @@ from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import UplinkPlan
 from fedsim.core import ClientData, ClientHalf, LocalWork, Reply, Task
 from fedsim.core.sums import DELTA
+from fedsim.models.lora import find_lora
 from fedsim.system.remote_folder import called
 from fedsim.task import LearningTask
 
@@ -110,6 +111,7 @@ class Host:
                 uplink=plan.uplink,
                 device=self.device,
                 evaluator=evaluator,
+                lora=find_lora(plan.model),
             )
             for index in nodes
         }

@@ -21,12 +21,20 @@ class Buffers:
     names, shapes : the names and shapes of the tensors, in order.
     itemsizes : bytes per entry of each tensor in the module.
     local : whether each client keeps its own buffers instead of sending them.
+    read_only : the number of entries at the end that only the server writes, such as the change of a LoRA base. Clients
+        neither send nor keep them. Their itemsize is 0, because the method that writes them counts their traffic.
     """
 
     names: tuple[str, ...] = ()
     shapes: tuple[tuple[int, ...], ...] = ()
     itemsizes: tuple[int, ...] = ()
     local: bool = False
+    read_only: int = 0
+
+    @property
+    def writable(self) -> int:
+        """The number of entries that a client's training may change."""
+        return self.size - self.read_only
 
     @cached_property
     def sizes(self) -> tuple[int, ...]:

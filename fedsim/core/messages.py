@@ -10,10 +10,13 @@ import numpy.typing as npt
 
 from fedsim.core.client_hooks import NOTHING, Order
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.core.sums import Asked, Sums
+from fedsim.core.sums import Sent, Sums
 
 BUFFERS = "model.buffers"
 """The reserved name of the sum of the clients' buffers (b,), which is requested along with the rule's sums."""
+
+CARRY = "model.lora.carry"
+"""The reserved name of the numbers in an `Order` that rescale the entries that a stored update keeps."""
 
 PAYLOAD = "payload_bytes"
 """The statistic that counts uploaded bytes when clients do not send full model-sized vectors."""
@@ -59,7 +62,7 @@ class Task:
     round: int
     params: Parameters
     clients: Ids
-    sums: Mapping[str, Asked]
+    sums: Mapping[str, Sent]
     remember: bool = False
     attempt: int = 0
     struck: tuple[Failure, ...] = ()

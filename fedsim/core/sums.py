@@ -198,6 +198,10 @@ class LinearSum(_Summed):
         seen, rows = terms.memories[self.of]
         return add_rows(total, self.stale[here[seen]], rows) if len(seen) else total
 
+    def add_absent(self, total: Vector | None, clients: _Ids, places: _Ids, rows: _Rows) -> Vector | None:
+        """Add the memories (k, d) of clients (k,) that did not deliver. `places` (k,) index the coefficients."""
+        return total if self.stale is None else add_rows(total, self.stale[places], rows)
+
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
         """Compute the result directly from the cohort's float64 `vectors` (|S|, d) and everyone's `memories` (N, d)."""
         if self.of.startswith(LOST):  # Nothing is rounded here.
@@ -449,17 +453,64 @@ class ClientDots(_PerClient):
         return terms[:, None]
 
 
+@dataclass(frozen=True)
+class StoredRows:
+    """A request for the h_i of all clients that have one, from before the round. `split` reads the result.
+
+    The server holds up to N rows at once. Only fedsim makes this request, for a LoRA base that moves.
+    """
+
+    of: ClassVar[str] = DELTA
+    over: ClassVar[Literal["all memories"]] = "all memories"
+    reads: ClassVar[bool] = True
+    cohort_memory: ClassVar[str] = DELTA
+    vector: ClassVar[None] = None
+    coefficients: ClassVar[tuple[Vector, ...]] = ()
+    options: ClassVar[list[Any]] = ["stored"]
+
+    @staticmethod
+    def split(result: Vector) -> tuple[_Ids, Vector]:
+        """Return the ascending ids (k,) and the rows (k, d) of a result."""
+        return result[:, 0].astype(np.int64), result[:, 1:]
+
+    def at(self, places: npt.NDArray[Any]) -> StoredRows:
+        """Return the request itself, because it is the same for all clients."""
+        return self
+
+    def add(self, total: Total, terms: Terms) -> Total:
+        """Append the memories of a batch to a node's running total."""
+        seen, rows = terms.memories[DELTA]
+        return self.add_absent(total, terms.clients[seen], seen, rows)
+
+    def add_absent(self, total: Total, clients: _Ids, places: _Ids, rows: _Rows) -> Total:
+        """Append the memories (k, d) of clients (k,) that did not deliver."""
+        return _PerClient._append_rows(total, clients, rows)
+
+    def finish(self, total: Total, size: int, buffers: int = 0) -> Vector:
+        """Return a node's reply, in which each row starts with its client's id."""
+        return np.concatenate(total or [np.zeros((0, 1 + size))])
+
+    def combine(self, replies: Sequence[Vector], size: int, buffers: int = 0) -> Vector:
+        """Return the rows of the nodes' replies in ascending order of clients."""
+        rows = self.finish([*replies], size)
+        return rows[np.argsort(rows[:, 0])]
+
+
 Asked = LinearSum | Dot | ClientRows | ClientDots
-"""A request."""
+"""A request that a strategy can make."""
+Sent = Asked | StoredRows
+"""A request that a node can receive."""
 
 
-def restored(options: Sequence[Any], coefficients: Iterator[Vector]) -> Asked:
+def restored(options: Sequence[Any], coefficients: Iterator[Vector]) -> Sent:
     """Rebuild a request from its `options`, taking its `coefficients` from an iterator.
 
     >>> request = LinearSum(np.ones(1), np.zeros(1), of="control")
     >>> restored(request.options, iter(request.coefficients)).same(request, coarse=True)
     True
     """
+    if options[0] == "stored":
+        return StoredRows()
     if options[0] == "rows":
         return ClientRows(next(coefficients) if options[1] else None, options[2])
     if options[0] == "dots":
@@ -506,7 +557,7 @@ class SumPlan:
     cohort : (name, factor) such that sum_S delta_i = factor * sums[name]; None if that sum is not needed.
     """
 
-    sent: Mapping[str, Asked]
+    sent: Mapping[str, Sent]
     source: Mapping[str, str]
     cohort: tuple[str, float] | None
 
@@ -567,12 +618,12 @@ def by_node(clients: _Ids, num_nodes: int, *, everywhere: bool = False) -> list[
     return [(node, order[first:end]) for node, (first, end) in enumerate(pairwise(ends)) if everywhere or end > first]
 
 
-def share(asked: Asked, places: _Ids, everyone: _Ids) -> Asked:
+def share(asked: Sent, places: _Ids, everyone: _Ids) -> Sent:
     """Return a node's part of a request, given its clients' `places` in the cohort and all its clients."""
     return asked.at(everyone if asked.over == "all memories" else places)
 
 
-def reduce(parts: Sequence[Sums], asked: Mapping[str, Asked], size: int, buffers: int = 0) -> Sums:
+def reduce(parts: Sequence[Sums], asked: Mapping[str, Sent], size: int, buffers: int = 0) -> Sums:
     """Combine the nodes' replies in the given order (ascending nodes), in float64. Without replies, sums are zero."""
     return {name: one.combine([part[name] for part in parts], size, buffers) for name, one in asked.items()}
 

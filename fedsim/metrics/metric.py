@@ -34,6 +34,7 @@ Fact = Literal[
     "personal",
     "deciles",
     "clusters",
+    "lora",
 ]
 Facts = tuple[Fact, ...]
 FACTS: Mapping[Fact, str] = {
@@ -54,6 +55,7 @@ FACTS: Mapping[Fact, str] = {
     "own": "`evaluate.clients`",
     "personal": "`evaluate.personal_epochs`",
     "clusters": "a strategy with several server models",
+    "lora": "`model.lora` with factors that a server aggregates",
     "deciles": "`evaluate.clients`, at least ten clients, and known p_i that are not all equal",
 }
 """The conditions under which a metric is reported (`Metric.when`), with their descriptions for the reference."""

@@ -8,7 +8,7 @@ and combines the clusters' results. The combined model is x = sum_k A_k x_k, whe
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from functools import partial
 from typing import Any, cast
 
@@ -26,7 +26,7 @@ from fedsim.core.coefficients import Coefficients, swapped
 from fedsim.core.contracts import Constant, Ids, Parameters, RuleState, Vector
 from fedsim.core.state import SAVED_AS, Growing, flatten, packed, restore
 from fedsim.core.sums import DELTA, by_node, total
-from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
+from fedsim.server.coordinator import AdapterResult, Coordinator, RoundResult, ServerState
 from fedsim.server.strategy import RuleStrategy
 
 Adapter = Callable[..., RuleStrategy]
@@ -305,6 +305,7 @@ class ClusterStrategy(Coordinator, Constant):
             used=self._combine_coefficients(shares, found, order),
             diagnostics=self._combine_diagnostics(shares, found),
             extra_bytes=next((one.extra_bytes for one in found if one.extra_bytes is not None), None),
+            adapters=_add_adapter_results([one.adapters for one in found if one.adapters is not None]),
         )
 
     def _combine_coefficients(
@@ -335,6 +336,11 @@ class ClusterStrategy(Coordinator, Constant):
             for turn, one in zip(self._clusters, found, strict=True):
                 vectors[name][turn.members] = one.diagnostics.vectors[name]
         return Diagnostics(values, vectors, found[0].diagnostics.heuristics)
+
+
+def _add_adapter_results(results: Sequence[AdapterResult]) -> AdapterResult | None:
+    """Add up the clusters' aggregation errors. A client may join any cluster, so it fetches the changes of all."""
+    return AdapterResult(*map(sum, zip(*map(astuple, results), strict=True))) if results else None
 
 
 def _sum_in_order(vectors: Sequence[Vector]) -> Vector | None:

@@ -34,6 +34,21 @@ class ServerState:
 
 
 @dataclass(frozen=True)
+class AdapterResult:
+    """The aggregation error of LoRA factors in one round.
+
+    Attributes
+    ----------
+    error_square, product_square : |E|^2 and |P|^2, where P is the mean of the clients' products and E = P - B* A*.
+    base_rank : the rank of the change of the base in each layer.
+    """
+
+    error_square: float
+    product_square: float
+    base_rank: int = 0
+
+
+@dataclass(frozen=True)
 class RoundResult:
     """The result of a round, for metrics only. Nothing here affects training.
 
@@ -46,6 +61,7 @@ class RoundResult:
     used : the update as coefficients of the deltas and memories; None if the rule is not linear in them.
     diagnostics : the rule's own metrics.
     extra_bytes : the bytes per client in addition to the model (down) and the delta (up); None if nothing is sent.
+    adapters : the aggregation error, if the server aggregates LoRA factors.
     """
 
     invited: Cohort
@@ -58,6 +74,7 @@ class RoundResult:
     used: Coefficients | None = None
     diagnostics: Diagnostics = SILENT
     extra_bytes: tuple[int, int] | None = (0, 0)
+    adapters: AdapterResult | None = None
 
 
 class Coordinator(Strategy):

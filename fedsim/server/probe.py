@@ -14,6 +14,9 @@ E v = sum_i s_i h_i + p_i (c_i delta_i + t_i h_i) and variance sum_i p_i (1 - p_
 
 Privacy noise N(0, s^2 I) is drawn again for every cohort and passed through the rule's step, so the variance of the
 run's own strategy includes it. The closed form, for a step that uses the sum unchanged, adds d s^2.
+
+With LoRA adapters, bias and variance are those of the product s B A (`fedsim.server.product_probe`). The values for the
+factors are reported beside them.
 """
 
 from __future__ import annotations
@@ -21,7 +24,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, Field, asdict, dataclass, fields, replace
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from functools import cache, partial
+from typing import Any, Literal, Protocol, get_args, get_origin, get_type_hints
 
 import numpy as np
 
@@ -32,11 +36,13 @@ from fedsim.core.coefficients import Coefficients, coefficients
 from fedsim.core.config.plain import in_short
 from fedsim.core.contracts import Ids, Parameters, RuleState
 from fedsim.core.sums import DELTA, Vector
+from fedsim.models.lora.factors import Adapters
 from fedsim.participation.redraw import independent, redraws
 from fedsim.plugins.extension_point import given_to
 from fedsim.privacy.noise import SumNoise
 from fedsim.scenario import Scenario
 from fedsim.server import privacy
+from fedsim.server.product_probe import ProductDistances, drop_paused, embed_products
 from fedsim.strategies import catalogue
 from fedsim.strategies.shorthands.base import Shorthand
 
@@ -126,6 +132,14 @@ class Estimate:
     error: float
     bias2_exact: float | None = None
     variance_exact: float | None = None
+    factor_bias2: float | None = None
+    factor_variance: float | None = None
+
+    def with_factors(self, factors: Estimate) -> Estimate:
+        """Add the estimate for the LoRA factors, in closed form if there is one."""
+        if factors.bias2_exact is None:
+            return replace(self, factor_bias2=factors.bias2, factor_variance=factors.variance)
+        return replace(self, factor_bias2=factors.bias2_exact, factor_variance=factors.variance_exact)
 
     def table(self) -> dict[str, float]:
         """Return the numbers by name, including the closed forms if there are any."""
@@ -164,19 +178,52 @@ def nonlinear_update(
     return np.zeros(fresh.shape[1]) if update is None else update
 
 
-def estimate(updates: Vector, target: Vector) -> Estimate:
+class Distances(Protocol):
+    """How the probe measures squared distances between updates (s,)."""
+
+    def square_norm(self, update: Vector) -> float:
+        """Return the squared size of an update."""
+
+    def sample(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
+        """Return the squared distance from the mean of updates (M, s) to the target, and to each of them (M,)."""
+
+    def expect(self, mean: Vector, contributions: Vector, p: Vector, target: Vector) -> tuple[float, float]:
+        """Return the squared bias and variance of mean + sum_i (X_i - p_i) contributions_i, X_i ~ Bernoulli(p_i)."""
+
+
+class _Euclidean:
+    """The `Distances` between the vectors themselves."""
+
+    def square_norm(self, update: Vector) -> float:
+        return float(update @ update)
+
+    def sample(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
+        mean = updates.mean(axis=0)
+        return float(((mean - target) ** 2).sum()), ((updates - mean) ** 2).sum(axis=1)
+
+    def expect(self, mean: Vector, contributions: Vector, p: Vector, target: Vector) -> tuple[float, float]:
+        return float(((mean - target) ** 2).sum()), float((p * (1 - p)) @ (contributions**2).sum(axis=1))
+
+
+EUCLIDEAN: Distances = _Euclidean()
+
+
+def estimate(updates: Vector, target: Vector, distances: Distances = EUCLIDEAN) -> Estimate:
     """Return the Monte Carlo estimate from updates (M, s) and g (s,)."""
     draws = len(updates)
-    mean = updates.mean(axis=0)
-    # The squared distance of each draw, scaled so that their mean is the unbiased variance.
-    squares = ((updates - mean) ** 2).sum(axis=1) * draws / (draws - 1)
+    distance, squares = distances.sample(updates, target)
+    squares = squares * draws / (draws - 1)  # Their mean is now the unbiased variance.
     variance = float(squares.mean())
-    distance = float(((mean - target) ** 2).sum())
     return Estimate(max(0.0, distance - variance / draws), variance, float(squares.std(ddof=1) / np.sqrt(draws)))
 
 
 def closed_form(
-    weigh: Callable[[Ids], Coefficients], p: Vector, fresh: Vector, stale: Vector, target: Vector
+    weigh: Callable[[Ids], Coefficients],
+    p: Vector,
+    fresh: Vector,
+    stale: Vector,
+    target: Vector,
+    distances: Distances = EUCLIDEAN,
 ) -> tuple[float, float] | None:
     """Return exact (bias^2, variance) under independent participation, None when contributions depend on |S|."""
     count = len(p)
@@ -195,9 +242,7 @@ def closed_form(
             if not (np.allclose(seen.fresh, c[part], atol=1e-15) and np.allclose(stale_seen, expected, atol=1e-15)):
                 return None
     contribution = c[:, None] * fresh + t[:, None] * stale
-    mean = s @ stale + p @ contribution
-    variance = float((p * (1 - p)) @ (contribution**2).sum(axis=1))
-    return float(((mean - target) ** 2).sum()), variance
+    return distances.expect(s @ stale + p @ contribution, contribution, p, target)
 
 
 @dataclass(frozen=True)
@@ -219,12 +264,16 @@ class Prober:
     The caller holds `shadows`, a mapping from tag to state, so that it can be saved in a checkpoint.
     """
 
-    def __init__(self, scenario: Scenario, world: World, population: Population, size: int) -> None:
+    def __init__(
+        self, scenario: Scenario, world: World, population: Population, size: int, adapters: Adapters | None = None
+    ) -> None:
         assert scenario.probe is not None
         self.every, self.draws = scenario.probe.every, scenario.probe.draws
         self.rule: Rule = replace(scenario.strategy, server_optimizer=None)
         self.population = population
         self.sketch, self.size = Sketch(world.seed, size), size
+        self.adapters = adapters if adapters is not None and adapters.layers else None
+        self._unprojected = Sketch(world.seed, size, exact=True)
         self.noise = privacy.noise(scenario, population)
         faults, there = scenario.faults, independent(scenario.participation, world)
         self.redraw = redraws(scenario.participation, world, faults)
@@ -258,10 +307,41 @@ class Prober:
 
         `scale` (N,) rescales each client's memory to the round's learning rate.
         """
-        fresh, stale = self._rows(grid, params, round, own, correction)
+        # All rules see the same cohorts, so that differences come from the rules alone.
+        cohorts = cache(lambda: [self.redraw(round, draw) for draw in range(self.draws)])
+        compare = partial(self._compare, round, own, shadows, correction, cohorts, scale)
+        adapters = self.adapters
+        if adapters is None:
+            return compare(*self._rows(grid, params, round, own, correction, self.sketch), self.sketch)
+        # A projection of the factors would not give their product.
+        rows = self._rows(grid, params, round, own, correction, self._unprojected)
+        fresh, stale = (drop_paused(adapters, part, round) for part in rows)
+        factors = compare(self.sketch.apply(fresh), self.sketch.apply(stale), self.sketch)
+        if adapters.lora.moves_base:
+            embedded = embed_products(adapters, params, np.concatenate([fresh, stale]))
+            model = compare(embedded[: len(fresh)], embedded[len(fresh) :], self._unprojected)
+        else:
+            distances = ProductDistances(adapters, params, self.rule.server_rate(round))
+            model = compare(fresh, stale, self._unprojected, distances)
+        both = {tag: one.with_factors(factors.estimates[tag]) for tag, one in model.estimates.items()}
+        return Probed(both, model.full)
+
+    def _compare(
+        self,
+        round: int,
+        own: RuleState,
+        shadows: Mapping[str, RuleState],
+        correction: Any,
+        draw_cohorts: Callable[[], list[Ids]],
+        scale: Vector | None,
+        fresh: Vector,
+        stale: Vector,
+        sketch: Sketch,
+        distances: Distances = EUCLIDEAN,
+    ) -> Probed:
+        """Estimate each rule's bias and variance from all deltas and memories (N, s), as `sketch` projected them."""
         stale = stale if scale is None else stale * scale[:, None]
         target = self.population.weights @ fresh
-        cohorts: list[Ids] = []
         found = {}
         for tag, rule, state in [
             (OWN, self.rule, own),
@@ -273,40 +353,46 @@ class Prober:
             def weigh(clients: Ids, rule: Rule = rule, state: RuleState = state) -> Coefficients:
                 return coefficients(rule, state, Cohort(round, clients), self.population.weights)
 
-            exact = None
-            if plain and self.independent is not None:
-                exact = closed_form(weigh, self.independent, fresh, stale, target)
-            noise = self.noise if tag == OWN else None
+            exact, noise = None, self.noise if tag == OWN else None
+            if plain and self.independent is not None and (noise is None or distances is EUCLIDEAN):
+                exact = closed_form(weigh, self.independent, fresh, stale, target, distances)
             if exact is not None and noise is not None:
-                exact = exact[0], exact[1] + self.size * noise.deviation**2
+                moving = self.size if self.adapters is None else int(self._drop_paused(np.ones(self.size), round).sum())
+                exact = exact[0], exact[1] + moving * noise.deviation**2
             if exact is not None and self.chosen:
                 found[tag] = Estimate(*exact, 0.0, *exact)  # The closed form makes sampling unnecessary.
                 continue
-            # All rules see the same cohorts, so that differences come from the rules alone.
-            cohorts = cohorts or [self.redraw(round, draw) for draw in range(self.draws)]
+            cohorts = draw_cohorts()
             if plain:
                 updates = [combine(weigh(clients), clients, fresh, stale) for clients in cohorts]
             else:
                 updates = [
                     nonlinear_update(rule, state, Cohort(round, clients), fresh, stale, altered) for clients in cohorts
                 ]
+                updates = [self._drop_paused(update, round) for update in updates]
             if noise is not None:
-                drawn = (self._noise(noise, state, Cohort(round, clients), n) for n, clients in enumerate(cohorts))
+                drawn = (self._noise(noise, state, Cohort(round, ids), n, sketch) for n, ids in enumerate(cohorts))
                 updates = [update + one for update, one in zip(updates, drawn, strict=True)]
-            found[tag] = estimate(np.stack(updates), target)
+            found[tag] = estimate(np.stack(updates), target, distances)
             if exact is not None:
                 found[tag] = replace(found[tag], bias2_exact=exact[0], variance_exact=exact[1])
-        return Probed(found, float(target @ target))
+        return Probed(found, distances.square_norm(target))
+
+    def _drop_paused(self, update: Vector, round: int) -> Vector:
+        return update if self.adapters is None else drop_paused(self.adapters, update, round)
 
     def _shadowed(self, shadows: Mapping[str, RuleState]) -> dict[str, Rule]:
         """Return the rules that have a state. A checkpoint of an earlier version lacks the rules added since."""
         return {tag: rule for tag, rule in self.rules.items() if tag in shadows}
 
-    def _noise(self, noise: SumNoise, state: RuleState, cohort: Cohort, draw: int) -> Vector:
+    def _noise(self, noise: SumNoise, state: RuleState, cohort: Cohort, draw: int, sketch: Sketch) -> Vector:
         """Draw the privacy noise for one cohort, and return the rule's step for that noise alone."""
         anew = replace(noise, seed=rng.digest(noise.seed, "probe noise", draw))
         _, step = self.rule.step(state, cohort, anew.added({"update": np.zeros(self.size)}, cohort.round))
-        return np.zeros(self.sketch.width) if step is None else self.sketch.apply(step.astype(np.float32)[None])[0]
+        if step is None:
+            return np.zeros(sketch.width)
+        projected: Vector = sketch.apply(self._drop_paused(step, cohort.round).astype(np.float32)[None])[0]
+        return projected
 
     def _altered(self, state: RuleState) -> tuple[Correction, Any] | None:
         """Return the correction of the run's rule with its state, if the correction changes the update."""
@@ -314,7 +400,7 @@ class Prober:
         return None if correction is None or correction.linear else (correction, state)
 
     def _rows(
-        self, grid: NodeGrid, params: Parameters, round: int, own: RuleState, corrected: Any
+        self, grid: NodeGrid, params: Parameters, round: int, own: RuleState, corrected: Any, sketch: Sketch
     ) -> tuple[Vector, Vector]:
         """Have the hosts compute the sketches of every client's delta and memory, (N, s) each."""
         count, nodes = self.population.num_clients, grid.num_nodes
@@ -323,9 +409,9 @@ class Prober:
         order = self.rule.order(own, everybody)
         if correction is not None:
             order = order.beside(correction.order(corrected, everybody))
-        asked = {node: (params, ids[node], round, self.sketch, order.at(ids[node])) for node in ids}
+        asked = {node: (params, ids[node], round, sketch, order.at(ids[node])) for node in ids}
         parts = grid.each("probe", asked)
-        fresh, stale = np.empty((count, self.sketch.width)), np.empty((count, self.sketch.width))
+        fresh, stale = np.empty((count, sketch.width)), np.empty((count, sketch.width))
         for node, (deltas, memories) in parts.items():
             fresh[ids[node]], stale[ids[node]] = deltas, memories
         return fresh, stale

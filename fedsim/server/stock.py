@@ -21,7 +21,9 @@ from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import BUFFERS
 from fedsim.core.rng import digest
 from fedsim.core.sums import total
+from fedsim.models.lora.factors import Adapters
 from fedsim.plugins.randomness import lent
+from fedsim.server.adapters import measure_error
 from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
 from fedsim.strategies.flower import shipped
 from fedsim.strategies.stock import Stock
@@ -34,7 +36,14 @@ class StockStrategy(Coordinator):
     `num-examples`, as in Flower's own averages.
     """
 
-    def __init__(self, config: Stock, layout: Layout, participation: Callable[[int], Ids], seed: int) -> None:
+    def __init__(
+        self,
+        config: Stock,
+        layout: Layout,
+        participation: Callable[[int], Ids],
+        seed: int,
+        adapters: Adapters | None = None,
+    ) -> None:
         logging.getLogger("flwr").setLevel(logging.WARNING)
         self.config, self.name = config, config.flower
         self.inner: Any = shipped.make(config)
@@ -43,6 +52,7 @@ class StockStrategy(Coordinator):
         self.layout = layout
         self.participation = participation
         self.seed = seed
+        self.adapters = adapters if adapters is not None and adapters.layers else None
         self._cohort = Cohort(0, np.zeros(0, np.int64))
         self._first = 0
 
@@ -112,6 +122,7 @@ class StockStrategy(Coordinator):
             buffers = (np.einsum("i,ij->j", shares, rows) / shares.sum()).astype(np.float32)
         self.state = ServerState(np.concatenate([params, buffers]) if len(buffers) else params, None, None)
         deltas = [reply.sums["delta"] for reply in received]
+        error = self.adapters and measure_error(self.adapters, before, np.array(deltas), shares)
         outcome = RoundResult(
             invited=self._cohort,
             cohort=Cohort(server_round, clients, total(reply.statistics for reply in received)),
@@ -120,6 +131,7 @@ class StockStrategy(Coordinator):
             cohort_sum=np.sum(deltas, axis=0) if deltas else None,
             replies=tuple(received),
             failures=tuple(Failure(**records.unpack(content)[1]) for content in failed),
+            adapters=error,
         )
         return outcome, averaged, metrics
 

@@ -27,9 +27,11 @@ from fedsim.core.messages import BUFFERS
 from fedsim.core.state import flatten
 from fedsim.core.sums import BUFFERS as MOVED
 from fedsim.core.sums import CORRECTION, DELTA, SumPlan, by_node, plan, reduce, share, total
+from fedsim.models.lora.factors import Adapters
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.extension_point import PluginConfig, given_to
 from fedsim.privacy.noise import SumNoise
+from fedsim.server.adapters import AdapterServer
 from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
 from fedsim.server.model_update import update_model
 from fedsim.strategies.rates import Rates, factors, ratio
@@ -61,6 +63,7 @@ class RuleStrategy(Coordinator):
     noise : the privacy noise that the server adds to the rule's sum.
     members : the run's ids of the population's clients, in ascending order, if the population is a subset (a cluster).
     pace : a factor for the server's learning rate.
+    adapters : the model's LoRA adapters, if it has any.
     """
 
     def __init__(
@@ -78,6 +81,7 @@ class RuleStrategy(Coordinator):
         noise: SumNoise | None = None,
         members: Ids | None = None,
         pace: float = 1.0,
+        adapters: Adapters | None = None,
     ) -> None:
         self.rule = rule
         self.correction = rule.corrected_by()
@@ -93,7 +97,12 @@ class RuleStrategy(Coordinator):
         self.members = np.arange(population.num_clients) if members is None else members
         self.pace = pace
         self.buffers = 0 if layout is None else layout.buffers.size
+        self.lora = None if adapters is None else AdapterServer(adapters, rule, population.weights, self.members)
         self._round: _Round | None = None
+
+    @property
+    def _averages_buffers(self) -> bool:
+        return self.layout is not None and self.layout.buffers.writable > 0
 
     def begin(self, params: Parameters) -> ServerState:
         """Initialize and return the state before round 1."""
@@ -165,10 +174,14 @@ class RuleStrategy(Coordinator):
         if scale is not None:
             asked = {name: one.rescaled(scale, cohort.clients) for name, one in asked.items()}
         planned = plan(asked, len(cohort), coarse=self.coarse, variance=self.variance)
-        if self.buffers:
+        if self._averages_buffers:
             mean = LinearSum(self.population.weights[cohort.clients], of=MOVED)
             planned = replace(planned, sent={**planned.sent, BUFFERS: mean})
-        order, everywhere = self.order(state, cohort), planned.everywhere
+        order = self.order(state, cohort)
+        if self.lora is not None:
+            planned = replace(planned, sent={**planned.sent, **self.lora.requests()})
+            order = order.beside(self.lora.order(cohort, scale))
+        everywhere = planned.everywhere
         if order is not NOTHING:
             # Round to float32 here too, so that local and remote nodes compute the same result.
             order = order.sent()
@@ -233,9 +246,13 @@ class RuleStrategy(Coordinator):
             else _mark_written(current.state, current.state.written, cohort)
         )
         noted, update = self._apply_correction(noted, cohort, corrected, update)
+        update = update if self.lora is None else self.lora.mask(update, server_round)
         averaged = replace(self._average_buffers(noted, cohort, sums), rule=rule_state)
         rate = self.pace * self.rule.server_rate(server_round)
         self.state = update_model(averaged, update, self.rule, rate, server_round, self.layout)
+        used, adapters = self._coefficients(current.state, cohort), None
+        if self.lora is not None:
+            self.state, adapters = self.lora.finish(current.state, self.state, cohort, sums, used, rate)
         proportional = current.plan.cohort
         return RoundResult(
             invited=current.invited,
@@ -245,9 +262,10 @@ class RuleStrategy(Coordinator):
             cohort_sum=sums[proportional[0]] * proportional[1] if proportional else None,
             replies=tuple(received),
             failures=tuple(failure for reply in received for failure in reply.failures),
-            used=self._coefficients(current.state, cohort),
+            used=used,
             diagnostics=self.rule.diagnostics(current.state.rule, cohort),
-            extra_bytes=_extra_bytes(current.order, current.plan, size),
+            extra_bytes=_extra_bytes(current.order, current.plan, size, self._count_paused(server_round)),
+            adapters=adapters,
         )
 
     def extra_bytes(self, round: int, state: ServerState | None = None) -> tuple[int, int] | None:
@@ -256,7 +274,11 @@ class RuleStrategy(Coordinator):
         assert state is not None, "`begin` must be called first"
         anybody = Cohort(round, np.zeros(1, np.int64))  # The size is the same for every client.
         planned = plan(self._requests(state, anybody), 1, coarse=self.coarse, variance=self.variance)
-        return _extra_bytes(self.order(state, anybody), planned, len(state.params) - self.buffers)
+        size = len(state.params) - self.buffers
+        return _extra_bytes(self.order(state, anybody), planned, size, self._count_paused(round))
+
+    def _count_paused(self, round: int) -> int:
+        return 0 if self.lora is None else self.lora.count_paused(round)
 
     def _apply_correction(
         self, state: ServerState, cohort: Cohort, sums: Sums, update: Vector | None
@@ -270,10 +292,11 @@ class RuleStrategy(Coordinator):
     def _average_buffers(self, state: ServerState, cohort: Cohort, sums: Sums) -> ServerState:
         """Set the buffers to the participants' weighted mean, sum_S a_i b_i / sum_S a_i. An empty round keeps them."""
         mass = float(self.population.weights[cohort.clients].sum())
-        if not self.buffers or mass == 0.0:
+        if self.layout is None or not self._averages_buffers or mass == 0.0:
             return state
         params = state.params.copy()
-        params[-self.buffers :] = sums[BUFFERS] / mass
+        first, writable = self.layout.size, self.layout.buffers.writable
+        params[first : first + writable] = sums[BUFFERS][:writable] / mass
         return replace(state, params=params)
 
     def _coefficients(self, before: ServerState, cohort: Cohort) -> Coefficients | None:
@@ -291,9 +314,12 @@ class RuleStrategy(Coordinator):
         return found if self.rates is None else found.rescaled(self.rescaling(before, cohort.round))
 
 
-def _extra_bytes(order: Order, planned: SumPlan, size: int) -> tuple[int, int] | None:
-    """Return the bytes sent down and up in addition to the model and the delta. Each vector is d float32 values."""
-    return None if order.silent else (4 * size * len(order.shared), 4 * size * (planned.vectors - 1))
+def _extra_bytes(order: Order, planned: SumPlan, size: int, paused: int = 0) -> tuple[int, int] | None:
+    """Return the bytes sent down and up in addition to the model and the delta.
+
+    Each vector is d float32 values. Clients do not send its `paused` entries, so the result can be negative.
+    """
+    return None if order.silent else (4 * size * len(order.shared), 4 * ((size - paused) * planned.vectors - size))
 
 
 def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: int) -> tuple[RuleState, Vector | None]:

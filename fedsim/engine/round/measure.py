@@ -18,7 +18,9 @@ from fedsim.clients.delivery import METRIC_COUNT_PREFIX, METRIC_SUM_PREFIX
 from fedsim.core import Diagnostics, Population, Reply, Strategy
 from fedsim.core.contracts import CUTOFF, WEIGHT, Ids, Parameters, Vector
 from fedsim.core.messages import PAYLOAD
+from fedsim.models.lora.factors import Adapters
 from fedsim.participation.environment import Attendance
+from fedsim.server.adapters import relative_error
 from fedsim.server.coordinator import RoundResult
 
 Arrays = dict[str, npt.NDArray[Any]]
@@ -50,6 +52,8 @@ def round_metrics(
     }
     if outcome.used is not None:  # `used` is None if the rule is not linear in the clients' updates.
         values["objective_tv"] = totals.total_variation(population.weights)
+    if outcome.adapters is not None:
+        values["aggregation_error"] = relative_error(outcome.adapters)
     if clients:
         if not isnan(statistics["loss"]):  # Custom client code may not report a loss.
             values["train_loss"] = statistics["loss"] / clients
@@ -139,6 +143,7 @@ class RunTotals:
         stored or part of a running mean. It shows which objective the run really optimized.
     virtual_s, traffic_bytes : the simulated time, and the bytes sent between server and clients.
     weights : the totals of a rule that estimates 1/p_i, otherwise None.
+    missed : (N,) the total rank of the changes of a LoRA base that each client has yet to fetch, or None.
     """
 
     last_seen: npt.NDArray[np.int64]
@@ -146,6 +151,7 @@ class RunTotals:
     virtual_s: float = 0.0
     traffic_bytes: float = 0.0
     weights: WeightTotals | None = None
+    missed: Ids | None = None
 
     @staticmethod
     def start(num_clients: int, diagnostics: Diagnostics) -> RunTotals:
@@ -169,12 +175,20 @@ class RunTotals:
         weights, diagnostics = self.weights, outcome.diagnostics.vectors
         if weights is not None:
             weights = weights.after(diagnostics[WEIGHT], diagnostics.get(CUTOFF, np.zeros(len(last_seen), bool)))
+        missed = self.missed
+        rank = 0 if outcome.adapters is None else outcome.adapters.base_rank
+        if rank or missed is not None:
+            missed = np.zeros_like(last_seen) if missed is None else missed.copy()
+            if outcome.extra_bytes is not None:  # Otherwise nothing was sent.
+                missed[attendance.scheduled] = 0
+            missed += rank
         return RunTotals(
             last_seen,
             effective,
             self.virtual_s + (attendance.arrivals.seconds if attendance.arrivals else 0.0),
             self.traffic_bytes + sum(sent.values()),
             weights,
+            missed,
         )
 
     def ages(self, round: int) -> npt.NDArray[np.int64]:
@@ -198,18 +212,22 @@ class RunTotals:
         return found | (self.weights.vectors(population.probabilities) if self.weights is not None else {})
 
 
-def traffic(outcome: RoundResult, attendance: Attendance) -> dict[str, float]:
+def traffic(
+    outcome: RoundResult, attendance: Attendance, adapters: Adapters | None = None, missed: Ids | None = None
+) -> dict[str, float]:
     """Return a round's simulated traffic: the model to each invited client, and a delta from each participant.
 
     The vectors of a correction are included. Compressed uploads are counted by the nodes that encode them. A round of
-    purely local training has no traffic.
+    purely local training has no traffic. With `adapters`, invited clients also fetch the changes of the base that they
+    have missed; see `RunTotals.missed`.
     """
     if outcome.extra_bytes is None:
         return {"bytes_down": 0.0, "bytes_up": 0.0}
     down, up = (attendance.model_bytes + more for more in outcome.extra_bytes)
     statistics = outcome.cohort.statistics.get(PAYLOAD)
     sent = len(outcome.cohort) * up if statistics is None else statistics
-    return {"bytes_down": float(len(attendance.scheduled) * down), "bytes_up": float(sent)}
+    base = 0 if adapters is None or missed is None else adapters.count_base_bytes(missed[attendance.scheduled])
+    return {"bytes_down": float(len(attendance.scheduled) * down + base), "bytes_up": float(sent)}
 
 
 def square_norm(vector: npt.NDArray[np.float64]) -> float:

@@ -17,14 +17,10 @@ from torch import Tensor, nn
 
 from fedsim.core import ScenarioError
 from fedsim.models.lora.config import Lora
+from fedsim.models.lora.factors import ADAPTER, RESIDUAL, Array, factor_suffix
 
 if TYPE_CHECKING:
     from peft import LoraConfig
-
-ADAPTER = "default"
-"""peft's name for a module's only adapter."""
-RESIDUAL = "lora_residual"
-"""The name of the buffer that holds the change of a moving base."""
 
 
 def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> LoraConfig:
@@ -93,6 +89,13 @@ def add_adapters(module: nn.Module, lora: Lora, head: Collection[str] = ()) -> L
 def adapted_layers(module: nn.Module) -> Iterator[tuple[str, Any]]:
     """Yield the name and the peft layer of every layer with an adapter, in the module's order."""
     return ((name, layer) for name, layer in module.named_modules() if _is_adapted(layer))
+
+
+def read_frozen_factors(module: nn.Module) -> dict[str, Array]:
+    """Return copies of the factors that do not train, by name."""
+    suffixes = (factor_suffix("A"), factor_suffix("B"))
+    named = ((name, value) for name, value in module.named_parameters() if name.endswith(suffixes))
+    return {name: value.detach().cpu().numpy().copy() for name, value in named if not value.requires_grad}
 
 
 def merge_adapters(module: nn.Module) -> None:

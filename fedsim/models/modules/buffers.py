@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from fedsim.core import Buffers, ScenarioError
+from fedsim.models.lora.factors import RESIDUAL
 from fedsim.models.modules.attributes import Beside
 from fedsim.models.modules.trial import preserved, same
 
@@ -36,8 +37,9 @@ def buffers_of(module: nn.Module, mode: str) -> Buffers:
     return Buffers(
         tuple(name for name, _ in found),
         tuple(tuple(tensor.shape) for _, tensor in found),
-        tuple(tensor.element_size() for _, tensor in found),
+        tuple(0 if name.endswith(RESIDUAL) else tensor.element_size() for name, tensor in found),
         local=mode == "local",
+        read_only=sum(tensor.numel() for name, tensor in found if name.endswith(RESIDUAL)),
     )
 
 
@@ -184,9 +186,10 @@ def _decode(part: Tensor, first: Tensor) -> Tensor:
 
 def _find_model_buffers(module: nn.Module, mode: str) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
     """Yield (name, owner, key, tensor) for each buffer that is part of the model."""
-    if mode == "frozen":
-        return
-    for name, owner, key, tensor in _all(module):
+    # The change of a LoRA base is part of the model in every mode, and comes last.
+    for name, owner, key, tensor in sorted(_all(module), key=lambda found: found[2] == RESIDUAL):
+        if mode == "frozen" and key != RESIDUAL:
+            continue
         if key not in owner._non_persistent_buffers_set and key not in vars(owner).get(_CONSTANTS, ()):
             if tensor.is_complex():
                 raise ScenarioError(

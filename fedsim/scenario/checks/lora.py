@@ -1,0 +1,63 @@
+"""Check that `model.lora` and its method have a meaning with the rest of a scenario."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from fedsim.models.lora import find_lora
+from fedsim.models.starting import Weights
+from fedsim.scenario.checks.triggers import Found, about
+
+METHOD = ("model", "lora", "method")
+_SPANS_ROUNDS = ("scaffnew", "amplified_scaffold")
+"""Corrections that move the whole model in selected rounds only."""
+
+
+@about("model.lora")
+def check_lora_start(model: Any) -> Found:
+    """Reject initializers that would draw B, because round 0 must be the base model."""
+    init = getattr(model, "init", "module")
+    if find_lora(model) is not None and init != "module" and not isinstance(init, Weights):
+        text = f"{init} would draw the adapters again, but B must start at zero"
+        yield ("model", "init"), f"{text}; remove this key, or load the base with `init: {{file: ...}}`"
+
+
+@about("model.lora", each=True)
+def check_moving_base(model: Any, strategy: Any) -> Found:
+    """Require a server that moves the model by a linear combination of updates, which the base can then complete."""
+    lora = find_lora(model)
+    if lora is not None and lora.moves_base and (why := _find_obstacle_to_exact_aggregation(strategy)):
+        text = f"{lora.method} makes the model the same linear combination of the clients' models as the factors"
+        yield ("strategy",), f"model.lora.method: {text}, but {why}; use another strategy, or method: fedit or ffa"
+
+
+def _find_obstacle_to_exact_aggregation(strategy: Any) -> str | None:
+    rule = strategy.rule
+    if rule is None:
+        return f"{strategy.name} does not state its coefficients to a server"
+    correction = rule.corrected_by()
+    if not rule.linear or (correction is not None and not correction.linear):
+        return f"the update of {strategy.name} is not linear in the clients' updates"
+    if rule.server_optimizer is not None or rule.server_weight_decay:
+        return "a server optimizer or server_weight_decay moves the factors in another way"
+    if getattr(rule, "server_noise", None):
+        return "the change of the base would reveal the clients' updates without server_noise"
+    return None
+
+
+@about("model.lora", each=True)
+def check_paused_factor_with_correction(model: Any, strategy: Any) -> Found:
+    """Reject corrections whose decisive rounds would reach only one of two alternating factors."""
+    lora, correction = find_lora(model), strategy.rule and strategy.rule.corrected_by()
+    if lora is not None and lora.variant.paused(1) and getattr(correction, "name", None) in _SPANS_ROUNDS:
+        text = f"{lora.method} moves one factor per round, but {correction.name} must move both in certain rounds"
+        yield ("strategy",), f"model.lora.method: {text}; use another strategy, or method: fedit or ffa"
+
+
+@about("model.lora")
+def check_paused_factor_with_custom_work(model: Any, client: Any) -> Found:
+    """Reject custom training for a method that decides in each round which factor trains."""
+    lora = find_lora(model)
+    if lora is not None and lora.variant.paused(1) and not client.ours:
+        text = f"{lora.method} freezes a factor in each round, but client.work and client.app decide what they train"
+        yield METHOD, f"{text}; use the built-in training, or another method"

@@ -1,0 +1,108 @@
+"""The probe for a model with LoRA adapters: bias and variance of the change of s B A, not of the factors.
+
+An update v = (dB, dA) at the server rate eta changes a layer by eta Y(v), where
+
+    Y(v) = s (B dA + dB A + eta dB dA)
+
+Other trained parameters, such as a head, count as they are. The reference is Y(g), the result of full participation.
+Y is not linear, so E Y(v) differs from Y(E v) by s eta times the covariance of dB and dA. An update that is unbiased
+for the factors is therefore biased for the model.
+
+Under independent participation v = mu + sum_i x_i u_i, where the x_i = X_i - p_i have variance q_i = p_i (1 - p_i).
+With U_ij = uB_i uA_j, B' = B + eta muB, A' = A + eta muA, and x_i^2 = q_i + (1 - 2 p_i) x_i:
+
+    E Y = Y(mu) + s eta sum_i q_i U_ii
+    variance = s^2 sum_i q_i |B' uA_i + uB_i A' + eta (1 - 2 p_i) U_ii|^2 + s^2 eta^2 sum_{i<j} q_i q_j |U_ij + U_ji|^2
+
+All norms are exact. They come from products of the factors, and no random projection is used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+
+from fedsim.core.contracts import Parameters
+from fedsim.core.sums import Vector
+from fedsim.models.lora.factors import Adapters, find_paused_entries
+from fedsim.models.lora.products import inner_products, multiply, square_norm_of_sum, square_norms, sum_products
+
+
+@dataclass(frozen=True)
+class ProductDistances:
+    """Squared distances between updates (d,), measured by their effect Y on the model `params` at the rate `rate`."""
+
+    adapters: Adapters
+    params: Parameters
+    rate: float
+
+    def square_norm(self, update: Vector) -> float:
+        """Return |Y(update)|^2."""
+        layers = zip(self.adapters.factors(self.params), self.adapters.changes(update[None]), strict=True)
+        total = sum(square_norm_of_sum(*_factorize_change(*now, *change, self.rate)) for now, change in layers)
+        return self.adapters.lora.scale**2 * total + float((update[self.adapters.others] ** 2).sum())
+
+    def sample(self, updates: Vector, target: Vector) -> tuple[float, Vector]:
+        """Return |mean Y - Y(target)|^2 and each draw's |Y - mean Y|^2 (M,), for updates (M, d)."""
+        mean = updates.mean(axis=0)
+        deviations, others, scale = updates - mean, self.adapters.others, self.adapters.lora.scale
+        distance, squares = float(((mean - target)[others] ** 2).sum()), (deviations[:, others] ** 2).sum(axis=1)
+        for b, a, d_b, d_a, offset in self._center_layers(mean, deviations, target):
+            covariance = self.rate / len(updates) * sum_products(d_b, d_a)
+            left, right = _factorize_change(b, a, d_b, d_a, self.rate)
+            cross = (multiply(left.swapaxes(1, 2), covariance) * right).sum(axis=(1, 2))
+            squares += scale**2 * (square_norms(left, right) - 2 * cross + (covariance**2).sum())
+            distance += scale**2 * float(((offset + covariance) ** 2).sum())
+        return distance, np.maximum(squares, 0.0)
+
+    def expect(self, mean: Vector, contributions: Vector, p: Vector, target: Vector) -> tuple[float, float]:
+        """Return the exact squared bias and variance of Y(mean + sum_i (X_i - p_i) contributions_i)."""
+        q, others, scale = p * (1 - p), self.adapters.others, self.adapters.lora.scale
+        bias = float(((mean - target)[others] ** 2).sum())
+        variance = float((q * (contributions[:, others] ** 2).sum(axis=1)).sum())
+        for b, a, u_b, u_a, offset in self._center_layers(mean, contributions, target):
+            covariance = self.rate * sum_products(q[:, None, None] * u_b, u_a)
+            single = square_norms(*_factorize_change(b, a, u_b, u_a, self.rate * (1 - 2 * p)[:, None, None]))
+            grams = multiply(u_b.swapaxes(1, 2), u_b), multiply(u_a, u_a.swapaxes(1, 2))
+            pairs = np.einsum("iab,jab->ij", *grams) + inner_products(u_b, u_a, crossed=True)  # |U_ij|^2 + <U_ij, U_ji>
+            np.fill_diagonal(pairs, 0.0)
+            bias += scale**2 * float(((offset + covariance) ** 2).sum())
+            variance += scale**2 * float((q * single).sum() + self.rate**2 * np.einsum("i,ij,j->", q, pairs, q))
+        return bias, variance
+
+    def _center_layers(self, mean: Vector, rows: Vector, target: Vector) -> Iterator[tuple[Vector, ...]]:
+        """Yield for each layer B' and A' at `mean`, the factors of `rows`, and (Y(mean) - Y(target)) / s."""
+        changes = map(self.adapters.changes, (mean, rows, (target - mean)[None]))
+        for (b, a), (mean_b, mean_a), own, away in zip(self.adapters.factors(self.params), *changes, strict=True):
+            moved = b + self.rate * mean_b, a + self.rate * mean_a
+            yield *moved, *own, -sum_products(*_factorize_change(*moved, *away, self.rate))
+
+
+def embed_products(adapters: Adapters, params: Parameters, rows: Vector) -> Vector:
+    """Return vectors (k, k) with the same inner products as the changes of the model that `rows` (k, d) cause.
+
+    With a moving base, the model changes by a linear combination of these, so the ordinary probe applies to them.
+    """
+    others = rows[:, adapters.others]
+    gram = multiply(others, others.T)
+    for now, change in zip(adapters.factors(params), adapters.changes(rows), strict=True):
+        gram += adapters.lora.scale**2 * inner_products(*_factorize_change(*now, *change, 1.0))
+    if not np.isfinite(gram).all():  # The run is diverging.
+        return np.full(gram.shape, np.nan)
+    values, vectors = np.linalg.eigh(gram)
+    embedded: Vector = vectors * np.sqrt(np.maximum(values, 0.0))
+    return embedded
+
+
+def drop_paused(adapters: Adapters, rows: Vector, round: int) -> Vector:
+    """Return updates (..., d) with zeros for the factor that the server does not move in a round."""
+    paused = find_paused_entries(adapters.lora, adapters.layout, round)
+    return rows if paused is None else np.where(paused, 0.0, rows)
+
+
+def _factorize_change(b: Vector, a: Vector, d_b: Vector, d_a: Vector, rate: float | Vector) -> tuple[Vector, Vector]:
+    """Return L (k, m, 2 r) and R (k, 2 r, n) with L_i R_i = B dA_i + dB_i (A + rate dA_i)."""
+    left = np.concatenate([np.broadcast_to(b, d_b.shape), d_b], axis=2)
+    return left, np.concatenate([d_a, a + rate * d_a], axis=1)
