@@ -26,6 +26,7 @@ from fedsim.clients.numerics import pin
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData, Examples, FedsimError, LocalWork, ScenarioError, Targets, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
+from fedsim.core.input_fields import find_fields
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import generators
@@ -104,7 +105,8 @@ class Evaluator:
         filled = (task or LearningTask()).filled(targets)
         assert filled.loss is not None
         self._loss, self._metrics = filled.loss, filled.metrics or ()
-        module = build(config, data.input_shape, self._loss.outputs(targets), seed, tokens=targets.integers)
+        outputs, fields = self._loss.outputs(targets), find_fields(data)
+        module = build(config, data.input_shape, outputs, seed, tokens=targets.integers, fields=fields)
         share_frozen(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
         self._module, self._name = module.to(self._device), called(config, module)
         self._layout = layout(self._module, config.buffer_mode)
@@ -164,10 +166,10 @@ class Evaluator:
             return self._quadratic.evaluate(params)
         count = -(-len(self._test) // self.batch_size)
         batches = (run or self.run)(partial(Evaluator._test_batches, params=params), count)
-        total = 0.0
-        for loss, _ in batches:  # The built-in `sum` rounds differently in different versions of Python.
-            total += loss
-        found = {"loss": total / len(self._test)}
+        total = weight = 0.0
+        for (loss, counted), _ in batches:  # The built-in `sum` rounds differently in different versions of Python.
+            total, weight = total + loss, weight + counted
+        found = {"loss": total / weight if weight else float("nan")}
         for place, metric in enumerate(self._metrics):
             found[metric.name] = metric.value(reduce(metric.add, (measured[place] for _, measured in batches)))
         return found
@@ -227,13 +229,14 @@ class Evaluator:
         return self._personal[1]
 
     def _test_batches(self, chunks: range, params: Parameters) -> Chunks:
-        """Return the summed loss and the metrics' measurements for each of some test batches; see `Job`."""
+        """Return the summed loss with its weight, and the metrics' measurements, for some test batches; see `Job`."""
         losses, measured = [], []
         with self._holding(params) as independent:
             for number in chunks:
                 x, y = self._test_batch(number)
                 output = self._module(x)
-                losses.append(self._loss.of(output, y).double().sum())
+                counted = self._loss.counted(y).double()
+                losses.append(torch.stack([(self._loss.of(output, y).double() * counted).sum(), counted.sum()]))
                 read = self._loss.read(output, y)
                 measured.append([metric.measure(*read) for metric in self._metrics])
                 del x, output, read  # Free large images and logits before the next batch is computed.

@@ -31,6 +31,7 @@ from fedsim.clients.numerics import pin
 from fedsim.core import CapacityError, ClientData, Layout, LocalWork, ScenarioError, Targets, rng
 from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.input_fields import find_fields
 from fedsim.core.sums import Vector
 from fedsim.data import QuadraticData
 from fedsim.models import Model
@@ -132,8 +133,8 @@ class Trainer:
 
     def _build(self, *numbers: int) -> torch.nn.Module:
         """Build a newly initialized module. `numbers` extend the seed, so that gossip clients can start differently."""
-        shape, outputs = self._data.input_shape, self._outputs
-        return build(self._config, shape, outputs, self._seed, *numbers, tokens=self._tokens)
+        shape, fields = self._data.input_shape, find_fields(self._data)
+        return build(self._config, shape, self._outputs, self._seed, *numbers, tokens=self._tokens, fields=fields)
 
     def _sample(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return a few examples of the client with the most data."""

@@ -18,6 +18,7 @@ from fedsim.models import Model
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import Held, running
 from fedsim.models.modules.building import trained
+from fedsim.models.modules.calling import cuts_padding
 from fedsim.models.modules.chain import is_chain
 from fedsim.models.modules.output_check import called, refuse_counting, remembered, standing, usable
 from fedsim.models.modules.sharing import overlapping
@@ -108,6 +109,8 @@ def _why_not_batchable(module: nn.Module) -> str | None:
         return f"{' and '.join(name for name, _ in groups[0][:3])} share memory"
     if isinstance(module, torch.jit.ScriptModule):
         return "torch.func does not support TorchScript modules"
+    if cuts_padding(module):
+        return "each batch is cut to its longest row"
     return None
 
 
@@ -178,7 +181,8 @@ def _in_lanes(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> Found:
         scale[0], scale[1, :short] = 1.0 / len(x), 1.0 / short  # The other rows are padding.
         stacked = {n: w.detach().expand(2, *w.shape) for n, w in module.named_parameters() if w.requires_grad}
         stepper = VmapStepper(module, loss)
-        together, _ = stepper.gradient(stacked, torch.stack([x, x]), torch.stack([y, y]), scale)
+        targets = torch.stack([y, y])
+        together, _ = stepper.gradient(stacked, torch.stack([x, x]), targets, loss.reweigh(targets, scale))
         unused = []
         for client, count in enumerate((len(x), short)):
             alone = torch.autograd.grad(loss.mean(module(x[:count]), y[:count]), weights, allow_unused=True)

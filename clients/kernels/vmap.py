@@ -26,7 +26,7 @@ class VmapStepper:
 
     def __init__(self, module: nn.Module, loss: Loss, unused: Collection[int] = ()) -> None:
         self._names = [name for name, value in module.named_parameters() if value.requires_grad]
-        self._unused = unused
+        self._unused, self._loss = unused, loss
 
         def weighted(parameters: dict[str, Tensor], x: Tensor, y: Tensor, scale: Tensor) -> Tensor:
             return loss.weighted(call_with(module, parameters, x), y, scale)
@@ -37,7 +37,7 @@ class VmapStepper:
         """Take one step; see `Stepper.step`."""
         parameters = dict(zip(self._names, stacked.weights, strict=True))
         # `scale` is (1, B) when all batches have the same size, but vmap needs one row for each client.
-        whole = batch.x, batch.y, batch.scale.expand(len(batch.x), -1)
+        whole = batch.x, batch.y, self._loss.reweigh(batch.y, batch.scale.expand(len(batch.x), -1))
         first, *others = zip(*(torch.split(one, AT_ONCE, dim=1) for one in whole), strict=True)
         gradients, losses = self.gradient(parameters, *first)
         for part in others:

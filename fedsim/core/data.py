@@ -38,11 +38,13 @@ class Targets:
     shape : the shape of one example's target; () for a label or a number.
     classes : C, when targets are classes or tokens 0..C-1 (int64); 0 when they are numbers (float32).
     integers : whether features are integers (tokens).
+    masked : whether some token targets are -100, which counts in no loss and no metric.
     """
 
     shape: tuple[int, ...]
     classes: int
     integers: bool = False
+    masked: bool = False
 
     @property
     def numbers(self) -> bool:
@@ -58,7 +60,8 @@ class Targets:
     def of(cls, data: ClientData) -> Targets:
         """Describe the targets of a dataset. Without `target_shape`, each target is a single value."""
         features: Any = getattr(data, "input_dtype", np.float32)
-        return cls(getattr(data, "target_shape", ()), data.num_classes, np.dtype(features).kind == "i")
+        masked = getattr(data, "has_masked_targets", False)
+        return cls(getattr(data, "target_shape", ()), data.num_classes, np.dtype(features).kind == "i", masked)
 
 
 class ClientData(Protocol):

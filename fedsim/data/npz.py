@@ -31,7 +31,7 @@ from fedsim.data.reading.arrays import (
 from fedsim.data.reading.contents import first_broken, like_bytes
 from fedsim.data.reading.headers import UNREADABLE, headers
 from fedsim.data.reading.normalise import Normalise, normalised
-from fedsim.data.reading.targets import no_target
+from fedsim.data.reading.targets import drop_masked_labels, no_target
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -140,7 +140,7 @@ class Npz:
         column = [] if self._column is None else [self._column]
         arrays, names = _read(path, ["x", "y", "x_test", "y_test", *column])
         partitioned = partition_arrays(
-            channels_first(arrays, self.layout),
+            drop_masked_labels(channels_first(arrays, self.layout)),
             str(path),
             names=names,
             clients=self.clients,

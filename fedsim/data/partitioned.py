@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -10,6 +10,7 @@ import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
 from fedsim.core.data import Answers, Inputs
+from fedsim.core.input_fields import InputFields
 from fedsim.core.rng import stream
 from fedsim.data.partitions.assignment import NOBODY, Ints, group
 from fedsim.data.partitions.config import Dealing
@@ -33,6 +34,8 @@ class Partitioned:
     mean, std : (c, 1, ...) float32 or None. After the division, each channel is standardized with these.
     values : (C,) the original value of each label, if the labels were text or were renumbered.
     own : the `order` and `offsets` of the clients' own test examples, or None if they have none.
+    input_fields : the arrays that a row of x consists of, if the inputs are a dict.
+    has_masked_targets : whether some token targets are -100.
     """
 
     x: Features
@@ -46,6 +49,8 @@ class Partitioned:
     std: npt.NDArray[np.float32] | None = None
     values: npt.NDArray[Any] | None = None
     own: tuple[Ints, Ints] | None = None
+    input_fields: InputFields | None = field(default=None, kw_only=True)
+    has_masked_targets: bool = field(default=False, kw_only=True)
 
     @property
     def num_clients(self) -> int:

@@ -27,8 +27,10 @@ from fedsim.data.partitions.natural import Natural
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.arrays import Layout, channels_first, partition_arrays
 from fedsim.data.reading.conversion import ARRAYS, GivenArrays, given
+from fedsim.data.reading.dict_inputs import is_dict_of_inputs, pack_dict_inputs
 from fedsim.data.reading.frames import CLIENT, Columns
 from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.reading.targets import drop_masked_labels
 from fedsim.data.seeded_rows import SeededRows
 from fedsim.plugins.content_hash import is_array, is_dataset, is_frame
 from fedsim.plugins.errors import InvalidPluginError, running_user_code
@@ -117,6 +119,9 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, found: Any, seed: 
         if _get_setting(config, "lazy"):
             rows, reader = numbered(found, columns, owner, f"data.dataset: {source}")
             return _partition_lazy_data(config, source, rows, replace(reader, code=plugin_ref.sources()), seed)
+        found, input_fields = pack_dict_inputs(found, columns)
+        if input_fields is not None:
+            return replace(_partition_dict_inputs(config, source, found, owner, seed), input_fields=input_fields)
         examples = given(found, columns, owner or CLIENT)
         examples = replace(examples, arrays=channels_first(examples.arrays, _get_setting(config, "layout")))
         return normalised(_partition_examples(config, source, examples, seed), config.normalise)
@@ -127,6 +132,13 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, found: Any, seed: 
         if str(error).startswith("data.path: "):  # `partition_arrays` assumes that the arrays come from a file.
             raise ScenarioError(f"data.dataset: {str(error).removeprefix('data.path: ')}") from error
         raise
+
+
+def _partition_dict_inputs(config: CustomData, source: str, packed: Any, owner: str | None, seed: int) -> Partitioned:
+    for key in ("divide_by", "normalise", "layout"):
+        if _get_setting(config, key) is not None:
+            raise ScenarioError(f"data.{key}: cannot be applied to inputs that are a dict; prepare them in {source}")
+    return _partition_examples(config, source, given(packed, Columns(), owner or CLIENT), seed)
 
 
 def _partition_lazy_data(config: CustomData, source: str, rows: GivenArrays, reader: Reader, seed: int) -> ClientData:
@@ -205,7 +217,7 @@ def _get_setting(config: CustomData, key: str) -> Any:
 
 def _partition_examples(config: CustomData, source: str, one: GivenArrays, seed: int) -> Partitioned:
     """Hold out the test set and divide the other examples among the clients."""
-    arrays, partition = dict(one.arrays), config.partition
+    arrays, partition = dict(one.arrays) if one.numbers else drop_masked_labels(one.arrays), config.partition
     if one.natural or (CLIENT in arrays and isinstance(partition, Iid)):
         if not isinstance(partition, Iid | Natural):
             text = "remove this key, or return the examples without client IDs"
@@ -314,11 +326,14 @@ def takes(value: Any) -> bool:
             and (all(map(takes, value)))
         )
     if isinstance(value, tuple):
+        if len(value) in (2, 4) and all(map(is_dict_of_inputs, value[::2])):
+            return True
         return len(value) in (2, 4) and (
             all(is_array(part) or is_frame(part) for part in value) or (len(value) == 2 and all(map(takes, value)))
         )
     if isinstance(value, Mapping):
-        return "dataset" not in value and ({"x", "y"} <= {*value} or ("train" in value and takes(value["train"])))
+        holds_arrays = {"x", "y"} <= {*value} or "input_ids" in value
+        return "dataset" not in value and (holds_arrays or ("train" in value and takes(value["train"])))
     return is_dataset(value)
 
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import Targets
+from fedsim.task.masking import holds_tokens, share_unmasked
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -14,6 +15,8 @@ if TYPE_CHECKING:
 
 Answer = Literal["classes", "yes or no", "numbers", "any"]
 """What a model's outputs mean: class scores, binary logits, real values, or unknown (`any`)."""
+_TINY = 1e-20
+"""Replaces a divisor of 0, which occurs if all targets of a batch are masked."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,6 +62,19 @@ class Loss(ABC):
         """Return the mean loss of a batch, ()."""
         return self.of(output, y).mean()
 
+    def counted(self, y: Tensor) -> Tensor:
+        """Return the weight (B,) of each example in a mean: the share of its targets that count, usually 1.
+
+        The mean loss of several batches is sum(of * counted) / sum(counted).
+        """
+        import torch
+
+        return torch.ones(len(y), device=y.device)
+
+    def reweigh(self, y: Tensor, scale: Tensor) -> Tensor:
+        """Return the `scale` (A, B) of A batches with targets (A, B, ...), adjusted so that `weighted` is `mean`."""
+        return scale
+
     def weighted(self, output: Tensor, y: Tensor, scale: Tensor) -> Tensor:
         """Return the sum of the examples' losses, weighted by `scale` (B,). It must work inside torch.func."""
         return (self.of(output, y) * scale).sum()
@@ -86,3 +102,30 @@ class Loss(ABC):
         B).
         """
         raise NotImplementedError(f"{self.kind} has no hand-written derivative")
+
+
+class MaskableLoss(Loss):
+    """A loss for token sequences in which targets of -100 do not count. Other targets are treated as in `Loss`.
+
+    `of` is the mean over an example's unmasked tokens, and `mean` is the mean over all unmasked tokens of the batch, as
+    in transformers. If no token is masked, every weight is exactly 1, so the weighting changes no bit.
+    """
+
+    def counted(self, y: Tensor) -> Tensor:
+        """Return the share (B,) of each example's tokens that are not masked."""
+        return share_unmasked(y) if holds_tokens(y) else super().counted(y)
+
+    def mean(self, output: Tensor, y: Tensor) -> Tensor:
+        """Return the mean loss over the batch's unmasked tokens, (); 0 if it has none."""
+        if not holds_tokens(y):
+            return super().mean(output, y)
+        shares = self.counted(y)
+        return (self.of(output, y) * shares).mean() / (shares.sum() / len(y)).clamp(min=_TINY)
+
+    def reweigh(self, y: Tensor, scale: Tensor) -> Tensor:
+        """Weight each example of a batch by its number of unmasked tokens, and keep the sum of the batch's weights."""
+        if not holds_tokens(y[0]):
+            return scale
+        shares = self.counted(y.flatten(0, 1)).view(y.shape[:2])
+        weights, scale = shares * scale, scale.expand_as(shares).contiguous()
+        return weights * (scale.sum(1, keepdim=True) / weights.sum(1, keepdim=True).clamp(min=_TINY))

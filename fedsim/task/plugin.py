@@ -2,7 +2,8 @@
 
 A loss is a function `(output, y, **options)` that returns one value per example, or a class whose instances are such
 functions, such as `torch.nn.L1Loss` with `reduction: none`. Integer targets are passed as class indices from 0, or
-unchanged if the loss has the attribute `answers = "numbers"`.
+unchanged if the loss has the attribute `answers = "numbers"`. For token targets, the value is the mean over the
+example's tokens that are not -100.
 
 A metric is one of these, and receives outputs and targets as `Loss.read` shapes them:
 
@@ -27,7 +28,8 @@ from fedsim.plugins.errors import PluginError, running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, Option, made, options_of, refuse
 from fedsim.plugins.object_state import behind, fingerprint_state
 from fedsim.plugins.reference import PluginRef
-from fedsim.task.loss import Answer, Loss
+from fedsim.task.loss import Answer, Loss, MaskableLoss
+from fedsim.task.masking import cut_padding, select_unmasked
 from fedsim.task.metric import Measured, TaskMetric
 from fedsim.task.usual import usual_loss
 
@@ -51,6 +53,7 @@ def loss(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         )
 
     def of(self: Any, output: Tensor, y: Tensor) -> Tensor:
+        y = cut_padding(output, y)
         single = output.shape != y.shape and output.numel() == y.numel()
         with running_user_code(str(plugin_ref.text)):
             if single and isinstance(plugin_ref.target, type):  # PyTorch's losses need equal shapes
@@ -74,7 +77,7 @@ def loss(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     return made(extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods)
 
 
-class CustomLoss(Loss):
+class CustomLoss(MaskableLoss):
     """A custom loss. The model gets as many outputs as the default loss for the targets would need."""
 
     answers = "any"
@@ -92,7 +95,7 @@ class CustomLoss(Loss):
         """Flatten token sequences to (n, C) and (n,), and give real-valued outputs the targets' shape."""
         if output.numel() == y.numel():
             return output.reshape(y.shape), y
-        return (output.flatten(0, -2), y.flatten()) if output.ndim == y.ndim + 1 else (output, y)
+        return select_unmasked(output, y) if output.ndim == y.ndim + 1 else (output, y)
 
 
 def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:

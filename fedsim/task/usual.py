@@ -20,6 +20,6 @@ def usual_loss(targets: Targets) -> Loss:
     elif not targets.shape:
         kind = "cross_entropy"
     else:
-        kind = "bce" if targets.classes <= 2 else "token_cross_entropy"
+        kind = "bce" if targets.classes <= 2 and not targets.masked else "token_cross_entropy"
     loss: Loss = losses.catalogue()[kind]()
     return loss

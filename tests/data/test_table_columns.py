@@ -14,7 +14,6 @@ import pytest
 
 import fedsim
 from fedsim.cli.scenario.validate import validate
-from fedsim.core import ScenarioError
 from fedsim.core.config.accepted import accepted
 from fedsim.data.reading.table_columns import MAX_CATEGORIES
 from fedsim.data.reading.targets import meant
@@ -200,11 +199,11 @@ def test_a_run_warns_about_one_hot_arrays() -> None:
         assert [notice["kind"] for notice in store.notices(run.id)] == ["data"]
 
 
-def test_token_targets_that_are_padded_with_the_ignore_index_are_rejected() -> None:
+def test_token_targets_that_are_padded_with_the_ignore_index_stay_numbers_in_a_run_of_an_old_release() -> None:
     y = np.array([[1, 2, -100], [3, -100, -100]])
-    with pytest.raises(ScenarioError, match="-100"):
-        meant("data", y, None)
     with accepted():
+        assert (meant("data", y, None).classes, meant("data", y, None).masked) == (4, True)
+    with accepted(old_release=True):
         assert meant("data", y, None).classes == 0
 
 

@@ -93,7 +93,7 @@ def partition_arrays(
         partitioned = partition_pool(
             x, y, partition, clients, known.classes, seed=seed, train=train, test=test, divisor=divisor
         )
-    return replace(partitioned, values=known.values if texts is None else texts)
+    return replace(partitioned, values=known.values if texts is None else texts, has_masked_targets=known.masked)
 
 
 def array_problems(

@@ -68,6 +68,8 @@ def given(found: Any, columns: Columns, owner: str = "client") -> GivenArrays:
     with counted_together():
         one = _given(found, columns)
     _reject_unknown_names(one.arrays, owner)
+    if owner in one.arrays and _is_text(one.arrays[owner]):  # pandas holds text as Python objects.
+        one = replace(one, arrays={**one.arrays, owner: one.arrays[owner].astype(str)})
     return _number_labels(one)
 
 

@@ -1,13 +1,13 @@
 """Decide from the values whether targets are class labels, rows of classes, or regression targets.
 
 One whole number per example is a class label, even if it is stored as a float. Labels are renumbered from 0 in sorted
-order. Rows of non-negative whole numbers (multi-label targets, tokens) stay as they are. Anything else is a regression
-target.
+order. Rows of non-negative whole numbers (multi-label targets, tokens) stay as they are, and may contain -100 for a
+target that does not count. Anything else is a regression target.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -15,15 +15,14 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.core.config.accepted import is_accepted
+from fedsim.core.config.accepted import began_in_old_release
 from fedsim.core.data import Answers
+from fedsim.core.input_fields import IGNORE_INDEX
 from fedsim.data.partitioned import Partitioned
 
 Array = npt.NDArray[Any]
 Ints = npt.NDArray[np.int64]
 LARGEST_WHOLE = 2.0**53
-IGNORE_INDEX = -100
-"""The value with which PyTorch and Hugging Face pad token targets."""
 
 
 @dataclass(frozen=True)
@@ -35,12 +34,14 @@ class Meant:
     y, y_test : (n, ...), int64 for classes, float32 for numbers.
     classes : C; 0 for numbers.
     values : (C,) the original value of each label, if the labels were renumbered.
+    masked : whether some targets are -100.
     """
 
     y: Answers
     y_test: Answers | None
     classes: int
     values: Ints | None = None
+    masked: bool = False
 
     @property
     def labels(self) -> bool:
@@ -53,7 +54,7 @@ def meant(source: str, y: Array, y_test: Array | None, *, numbers: bool = False)
 
     Raises
     ------
-    ScenarioError : a target is not a finite float32, or token targets are padded with -100.
+    ScenarioError : a target is not a finite float32, or all targets are -100.
     """
     parts = {"y": _column(y)} | ({} if y_test is None else {"y_test": _column(y_test)})
     for name, part in parts.items():
@@ -69,12 +70,35 @@ def meant(source: str, y: Array, y_test: Array | None, *, numbers: bool = False)
         if min(int(part.min(initial=0)) for part in whole) >= 0:
             classes = 1 + max(int(part.max(initial=0)) for part in whole)
             return Meant(whole[0], whole[1] if others else None, classes)
-        if all(((part >= 0) | (part == IGNORE_INDEX)).all() for part in whole) and not is_accepted():
-            raise ScenarioError(
-                f"data.path: {source}: the targets are padded with {IGNORE_INDEX} (PyTorch's ignore_index), which "
-                "fedsim does not support; pack the sequences to full length, or pad with a token id of your own"
-            )
+        if all(((part >= 0) | (part == IGNORE_INDEX)).all() for part in whole) and not began_in_old_release():
+            for name, part in zip(parts, whole, strict=True):
+                if part.max() < 0:
+                    raise ScenarioError(
+                        f"data.path: {source}: all targets in {name} are {IGNORE_INDEX}, so none counts"
+                    )
+            classes = 1 + max(1, *(int(part.max()) for part in whole))
+            return Meant(whole[0], whole[1] if others else None, classes, masked=True)
     return Meant(first.astype(np.float32), None if test is None else test.astype(np.float32), 0)
+
+
+def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
+    """Return the arrays without the examples whose single class label is -100. Such an example counts nowhere.
+
+    >>> drop_masked_labels({"x": np.arange(3), "y": np.array([0, -100, 1])})
+    {'x': array([0, 2]), 'y': array([0, 1])}
+    """
+    found = dict(arrays)
+    labels = {name: y for name in ("y", "y_test") if (y := arrays.get(name)) is not None}
+    if began_in_old_release() or any(y.ndim != 1 or y.dtype.kind != "i" for y in labels.values()):
+        return found
+    if any(((y < 0) & (y != IGNORE_INDEX)).any() for y in labels.values()):  # Then -100 is a number like the others.
+        return found
+    for label, y in labels.items():
+        kept = y != IGNORE_INDEX
+        for name, array in arrays.items() if not kept.all() else ():
+            if name.endswith("_test") == label.endswith("_test") and array.shape[:1] == y.shape:
+                found[name] = array[kept]
+    return found
 
 
 def as_numbers(data: Partitioned) -> Partitioned:
@@ -90,11 +114,15 @@ def as_numbers(data: Partitioned) -> Partitioned:
     if stood.dtype.kind not in "iuf":
         raise ScenarioError(f"task.loss: needs numbers, but the targets are text, such as {str(stood[0])!r}")
     values = stood.astype(np.float32)
-    y = values[data.y]
-    test = None if data.test is None else Examples(data.test.x, values[data.test.y])
+
+    def restore(labels: Array) -> Answers:
+        return labels.astype(np.float32) if data.has_masked_targets else values[labels]
+
+    y = restore(data.y)
+    test = None if data.test is None else Examples(data.test.x, restore(data.test.y))
     for array in (y, *(() if test is None else (test.y,))):
         array.setflags(write=False)
-    return replace(data, y=y, test=test, num_classes=0, values=None)
+    return replace(data, y=y, test=test, num_classes=0, values=None, has_masked_targets=False)
 
 
 def target_warnings(data: Partitioned) -> Iterator[str]:
@@ -109,7 +137,7 @@ def target_warnings(data: Partitioned) -> Iterator[str]:
             names = [int(one) if isinstance(one, float) else one for one in names]
             shown = ", ".join(map(repr, names[:12])) + (f" and {len(names) - 12:,} more" if len(names) > 12 else "")
             yield f"these test labels never occur in training: {shown}"
-    if train.ndim == 2 and data.num_classes == 2 and (train.sum(axis=1) == 1).all():
+    if train.ndim == 2 and data.num_classes == 2 and not data.has_masked_targets and (train.sum(axis=1) == 1).all():
         yield (
             f"the targets look one-hot: each row has a single 1 among {train.shape[1]} columns. They are trained as "
             "separate binary labels; for one class per example, give y.argmax(axis=1)"

@@ -29,6 +29,7 @@ from fedsim.engine.experiment import uplink
 from fedsim.engine.experiment.components import Experiment, world_of
 from fedsim.engine.experiment.reported_metrics import why_unmeasured
 from fedsim.models import Model
+from fedsim.models.config import OwnModule
 from fedsim.participation.devices import environment
 from fedsim.participation.environment import local_steps
 from fedsim.participation.redraw import is_independent_bernoulli, redraws
@@ -95,6 +96,11 @@ def _convert_data(scenario: Scenario, data: ClientData) -> ClientData:
     """Convert the data for the model and the task: labels to floats for regression, integer features to floats."""
     if not isinstance(data, Partitioned):
         return data
+    if data.input_fields is not None and not isinstance(scenario.model, OwnModule):
+        raise ScenarioError(
+            f"model.name: {scenario.model.name} takes one array, but the inputs are a dict "
+            f"({', '.join(data.input_fields.columns)}); use a custom model or `huggingface`, or give one array as x"
+        )
     loss = None if scenario.task is None else scenario.task.loss
     if loss is not None and loss.answers == "numbers":
         data = as_numbers(data)

@@ -13,12 +13,14 @@ from torch.nn.parameter import UninitializedParameter
 from fedsim.core import CapacityError, Layout, ScenarioError
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import FedsimError
+from fedsim.core.input_fields import InputFields
 from fedsim.core.rng import digest
-from fedsim.models.config import Model
+from fedsim.models.config import Model, OwnModule
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.layers import add_adapters
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import Held, buffers_of, into_training, mark_constants
+from fedsim.models.modules.calling import adapt_calls
 from fedsim.models.modules.files import load_file
 from fedsim.plugins.errors import format_error
 from fedsim.system.memory_limit import allocation_failed, memory_limit, out_of_memory
@@ -31,9 +33,17 @@ BYTES_PER_PARAMETER = 16
 
 
 def build(
-    config: Model, input_shape: tuple[int, ...], num_classes: int, seed: int = 0, *numbers: int, tokens: bool = False
+    config: Model,
+    input_shape: tuple[int, ...],
+    num_classes: int,
+    seed: int = 0,
+    *numbers: int,
+    tokens: bool = False,
+    fields: InputFields | None = None,
 ) -> nn.Module:
-    """Return the module in training mode. `tokens` means that the examples are integers.
+    """Return the module in training mode.
+
+    `tokens` means that the examples are integers, and `fields` that an example is a row that holds a dict of arrays.
 
     If the module's own initial values are not needed, it is built on the meta device, which draws no random numbers,
     and its parameters are set to zero. Otherwise the global random generators are seeded with (seed, numbers) during
@@ -45,7 +55,7 @@ def build(
     CapacityError : the model is too large for the memory that this process may use.
     """
     if config.keeps_values:
-        return _build_seeded_module(config, input_shape, num_classes, digest(seed, "module", *numbers), tokens)
+        return _build_seeded_module(config, input_shape, num_classes, digest(seed, "module", *numbers), tokens, fields)
     try:
         with torch.device("meta"):
             module = config.module(input_shape, num_classes)
@@ -92,7 +102,7 @@ def values(module: nn.Module, mode: str = "average") -> Parameters:
 
 
 def _build_seeded_module(
-    config: Model, input_shape: tuple[int, ...], num_classes: int, key: int, tokens: bool
+    config: Model, input_shape: tuple[int, ...], num_classes: int, key: int, tokens: bool, fields: InputFields | None
 ) -> nn.Module:
     """Build a module whose initial values matter, with generators seeded by `key`, and check that it can train."""
     kind = torch.int64 if tokens else torch.float32
@@ -102,6 +112,8 @@ def _build_seeded_module(
             module: Any = config.module(input_shape, num_classes)
             made = isinstance(module, nn.Module)
             if made:
+                if isinstance(config, OwnModule):
+                    adapt_calls(module, fields)
                 _materialize_lazy_layers(module, torch.zeros((1, *input_shape), dtype=kind))
         except Exception as error:
             if allocation_failed(error.__cause__ or error):

@@ -33,7 +33,9 @@ class Bce(Entrywise):
         return binary_cross_entropy_with_logits(output, y, reduction="none")
 
     def refusal(self, targets: Targets) -> str | None:
-        """Reject labels with more than two classes."""
+        """Reject masked targets, and labels with more than two classes."""
+        if targets.masked:
+            return "bce cannot leave out targets of -100; use token_cross_entropy, with two outputs per position"
         if targets.classes > 2:
             return f"bce is for targets 0 and 1, but there are {targets.classes} labels; use cross_entropy"
         return None

@@ -6,15 +6,17 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import Targets
-from fedsim.task.loss import Answer, Loss
+from fedsim.core.input_fields import IGNORE_INDEX
+from fedsim.task.loss import Answer, MaskableLoss
+from fedsim.task.masking import cut_padding, select_unmasked
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
 @dataclass(frozen=True, kw_only=True)
-class TokenCrossEntropy(Loss):
-    """Softmax cross-entropy for token sequences (n, T), averaged over the tokens of each example.
+class TokenCrossEntropy(MaskableLoss):
+    """Softmax cross-entropy for token sequences (n, T), averaged over all tokens whose target is not -100.
 
     The model returns scores (B, T, V): one for each position and each token of the vocabulary.
     """
@@ -24,20 +26,18 @@ class TokenCrossEntropy(Loss):
     usual: ClassVar[tuple[str, ...]] = ("accuracy", "perplexity")
 
     def of(self, output: Tensor, y: Tensor) -> Tensor:
-        """Return the loss of each example (B,) from scores (B, T, V) and tokens (B, T).
+        """Return the loss of each example (B,) from scores (B, T, V) and tokens (B, T); 0 if all are masked."""
+        losses, counts = _compute_token_losses(output, y)
+        return losses.mean(1) / (counts.clamp(min=1) / losses.shape[1])  # The divisor is 1 if nothing is masked.
 
-        By a product with the one-hot tokens: indexing has no deterministic backward pass on every GPU.
-        """
+    def mean(self, output: Tensor, y: Tensor) -> Tensor:
+        """Return the mean loss over the batch's unmasked tokens, (); 0 if it has none."""
         import torch
 
-        if output.shape[:-1] != y.shape:
-            raise ValueError(
-                f"token_cross_entropy needs scores (B, T, vocabulary) for tokens (B, T); got outputs "
-                f"{tuple(output.shape)} and targets {tuple(y.shape)}"
-            )
-        logs = torch.log_softmax(output, dim=-1)
-        onehot = (y[..., None] == torch.arange(logs.shape[-1], device=y.device)).to(logs.dtype)
-        return -(logs * onehot).sum(-1).reshape(len(y), -1).mean(1)
+        losses, counts = _compute_token_losses(output, y)
+        count = counts.sum()
+        # The two means differ only in rounding. With masks, the gradient is bitwise that of transformers.
+        return torch.where(count == losses.numel(), losses.mean(1).mean(), losses.sum() / count.clamp(min=1))
 
     def outputs(self, targets: Targets) -> int:
         """Return the size of the vocabulary."""
@@ -51,5 +51,20 @@ class TokenCrossEntropy(Loss):
         return None
 
     def read(self, output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return scores (B T, V) and tokens (B T,)."""
-        return output.flatten(0, -2), y.flatten()
+        """Return the scores (n, V) and the tokens (n,) of the targets that are not masked."""
+        return select_unmasked(output, y)
+
+
+def _compute_token_losses(output: Tensor, y: Tensor) -> tuple[Tensor, Tensor]:
+    """Return each token's loss (B, T), which is 0 if it is masked, and each example's number of other tokens (B,)."""
+    from torch.nn.functional import cross_entropy
+
+    y = cut_padding(output, y)
+    if output.shape[:-1] != y.shape:
+        raise ValueError(
+            f"token_cross_entropy needs scores (B, T, vocabulary) for tokens (B, T); got outputs "
+            f"{tuple(output.shape)} and targets {tuple(y.shape)}"
+        )
+    # Flatten, because the form for (B, V, T) has no deterministic kernel on a GPU.
+    losses = cross_entropy(output.flatten(0, -2), y.flatten(), reduction="none", ignore_index=IGNORE_INDEX)
+    return losses.reshape(len(y), -1), (y != IGNORE_INDEX).reshape(len(y), -1).sum(1)

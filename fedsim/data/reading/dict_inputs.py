@@ -1,0 +1,204 @@
+"""Store inputs that are a dict of arrays as one array, and pad sequences of different lengths.
+
+See `fedsim.core.input_fields` for the format of a row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Literal
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.core.input_fields import ATTENTION_MASK, IGNORE_INDEX, InputField, InputFields
+from fedsim.data.reading.frames import CLIENT, Columns
+from fedsim.plugins.content_hash import as_array, is_array, is_hub
+from fedsim.plugins.errors import InvalidPluginError
+
+Array = npt.NDArray[Any]
+Part = tuple[Mapping[str, Any], Any]
+"""Some examples: their inputs by name, and their targets."""
+Convert = Callable[[Mapping[str, Any], Any], tuple[Any, Any]]
+
+LARGEST_EXACT = 2**24
+"""float32 holds every integer up to this size."""
+
+
+def pack_dict_inputs(found: Any, columns: Columns) -> tuple[Any, InputFields | None]:
+    """Replace every dict of inputs in the result of a custom dataset by one array.
+
+    All parts (training set, test set, clients) are padded to the same length.
+
+    Returns
+    -------
+    The result in a form that `conversion.given` reads, and its fields. Without dict inputs, `found` and None.
+
+    Raises
+    ------
+    InvalidPluginError : the arrays do not hold numbers or do not belong together.
+    """
+    parts: list[Part] = []
+
+    def collect(inputs: Mapping[str, Any], targets: Any) -> Part:
+        parts.append((inputs, targets))
+        return inputs, targets
+
+    _convert_parts(found, columns, collect)
+    if not parts:
+        return found, None
+    packed, fields = pack_parts(parts)
+    remaining = iter(packed)
+    return _convert_parts(found, columns, lambda inputs, targets: next(remaining)), fields
+
+
+def pack_parts(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tuple[Array, Array]], InputFields]:
+    """Return x (n, W) and y of each part, and the fields of a row of x.
+
+    Sequences are padded on the right: `input_ids` with `pad_id`, targets with -100, and all else with 0.
+
+    >>> (part,), fields = pack_parts([({"input_ids": [[5, 6], [7]]}, [[6, 1], [1]])])
+    >>> list(fields.columns), part[0].tolist(), part[1].tolist()
+    (['input_ids', 'attention_mask'], [[5, 6, 1, 1], [7, 0, 1, 0]], [[6, 1], [1, -100]])
+    """
+    names = list(parts[0][0])
+    for inputs, _ in parts:
+        if set(inputs) != set(names):
+            raise InvalidPluginError(f"one x holds {', '.join(names)}, and another {', '.join(inputs)}")
+    rows = {name: [_read_rows(name, inputs[name]) for inputs, _ in parts] for name in names}
+    if ATTENTION_MASK not in rows and len(set(_find_lengths(rows.get("input_ids", ())))) > 1:
+        rows[ATTENTION_MASK] = [[np.ones(len(row), np.int64) for row in part] for part in rows["input_ids"]]
+    arrays = {name: _pad_parts(name, each, pad_id if name == "input_ids" else 0) for name, each in rows.items()}
+    targets = _pad_parts("y", [_read_rows("y", y, text=True) for _, y in parts], IGNORE_INDEX)
+    for name, each in arrays.items():
+        for array, y in zip(each, targets, strict=True):
+            if len(array) != len(y):
+                raise InvalidPluginError(f"{name} has {len(array)} rows, but y has {len(y)}")
+    fields = tuple(InputField(name, each[0].shape[1:], _choose_dtype(each)) for name, each in arrays.items())
+    dtype = np.float32 if any(field.dtype == "float32" for field in fields) else np.int64
+    for field in fields:
+        exact = dtype == np.int64 or field.dtype != "int64"
+        if not exact and max(np.abs(part).max() for part in arrays[field.name]) > LARGEST_EXACT:
+            raise InvalidPluginError(f"{field.name} has integers above 2^24, which cannot be stored beside floats")
+    x = [
+        np.concatenate([each[k].reshape(len(y), -1) for each in arrays.values()], axis=1, dtype=dtype, casting="unsafe")
+        for k, y in enumerate(targets)
+    ]
+    padded = _ends_in_padding(arrays.get(ATTENTION_MASK, ()), targets)
+    return list(zip(x, targets, strict=True)), InputFields(fields, padded)
+
+
+def is_dict_of_inputs(value: Any) -> bool:
+    """Return whether a value is a mapping of input arrays, and not a mapping such as {x, y} or {train, test}."""
+    return isinstance(value, Mapping) and bool(value) and not {"x", "train", "dataset"} & {*value}
+
+
+def _convert_parts(found: Any, columns: Columns, convert: Convert) -> Any:
+    """Return `found` with `convert` applied to each pair of a dict of inputs and its targets."""
+    if isinstance(found, list):
+        return [_convert_parts(part, columns, convert) for part in found]
+    if isinstance(found, tuple):
+        if len(found) in (2, 4) and all(map(is_dict_of_inputs, found[::2])) and not _is_tokenized(found[1], columns):
+            return tuple(one for x, y in zip(found[::2], found[1::2], strict=True) for one in convert(x, y))
+        return tuple(_convert_parts(part, columns, convert) if _holds_parts(part) else part for part in found)
+    if _is_tokenized(found, columns):
+        return _convert_tokenized(found, columns, convert)
+    if not isinstance(found, Mapping):
+        return found
+    result = {
+        key: _convert_parts(one, columns, convert) if key in ("train", "test") and _holds_parts(one) else one
+        for key, one in found.items()
+    }
+    for x, y in (("x", "y"), ("x_test", "y_test")):
+        if isinstance(found.get(x), Mapping) and found[x] and y in found:
+            result[x], result[y] = convert(found[x], found[y])
+    return result
+
+
+def _holds_parts(value: Any) -> bool:
+    """Return whether a value may hold examples. A list of numbers is an array, and too long to walk through."""
+    if isinstance(value, list):
+        return bool(value) and _holds_parts(value[0])
+    return isinstance(value, tuple | Mapping) or is_hub(value)
+
+
+def _list_columns(value: Any) -> list[str]:
+    return list(value.column_names if is_hub(value) else value if isinstance(value, Mapping) else ())
+
+
+def _find_label(value: Any, columns: Columns) -> str | None:
+    names = [columns.label] if columns.label else ["labels", "label", "y"]
+    return next((name for name in names if name in _list_columns(value)), None)
+
+
+def _is_tokenized(value: Any, columns: Columns) -> bool:
+    """Return whether a value is a Hugging Face dataset or a mapping with a tokenizer's output and a label column."""
+    inputs = columns.features or _list_columns(value)
+    return {"input_ids", ATTENTION_MASK} <= {*inputs} <= {*_list_columns(value)} and bool(_find_label(value, columns))
+
+
+def _convert_tokenized(table: Any, columns: Columns, convert: Convert) -> dict[str, Any]:
+    held = _list_columns(table)
+    names = columns.features or [name for name in ("input_ids", "token_type_ids", ATTENTION_MASK) if name in held]
+    client = columns.client or (None if is_hub(table) else CLIENT)
+    wanted = [*names, _find_label(table, columns), *([client] if client in held else [])]
+    read = table.select_columns(wanted).with_format(None)[:] if is_hub(table) else table
+    x, y = convert({name: read[name] for name in names}, read[wanted[len(names)]])
+    return {"x": x, "y": y} | ({CLIENT: read[client]} if client in held else {})
+
+
+def _read_rows(name: str, value: Any, *, text: bool = False) -> Array | list[Array]:
+    """Return an array (n, ...), or a list of sequences if their lengths differ. `text` allows text."""
+    try:
+        array = as_array(value) if is_array(value) else None
+        if array is None or array.dtype.hasobject:
+            rows = [as_array(row) for row in value]
+            array = np.stack(rows) if len({row.shape for row in rows}) == 1 else None
+    except (ValueError, TypeError) as error:
+        raise InvalidPluginError(f"{name} is not an array: {' '.join(str(error).split())}") from error
+    checked = rows if array is None else [array]
+    if not checked or any(not one.ndim or one.dtype.kind not in ("fiubU" if text else "fiub") for one in checked):
+        raise InvalidPluginError(f"{name} must be an array of numbers, or a list of sequences of numbers")
+    return rows if array is None else array
+
+
+def _find_lengths(parts: Iterable[Array | list[Array]]) -> list[int]:
+    """Return the length of each row of a list, and once that of the rows of an array."""
+    return [len(row) for part in parts for row in (part if isinstance(part, list) else part[:1]) if row.ndim]
+
+
+def _pad_parts(name: str, parts: Sequence[Array | list[Array]], fill: int) -> list[Array]:
+    """Return the parts as arrays whose rows all have the length of the longest row."""
+    if not all(len(part) for part in parts):
+        raise InvalidPluginError(f"{name} has no rows")
+    if len({(part[0].ndim, part[0].shape[1:]) for part in parts}) > 1:
+        raise InvalidPluginError(f"the examples of {name} have different shapes in different parts of the data")
+    lengths = set(_find_lengths(parts))
+    if len(lengths) <= 1 and not any(isinstance(part, list) for part in parts):
+        return [np.asarray(part) for part in parts]
+    padded = []
+    for part in parts:
+        # An empty list has the dtype float64, which must not decide the dtype of the others.
+        kind = np.result_type(*{row.dtype for row in part if row.size}, np.int64 if fill else np.bool_)
+        if (fill == IGNORE_INDEX and kind.kind != "i") or any(row.shape[1:] != part[0].shape[1:] for row in part):
+            raise InvalidPluginError(f"the rows of {name} have different shapes and cannot be padded")
+        padded.append(np.full((len(part), max(lengths), *part[0].shape[1:]), fill, kind))
+        for place, row in enumerate(part):
+            padded[-1][place, : len(row)] = row
+    return padded
+
+
+def _choose_dtype(parts: Sequence[Array]) -> Literal["int64", "float32", "bool"]:
+    kinds = {part.dtype.kind for part in parts}
+    return "float32" if "f" in kinds else "bool" if kinds == {"b"} else "int64"
+
+
+def _ends_in_padding(masks: Sequence[Array], targets: Sequence[Array]) -> bool:
+    """Return whether some rows end in padding, and no target that counts lies in the padding."""
+    if not masks or masks[0].ndim != 2:
+        return False
+    for mask, y in zip(masks, targets, strict=True):
+        after_end = np.cumsum(mask[:, ::-1] != 0, axis=1)[:, ::-1] == 0
+        if y.shape[:2] == mask.shape and (y[after_end] != IGNORE_INDEX).any():
+            return False
+    return not all(mask[:, -1].all() for mask in masks)

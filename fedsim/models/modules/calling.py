@@ -1,0 +1,103 @@
+"""Let fedsim call any module as `module(x) -> Tensor`, also if it takes a dict of inputs or returns `.logits`.
+
+Hooks do the conversion instead of a wrapper, so that the module keeps its class and its parameter names. They leave
+other calls alone, such as `module(**batch, labels=y).loss` in a custom training loop.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedsim.core import ScenarioError
+from fedsim.core.input_fields import ATTENTION_MASK, InputFields
+
+Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+"""The positional and keyword arguments of a call."""
+
+
+def adapt_calls(module: nn.Module, fields: InputFields | None) -> None:
+    """Add the hooks that unpack rows of `fields` into the module's arguments, and that return its logits.
+
+    Raises
+    ------
+    ScenarioError : there are fields, and the module is TorchScript or needs an argument that is not among them.
+    """
+    if isinstance(module, torch.jit.ScriptModule):  # It cannot have hooks.
+        if fields is not None:
+            raise ScenarioError("model: a TorchScript module cannot take a dict of inputs; use the Python module")
+        return
+    original = getattr(module, "_orig_mod", module)  # torch.compile hides the signature and the class.
+    if fields is not None:
+        module.register_forward_pre_hook(_UnpackFields(fields, _choose_keywords(original, fields)), with_kwargs=True)
+    if type(original) is nn.Sequential or not type(original).__module__.startswith("torch."):
+        module.register_forward_hook(_extract_logits, with_kwargs=True)
+
+
+def unpack_fields(x: Tensor, fields: InputFields) -> dict[str, Tensor]:
+    """Split rows x (B, W) into their arrays. If they are padded, cut the sequences to the batch's longest.
+
+    >>> from fedsim.core.input_fields import InputField
+    >>> both = InputFields(tuple(InputField(name, (3,), "int64") for name in ("input_ids", "attention_mask")), True)
+    >>> unpack_fields(torch.tensor([[7, 8, 0, 1, 1, 0], [9, 0, 0, 1, 0, 0]]), both)["input_ids"].tolist()
+    [[7, 8], [9, 0]]
+    """
+    columns = fields.columns
+    found = {one.name: x[:, columns[one.name]].reshape(len(x), *one.shape) for one in fields.fields}
+    if fields.padded:
+        mask = found[ATTENTION_MASK]
+        positions = torch.arange(1, mask.shape[1] + 1, device=x.device)
+        longest = int((positions * (mask != 0)).max()) or mask.shape[1]
+        found = {name: one[:, :longest] if one.shape[1:2] == mask.shape[1:] else one for name, one in found.items()}
+    return {one.name: found[one.name].to(getattr(torch, one.dtype)).contiguous() for one in fields.fields}
+
+
+def cuts_padding(module: nn.Module) -> bool:
+    """Return whether the length of a module's inputs depends on the rows of the batch."""
+    return any(isinstance(hook, _UnpackFields) and hook.fields.padded for hook in module._forward_pre_hooks.values())
+
+
+@dataclass(frozen=True)
+class _UnpackFields:
+    """A forward pre-hook. The module receives the fields named in `keywords`, or the whole dict if that is None."""
+
+    fields: InputFields
+    keywords: tuple[str, ...] | None
+
+    def __call__(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
+        if len(args) != 1 or not isinstance(args[0], Tensor) or kwargs.keys() & self.fields.columns.keys():
+            return None
+        found = unpack_fields(args[0], self.fields)
+        if self.keywords is None:
+            return (found,), kwargs
+        return (), {name: found[name] for name in self.keywords} | kwargs
+
+
+def _choose_keywords(module: nn.Module, fields: InputFields) -> tuple[str, ...] | None:
+    """Return the fields that `forward` takes by name, or None if it takes the dict as its only required argument."""
+    parameters = inspect.signature(module.forward).parameters.values()
+    named = [one for one in parameters if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)]
+    takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters)
+    keywords = tuple(name for name in fields.columns if takes_any or any(one.name == name for one in named))
+    lacking = [one.name for one in named if one.default is one.empty and one.name not in keywords]
+    if keywords and not lacking:
+        return keywords
+    if len(lacking) <= 1 and not any(one.name in fields.columns for one in named):
+        return None
+    raise ScenarioError(
+        f"model: forward needs the argument {lacking[0]}, but the inputs are {', '.join(fields.columns)}; "
+        "name its parameters after the inputs, or let it take one dict"
+    )
+
+
+def _extract_logits(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], output: Any) -> Any:
+    if isinstance(output, Tensor) or "labels" in kwargs:
+        return output
+    logits = output.get("logits") if isinstance(output, Mapping) else getattr(output, "logits", None)
+    # A base in 16 bits returns its own dtype. transformers also computes the loss in float32.
+    return logits.float() if isinstance(logits, Tensor) else output
