@@ -35,6 +35,9 @@ from fedsim.core.input_fields import find_fields
 from fedsim.core.sums import Vector
 from fedsim.data import QuadraticData
 from fedsim.models import Model
+from fedsim.models.lora import find_lora
+from fedsim.models.lora.factors import find_paused_tensors
+from fedsim.models.lora.layers import read_frozen_factors
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import resting
 from fedsim.models.modules.building import build, layout, values
@@ -89,7 +92,7 @@ class Trainer:
         self._tokens = targets.integers
         module = self._build()
         self.layout: Layout = layout(module, config.buffer_mode)
-        if work.clip_update is not None and self.layout.buffers.size and not self.layout.buffers.local:
+        if work.clip_update is not None and self.layout.buffers.writable and not self.layout.buffers.local:
             raise ScenarioError(
                 "client.clip_update: the model's buffers would be sent to the server unclipped; "
                 "use model.buffers: local"
@@ -97,6 +100,9 @@ class Trainer:
         self._own = values(module, config.buffer_mode) if config.keeps_values else None
         self.frozen_sha256 = frozen_sha256(module, self.layout) if config.brought else None
         """The hash of the tensors that a custom module holds but does not train; None if there are none."""
+        self._lora = find_lora(config)
+        self.frozen_factors = {} if self._lora is None else read_frozen_factors(module)
+        """The LoRA factors that never train, by name."""
         custom = config.brought or self._loss.brought
         # Custom training may write into frozen parameters, which must not reach the other modules of this process.
         base = share_frozen(module, self._device) if foreign is None else share_frozen(module, writable=True)
@@ -127,9 +133,12 @@ class Trainer:
             self._kernel = make(self.plan, data, work)
         alone = self.plan.kernel == "sequential"
         # The sequential kernel's results do not depend on the group size, so only memory limits it.
-        self.group = fit(_GROUP_BYTES, 4 * self.layout.size) if alone else self.plan.lane
-        self.cutter = None if self._held is not None else Cutter(self._kernel, self.group, work.clip_update)
-        """Cuts lanes for batching with other nodes. None for a module with buffers, which only `lanes` handles."""
+        self.group = (
+            fit(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only)) if alone else self.plan.lane
+        )
+        plain = self._held is None and not find_paused_tensors(self._lora, self.layout, 1)
+        self.cutter = Cutter(self._kernel, self.group, work.clip_update) if plain else None
+        """Cuts lanes for batching with other nodes. None for buffers or paused tensors, which need `lanes`."""
 
     def _build(self, *numbers: int) -> torch.nn.Module:
         """Build a newly initialized module. `numbers` extend the seed, so that gossip clients can start differently."""
@@ -312,10 +321,13 @@ class Trainer:
         ------
         CapacityError : a lane does not fit in memory.
         """
+        paused = find_paused_tensors(self._lora, self.layout, round)
         for first in range(0, len(clients), self.group):
             lane = slice(first, first + self.group)
             common = params if params.ndim == 1 else params[lane]
             beside = PLAIN if given is None else given(clients[lane])
+            if paused:
+                beside = replace(beside, frozen=beside.frozen | paused)
             starts = (
                 common if beside.start is None else self._join_buffers(beside.start, common[..., self.layout.size :])
             )

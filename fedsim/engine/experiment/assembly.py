@@ -30,6 +30,7 @@ from fedsim.engine.experiment.components import Experiment, world_of
 from fedsim.engine.experiment.reported_metrics import why_unmeasured
 from fedsim.models import Model
 from fedsim.models.config import OwnModule
+from fedsim.models.lora.factors import Adapters, find_paused_entries
 from fedsim.participation.devices import environment
 from fedsim.participation.environment import local_steps
 from fedsim.participation.redraw import is_independent_bernoulli, redraws
@@ -201,10 +202,25 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
     if experiment.uplink is not None:
         changes = uplink.changes(strategy.rule, population)
         uplink.check(experiment.uplink.codec, uplink.length(scenario, size), changes=changes)
+    if experiment.adapters is not None:
+        _check_adapters(experiment.adapters, scenario)
     _ = experiment.judge  # This raises an error if per-client evaluation is not possible.
     if scenario.probe is not None:
         _check_probe(strategy, population, size, strategy.name)
     return experiment
+
+
+def _check_adapters(adapters: Adapters, scenario: Scenario) -> None:
+    """Reject a moving base whose factors are private, and a codec that does not fit one of two alternating factors."""
+    if adapters.lora.moves_base and len(adapters.layers) < len(adapters.base_shapes):
+        raise ScenarioError(
+            f"model.lora.method: {adapters.lora.method} needs both factors of every layer on the server, but some are "
+            "private; keep only other parameters private, or use method: fedit"
+        )
+    for round in (1, 2):
+        paused = find_paused_entries(adapters.lora, adapters.layout, round)
+        if paused is not None and scenario.uplink is not None:
+            uplink.check(scenario.uplink, int((~paused).sum()))
 
 
 def _check_probe(rule: Rule, population: Population, size: int, name: str) -> None:

@@ -43,6 +43,8 @@ from fedsim.data import QuadraticData
 from fedsim.engine.experiment import uplink as compression
 from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
 from fedsim.metrics import Fact
+from fedsim.models.lora import find_lora
+from fedsim.models.lora.factors import Adapters
 from fedsim.participation.clock import Clock
 from fedsim.participation.environment import Environment, local_steps
 from fedsim.scenario import Scenario
@@ -112,6 +114,7 @@ class Experiment:
             "estimates": WEIGHT in diagnostics.vectors and self.population.probabilities is not None,
             "clock": self.clock is not None,
             "clusters": isinstance(scenario.strategy, ClusterRule),
+            "lora": self.adapters is not None and bool(self.adapters.layers),
             "probe": scenario.probe is not None,
             "privacy": getattr(scenario.strategy, "dp_delta", None) is not None,
             "checkpoints": scenario.checkpoint is not None,
@@ -166,7 +169,7 @@ class Experiment:
         """Whether clients have state on their host, which is lost if the host fails."""
         held = self.trainer.layout.buffers
         kept = self.memories or self.trainer.carries or self.foreign is not None
-        return bool(kept) or (held.local and held.size > 0)
+        return bool(kept) or (held.local and held.writable > 0)
 
     @property
     def separable(self) -> bool:
@@ -187,7 +190,13 @@ class Experiment:
         """Return the variance probe, when the scenario asks for one."""
         if self.scenario.probe is None:
             return None
-        return Prober(self.scenario, self.world, self.population, self.trainer.layout.size)
+        return Prober(self.scenario, self.world, self.population, self.trainer.layout.size, self.adapters)
+
+    @cached_property
+    def adapters(self) -> Adapters | None:
+        """The LoRA adapters of the global model, or None if it has none."""
+        lora = find_lora(self.scenario.model)
+        return None if lora is None else Adapters(lora, self.trainer.layout, self.trainer.frozen_factors)
 
     @property
     def num_nodes(self) -> int:
@@ -251,7 +260,7 @@ class Experiment:
         scenario, population, trainer = self.scenario, self.population, self.trainer
         config, nodes = scenario.strategy, self.num_nodes
         if isinstance(config, Stock):
-            return StockStrategy(config, trainer.layout, participation, scenario.seed)
+            return StockStrategy(config, trainer.layout, participation, scenario.seed, self.adapters)
         adapter = partial(
             RuleStrategy,
             num_nodes=nodes,
@@ -260,6 +269,7 @@ class Experiment:
             rates=scenario.client.rate if self.rescales else None,
             layout=trainer.layout,
             noise=privacy.noise(scenario, population),
+            adapters=self.adapters,
         )
         if isinstance(config, ClusterRule):
             sketch = Sketch(scenario.seed, trainer.layout.size)

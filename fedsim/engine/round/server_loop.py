@@ -109,7 +109,7 @@ class Loop(Rounds[TrainingState, RoundResult]):
         scalars = [pair for one in outcome.replies for pair in zip(one.clients.tolist(), one.scalars, strict=False)]
         if scalars:
             self.csv.scalars.add(round, scalars)
-        sent = traffic(outcome, attendance)
+        sent = traffic(outcome, attendance, self.experiment.adapters, self.progress.totals.missed)
         totals = self.progress.totals.after(outcome, attendance, sent)
         shadows = self.prober.after(self.progress.shadows, outcome.cohort) if self.prober else {}
         self._progress = TrainingState(round, server, totals, shadows)

@@ -34,7 +34,9 @@ def factor_suffix(factor: Factor) -> str:
 def find_paused_tensors(lora: Lora | None, layout: Layout, round: int) -> frozenset[int]:
     """Return the indices of the layout's tensors that do not train in a round."""
     factor = None if lora is None else lora.variant.paused(round)
-    return frozenset(k for k, name in enumerate(layout.names) if factor and name.endswith(factor_suffix(factor)))
+    if factor is None:
+        return frozenset()
+    return frozenset(k for k, name in enumerate(layout.names) if name.endswith(factor_suffix(factor)))
 
 
 def find_paused_entries(lora: Lora | None, layout: Layout, round: int) -> npt.NDArray[np.bool_] | None:
@@ -71,6 +73,12 @@ class Adapters:
         factors = {layer + factor_suffix(factor) for layer in self.layers for factor in ("A", "B")}
         return np.repeat([name not in factors for name in self.layout.names], self.layout.sizes)
 
+    @cached_property
+    def base_shapes(self) -> tuple[tuple[int, ...], ...]:
+        """The shape (m, n) of each layer whose base moves."""
+        named = zip(self.layout.buffers.names, self.layout.buffers.shapes, strict=True)
+        return tuple(shape for name, shape in named if name.endswith(RESIDUAL))
+
     def factors(self, params: Array) -> Iterator[tuple[Array, Array]]:
         """Yield B (m, r) and A (r, n) of each layer of a model (d + b,), in float64."""
         known = {**self.layout.views(params), **self.frozen}
@@ -95,6 +103,4 @@ class Adapters:
 
         For each layer a client fetches the low-rank factors of all changes, or their dense sum if that is smaller.
         """
-        buffers = self.layout.buffers
-        shapes = (shape for name, shape in zip(buffers.names, buffers.shapes, strict=True) if name.endswith(RESIDUAL))
-        return 4 * sum(int(np.minimum(m * n, (m + n) * ranks).sum()) for m, n in shapes)
+        return 4 * sum(int(np.minimum(m * n, (m + n) * ranks).sum()) for m, n in self.base_shapes)
