@@ -136,6 +136,12 @@ def keep_freed_memory() -> None:
         mallopt(option, 256 * 1024 * 1024)
 
 
+def release_freed_memory() -> None:
+    """Return the memory that the allocator keeps for reuse to the system. Has no effect without glibc."""
+    if sys.platform.startswith("linux") and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(0)
+
+
 def cores_here() -> int:
     """Return how many cores this process may use: its CPU affinity, limited by its cgroup's quota (rounded up)."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

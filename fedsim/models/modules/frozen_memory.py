@@ -25,6 +25,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedsim.system.portable import release_freed_memory
+
 SMALLEST_TENSOR = 256 << 10
 """Smaller parameters stay private. They include those that depend on the seed, such as a frozen factor of LoRA."""
 SMALLEST_BASE = 8 << 20
@@ -66,6 +68,7 @@ def share_frozen(module: nn.Module, device: torch.device | None = None, *, writa
     shared = {name: segment.get_tensor(name, device or torch.device("cpu")) for name in names}
     for name, value in shared.items():
         frozen[name].data = value if private is None else private[name]
+    release_freed_memory()  # Otherwise each process would keep the pages of its own copy.
     return shared
 
 
