@@ -5,9 +5,11 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from operator import methodcaller
 from pathlib import Path
+from typing import BinaryIO
 
 from fedsim.core.errors import DiskError, ScenarioError
 
@@ -69,22 +71,24 @@ def sync_folder(folder: Path) -> None:
         os.close(handle)
 
 
-def atomic_write(path: str | Path, content: bytes) -> None:
+def atomic_write(path: str | Path, content: bytes | Callable[[BinaryIO], None]) -> None:
     """Write a file so that a reader, even after a crash, finds either the old or the new content.
 
-    A symbolic link is followed, and a pipe or device is written to directly. Raises `DiskError` if the disk is full or
-    the
-    folder is not writable, and leaves no temporary file in that case.
+    `content` may be a function that writes to an open file, so that a large file is never held in memory. A symbolic
+    link is followed, and a pipe or device is written to directly. Raises `DiskError` if the disk is full or the folder
+    is not writable, and leaves no temporary file in that case.
     """
+    write = content if callable(content) else methodcaller("write", content)
     with reporting_disk_errors(Path(path)):
         if os.path.exists(path) and not os.path.isfile(path):
-            Path(path).write_bytes(content)
+            with open(path, "wb") as file:
+                write(file)
             return
         final = Path(os.path.realpath(path))
         temporary = final.with_name(f".{final.name}.{os.getpid()}{TEMPORARY}")
         try:
             with open(temporary, "wb") as file:
-                file.write(content)
+                write(file)
                 file.flush()
                 os.fsync(file.fileno())
             os.replace(temporary, final)  # only after the sync, or a crash could leave a partial file

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import io
 import json
 import os
 import shutil
@@ -122,9 +121,8 @@ class RunFolder:
 
     def write_params(self, arrays: Mapping[str, npt.NDArray[Any]]) -> None:
         """Write the final model to params.npz. Each array keeps its name and shape, including scalars."""
-        buffer = io.BytesIO()
-        save_arrays(buffer, {name: np.asarray(value, order="C") for name, value in arrays.items()})
-        atomic_write(self.file(PARAMS), buffer.getvalue())
+        ordered = {name: np.asarray(value, order="C") for name, value in arrays.items()}
+        atomic_write(self.file(PARAMS), lambda file: save_arrays(file, ordered))
 
 
 def _acquire_lock(path: Path) -> int:
