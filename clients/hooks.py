@@ -67,7 +67,8 @@ class Halves:
             pace = next((part.pace for part in parts if part.pace is not None), None)
             if pace is not None and (last := gpu_tensor(pace.last)) is not None:  # `Pacing` passes it to PyTorch.
                 pace = replace(pace, last=cast(Array, last))
-            return Given(shift, start, task.order.pull, task.order.rate, pace=pace)
+            relative = any(part.relative for part in parts)
+            return Given(shift, start, task.order.pull, task.order.rate, pace=pace, relative=relative)
 
         return given
 

@@ -115,6 +115,14 @@ class Memory:
         self._free += [self._pending[client] for client in places if client in self._pending]
         self._pending |= places
 
+    def overwrite(self, clients: Ids, row: Rows) -> None:
+        """Set the clients' committed rows to one vector (d,). Unlike `write`, this is visible in the open round."""
+        for first in range(0, len(clients), self._rows_per_block):  # This bounds the size of the copies.
+            some = clients[first : first + self._rows_per_block]
+            self._free += [self._known.pop(client) for client in some.tolist() if client in self._known]
+            rows = np.broadcast_to(row, (len(some), self.size))
+            self._known |= self._keep(some, self._format.encode(rows, some, self._round))
+
     def _keep(self, clients: Ids, stored: Array) -> Places:
         """Copy encoded rows into free slots, and return the slot of each client."""
         while len(self._free) < len(stored):

@@ -31,7 +31,7 @@ from fedsim.clients.sketch import Sketch
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
 from fedsim.core import ClientHalf, Reply, Task
-from fedsim.core.client_hooks import NOTHING, PLAIN, Given, Order
+from fedsim.core.client_hooks import NOTHING, OWN_MODEL, PLAIN, Given, Order
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import CARRY, PAYLOAD
 from fedsim.core.sums import BUFFERS, DELTA, LOST, LinearSum, Over, Terms, Total, Vector
@@ -249,6 +249,9 @@ class Node:
         """Open the memories for the task's round, and return the task with the server's vectors on the device."""
         for memory in self.memories.values():
             memory.open(task.round)
+        if task.receivers is not None:  # A repeated task writes the same rows again.
+            own = self.memories[OWN_MODEL]
+            own.overwrite(task.receivers, self.device.cached("model", task.params)[: own.size])
         if not self.device.is_gpu:
             return task
         shared = {name: self.device.cached(f"shared {name}", vector) for name, vector in task.order.shared.items()}

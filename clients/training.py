@@ -346,7 +346,7 @@ class Trainer:
                 if allocation_failed(error):  # This is not the client's fault, so `on_client_error` does not apply.
                     raise CapacityError(out_of_memory()) from error
                 raise
-            if beside.start is not None:
+            if beside.start is not None and not beside.relative:
                 # Add in place. `+=` would also assign to the field, which is frozen.
                 result.deltas.__iadd__(beside.start - common[..., : self.layout.size])
             if self._work.clip_update is not None:

@@ -27,6 +27,15 @@ p_i. With any other process, or with estimated or different listed p_i, it is a 
 metric `beta_heuristic` say so. The metric `beta` reports the value. For a process that is not independent, list the
 p_i.
 
+`beta: per_client` gives each client its own beta_i, after MMFL-StaleVR (arXiv 2504.05138):
+
+    v = sum_S (a_i / p_i) (delta_i - beta_i h_i) + sum_i a_i beta_i h_i
+
+The variance is least at beta_i = <delta_i, h_i> / ||h_i||^2. fedsim uses the value from the client's last
+participation, clipped to [0, `beta_max`], which keeps the update unbiased. This estimate is not the paper's. Each
+beta_i starts at 1/2 and stays there while h_i = 0. There is no running mean, so each round reads all stored updates.
+The metric `beta` reports the mean of the beta_i, and the vector `client_beta` reports each.
+
 State: H, float64, O(d), plus O(N) counters with `probabilities: estimated`. The hosts store the memories h_i (N x d).
 Empty round: `on_empty: apply` moves the model by beta H, as the formula says. `skip` changes neither the model nor H,
 which biases the update by -beta P(empty) H.
@@ -48,6 +57,7 @@ from annotated_types import Ge, Gt
 from fedsim.core.config.plain import LATER
 from fedsim.core.contracts import (
     Asked,
+    ClientDots,
     Cohort,
     Diagnostics,
     Dot,
@@ -85,11 +95,12 @@ class AutoBeta:
 
 @dataclass(frozen=True)
 class StaleState:
-    """H = sum_i a_i h_i (d,), the source of 1/p_i, and the state of `beta: auto`."""
+    """H = sum_i a_i h_i (d,), the source of 1/p_i, the state of `beta: auto`, and the beta_i (N,) of `per_client`."""
 
     mean: Vector
     inverse: Inverse
     auto: AutoBeta | None = None
+    betas: Vector | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -112,10 +123,10 @@ class FedStale(Rule):
     memory_of: ClassVar[MemoryOf] = "update"
 
     name: Literal["fedstale"] = "fedstale"
-    beta: Annotated[float, Ge(0)] | Literal["auto"] = 0.5
+    beta: Annotated[float, Ge(0)] | Literal["auto", "per_client"] = 0.5
     """The weight of stale updates: beta h_i is subtracted from each fresh update, and beta H is added. May exceed 1."""
     beta_max: Annotated[float, Gt(0)] | None = field(default=None, metadata=LATER)
-    """The upper limit for `beta: auto`; null means 1. May exceed 1."""
+    """The upper limit for `beta: auto` and `beta: per_client`; null means 1. May exceed 1."""
     probabilities: Probabilities = "known"
     """The source of the participation probabilities p_i."""
     on_empty: Literal["apply", "skip"] = "apply"
@@ -123,15 +134,15 @@ class FedStale(Rule):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Reject `beta_max` together with a fixed beta."""
-        if self.beta_max is not None and self.beta != "auto":
-            yield "beta_max", f"only applies to `beta: auto`, but beta is {self.beta:g}; remove it"
+        if self.beta_max is not None and not isinstance(self.beta, str):
+            yield "beta_max", f"only applies to `beta: auto` and `per_client`, but beta is {self.beta:g}; remove it"
 
     def needs_coins(self) -> str | None:
         """Return "beta" if `beta: auto` needs independent participation. Listing the p_i accepts it as a heuristic."""
         return "beta" if self.beta == "auto" and not isinstance(self.probabilities, tuple) else None
 
     def unbiased(self) -> bool:
-        """Return True for a fixed beta with known p_i, if empty rounds also move the model."""
+        """Return True for a fixed or per-client beta with known p_i, if empty rounds also move the model."""
         return self.needs_probabilities() and self.on_empty == "apply" and self.beta != "auto"
 
     def needs_probabilities(self) -> bool:
@@ -141,6 +152,8 @@ class FedStale(Rule):
     def start(self, params: Parameters, population: Population) -> StaleState:
         """Start with H = 0."""
         known = inverse.begin(self.probabilities, population)
+        if self.beta == "per_client":
+            return StaleState(np.zeros(0), known, betas=np.full(population.num_clients, self._at_most(START)))
         auto = AutoBeta(0.0, 0.0, self._at_most(START), known.exact(population)) if self.beta == "auto" else None
         return StaleState(np.zeros(len(params)), known, auto)
 
@@ -154,6 +167,14 @@ class FedStale(Rule):
         """Request the corrected update, the change of H, and the two sums that `beta: auto` needs."""
         weights, factors = (v[cohort.clients] for v in (state.inverse.population.weights, state.inverse.factors()))
         scaled = weights * factors  # a_i / p_i
+        if state.betas is not None:
+            stale, ones = state.inverse.population.weights * state.betas, np.ones(len(cohort))  # a_i beta_i
+            return {
+                "update": LinearSum(scaled, stale[cohort.clients] * (1 - factors)),
+                "absent": LinearSum(np.zeros(len(stale)), stale, over="all memories"),
+                "products": ClientDots(ones, "delta", "h"),
+                "squares": ClientDots(ones, "h", "h"),
+            }
         asked: dict[str, Asked] = {
             "update": LinearSum(scaled, -self._beta(state) * scaled),
             # H must sum the memories as stored, after rounding
@@ -169,6 +190,11 @@ class FedStale(Rule):
         after = state.inverse.after(cohort)
         if len(cohort) == 0 and self.on_empty == "skip":
             return replace(state, inverse=after), None
+        if state.betas is not None:
+            betas, seen = state.betas.copy(), sums["squares"][:, 0] > 0
+            best = sums["products"][seen, 0] / sums["squares"][seen, 0]
+            betas[cohort.clients[seen]] = np.clip(best, 0.0, self._at_most(np.inf))
+            return replace(state, inverse=after, betas=betas), sums["update"] + sums["absent"]
         # Beta and H are from before the round, as in `ask`.
         update = sums["update"] + self._beta(state) * state.mean
         auto = state.auto
@@ -176,13 +202,16 @@ class FedStale(Rule):
             auto = auto.after(float(sums["product"][0]), float(sums["square"][0]), self._at_most(np.inf))
         return StaleState(state.mean + sums["innovation"], after, auto), update
 
-    def memory_mean(self, state: StaleState) -> Vector:
-        """Return H."""
-        return state.mean
+    def memory_mean(self, state: StaleState) -> Vector | None:
+        """Return H, or None under `beta: per_client`."""
+        return state.mean if state.betas is None else None
 
     def diagnostics(self, state: StaleState, cohort: Cohort) -> Diagnostics:
-        """Report the estimate of 1/p_i if there is one, and the round's beta under `beta: auto`."""
+        """Report the estimate of 1/p_i if there is one, and the round's beta unless it is fixed."""
         base = state.inverse.diagnostics(cohort)
+        if state.betas is not None:
+            values = {**base.values, "beta": float(state.betas.mean())}
+            return Diagnostics(values, {**base.vectors, "client_beta": state.betas})
         if state.auto is None:
             return base
         values = {"beta": state.auto.beta, "beta_heuristic": float(not state.auto.exact)}

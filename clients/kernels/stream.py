@@ -62,12 +62,12 @@ class Lane:
         return PLAIN if self.given is None else self.given(self.clients)
 
     def alone(self, given: Given) -> LaneResult:
-        """Train the lane separately. The updates are relative to `params`, even if the clients start elsewhere."""
+        """Train the lane separately. The updates are measured from `params`, unless `given.relative` is set."""
         if given.start is None:
             return self.kernel.train(self.params, self.clients, self.round, given=given)
         result = self.kernel.train(given.start, self.clients, self.round, given=given)
-        # `+=` would also assign to the field of a frozen dataclass.
-        result.deltas.__iadd__(given.start - self.params)
+        if not given.relative:
+            result.deltas.__iadd__(given.start - self.params)  # `+=` would also assign to a frozen field.
         return result
 
     @property

@@ -54,6 +54,8 @@ def encode_task(task: Task, model: Any) -> RecordDict:
     if task.everyone is not None:
         columns += [task.everyone.astype(np.int64, copy=False)]
         words["everyone"] = True
+    if task.receivers is not None:
+        words["receivers"] = task.receivers.tolist()
     words["lengths"] = [len(column) for column in columns]
     raw = b"".join(column.tobytes() for column in columns)
     return RecordDict({MODEL: model, TASK: ConfigRecord({WORDS: json.dumps(words), RAW: raw})})
@@ -110,6 +112,7 @@ def decode_task(content: RecordDict) -> Task:
         order=order,
         # The last column, after those of the order.
         everyone=next(columns).view(np.int64) if "everyone" in words else None,
+        receivers=np.array(words["receivers"], np.int64) if "receivers" in words else None,
     )
 
 

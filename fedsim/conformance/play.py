@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import ClientHalf, Cohort, Correction, Population, Rule
-from fedsim.core.client_hooks import Before, Given, Order, Trained
+from fedsim.core.client_hooks import OWN_MODEL, Before, Given, Order, Trained
 from fedsim.core.contracts import Ids
 from fedsim.core.sums import DELTA, Vector
 from fedsim.plugins.extension_point import given_to
@@ -152,6 +152,10 @@ def _round(
     rule: Rule, correction: Correction | None, halves: list[ClientHalf], problem: Problem, now: Moment, clients: Ids
 ) -> Moment:
     cohort = Cohort(now.round + 1, clients)
+    if rule.keeps_models:
+        models = now.memories[OWN_MODEL].copy()
+        models[rule.receivers(now.rule, cohort.round)] = now.params
+        now = replace(now, memories={**now.memories, OWN_MODEL: models})
     order, lane = before(rule, problem, now, clients)
     given = [half.begin(given_to(half, lane)) for half in halves]
     delta = _train(problem, now.params, clients, given, order.pull, problem.lr * order.rate)
@@ -188,7 +192,7 @@ def _train(problem: Problem, params: Vector, clients: Ids, given: list[Given], p
     local = np.array(start)
     for _ in range(problem.steps):
         local -= lr * (curvature * (local - centers) + pull * (local - start) + shift)
-    return local - params
+    return local - (start if any(one.relative for one in given) else params)
 
 
 def bernoulli(rounds: int, clients: int, p: float, seed: int) -> list[list[int]]:

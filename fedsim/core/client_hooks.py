@@ -20,6 +20,8 @@ import numpy.typing as npt
 
 Rows = npt.NDArray[Any]
 """(C, d), float32 in a run; hooks keep the precision of their arguments."""
+OWN_MODEL = "own model"
+"""The name of the memory that holds a client's own model; see `Rule.receivers`."""
 
 
 @dataclass(frozen=True)
@@ -180,6 +182,7 @@ class Given:
     frozen : the indices of the layout's tensors that do not train. Their update is exactly zero.
     private : the indices of the tensors that are not sent to the server. No proximal term applies to them.
     on_step : is called before each local step.
+    relative : measure the deltas from `start`. By default they are measured from the global model.
     """
 
     shift: Rows | None = None
@@ -191,6 +194,7 @@ class Given:
     frozen: frozenset[int] = frozenset()
     private: frozenset[int] = frozenset()
     on_step: StepHook | None = None
+    relative: bool = False
 
 
 PLAIN = Given()

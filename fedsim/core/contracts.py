@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 from annotated_types import Ge, Lt
 
-from fedsim.core.client_hooks import NOTHING, ClientHalf, Order
+from fedsim.core.client_hooks import NOTHING, OWN_MODEL, ClientHalf, Order
 from fedsim.core.config.catalogue import lazy_catalogue
 from fedsim.core.config.plain import LATER
 from fedsim.core.config.tagged import OneOf
@@ -350,6 +350,18 @@ class Rule(Strategy, ClientHalf, ABC):
     def rule(self) -> Rule:
         """The rule itself."""
         return self
+
+    @property
+    def keeps_models(self) -> bool:
+        """Whether each client keeps its own model, which the server's replaces only for the `receivers`."""
+        return OWN_MODEL in self.memories
+
+    def receivers(self, state: RuleState, round: int) -> Ids:
+        """Return the ascending ids of the clients that store the server's model as their own before a round.
+
+        They need not take part in that round. This is called only if `memories` contains `OWN_MODEL`.
+        """
+        return np.zeros(0, np.int64)
 
     def unbiased(self) -> bool:
         """Return whether the expected update is sum_i a_i delta_i when clients participate independently.

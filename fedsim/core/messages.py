@@ -57,6 +57,7 @@ class Task:
     struck : clients that crashed their worker earlier in this round. They are reported as failed and not trained.
     order : the data that the strategy sends along with the model.
     everyone : the ascending ids of all the node's clients. Set only if a sum covers all stored updates.
+    receivers : the ascending ids of the node's clients that store `params` as their own model before the round.
     """
 
     round: int
@@ -68,6 +69,7 @@ class Task:
     struck: tuple[Failure, ...] = ()
     order: Order = NOTHING
     everyone: Ids | None = None
+    receivers: Ids | None = None
 
 
 @dataclass(frozen=True)

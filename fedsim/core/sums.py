@@ -32,6 +32,8 @@ LOST = "lost of "
 """A prefix for the name of a stored vector: its rounding error, the stored value minus the computed one.
 
 It is an artifact of the simulation and does not count as traffic. With float32 memories the sum is left out."""
+UNSENT = "unsent "
+"""A prefix for the name of a hook's vector that needs no upload of its own. It is neither compressed nor counted."""
 Sums = Mapping[str, Vector]
 """The float64 results by the names that `ask` gave them.
 
@@ -143,7 +145,7 @@ class LinearSum(_Summed):
     @property
     def vector(self) -> str | None:
         """The name of the vector that clients send for this request, if any."""
-        return self.of
+        return None if self.of.startswith(UNSENT) else self.of
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
@@ -579,7 +581,7 @@ class SumPlan:
     def vectors(self) -> int:
         """The number of vectors of length d that a client sends: its update, and the others that are summed."""
         names = {DELTA, *(one.of for one in self.sent.values())} - {BUFFERS}
-        return sum(not name.startswith(LOST) for name in names)
+        return sum(not name.startswith((LOST, UNSENT)) for name in names)
 
 
 def plan(asked: Mapping[str, Asked], size: int, *, coarse: bool, variance: bool) -> SumPlan:

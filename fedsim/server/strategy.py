@@ -188,7 +188,10 @@ class RuleStrategy(Coordinator):
         self._round = _Round(cohort, planned, order, state)
         tasks = {}
         clients = self.members[cohort.clients]
-        for node, places in by_node(clients, self.num_nodes, everywhere=everywhere):
+        receivers = self._find_receivers(state, server_round)
+        for node, places in by_node(clients, self.num_nodes, everywhere=everywhere or bool(receivers)):
+            if not (len(places) or everywhere or node in receivers):
+                continue
             # Indices into `members`.
             living = np.flatnonzero(self.members % self.num_nodes == node) if everywhere else None
             tasks[node] = Task(
@@ -202,8 +205,16 @@ class RuleStrategy(Coordinator):
                 remember=self.remember,
                 order=order if order is NOTHING else order.at(places),
                 everyone=None if living is None else self.members[living],
+                receivers=receivers.get(node),
             )
         return tasks
+
+    def _find_receivers(self, state: ServerState, round: int) -> dict[int, Ids]:
+        """Return, by node, the clients that store the server's model as their own before a round."""
+        if not self.rule.keeps_models:
+            return {}
+        clients = self.members[self.rule.receivers(state.rule, round)]
+        return {node: clients[places] for node, places in by_node(clients, self.num_nodes)}
 
     def _requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
         """Return the sums that the rule and its correction request. The correction's names get a prefix."""

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from annotated_types import Ge, Le
 
-from fedsim.core import Cohort, Dot, Population, Rule
+from fedsim.core import Cohort, Population, Rule
 from fedsim.core.coefficients import coefficients
 from fedsim.core.state import flatten, restore
 from fedsim.optimizers.server import Adam
@@ -42,6 +42,7 @@ FORMS: dict[str, Rule] = {
     "fedvarp-ip": FedVARP(normalise="inverse_probability"),
     "fedstale-auto": FedStale(beta="auto"),
     "fedstale-auto-0.1": FedStale(beta="auto", beta_max=0.1),
+    "fedstale-per-client": FedStale(beta="per_client"),
     "fedstale-skip": FedStale(on_empty="skip"),
     **{f"fedavg-{kind}": FedAvg(server_optimizer=made()) for kind, made in transforms().items() if made is not Amplify},
     "fedavg-amplify": FedAvg(server_optimizer=Amplify(period=2, factor=2.0)),
@@ -70,7 +71,8 @@ def test_same_inputs_give_the_same_bits_and_inputs_stay_untouched(rule: Rule) ->
     state = rule.start(np.ones(D, np.float32), people())
     cohort = Cohort(1, np.array([0, 2]))
     asked = rule.ask(state, cohort)
-    sums = {name: np.arange(1 if isinstance(one, Dot) else D, dtype=np.float64) for name, one in asked.items()}
+    vectors = {one.of: np.arange(2.0 * D).reshape(2, D) for one in asked.values()}
+    sums = {name: one.compute(cohort.clients, vectors, {"delta": np.ones((N, D))}) for name, one in asked.items()}
     before = copy.deepcopy((flatten(state), sums))
     one, other = rule.step(state, cohort, sums), rule.step(state, cohort, sums)
     for left, right in zip(flatten(one).items(), flatten(other).items(), strict=True):

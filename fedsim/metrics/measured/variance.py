@@ -74,7 +74,9 @@ METRICS = (
         ESTIMATES,
     ),
     Metric("num_cutoffs", "clients", "clients whose participation interval was cut off in this round", when=("told",)),
-    Metric("beta", "1", "weight of the stored updates, if the strategy chooses it automatically", when=("told",)),
+    Metric(
+        "beta", "1", "weight of the stored updates if the strategy chooses it, averaged over clients", when=("told",)
+    ),
     Metric(
         "beta_heuristic",
         "0/1",

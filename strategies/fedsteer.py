@@ -1,0 +1,199 @@
+"""FedSteer: replace each stale update by a combination of the latest updates of a few core clients.
+
+Zhang, Pereira, Siew, Liu, Joe-Wong and El-Azouzi, "FedSteer: taming extreme gradient staleness in federated learning
+with corrective projections and caching", UAI 2026, arXiv 2606.10124. The columns of Q (d x k) are the stored updates of
+k core clients, each divided by k. Every client has k coefficients s_i, at first 0, and Q s_i stands in for its stored
+update. With a_i = `weights`, p_i = `probabilities` and lambda = `ridge`:
+
+    v = sum_i a_i Q s_i + sum_S (a_i / p_i) (delta_i - Q s_i)
+    refit, on S only:  s_i <- (Q'Q + lambda I)^-1 Q' delta_i
+    then the core clients in S renew their columns of Q
+
+`refit: before` uses the new s_i in v, like the authors' code. This biases v by -sum_i a_i (1 - p_i) Q (new s_i - s_i).
+`refit: after` uses the old s_i, and v is unbiased.
+
+The server chooses the core after each of the first `selection_rounds` rounds, and later until k clients have been seen.
+The candidates are the clients seen so far. Orthogonal matching pursuit picks those whose stored updates best explain a
+set of target updates, and the targets' s_i are refitted. With `core: participants` the targets are the candidates' own
+stored updates. With a list of clients nothing is chosen.
+
+State: Q and the s_i, O(k d + N k), and the updates of all clients seen while the core is being chosen. Empty round: the
+model moves by sum_i a_i Q s_i.
+
+Departures from the authors' code: it chooses the core before the step, from the model's last tensor only, and its main
+experiments search by swaps from a random start. Its targets are the fresh updates of all clients, absent ones included.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Annotated, ClassVar, Literal
+
+import numpy as np
+from annotated_types import Ge, Gt
+
+from fedsim.core import ScenarioError
+from fedsim.core.contracts import ClientRows, Cohort, Diagnostics, Ids, Parameters, Population, Rule, Sums, Vector
+from fedsim.strategies import inverse
+from fedsim.strategies.inverse import Inverse, Probabilities
+
+TINY = 1e-8
+"""Added to a norm before dividing by it."""
+
+
+@dataclass(frozen=True)
+class SteerState:
+    """The state of FedSteer. All products use `einsum`, because the last bits of `@` depend on the number of threads.
+
+    Attributes
+    ----------
+    inverse : the source of 1/p_i.
+    core : (k,) the core clients; -1 for a place that is not filled yet.
+    basis : (k, d) the transpose of Q.
+    coefficients : (N, k) the s_i.
+    selecting : whether the core is still being chosen.
+    seen, updates : while it is, the ascending ids (m,) of the clients seen so far and their last updates (m, d).
+    """
+
+    inverse: Inverse
+    core: Ids
+    basis: Vector
+    coefficients: Vector
+    selecting: bool
+    seen: Ids
+    updates: Vector
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedSteer(Rule):
+    """FedSteer: project updates onto those of k core clients, and reuse the coefficients (Zhang et al. 2026).
+
+    >>> rule = FedSteer(core=(0,), refit="after")
+    >>> state = rule.start(np.zeros(2, np.float32), Population(np.ones(2), np.full(2, 0.5), np.array([1.0, 0.5])))
+    >>> state = replace(state, basis=np.array([[2.0, 0.0]]), coefficients=np.array([[1.0], [0.5]]))
+    >>> rule.step(state, Cohort(1, np.array([1])), {"deltas": np.array([[3.0, 1.0]])})[1].tolist()
+    [3.5, 1.0]
+    """
+
+    linear: ClassVar[bool] = False
+    one_model: ClassVar[str] = "the coefficients of a client refer to the core clients of its former cluster"
+
+    name: Literal["fedsteer"] = "fedsteer"
+    core: Literal["participants"] | tuple[Annotated[int, Ge(0)], ...] = "participants"
+    """Choose the core from the updates of participants, or list the core clients."""
+    core_size: Annotated[int, Ge(1)] = 10
+    """k, the number of core clients to choose; at most N are used."""
+    selection_rounds: Annotated[int, Ge(1)] = 5
+    """The number of initial rounds after each of which the core is chosen again."""
+    ridge: Annotated[float, Gt(0)] = 0.5
+    """lambda, the ridge penalty on the coefficients. It competes with the squared norms of the columns of Q."""
+    refit: Literal["before", "after"] = "before"
+    """Refit the participants' coefficients before the step, like the authors' code, or after it, which is unbiased."""
+    probabilities: Probabilities = "known"
+    """The source of the participation probabilities p_i."""
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Reject an empty or repeated list of core clients, and selection options next to a list."""
+        if not isinstance(self.core, tuple):
+            return
+        if not self.core or len(set(self.core)) < len(self.core):
+            yield "core", f"must list at least one client, each only once, got {list(self.core)}"
+        for key in ("core_size", "selection_rounds"):
+            if getattr(self, key) != getattr(FedSteer, key):
+                yield key, "has no effect when `core` lists the clients; remove it"
+
+    def needs_probabilities(self) -> bool:
+        """Return True if the p_i must come from the participation process."""
+        return self.probabilities == "known"
+
+    def start(self, params: Parameters, population: Population) -> SteerState:
+        """Start with Q = 0 and s_i = 0."""
+        count, size, listed = population.num_clients, len(params), isinstance(self.core, tuple)
+        core = np.array(self.core, np.int64) if listed else np.full(min(self.core_size, count), -1)
+        if len(core) and core.max() >= count:
+            raise ScenarioError(f"strategy.core: lists client {core.max()}, but the clients are 0 to {count - 1}")
+        known, basis = inverse.begin(self.probabilities, population), np.zeros((len(core), size))
+        return SteerState(known, core, basis, np.zeros((count, len(core))), not listed, core[:0], basis[:0])
+
+    def ask(self, state: SteerState, cohort: Cohort) -> dict[str, ClientRows]:
+        """Request each participant's delta."""
+        return {"deltas": ClientRows()}
+
+    def step(self, state: SteerState, cohort: Cohort, sums: Sums) -> tuple[SteerState, Vector]:
+        """Compute the update with the old Q, then renew the coefficients and Q."""
+        deltas, clients, weights = sums["deltas"], cohort.clients, state.inverse.population.weights
+        refitted = state.coefficients.copy()
+        refitted[clients] = self._fit(state.basis, deltas)
+        used = refitted if self.refit == "before" else state.coefficients
+        scaled = weights[clients] * state.inverse.factors()[clients]  # a_i / p_i
+        mixture = np.einsum("i,ik->k", weights, used) - np.einsum("i,ik->k", scaled, used[clients])
+        update = np.einsum("k,kd->d", mixture, state.basis) + np.einsum("i,id->d", scaled, deltas)
+
+        basis, present = state.basis.copy(), np.isin(state.core, clients)
+        basis[present] = deltas[np.searchsorted(clients, state.core[present])] / len(basis)
+        state = replace(state, inverse=state.inverse.after(cohort), basis=basis, coefficients=refitted)
+        return self._choose_core(state, cohort, deltas) if state.selecting else state, update
+
+    def diagnostics(self, state: SteerState, cohort: Cohort) -> Diagnostics:
+        """Report the estimate of 1/p_i if there is one."""
+        return state.inverse.diagnostics(cohort)
+
+    def _fit(self, basis: Vector, deltas: Vector) -> Vector:
+        """Return the ridge coefficients (n, k) of `deltas` (n, d) in `basis` (k, d)."""
+        gram = np.einsum("kd,ld->kl", basis, basis) + self.ridge * np.eye(len(basis))
+        return _solve_each(gram, np.einsum("id,kd->ik", deltas, basis))
+
+    def _choose_core(self, state: SteerState, cohort: Cohort, deltas: Vector) -> SteerState:
+        """Add the round's deltas to the candidates, choose the core again, and refit the targets' coefficients."""
+        seen, size = np.union1d(state.seen, cohort.clients), len(state.core)
+        updates = np.empty((len(seen), deltas.shape[1]))
+        updates[np.searchsorted(seen, state.seen)] = state.updates
+        updates[np.searchsorted(seen, cohort.clients)] = deltas
+        importance = state.inverse.population.weights**2 * state.inverse.factors()
+        chosen = pursue_matches(updates, updates, importance[seen], size, self.ridge)
+        core, basis, coefficients = np.full(size, -1), np.zeros_like(state.basis), np.zeros_like(state.coefficients)
+        core[: len(chosen)], basis[: len(chosen)] = seen[chosen], updates[chosen] / size
+        coefficients[seen] = self._fit(basis, updates)
+        if cohort.round < self.selection_rounds or len(seen) < size:
+            return SteerState(state.inverse, core, basis, coefficients, True, seen, updates)
+        return SteerState(state.inverse, core, basis, coefficients, False, core[:0], np.zeros((0, basis.shape[1])))
+
+
+def pursue_matches(candidates: Vector, targets: Vector, importance: Vector, count: int, ridge: float) -> Ids:
+    """Choose candidates by orthogonal matching pursuit, after scaling all rows to length 1.
+
+    Parameters
+    ----------
+    candidates : (m, d) the vectors to choose from.
+    targets : (n, d) the vectors to explain.
+    importance : (n,) the weight a_i^2 / p_i of each target's squared error.
+    count : how many candidates to choose, if there are that many.
+    ridge : the penalty on the squared coefficients.
+
+    Returns
+    -------
+    The positions of the chosen candidates, in the order of their choice.
+
+    >>> pursue_matches(np.eye(3), np.array([[1.0, 0.0, 2.0]]), np.ones(1), 2, 0.1).tolist()
+    [2, 0]
+    """
+    candidates, targets = (
+        rows / (np.sqrt(np.einsum("id,id->i", rows, rows)) + TINY)[:, None] for rows in (candidates, targets)
+    )
+    gram, products = np.einsum("md,ld->ml", candidates, candidates), np.einsum("id,md->im", targets, candidates)
+    penalties = ridge / np.maximum(importance, TINY**2)
+    chosen: list[int] = []
+    residual = products  # <target_i minus its fit, candidate_m>
+    for _ in range(min(count, len(candidates))):
+        scores = np.einsum("i,im->m", importance, residual**2)
+        scores[chosen] = -np.inf
+        chosen.append(int(scores.argmax()))
+        systems = gram[np.ix_(chosen, chosen)] + penalties[:, None, None] * np.eye(len(chosen))
+        residual = products - np.einsum("ik,km->im", _solve_each(systems, products[:, chosen]), gram[chosen])
+    return np.array(chosen, np.int64)
+
+
+def _solve_each(matrices: Vector, sides: Vector) -> Vector:
+    """Solve one system for each row of `sides` (n, k), with a common matrix (k, k) or one for each (n, k, k)."""
+    return np.asarray(np.linalg.solve(matrices, sides[:, :, None])[:, :, 0], np.float64)

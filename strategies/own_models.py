@@ -1,0 +1,64 @@
+"""The base class of rules whose clients keep their own models, and receive the server's only when they participate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+
+from fedsim.core.client_hooks import OWN_MODEL, Before, Given, Rows, Trained
+from fedsim.core.contracts import Cohort, Ids, Parameters, Population, Rule
+from fedsim.core.sums import UNSENT
+
+OFFSET = UNSENT + "offset"
+"""The vector x_i - x from the server's model to a client's starting point. It and delta_i are one upload."""
+
+
+@dataclass(frozen=True)
+class LastRounds:
+    """The round tau_i (N,) in which each client last participated, at first 0."""
+
+    population: Population
+    rounds: Ids
+
+    def after(self, cohort: Cohort) -> LastRounds:
+        """Return the state after a round with these participants."""
+        rounds = self.rounds.copy()
+        rounds[cohort.clients] = cohort.round
+        return LastRounds(self.population, rounds)
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnModelRule(Rule):
+    """A rule in which client i trains from its own model x_i, and delta_i is its trained model minus x_i.
+
+    After a round, the participants replace x_i by the server's new model. Subclasses implement `ask` and `step`.
+    """
+
+    linear: ClassVar[bool] = False
+    memories: ClassVar[tuple[str, ...]] = (OWN_MODEL,)
+    one_model: ClassVar[str] = "a client keeps the model that it last received, which belongs to its former cluster"
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Reject a drift correction."""
+        if self.correction is not None:
+            yield "correction", "assumes that clients start from the server's model, but here they start from their own"
+
+    def start(self, params: Parameters, population: Population) -> LastRounds:
+        """Start with tau_i = 0."""
+        return LastRounds(population, np.zeros(population.num_clients, np.int64))
+
+    def receivers(self, state: LastRounds, round: int) -> Ids:
+        """Return the participants of the previous round. Before round 1, all clients receive the initial model."""
+        return np.flatnonzero(state.rounds == round - 1)
+
+    def begin(self, lane: Before) -> Given:
+        """Train from x_i."""
+        return Given(start=lane.own[OWN_MODEL], relative=True)
+
+    def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
+        """Keep the trained model until the server's arrives."""
+        start = lane.own[OWN_MODEL]
+        return {OWN_MODEL: start + trained.delta, OFFSET: start - lane.params}
