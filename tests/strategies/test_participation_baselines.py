@@ -97,7 +97,7 @@ def test_fedawe_follows_its_authors_code(tmp_path):
     known = AUTHORS["fedawe"]
     x, y = np.array(known["x"], np.float32), np.array(known["y"])
     np.savez(tmp_path / "data.npz", x=x, y=y, x_test=x, y_test=y, client=np.arange(48) // 8)
-    zeros = {"linear.weight": np.zeros((3, 3), np.float32), "linear.bias": np.zeros(3, np.float32)}
+    zeros = {"layers.0.weight": np.zeros((3, 3), np.float32), "layers.0.bias": np.zeros(3, np.float32)}
     save_file(zeros, tmp_path / "zeros.safetensors")
     scenario = {
         "name": "awe",
