@@ -27,6 +27,8 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.stream import Lane, Results
 from fedsim.clients.memory import Memory
 from fedsim.clients.paused import PausedEntries
+from fedsim.clients.personal.state import PERSONAL
+from fedsim.clients.personal.trainer import PersonalTrainer
 from fedsim.clients.sketch import Sketch
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
@@ -91,6 +93,8 @@ class Node:
         self._paused: PausedEntries | None = None
         if buffers.local and buffers.writable:
             self.memories[BUFFERS] = Memory(buffers.writable)
+        if isinstance(trainer, PersonalTrainer) and trainer.state_size:
+            self.memories[PERSONAL] = trainer.memory
         if trainer.carries:
             # The count is a Memory because a message that arrives twice must not count twice.
             self.memories[TAKEN] = Memory(1)
@@ -189,6 +193,26 @@ class Node:
         assert self._evaluator is not None, "the host gives its nodes an evaluator"
         return self._evaluator().run_on_host(job, chunks)
 
+    def client_models(self, params: Parameters, clients: Ids, round: int) -> tuple[Rows, npt.NDArray[np.bool_]]:
+        """Return the whole model with which each of this node's clients (C,) is evaluated after `round`.
+
+        A model combines `params`, the server's model (d + b,) or one per client (C, d + b), with the client's local
+        buffers and personal state. The second result (C,) says which clients have either; the others get the initial
+        values. The models must not be modified.
+        """
+        for name in (PERSONAL, BUFFERS):
+            if name in self.memories:
+                self.memories[name].settle(round)
+        seen = np.zeros(len(clients), bool)
+        params = self.device.cached("model", params) if params.ndim == 1 else self.device.put(params)
+        if BUFFERS in self.memories:
+            size = self.trainer.layout.size
+            shared = np.broadcast_to(params[..., :size], (len(clients), size))
+            params = np.concatenate([shared, self._buffers(clients, params)], axis=1)
+            seen[self.memories[BUFFERS].read(clients)[0]] = True
+        models, has_state = self.trainer.client_models(params, clients)
+        return models, seen | has_state
+
     def lend(self, work: Callable[..., Any], *given: Any) -> Any:
         """Call `work(self, *given)` on this node's host."""
         return work(self, *given)
@@ -276,7 +300,7 @@ class Node:
         writable = self.trainer.layout.buffers.writable
         rows[places, :writable] = known
         if writable < rows.shape[1]:  # Only the server writes the others.
-            rows[:, writable:] = params[self.trainer.layout.size + writable :]
+            rows[:, writable:] = params[..., self.trainer.layout.size + writable :]
         return rows
 
     def _given(self, task: Task) -> Callable[[Ids], Given] | None:
@@ -360,6 +384,8 @@ class Node:
         clients = lane.clients
         if self.states is not None and lane.states is not None:
             self.states.write(clients, lane.states)
+        if PERSONAL in self.memories and lane.personal is not None:
+            self.memories[PERSONAL].write(clients, lane.personal)
         if task.remember and DELTA in self.memories and not task.order.silent:  # h_i is what the server has received.
             self.memories[DELTA].write(clients, vectors[DELTA])
         if self._sending is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from copy import copy
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -32,6 +33,7 @@ from fedsim.core import CapacityError, ClientData, Layout, LocalWork, ScenarioEr
 from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.input_fields import find_fields
+from fedsim.core.segments import Segments
 from fedsim.core.sums import Vector
 from fedsim.data import QuadraticData
 from fedsim.models import Model
@@ -54,6 +56,14 @@ _GROUP_BYTES = 1 << 22
 """The total size of the updates that the sequential kernel returns at a time."""
 TRIAL_EXAMPLES = 4
 """The number of examples on which a custom model or loss is tested before training."""
+
+
+def check_update_clipping(bound: float | None, layout: Layout) -> None:
+    """Raise ScenarioError if `client.clip_update` is set, but clients would send buffers, which are not clipped."""
+    if bound is not None and layout.buffers.writable and not layout.buffers.local:
+        raise ScenarioError(
+            "client.clip_update: the model's buffers would be sent to the server unclipped; use model.buffers: local"
+        )
 
 
 class Trainer:
@@ -90,13 +100,13 @@ class Trainer:
         self._loss = usual_loss(targets) if loss is None else loss
         self._outputs = self._loss.outputs(targets)
         self._tokens = targets.integers
-        module = self._build()
+        self.module = module = self._build()
         self.layout: Layout = layout(module, config.buffer_mode)
-        if work.clip_update is not None and self.layout.buffers.writable and not self.layout.buffers.local:
-            raise ScenarioError(
-                "client.clip_update: the model's buffers would be sent to the server unclipped; "
-                "use model.buffers: local"
-            )
+        self.segments = Segments(self.layout)
+        """The roles of the model's tensors. All are shared, except in a `PersonalTrainer`."""
+        self.state_size = 0
+        """The number of entries that a personalization method stores for each client."""
+        check_update_clipping(work.clip_update, self.layout)
         self._own = values(module, config.buffer_mode) if config.keeps_values else None
         self.frozen_sha256 = frozen_sha256(module, self.layout) if config.brought else None
         """The hash of the tensors that a custom module holds but does not train; None if there are none."""
@@ -118,12 +128,13 @@ class Trainer:
         self._held = whole.held if whole is not None and any(True for _ in module.buffers()) else None
         self.plan: KernelChoice
         self._kernel: Kernel
+        self._found: Found | None = None
         if foreign is not None and whole is not None:
             self.plan = KernelChoice("foreign", 1, foreign.describe())
             self._kernel = CustomKernel(foreign.open(whole, data, work, seed))
         else:
             sample = self._sample() if custom else None
-            found = None if sample is None else look(config, module, *sample, self._loss, self._outputs)
+            self._found = found = None if sample is None else look(config, module, *sample, self._loss, self._outputs)
             self.plan = plan(
                 config, work, module, data.input_shape, device, self._loss, tokens=targets.integers, found=found
             )
@@ -170,6 +181,14 @@ class Trainer:
             return LaneKernel(StackStepper(self.layout, self._loss), *common)
         return LaneKernel(VmapStepper(module.to(self._device), self._loss, unused), *common)
 
+    def with_work(self, work: LocalWork, seed: int) -> Trainer:
+        """Return a trainer for the same module and lanes, with other settings and another seed for its batches."""
+        assert not isinstance(self._kernel, CustomKernel), "custom training takes its own steps"
+        other = copy(self)
+        other._work, other._seed, other.cutter = work, seed, None
+        other._kernel = other._make(self.module, self._found, self.plan, self._data, work)
+        return other
+
     def describe(self) -> str:
         """Return how clients train, in one line for the log and the summary."""
         return f"{self.plan.kernel}, {self.plan.lane} clients a lane on {self._device} ({self.plan.reason})"
@@ -186,6 +205,17 @@ class Trainer:
         if drawn is None and numbers and self._config.start_file is None:
             drawn = values(self._build(*numbers), self._config.buffer_mode)[: self.layout.size]
         return self._own.copy() if drawn is None else np.concatenate([drawn, buffers])
+
+    def complete(self, params: Parameters) -> Parameters:
+        """Return the whole model for the server's model (d + b,). They differ only if some tensors are not shared."""
+        return params
+
+    def client_models(self, params: Parameters, clients: Ids) -> tuple[Parameters, npt.NDArray[np.bool_]]:
+        """Return the whole model (C, ...) of each client, and whether the client has a personal state (C,).
+
+        `params` is the server's model (d + b,), or one for each client (C, d + b).
+        """
+        return np.broadcast_to(params, (len(clients), self.layout.total)), np.zeros(len(clients), bool)
 
     def named(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
         """Convert a model (d + b,) to the module's full `state_dict()`, including tensors outside the vector."""
@@ -321,13 +351,10 @@ class Trainer:
         ------
         CapacityError : a lane does not fit in memory.
         """
-        paused = find_paused_tensors(self._lora, self.layout, round)
         for first in range(0, len(clients), self.group):
             lane = slice(first, first + self.group)
             common = params if params.ndim == 1 else params[lane]
             beside = PLAIN if given is None else given(clients[lane])
-            if paused:
-                beside = replace(beside, frozen=beside.frozen | paused)
             starts = (
                 common if beside.start is None else self._join_buffers(beside.start, common[..., self.layout.size :])
             )
@@ -335,11 +362,7 @@ class Trainer:
                 starts = self._join_buffers(starts, buffers[lane])
             before = None if kept is None else kept[lane]
             try:
-                result = (
-                    self._kernel.train(starts, clients[lane], round, before, beside, foreign)
-                    if isinstance(self._kernel, CustomKernel)
-                    else self._train(starts, clients[lane], round, before, beside)
-                )
+                result = self.train_lane(starts, clients[lane], round, before, beside, foreign)
             except torch.OutOfMemoryError as error:
                 raise CapacityError(self._out_of_memory_message(min(self.plan.lane, len(clients)))) from error
             except (MemoryError, RuntimeError) as error:
@@ -360,10 +383,21 @@ class Trainer:
         parts = (params, self.layout.size), (buffers, buffers.shape[-1])
         return np.concatenate([np.broadcast_to(part, (count, width)) for part, width in parts], axis=1)
 
-    def _train(
-        self, starts: Parameters, clients: Ids, round: int, kept: npt.NDArray[np.float32] | None, given: Given
+    def train_lane(
+        self,
+        starts: Parameters,
+        clients: Ids,
+        round: int,
+        kept: npt.NDArray[np.float32] | None,
+        given: Given,
+        foreign: Carried | None,
     ) -> LaneResult:
-        """Train a lane. Only the sequential kernel updates buffers; the others are chosen only if buffers are fixed."""
+        """Train one lane from `starts` (d + b,) or (C, d + b), and return its unclipped updates; see `lanes`."""
+        if paused := find_paused_tensors(self._lora, self.layout, round):
+            given = replace(given, frozen=given.frozen | paused)
+        if isinstance(self._kernel, CustomKernel):
+            return self._kernel.train(starts, clients, round, kept, given, foreign)
+        # Only the sequential kernel updates buffers. The others are chosen only if the buffers are constant.
         if self._held is None or self.plan.kernel == "sequential":
             return self._kernel.train(starts, clients, round, kept, given)
         rows = np.broadcast_to(starts[..., self.layout.size :], (len(clients), self._held.size))

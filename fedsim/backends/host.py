@@ -26,9 +26,11 @@ from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels.stream import Streams
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node, finished, lanes
+from fedsim.clients.personal.state import PERSONAL
+from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import UplinkPlan
-from fedsim.core import ClientData, ClientHalf, LocalWork, Reply, Task
+from fedsim.core import ClientData, ClientHalf, LocalWork, PersonalMethod, Reply, Task
 from fedsim.core.sums import DELTA
 from fedsim.models.lora import find_lora
 from fedsim.system.remote_folder import called
@@ -61,6 +63,7 @@ class HostPlan:
     gpu_share : the fraction of a GPU's memory that one host may plan to use.
     gpus : the CUDA_VISIBLE_DEVICES of each worker process. Ray assigns GPUs itself.
     evaluation_batch : the number of examples in an evaluation batch.
+    personal : the personalization method.
     """
 
     model: Any
@@ -80,6 +83,7 @@ class HostPlan:
     gpu_share: float = 1.0
     gpus: tuple[str, ...] = ()
     evaluation_batch: int | None = None
+    personal: PersonalMethod | None = None
 
 
 class Host:
@@ -102,7 +106,7 @@ class Host:
         self.nodes = {
             index: Node(
                 index,
-                self.trainer,
+                self._create_node_trainer(index),
                 self.memories(index),
                 plan.faults,
                 plan.work.timeout_s,
@@ -119,7 +123,15 @@ class Host:
     def _build_trainer(self, work: LocalWork) -> Trainer:
         plan = self.plan
         loss = plan.task.loss if plan.task else None
-        return Trainer(plan.model, work, self._data, plan.seed, plan.device, loss, plan.foreign)
+        return create_trainer(plan.model, work, self._data, plan.seed, plan.device, loss, plan.foreign, plan.personal)
+
+    def _create_node_trainer(self, node: int) -> Trainer:
+        """Return the host's trainer. Under personalization, each node gets its own store for the clients' states."""
+        if not isinstance(self.trainer, PersonalTrainer):
+            return self.trainer
+        path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{PERSONAL}.rows"
+        # States are always float32: rounding a model in every round would change what the client learns.
+        return self.trainer.with_memory(Memory(self.trainer.state_size, path=path, device=self.device))
 
     def memories(self, node: int) -> dict[str, Memory]:
         """Create the empty memories of a node, by name."""
@@ -150,6 +162,10 @@ class Host:
         states = self.nodes[client].states
         begins = None if states is None else Carried(states.open(instruction.round))
         trainer, limit = self._trainer(instruction.proximal_mu), self.plan.work.timeout_s
+        personal = self.nodes[client].memories.get(PERSONAL)
+        if personal is not None and isinstance(trainer, PersonalTrainer):
+            personal.open(instruction.round)
+            trainer = trainer.with_memory(personal)
         params = self.device.cached("model", instruction.params)
         delivery = Delivery(
             trainer, self.plan.faults, params, np.array([client]), instruction.round, timeout_s=limit, foreign=begins
@@ -161,6 +177,8 @@ class Host:
         (lane,) = delivered  # One lane with one client; its deltas are (1, d).
         if states is not None and lane.states is not None:
             states.write(lane.clients, lane.states)
+        if personal is not None and lane.personal is not None:
+            personal.write(lane.clients, lane.personal)
         delta, buffers = np.asarray(lane.deltas[0]), None if lane.buffers is None else np.asarray(lane.buffers[0])
         # A Flower app loads its own data and reports the number of examples.
         examples = lane.examples[0] if isinstance(self.plan.foreign, AppWork) else self.num_examples[client]

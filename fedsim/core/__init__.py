@@ -40,6 +40,7 @@ from fedsim.core.errors import (
 from fedsim.core.layout import Buffers, Layout
 from fedsim.core.local_work import LocalWork
 from fedsim.core.messages import Failure, Reply, Task
+from fedsim.core.personal import PersonalMethod
 
 __all__ = [
     "Buffers",
@@ -68,6 +69,7 @@ __all__ = [
     "Order",
     "Parameters",
     "PeerRule",
+    "PersonalMethod",
     "Population",
     "Problem",
     "Process",

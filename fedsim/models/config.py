@@ -68,6 +68,11 @@ class Model(ABC):
         return ()
 
     @property
+    def private_patterns(self) -> tuple[str, ...]:
+        """Patterns over the names of the tensors that stay with each client, under any `personal:` section."""
+        return ()
+
+    @property
     def smallest_side(self) -> int:
         """The smallest image side that a convolutional model accepts."""
         return 1

@@ -11,7 +11,9 @@ from annotated_types import Ge, Gt, Le, Lt, MaxLen, MinLen
 from fedsim import data, models
 from fedsim.compression import AnyCodec
 from fedsim.core import ClientData, LocalWork
+from fedsim.core.config.plain import LATER
 from fedsim.core.config.tagged import OneOf
+from fedsim.core.personal import AnyPersonalMethod, PersonalMethod
 from fedsim.data import plugin as foreign_data
 from fedsim.data.reading.validation import validated
 from fedsim.data.table import Table
@@ -139,6 +141,18 @@ class Scenario:
     folder: str = "."
     """The folder that relative input paths are resolved against. The default is the folder of the scenario file."""
     origin: Origin | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
+
+    personal: AnyPersonalMethod | None = field(default=None, metadata=LATER)
+    """Personalization: each client keeps some layers, or a second model. With null, all clients use the global model.
+    See [the guide](how-to/personalization.md).
+    """
+
+    @property
+    def personalization(self) -> PersonalMethod | None:
+        """The personalization method: `personal`, or plain training if only the model declares private tensors."""
+        if self.personal is None and self.model.private_patterns:
+            return PersonalMethod(method="private parameters")
+        return self.personal
 
     @property
     def num_clients(self) -> int | None:

@@ -18,6 +18,7 @@ from fedsim.clients.custom.work import ClassWork
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.evaluation_batch import USUAL_ROWS
 from fedsim.clients.gossip.node import PeerPlan
+from fedsim.clients.personal.trainer import create_trainer
 from fedsim.clients.sketch import Sketch
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import UplinkPlan
@@ -168,7 +169,7 @@ class Experiment:
     def keeps(self) -> bool:
         """Whether clients have state on their host, which is lost if the host fails."""
         held = self.trainer.layout.buffers
-        kept = self.memories or self.trainer.carries or self.foreign is not None
+        kept = self.memories or self.trainer.state_size or self.trainer.carries or self.foreign is not None
         return bool(kept) or (held.local and held.writable > 0)
 
     @property
@@ -210,7 +211,8 @@ class Experiment:
         scenario, loss = self.scenario, self.task.loss if self.task else None
         # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
         with gpu.hidden_on_cpu(self.device):
-            return Trainer(scenario.model, scenario.client, self.data, scenario.seed, loss=loss, foreign=self.foreign)
+            settings = scenario.model, scenario.client, self.data, scenario.seed
+            return create_trainer(*settings, "cpu", loss, self.foreign, scenario.personalization)
 
     @cached_property
     def foreign(self) -> Opens | None:
@@ -323,6 +325,7 @@ class Experiment:
             task=self.task,
             evaluation_batch=None if self.task is None else self.evaluator.batch_size,
             uplink=self.uplink,
+            personal=self.scenario.personalization,
             faults=None if self.scenario.faults is None else partial(self.scenario.faults.events, self.scenario.seed),
         )
 

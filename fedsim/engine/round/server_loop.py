@@ -161,7 +161,8 @@ class Loop(Rounds[TrainingState, RoundResult]):
     def evaluate(self, round: int) -> None:
         """Evaluate the server's models: on the hosts, in the background thread, or here and now."""
         # The models are taken now, because the next round changes the state while the thread evaluates.
-        evaluator, models = self.experiment.evaluator, self.strategy.models(self.progress.server)
+        evaluator, complete = self.experiment.evaluator, self.experiment.trainer.complete
+        models = [(complete(params), members) for params, members in self.strategy.models(self.progress.server)]
         per_client, scenario, population = self.experiment.judge, self.experiment.scenario, self.experiment.population
         awaited = bool(self.callbacks) or (scenario.stop is not None and scenario.stop.metric is not None)
         hidden = self.overlap is not None and 0 < round < scenario.rounds and not awaited

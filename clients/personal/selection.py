@@ -1,0 +1,103 @@
+"""Find the tensors of a module that stay with the clients: by the scenario's patterns, or by the method's default."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from itertools import accumulate
+
+from torch import nn
+
+from fedsim.core import Layout, ScenarioError
+from fedsim.core.personal import ModelParts, PersonalMethod
+from fedsim.core.segments import Segments
+
+HEAD_NAMES = ("head", "classifier")
+"""A submodule with one of these names is the head, wherever the module defines it."""
+_NORMALIZATION = re.compile(r"Norm(\dd)?$")
+"""Matches the class names of PyTorch's normalization layers, and of look-alikes such as `LlamaRMSNorm`."""
+
+
+def find_segments(module: nn.Module, layout: Layout, method: PersonalMethod, required: Sequence[str] = ()) -> Segments:
+    """Return the role of each tensor in `layout`. `required` are patterns that the model itself declares private.
+
+    Raises
+    ------
+    ScenarioError : a pattern matches no tensor, the method selects an unknown name, or nothing is left to train.
+    """
+    names = _list_names(layout)
+    if method.private is not None:
+        selected = match_patterns(method.private, names, "personal.private")
+    else:
+        selected = frozenset(method.select_private(describe_parts(module, layout)))
+        if unknown := sorted(selected.difference(names), key=str):
+            text = f"select_private returned {unknown[0]!r}, but the model has {', '.join(names)}"
+            raise ScenarioError(f"personal.method: {text}")
+    private = match_patterns(required, names, "model")
+    if not method.freezes:
+        return Segments(layout, private | selected)
+    if selected.issuperset(layout.names):
+        text = f"{method.method} would freeze all parameters ({', '.join(layout.names)}); name only the head"
+        raise ScenarioError(f"personal.private: {text}")
+    return Segments(layout, private - selected, selected)
+
+
+def match_patterns(patterns: Sequence[str], names: Sequence[str], key: str) -> frozenset[str]:
+    """Return the names that match any pattern. A pattern that matches a layer matches all its tensors.
+
+    >>> sorted(match_patterns(["head", "*.bias"], ["body.weight", "body.bias", "head.weight"], "private"))
+    ['body.bias', 'head.weight']
+
+    Raises
+    ------
+    ScenarioError : a pattern matches no name. The message begins with `key` and lists the names.
+    """
+    found: set[str] = set()
+    for pattern in patterns:
+        matches = [name for name in names if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")]
+        if not matches:
+            text = f"{pattern!r} matches no trainable parameter or buffer; the model has {', '.join(names)}"
+            raise ScenarioError(f"{key}: {text}")
+        found.update(matches)
+    return frozenset(found)
+
+
+def describe_parts(module: nn.Module, layout: Layout) -> ModelParts:
+    """Return the names of a module's tensors, of its head, and of its normalization layers."""
+    names = _list_names(layout)
+    layers = {path for path, layer in module.named_modules() if _is_normalization(layer)}
+    normalization = tuple(name for name in names if _get_layer(name) in layers)
+    return ModelParts(names, _find_head(layout), normalization)
+
+
+def _list_names(layout: Layout) -> tuple[str, ...]:
+    """Return the tensors that a client can keep: all but the buffers that only the server writes."""
+    buffers = layout.buffers
+    ends = zip(buffers.names, accumulate(buffers.sizes), strict=True)
+    return layout.names + tuple(name for name, end in ends if end <= buffers.writable)
+
+
+def _find_head(layout: Layout) -> tuple[str, ...]:
+    """Return the tensors of the submodule named like a head, or else of the last layer with trainable parameters.
+
+    If that would be the whole model, as in a linear model, the head is the last parameter: the bias.
+    """
+    paths = [name.split(".")[:-1] for name in reversed(layout.names)]
+    named = [".".join(path[: k + 1]) for path in paths for k, part in enumerate(path) if part in HEAD_NAMES]
+    for layer in (*named[:1], _get_layer(layout.names[-1])):
+        head = tuple(name for name in _list_names(layout) if name.startswith(f"{layer}."))
+        if head and not set(head).issuperset(layout.names):
+            return head
+    return layout.names[-1:]
+
+
+def _get_layer(name: str) -> str:
+    """Return the path of the layer that owns a tensor, also if `torch.nn.utils.parametrize` has moved the tensor."""
+    return name.rpartition(".")[0].partition(".parametrizations.")[0]
+
+
+def _is_normalization(layer: nn.Module) -> bool:
+    # TorchScript replaces the class of a layer, but keeps its name.
+    classes = [getattr(layer, "original_name", ""), *(one.__name__ for one in type(layer).__mro__)]
+    return any(_NORMALIZATION.search(str(name)) for name in classes)

@@ -1,0 +1,232 @@
+"""The trainer of a personalized run. To the rest of fedsim, its model consists of the shared tensors only."""
+
+from __future__ import annotations
+
+from copy import copy, deepcopy
+from dataclasses import replace
+from typing import Any, cast
+
+import numpy as np
+import numpy.typing as npt
+import torch
+
+from fedsim.clients.custom.kernel import Carried, Opens
+from fedsim.clients.device import CPU, ArrayDevice, as_array, as_tensor, gpu_tensor
+from fedsim.clients.formats import Rows
+from fedsim.clients.kernels import LaneResult
+from fedsim.clients.memory import Memory
+from fedsim.clients.personal.lane import TrainingLane
+from fedsim.clients.personal.selection import find_segments
+from fedsim.clients.personal.state import OWN_BUFFERS, PRIVATE, StateLayout
+from fedsim.clients.training import Trainer, check_update_clipping
+from fedsim.core import ClientData, LocalWork, rng
+from fedsim.core.client_hooks import Given
+from fedsim.core.contracts import Ids, Parameters, Vector
+from fedsim.core.personal import PersonalMethod
+from fedsim.models import Model
+from fedsim.plugins.errors import PluginError, PluginNonFiniteError
+from fedsim.plugins.extension_point import PluginConfig
+from fedsim.task import Loss
+
+
+def create_trainer(
+    config: Model,
+    work: LocalWork,
+    data: ClientData,
+    seed: int,
+    device: str = "cpu",
+    loss: Loss | None = None,
+    foreign: Opens | None = None,
+    method: PersonalMethod | None = None,
+) -> Trainer:
+    """Return a `PersonalTrainer` for a personalization method, and otherwise a plain `Trainer`."""
+    if method is None:
+        return Trainer(config, work, data, seed, device, loss, foreign)
+    # Only the shared part of an update is clipped, which the trainer of the whole model cannot do.
+    whole = Trainer(config, replace(work, clip_update=None), data, seed, device, loss, foreign)
+    return PersonalTrainer(whole, method, work.clip_update)
+
+
+class PersonalTrainer(Trainer):
+    """Trains whole models with the trainer `whole`, and shows only their shared tensors.
+
+    `layout` and all vectors in arguments and results cover the shared tensors, unless a method says otherwise. Each
+    node has its own instance (`with_memory`), which reads the states of the node's clients from `memory`. The new
+    states are returned in `LaneResult.personal`, and the node stores those of the clients that delivered.
+
+    Raises
+    ------
+    ScenarioError : the method does not fit the model.
+    """
+
+    def __init__(self, whole: Trainer, method: PersonalMethod, clip_update: float | None) -> None:
+        vars(self).update(vars(whole))  # The settings and the kernel are those of the whole model.
+        self.whole, self.method, self._work = whole, method, replace(self._work, clip_update=clip_update)
+        self.segments = find_segments(whole.module, whole.layout, method, self._config.private_patterns)
+        self.layout, self.cutter = self.segments.shared, None
+        check_update_clipping(clip_update, self.layout)
+        # Custom training and the quadratic problem take and return NumPy arrays.
+        self._arrays = CPU if self.plan.kernel in ("foreign", "quadratic") else ArrayDevice(self._device)
+        self._initial = whole.initial(*((0,) if getattr(self._config, "per_node", False) else ()))
+        self._frozen = self._arrays.put(self.segments.take(self._initial, "frozen"))
+        self._states = StateLayout(method, self.segments, self._initial, self._arrays)
+        self.state_size = self._states.size
+        self.memory = Memory(self.state_size, device=self._arrays)
+        self._phases: dict[tuple[LocalWork, str | None], Trainer] = {(self._work, None): whole}
+        self._last_lane: tuple[Ids, Rows] = np.zeros(0, np.int64), self._states.initial[None]
+
+    def with_memory(self, memory: Memory) -> PersonalTrainer:
+        """Return a trainer that shares this one's model and kernels, and reads the clients' states from `memory`."""
+        other = copy(self)
+        other.memory = memory
+        return other
+
+    def describe(self) -> str:
+        """Return how clients train, and which tensors they do not send."""
+        segments = self.segments
+        counts = {"shared": segments.shared.size, "private": segments.private.size}
+        counts["frozen"] = segments.whole.size - sum(counts.values())
+        sizes = ", ".join(f"{count:,} {role}" for role, count in counts.items() if count)
+        return f"{self.whole.describe()}; {self.method.method} with {sizes} parameters"
+
+    def initial(self, *numbers: int) -> Parameters:
+        """Return the initial shared tensors."""
+        return self.segments.take(self.whole.initial(*numbers), "shared").copy()
+
+    def complete(self, params: Parameters) -> Parameters:
+        """Return the whole model with the shared tensors `params`, and the initial values of all others."""
+        whole = self._initial.copy()
+        self.segments.put(whole, "shared", params)
+        return whole
+
+    def named(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
+        """Return the `state_dict()` of `complete(params)`."""
+        return self.whole.named(self.complete(params))
+
+    @property
+    def example_flops(self) -> float:
+        """The forward FLOPs per example of the whole model."""
+        return self.whole.example_flops
+
+    def client_models(self, params: Parameters, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
+        """Return the whole model that the method evaluates for each client, and whether the client has a state."""
+        parts, seen = self._read(clients)
+        models, size = self._assemble(params, parts[PRIVATE]), self.segments.whole.size
+        state = {name: self._export(parts[name]) for name in self._states.method_names}
+        found = self.method.model(self._export(models[:, :size]), state)
+        if getattr(found, "shape", None) != (len(clients), size):
+            raise PluginError(f"{self.method.method}: `model` must return an array of shape {(len(clients), size)}")
+        models[:, :size] = found
+        if parts[OWN_BUFFERS].shape[1]:
+            models[:, size : size + parts[OWN_BUFFERS].shape[1]] = parts[OWN_BUFFERS]
+        return models, seen
+
+    def gradient(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
+        """Return the gradient (C, d) of each client's objective with respect to the shared parameters."""
+        starts = self._assemble_starts(params, self._read(clients)[0][PRIVATE])
+        return self.segments.take(self.whole.gradient(starts, clients, round), "shared")
+
+    def losses(self, params: Parameters, clients: Ids) -> Vector:
+        """Return each client's mean loss (C,) under the shared tensors `params` and its own private ones."""
+        if not self.segments.private_names:
+            return self.whole.losses(self.complete(params), clients)
+        self.memory.commit()  # This runs between two rounds, when the writes of the last round are still pending.
+        each = (clients[place : place + 1] for place in range(len(clients)))
+        found = [self.whole.losses(self._assemble(params, self._read(one)[0][PRIVATE])[0], one) for one in each]
+        return np.concatenate([np.zeros(0), *found])
+
+    def fisher(self, params: Parameters, deltas: npt.NDArray[np.float32], clients: Ids) -> npt.NDArray[np.float32]:
+        """Return the shared part of the Fisher information (C, d) at the models of the lane that has just trained."""
+        trained = self._last_lane[1][np.searchsorted(self._last_lane[0], clients)]
+        whole = self._assemble(params, self._states.unpack(trained)[PRIVATE])[:, : self.segments.whole.size]
+        self.segments.put(whole, "shared", params[: self.layout.size] + deltas)
+        origin = np.zeros(self.segments.whole.size, np.float32)
+        return self.segments.take(self.whole.fisher(origin, whole, clients), "shared")
+
+    def train_lane(
+        self,
+        starts: Parameters,
+        clients: Ids,
+        round: int,
+        kept: npt.NDArray[np.float32] | None,
+        given: Given,
+        foreign: Carried | None,
+    ) -> LaneResult:
+        """Train one lane with the personalization method; see `Trainer.train_lane`."""
+        assert kept is None, "only gossip keeps optimizer states, and gossip is not personalized"
+
+        def run_phase(
+            start: Rows, given: Given, epochs: int | None, steps: int | None, batches: str | None, *, copy: bool
+        ) -> LaneResult:
+            trainer = self._get_phase_trainer(epochs, steps, batches, copy=copy)
+            return trainer.train_lane(start, clients, round, None, given, foreign)
+
+        parts, _ = self._read(clients)
+        start, given = self._assemble_starts(starts, parts[PRIVATE]), self._widen(given)
+        lane = TrainingLane(run_phase, self.segments, self._arrays, clients, round, start, parts, given, self._export)
+        self.method.train(lane)
+        result, parts = lane.finish()
+        states = self._states.pack(parts, len(clients))
+        # A sum is finite only if all its terms are, and it is faster to compute than a test of each term.
+        if not np.isfinite(float(as_tensor(states).sum())):
+            raise PluginNonFiniteError(f"{self.method.method}: the client's personal parameters are not finite")
+        self._last_lane = clients, states
+        return replace(result, personal=states)
+
+    def _get_phase_trainer(self, epochs: int | None, steps: int | None, batches: str | None, *, copy: bool) -> Trainer:
+        """Return the trainer of the whole model for one phase of a round; see `PersonalLane.train`."""
+        work = replace(self._work, proximal_mu=0.0) if copy and self._work.proximal_mu else self._work
+        if epochs is not None or steps is not None:
+            work = replace(work, local_epochs=epochs if steps is None else None, local_steps=steps)
+        if (work, batches) not in self._phases:
+            # A scenario's seed also has 63 bits.
+            seed = self._seed if batches is None else rng.digest(self._seed, f"personal.{batches}") >> 65
+            self._phases[work, batches] = self.whole.with_work(work, seed)
+        return self._phases[work, batches]
+
+    def _read(self, clients: Ids) -> tuple[dict[str, Rows], npt.NDArray[np.bool_]]:
+        """Return the parts of the clients' states, and which clients have one. The others get the initial state."""
+        places, rows = self.memory.read(clients)
+        seen = np.zeros(len(clients), bool)
+        seen[places] = True
+        if len(places) < len(clients):
+            stored, rows = rows, np.broadcast_to(self._states.initial, (len(clients), self.state_size)).copy()
+            rows[places] = stored
+        return self._states.unpack(rows), seen
+
+    def _assemble(self, shared: Parameters, private: Rows) -> Rows:
+        """Return whole models (C, d + b) from the clients' private tensors, and shared ones that may be common."""
+        whole = as_array(torch.empty((len(private), self.segments.whole.total), device=self._arrays.device))
+        self.segments.put(whole, "shared", shared)
+        self.segments.put(whole, "private", private)
+        self.segments.put(whole, "frozen", self._frozen)
+        return whole
+
+    def _assemble_starts(self, shared: Parameters, private: Rows) -> Rows:
+        """Like `_assemble`, but return a single model (d + b,) if it is the same for all clients."""
+        if self.segments.all_shared:
+            return shared
+        if shared.ndim == 1 and not private.shape[1]:
+            return self._assemble(shared, private[:1])[0]
+        return self._assemble(shared, private)
+
+    def _widen(self, given: Given) -> Given:
+        """Convert a strategy's training inputs to the whole model. They do not affect the other tensors."""
+
+        def pad(rows: Rows) -> Rows:
+            whole = np.zeros((*rows.shape[:-1], self.segments.whole.size), rows.dtype, like=rows)
+            self.segments.put(whole, "shared", rows)
+            return whole
+
+        given = replace(given, start=None, private=self.segments.find_indices("private"))
+        if self.segments.all_shared:
+            return given
+        if given.pace is not None and given.pace.last is not None:
+            last = given.pace.last  # On a GPU this is a tensor, which `Pacing` passes to PyTorch.
+            last = cast(Rows, gpu_tensor(pad(as_array(last)))) if isinstance(last, torch.Tensor) else pad(last)
+            given = replace(given, pace=replace(given.pace, last=last))
+        return given if given.shift is None else replace(given, shift=pad(given.shift))
+
+    def _export(self, rows: Rows) -> Rows:
+        """Return an array as the method gets it. A custom method gets a NumPy copy, which it may modify."""
+        return np.array(deepcopy(rows)) if isinstance(self.method, PluginConfig) else rows

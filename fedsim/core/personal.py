@@ -1,0 +1,151 @@
+"""The interface of personalization methods, selected by `personal: {method: ...}`.
+
+A method can use two mechanisms, alone or together:
+
+- *Private parameters.* Some tensors of the model stay with each client. The strategy sees only the shared ones.
+- *Client state.* Each client keeps named vectors, such as a second model.
+
+Both are created when a client first trains, start from the run's initial parameters, do not change while the client is
+absent, and are never sent. Arrays have one row for each of the C clients of a lane, and d is the number of trainable
+parameters of the whole model. Custom methods receive NumPy arrays. On a GPU, built-in methods receive device arrays
+with the same interface.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Annotated, ClassVar, Literal, Protocol
+
+from fedsim.core.client_hooks import Rows, StepHook
+from fedsim.core.config.catalogue import lazy_catalogue
+from fedsim.core.config.tagged import OneOf
+from fedsim.core.contracts import Parameters
+
+
+@dataclass(frozen=True)
+class ModelParts:
+    """The names of a model's trainable parameters and buffers, and of the parts that methods select by default.
+
+    Attributes
+    ----------
+    names : all tensors.
+    head : the tensors of the last layer.
+    normalization : the tensors of the normalization layers.
+    """
+
+    names: tuple[str, ...]
+    head: tuple[str, ...]
+    normalization: tuple[str, ...]
+
+
+class PersonalLane(Protocol):
+    """The clients that train together in one round. `PersonalMethod.train` receives one."""
+
+    round: int
+    """The round, from 1."""
+    state: dict[str, Rows]
+    """The clients' state vectors (C, n) by name. The values at the end of the round are stored."""
+
+    @property
+    def params(self) -> Rows:
+        """The clients' current parameters (C, d), read-only: at first the server's shared tensors and their own."""
+
+    def train(
+        self,
+        only: Literal["shared", "private"] | None = None,
+        *,
+        epochs: int | None = None,
+        steps: int | None = None,
+        batches: str | None = None,
+        on_step: StepHook | None = None,
+    ) -> None:
+        """Train `params` as the `client:` section says. The total change of the shared tensors is sent to the server.
+
+        Parameters
+        ----------
+        only : train only the shared or only the private tensors, and keep the others fixed.
+        epochs, steps : replace `client.local_epochs` and `client.local_steps`.
+        batches : a name that seeds a separate sequence of batches. By default the round's usual batches are used.
+        on_step : is called with a `LocalStep` before each step. If it returns rows, they replace the gradients.
+        """
+
+    def train_copy(
+        self,
+        start: Rows,
+        *,
+        anchor: Rows | None = None,
+        proximal_mu: float = 0.0,
+        epochs: int | None = None,
+        steps: int | None = None,
+        batches: str | None = "copy",
+    ) -> Rows:
+        """Train a second model from `start` (C, d) and return it. Nothing of it is sent.
+
+        proximal_mu * (v - anchor) is added to every gradient. The strategy's drift correction and proximal term do not
+        apply. The other parameters are those of `train`.
+        """
+
+
+@dataclass(frozen=True, kw_only=True)
+class PersonalMethod:
+    """Base class of personalization methods. By default all tensors are shared and clients train as usual.
+
+    The object is sent to the hosts, so it must be a frozen dataclass of options, without other state.
+
+    >>> @dataclass(frozen=True, kw_only=True)
+    ... class PrivateBiases(PersonalMethod):
+    ...     def select_private(self, model):
+    ...         return [name for name in model.names if name.endswith("bias")]
+    >>> PrivateBiases().select_private(ModelParts(("fc.weight", "fc.bias"), (), ()))
+    ['fc.bias']
+    """
+
+    method: str = ""
+    """The name of the method."""
+    private: tuple[str, ...] | None = None
+    """The parameters and buffers that stay with each client, as patterns over their names, such as `head.*`. The name
+    of a layer matches all its tensors. The default depends on the method.
+    """
+
+    freezes: ClassVar[bool] = False
+    """Whether the selected tensors keep their initial values, instead of being trained by each client."""
+    fine_tune_epochs: ClassVar[int] = 0
+    """The default of `evaluate.personal_epochs`; 0 means no fine-tuning."""
+
+    @property
+    def trains_offline(self) -> bool:
+        """Whether clients also train in the rounds in which they do not take part."""
+        return False
+
+    @property
+    def changes_training(self) -> bool:
+        """Whether the method needs control over the local steps, which custom local training does not give."""
+        return self.freezes or type(self).train is not PersonalMethod.train
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Yield (key, message) for options that do not fit together."""
+        yield from ()
+
+    def select_private(self, model: ModelParts) -> Collection[str]:
+        """Return the names of the private tensors. This is called only if the scenario does not set `private`."""
+        return ()
+
+    def start(self, params: Parameters) -> Mapping[str, Parameters]:
+        """Return the state vectors of a new client by name, given the run's initial parameters (d,)."""
+        return {}
+
+    def train(self, lane: PersonalLane) -> None:
+        """Run one round of local training."""
+        lane.train()
+
+    def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
+        """Return the parameters (C, d) to evaluate. `params` holds the server's shared tensors and the private ones."""
+        return params
+
+
+catalogue = lazy_catalogue("fedsim.personal", "method")
+"""Returns the built-in methods by name."""
+
+AnyPersonalMethod = Annotated[PersonalMethod, OneOf("method", catalogue, "fedsim.personal.plugin:EXTENSION_POINT")]
+"""The type of a key that accepts any `PersonalMethod`, selected by `method`."""

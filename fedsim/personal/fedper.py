@@ -1,0 +1,30 @@
+"""FedPer: a shared body and a private head.
+
+Arivazhagan et al., "Federated learning with personalization layers", arXiv 1912.00818. With u the shared part, which
+the client receives, and v_i its private part:
+
+    every local step   (u, v_i) <- (u, v_i) - lr g_i(u, v_i)
+
+The client sends the change of u and keeps v_i.
+
+State: v_i, by default the last layer. Departure from the paper: all clients start from the same head.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Literal
+
+from fedsim.core.personal import ModelParts, PersonalMethod
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedPer(PersonalMethod):
+    """FedPer: each client keeps the last layer, and trains it together with the body (Arivazhagan et al. 2019)."""
+
+    method: Literal["fedper"] = "fedper"
+
+    def select_private(self, model: ModelParts) -> Collection[str]:
+        """Keep the head."""
+        return model.head

@@ -1,0 +1,48 @@
+"""FedRep: a private head and a shared body, trained one after the other.
+
+Collins et al., "Exploiting shared representations for personalized federated learning", ICML 2021, arXiv 2102.07078.
+With u the body, which the client receives, and v_i its head:
+
+    first, every head step   v_i <- v_i - lr grad_v f_i(u, v_i)
+    then, every local step   u <- u - lr grad_u f_i(u, v_i)
+
+`client.local_steps` or `client.local_epochs` is the length of the second phase. Each phase has its own batches and
+starts with a new optimizer. The client sends the change of u and keeps v_i.
+
+State: v_i, by default the last layer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from annotated_types import Ge
+
+from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedRep(PersonalMethod):
+    """FedRep: each client trains its private head first, and then the shared body (Collins et al. 2021)."""
+
+    method: Literal["fedrep"] = "fedrep"
+    head_epochs: Annotated[int, Ge(1)] | None = None
+    """Epochs in which the head trains. By default the head trains as long as the body."""
+    head_steps: Annotated[int, Ge(1)] | None = None
+    """Steps in which the head trains, instead of `head_epochs`."""
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Reject two lengths for the head's phase."""
+        if self.head_epochs is not None and self.head_steps is not None:
+            yield "head_steps", "give head_epochs or head_steps, not both"
+
+    def select_private(self, model: ModelParts) -> Collection[str]:
+        """Keep the head."""
+        return model.head
+
+    def train(self, lane: PersonalLane) -> None:
+        """Train the head with the body fixed, then the body with the head fixed."""
+        lane.train("private", epochs=self.head_epochs, steps=self.head_steps, batches="head")
+        lane.train("shared")

@@ -1,0 +1,21 @@
+"""Custom personalization methods: a user's frozen dataclass derived from `PersonalMethod`."""
+
+from __future__ import annotations
+
+from fedsim.core.personal import PersonalMethod
+from fedsim.plugins.extension_point import ExtensionPoint, derived, made
+from fedsim.plugins.reference import PluginRef
+
+CALLED = ("problems", "select_private", "start", "model")
+"""The methods whose errors are reported with the user's file and line. An error in `train` is a client's failure."""
+
+
+def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+    """Validate a user's class and return its config class for `personal: {method: ...}`."""
+    cls = derived(extension_point, plugin_ref, PersonalMethod, "a method has no abstract methods")
+    return made(extension_point, plugin_ref, "method", cls, guard=CALLED)
+
+
+EXTENSION_POINT = ExtensionPoint(
+    "fedsim.personal", "a personalization method: a frozen dataclass derived from fedsim.core.PersonalMethod", config
+)
