@@ -105,10 +105,10 @@ def peak_megabytes(settings: dict[str, Any], folder: Path) -> float:
 
 
 def plain_seconds(train: str, rounds: int) -> float:
+    start = time.process_time()  # Both contestants list the files and build the model within the measured time.
     dataset, net = Photos(train), Net()
     optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
     loader = DataLoader(dataset, BATCH, sampler=RandomSampler(dataset, num_samples=rounds * CLIENTS * STEPS * BATCH))
-    start = time.process_time()
     for x, y in loader:
         optimizer.zero_grad()
         nn.functional.cross_entropy(net(x), y).backward()  # type: ignore[no-untyped-call]
@@ -126,7 +126,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--images", type=int, default=2000)
     parser.add_argument("--pairs", type=int, default=3)
-    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--rounds", type=int, default=8)
     parser.add_argument("--tiny-test", action="store_true")
     parser.add_argument("--only", choices=["memory", "speed"])
     chosen, kinds = parser.parse_args(), ("Dataset", "image_folder")
