@@ -34,7 +34,7 @@ fedsim reproduce fedvarp-digits
 fedsim reproduce fedvarp-digits --quick
 ```
 
-Each claim gets a verdict from the 95% confidence interval (Student's t) of a paired difference:
+Each claim gets a verdict from the 95% confidence interval (Student's t) of a difference:
 
 | Verdict | Meaning |
 |---|---|
@@ -48,7 +48,9 @@ Each claim gets a verdict from the 95% confidence interval (Student's t) of a pa
   log-rank test decides.
 - There is no correction for multiple comparisons. If there is no real difference, about one claim in twenty still gets
   a verdict by chance.
-- Each card lists its differences from the paper. The results are not compared with the papers' published numbers.
+- A claim can also compare with a published number. `within: 0.9457, by: 0.005` holds if the whole interval is within
+  that tolerance. `at: 10` selects a round, and `at: best` selects each run's best evaluation.
+- Each card lists its differences from the paper.
 
 `--set` and `--seeds` enlarge an experiment, and you can repeat the command to continue after an interruption. For
 example, FedStale's authors train for 4,000 rounds at six levels of label swapping. Each level takes about ten times as
