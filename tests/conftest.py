@@ -1,4 +1,4 @@
-"""What all tests share: a Ray cluster and a parent of hosts that outlive single runs, and compiled modules."""
+"""Settings and fixtures for all tests, such as a Ray cluster and a fork server that many runs share."""
 
 from __future__ import annotations
 
@@ -9,34 +9,36 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections import Counter
 from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from fedsim.backends.processes.fork_server import GOSSIP
+from fedsim.backends.ray.session import LOCAL
+from fedsim.study.forking import PRELOAD
 from fedsim.system.garbage_collection import collect_seldom
 from tests.costs import Costs
+from tests.fork_servers import SharedForkServer
+from tests.scheduling import Scheduling
 
-# Whoever collects compiles the whole project. That is kept, also where an environment says that nothing should be:
-# hundreds of processes would each compile it again.
+# Collection imports the whole project. Cache its bytecode even under PYTHONDONTWRITEBYTECODE, because hundreds of
+# subprocesses would otherwise compile it again.
 sys.dont_write_bytecode = False
 collect_seldom()
 
-# A busy machine draws slowly, and that is no fault of a test.
+# Hypothesis must not fail a test because the machine is busy.
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("busy")
 
-# In a process of its own: what Ray leaves open there is none of our warnings. It ends with its standard input.
-# It starts as the session of a run does, waited for as long as its processes live, and tried twice; but not on the
-# loopback interface, where drivers would not look for it.
+# The shared Ray cluster runs in a separate process, so that the files that Ray leaves open cause no warnings here. It
+# ends when its standard input closes. It starts like a run's local session, but on the machine's own address, because
+# drivers do not look for a node on the loopback interface.
 _CLUSTER = """
 import os, sys
 from pathlib import Path
-from typing import Any
 import ray
 from ray._private.services import get_node_ip_address
 from fedsim.backends.ray.reaper import MARK, clear
@@ -53,13 +55,14 @@ clear(folder)
 """
 
 
-LENGTHS = {"cluster": 100, "ray": 20, "slow": 10, "faults": 5}
-"""How long tests with a mark take, against one without."""
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--costs", metavar="FILE", help="append each test's CPU time, wall time and name to FILE")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Report the cost of the tests at the end, and undo the signal settings of `nohup` and background jobs."""
-    config.pluginmanager.register(Costs())
+    """Register the plugins, and undo the signal settings of `nohup` and background jobs."""
+    config.pluginmanager.register(Costs(None if hasattr(config, "workerinput") else config.getoption("costs")))
+    config.pluginmanager.register(Scheduling())
     # A child process inherits an ignored signal and would never stop on it. It does not inherit a handler.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -69,37 +72,26 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Two processes for everything, none besides this one for what is named on the command line."""
+    """Use two workers for the whole suite, and none for tests that are named on the command line."""
     return 2 if config.args_source is config.ArgsSource.TESTPATHS else 0
 
 
 def pytest_collection_finish() -> None:
-    """What tests import is compiled as the environment says: they write a module, and another in its place."""
+    """Follow PYTHONDONTWRITEBYTECODE again, for the modules that tests write and replace."""
     sys.dont_write_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
-    gc.freeze()  # libraries and tests stay to the end: no collection needs to go through them
+    gc.freeze()  # Libraries and tests live until the end, so the garbage collector can skip them.
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Long files first where several processes share the tests: at the end, one would leave the others idle.
-
-    What Ray leaves to the garbage collector, files and processes of its own, fails no test that starts one.
-    """
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Ignore the warnings about files and processes that Ray leaves to the garbage collector."""
     for item in items:
         if item.get_closest_marker("ray") is not None:
             item.add_marker(pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"))
-    if hasattr(config, "workerinput"):
-        length = Counter[Path]()
-        for item in items:
-            length[item.path] += max(
-                (worth for mark, worth in LENGTHS.items() if item.get_closest_marker(mark)), default=1
-            )
-        items.sort(key=lambda item: -length[item.path])
 
 
 @pytest.fixture(scope="session", autouse=True)
-def nothing_fetched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """No test sees the data sets that somebody has fetched on this machine."""
+def empty_dataset_cache(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Hide the datasets that were downloaded on this machine."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FEDSIM_DATA", str(tmp_path_factory.mktemp("fetched")))
         patch.setenv("FEDSIM_DATA_SOURCE", "packages")  # Tests never contact a publisher.
@@ -109,10 +101,6 @@ def nothing_fetched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[str]:
     """The address of a running Ray cluster of this machine."""
-    from fedsim.backends.ray.session import (
-        LOCAL,  # imports torch, which the process that only deals tests out needs not
-    )
-
     folder = tempfile.mkdtemp(prefix="fs-", dir="/tmp")
     command = [sys.executable, "-c", _CLUSTER, folder]
     environment = os.environ | LOCAL | {"RAY_USAGE_STATS_ENABLED": "0", "OMP_NUM_THREADS": "1"}
@@ -133,28 +121,21 @@ def cluster() -> Iterator[str]:
 
 
 @pytest.fixture(scope="session")
-def lasting_parent() -> Iterator[Any]:
-    """A parent of host processes that outlives the runs that it is lent to."""
-    from fedsim.backends.processes.fork_server import ForkServer
-
-    class Lasting(ForkServer):
-        def __exit__(self, *_: object) -> None:
-            """Stay: the next run takes it, too."""
-
-    parent = Lasting()
-    yield parent
-    parent.close()
+def shared_fork_server() -> Iterator[SharedForkServer]:
+    server = SharedForkServer(GOSSIP, PRELOAD, "tests.fork_servers")
+    yield server
+    server.close()
 
 
 @pytest.fixture
-def quick_hosts(lasting_parent: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hosts of `kind: processes` are forked at once: no run starts, and loads, a parent of its own."""
-    monkeypatch.setattr("fedsim.backends.processes.fork_server.ForkServer", lambda *_: lasting_parent)
+def quick_hosts(shared_fork_server: SharedForkServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fork the hosts of `engine: processes` from one shared server. A server for each run would take seconds."""
+    monkeypatch.setattr("fedsim.backends.processes.fork_server.ForkServer", lambda *_: shared_fork_server)
 
 
 @pytest.fixture
 def quick_studies(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Sweeps on one process run in this one, and comparisons leave their pictures empty: both outlast small runs."""
+    """Run one-process sweeps in this process, and draw no figures. Both would take longer than the small runs."""
     from fedsim.study.workers import run_all
 
     monkeypatch.setattr("fedsim.study.sweep.run_all", partial(run_all, here=True))
@@ -169,7 +150,7 @@ def quick_studies(monkeypatch: pytest.MonkeyPatch) -> None:
     ]
 )
 def two_hosts(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """The engine of a run on two hosts: processes, and before a release Ray's, whose way in and out they share."""
+    """The `engine` section for two hosts: worker processes, and with `./check --full` also Ray."""
     if request.param == "processes":
         request.getfixturevalue("quick_hosts")
         return {"kind": "processes", "hosts": 2}

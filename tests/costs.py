@@ -1,65 +1,94 @@
-"""What the tests cost, told at their end: by room, and slow tests that are not marked.
+"""A pytest plugin that reports the CPU time of the tests: by folder, the costliest files, and unmarked slow tests.
 
-Processor time is that of the test's process and of the processes that it waited for. It is what a test costs on a busy
-machine as on a quiet one, so that a bound on it is no matter of luck. The rest of the clock is waiting: for other
-processes that nobody collected (Ray's), for time to pass, or for a busy machine.
+CPU time covers the test's process and its descendants, such as Ray and fork servers. Unlike wall time, it hardly
+depends on how busy the machine is. `--costs FILE` also writes the CPU time of every test to a file.
 """
 
 from __future__ import annotations
 
 import os
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Iterator
-from pathlib import PurePath
+from contextlib import suppress
+from pathlib import Path, PurePath
 
 import pytest
 
-SLOW = 4.0  # seconds of processor, of which the first test of a process may need three to import torch and others
+SLOW_S = 4.0
+"""A test above this CPU time needs a mark. The first test of a process may spend three seconds on imports."""
 MARKS = ("slow", "ray", "faults", "browser", "cluster", "full")
+LISTED_FILES = 25
 
 
-def _processor() -> float:
-    return sum(os.times()[:4])
+def count_descendant_ticks(pid: int) -> int:
+    """Return the clock ticks used by the descendants of a process that it has not yet reaped (Linux only)."""
+    ticks = 0
+    with suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with suppress(OSError):
+                for child in Path(f"/proc/{pid}/task/{thread}/children").read_text().split():
+                    fields = Path(f"/proc/{child}/stat").read_bytes().rpartition(b")")[2].split()
+                    ticks += sum(map(int, fields[11:15])) + count_descendant_ticks(int(child))
+    return ticks
+
+
+def measure_cpu_time() -> float:
+    return sum(os.times()[:4]) + count_descendant_ticks(os.getpid()) / os.sysconf("SC_CLK_TCK")
 
 
 class Costs:
-    """A plugin: each phase of a test adds what it took to the test's room, and the rooms are told at the end."""
+    """Adds up the time of each test, including its fixtures."""
 
-    def __init__(self) -> None:
-        self.rooms: defaultdict[str, list[float]] = defaultdict(lambda: [0, 0.0, 0.0])  # tests, processor, clock
-        self.calls: list[tuple[float, str]] = []  # of tests without a mark
+    def __init__(self, output: str | None) -> None:
+        self.output = output
+        self.cpu_s = Counter[str]()
+        self.wall_s = Counter[str]()
+        self.unmarked: set[str] = set()
         self._began = 0.0
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_setup(self) -> Iterator[None]:
-        self._began = _processor()
+        self._began = self._began or measure_cpu_time()
         return (yield)
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_makereport(self, item: pytest.Item) -> Iterator[None]:
         report = yield
-        now = _processor()
-        report.processor = now - self._began  # xdist hands it on
-        report.marked = any(item.get_closest_marker(mark) for mark in MARKS)
-        self._began = now
+        if report.when == "teardown":  # xdist sends the report's attributes to the main process.
+            now = measure_cpu_time()
+            report.cpu_s = max(0.0, now - self._began)  # The total drops when a descendant becomes an orphan.
+            report.marked = any(item.get_closest_marker(mark) for mark in MARKS)
+            self._began = now
         return report
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        processor = getattr(report, "processor", 0.0)
-        room = self.rooms[str(PurePath(report.location[0]).parent)]
-        room[0] += report.when == "call"
-        room[1] += processor
-        room[2] += report.duration
-        if report.when == "call" and not report.marked and processor > SLOW:
-            self.calls.append((processor, report.nodeid))
+        self.cpu_s[report.nodeid] += getattr(report, "cpu_s", 0.0)
+        self.wall_s[report.nodeid] += report.duration
+        if not getattr(report, "marked", True):
+            self.unmarked.add(report.nodeid)
+        if self.output and report.when == "teardown":
+            with open(self.output, "a", encoding="utf-8") as file:
+                file.write(f"{self.cpu_s[report.nodeid]:.2f}\t{self.wall_s[report.nodeid]:.2f}\t{report.nodeid}\n")
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        if len(self.rooms) > 1:
-            terminalreporter.section("what it cost")
-            rows = sorted(self.rooms.items(), key=lambda row: -row[1][2])
-            for room, (tests, processor, clock) in rows:
-                terminalreporter.line(f"{clock:7.1f} s, {processor:7.1f} s of processor, {tests:5.0f} tests  {room}")
-        if self.calls:
-            terminalreporter.section(f"over {SLOW:g} s of processor and not marked slow")
-            for processor, test in sorted(self.calls, reverse=True):
-                terminalreporter.line(f"{processor:7.1f} s  {test}")
+        files = {test: test.partition("::")[0] for test in self.cpu_s}
+        folders = {test: str(PurePath(file).parent) for test, file in files.items()}
+        self._print_table(terminalreporter, f"{self.cpu_s.total():.0f} s of CPU time, by folder", folders)
+        self._print_table(terminalreporter, "the costliest files", files, LISTED_FILES)
+        slow = [(cpu_s, test) for test, cpu_s in self.cpu_s.most_common() if cpu_s > SLOW_S and test in self.unmarked]
+        if slow:
+            terminalreporter.section(f"over {SLOW_S:g} s of CPU time and not marked slow")
+            for cpu_s, test in slow:
+                terminalreporter.line(f"{cpu_s:7.1f} s  {test}")
+
+    def _print_table(
+        self, terminal: pytest.TerminalReporter, title: str, group_of: dict[str, str], rows: int | None = None
+    ) -> None:
+        cpu_s, wall_s, tests = Counter[str](), Counter[str](), Counter(group_of.values())
+        for test, group in group_of.items():
+            cpu_s[group] += self.cpu_s[test]
+            wall_s[group] += self.wall_s[test]
+        if len(tests) > 1:
+            terminal.section(title)
+            for group, seconds in cpu_s.most_common(rows):
+                terminal.line(f"{seconds:7.1f} s CPU {wall_s[group]:7.1f} s wall {tests[group]:5} tests  {group}")

@@ -16,6 +16,7 @@ from benchmarks.offline import offline_environment
 
 BIN = Path(sys.executable).parent
 PORT = 6379
+STARTUP = Path(__file__).with_name("startup")
 QUICK = {  # Ray's own defaults take half a minute to notice that a machine is gone
     "RAY_health_check_initial_delay_ms": "1000",
     "RAY_health_check_period_ms": "1000",
@@ -58,10 +59,7 @@ class Machine:
         """Start Ray here: the head when no other machine is named."""
         common = [f"--node-ip-address={self.address}", "--disable-usage-stats", "--object-store-memory=100000000"]
         common.append("--include-log-monitor=false")
-        # on a busy machine Ray now and then gives up while it starts
-        again = 'for attempt in 1 2 3; do "$@" && break; done'
-        start = (BIN / "ray", "start", "--block", *common, *options)
-        self.start("bash", "-c", again, "-", *start, stdout=subprocess.DEVNULL)
+        self.start(BIN / "ray", "start", "--block", *common, *options, stdout=subprocess.DEVNULL)
 
     def cut(self) -> None:
         """Pull the plug out of the network."""
@@ -88,6 +86,7 @@ class Network:
         self.machines: dict[str, Machine] = {}
         self.environment = {**os.environ, **QUICK, "OMP_NUM_THREADS": "1", "RAY_TMPDIR": str(folder)}
         self.environment |= offline_environment(folder / "user")
+        self.environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
         ip("netns", "add", self.bridge)
         ip("-n", self.bridge, "link", "add", "br0", "type", "bridge")
         ip("-n", self.bridge, "link", "set", "br0", "up")

@@ -97,7 +97,7 @@ def autoscaling_head(version: int, max_workers: int) -> Iterator[Machine]:
     with network() as net:
         (net.folder / "autoscaler.json").write_text(json.dumps(config))
         net.environment |= {"RAY_FAKE_CLUSTER": "1", "AUTOSCALER_UPDATE_INTERVAL_S": "2"}
-        net.environment |= {"PYTHONPATH": str(Path(__file__).parents[2]), "RAY_raylet_start_wait_time_s": "120"}
+        net.environment["PYTHONPATH"] += f"{os.pathsep}{Path(__file__).parents[2]}"
         net.environment |= {"RAY_health_check_failure_threshold": "30"}  # a slow machine is not a lost one
         net.environment |= {"RAY_enable_autoscaler_v2": str(version - 1), "RAY_CLOUD_INSTANCE_ID": FAKE_HEAD_NODE_ID}
         net.environment["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # the fake machines use the loopback address

@@ -6,7 +6,7 @@ import os
 import re
 import shutil
 import subprocess
-from importlib import import_module
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -130,9 +130,10 @@ def test_ray_containers_can_write_datasets_and_model_weights(services: dict[str,
         assert "cache:/home/fedsim/.cache:rw" in services[name]["volumes"]
 
 
-def test_the_health_check_of_ray_imports_a_function_that_exists() -> None:
+def test_the_health_check_of_ray_imports_a_function_that_exists_without_loading_pytorch() -> None:
     ((module, name),) = re.findall(r"from (fedsim\S+) import (\w+)", (ROOT / "docker-compose.yml").read_text())
-    assert callable(getattr(import_module(module), name))
+    code = f"import sys; from {module} import {name}; assert callable({name}) and 'torch' not in sys.modules"
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def test_the_role_of_the_database_is_no_superuser() -> None:

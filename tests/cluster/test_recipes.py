@@ -131,7 +131,7 @@ def test_a_submitted_job_runs_on_its_cluster_or_on_a_private_session(tmp_path: P
     private = "--set engine.kind=ray --set engine.hosts=1"
     with network() as net:
         packages = sysconfig.get_path("purelib", vars={"base": str(prefix)})
-        net.environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), packages]))
+        net.environment["PYTHONPATH"] += f"{os.pathsep}{packages}"
         net.environment["PATH"] = f"{BIN}:{os.environ['PATH']}"
         # The dashboard starts a process per module, which takes long on a busy computer.
         net.environment |= {"RAY_DASHBOARD_SUBPROCESS_MODULE_WAIT_READY_TIMEOUT": "300"}

@@ -52,10 +52,6 @@ def test_an_address_at_which_something_else_answers_is_refused(stranger: str, mo
         ray_cluster.check_reachable(stranger)
 
 
-def test_both_questions_of_an_address_fit_into_fifteen_seconds() -> None:
-    assert 2 * ray_cluster.CONNECT_S < 15
-
-
 @pytest.mark.parametrize("address", ["ray://head:10001", "head", "head:port"])
 def test_an_address_of_another_form_is_refused_with_the_reason(address: str, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"engine\.address: (ray:// goes through|must be local, auto or host:port)"):

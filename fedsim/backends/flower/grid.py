@@ -25,7 +25,7 @@ from fedsim.core.errors import ClusterLostError, InputsChangedError
 
 PAUSE_S, LOOK_S, PATIENCE_S = 0.02, 1.0, 10.0
 """Intervals in seconds for polling replies, for checking connections, and for logging that the run is waiting."""
-MEETING_S = 120.0
+MEETING_S = 300.0
 """How long to wait for all nodes to be connected."""
 LOST = (ErrorCode.NODE_UNAVAILABLE, ErrorCode.MESSAGE_UNAVAILABLE, ErrorCode.REPLY_MESSAGE_UNAVAILABLE)
 

@@ -17,8 +17,9 @@ import cloudpickle
 
 from fedsim.backends import hosted_grid
 from fedsim.backends.grid import Notice
+from fedsim.backends.heartbeat import PATIENCE_S, SilenceTimer
 from fedsim.backends.host import HostPlan
-from fedsim.backends.hosted_grid import PATIENCE_S, LostError, host_name, lighter
+from fedsim.backends.hosted_grid import LostError, host_name, lighter
 from fedsim.backends.processes.fork_server import ForkServer
 from fedsim.backends.processes.transport import Packed, Packer
 from fedsim.backends.shared_memory import Reader
@@ -26,6 +27,10 @@ from fedsim.core import CapacityError, ClusterLostError, FedsimError
 from fedsim.plugins.reference import carried
 from fedsim.system.portable import kills_for_memory
 from fedsim.system.signals import listener
+
+START_S = 300.0
+"""How long a starting host may send no heartbeat. Loading libraries blocks the heartbeat thread, and can take minutes
+on a busy machine or a network file system."""
 
 
 @dataclass
@@ -40,7 +45,8 @@ class HostProcess:
     pulse: int
     answers: dict[int, tuple[bool, Any]] = field(default_factory=dict)
     taken: set[int] = field(default_factory=set)
-    seen: float = field(default_factory=time.monotonic)
+    ready: bool = False
+    silence: SilenceTimer = field(default_factory=SilenceTimer)
 
     def take(self, patience_s: float) -> None:
         """Wait up to `patience_s` for an answer. Raise EOFError or OSError if the process has ended."""
@@ -51,12 +57,13 @@ class HostProcess:
                 self.answers[number] = succeeded, answer
 
     def silent_s(self) -> float:
-        """Return the seconds since the driver last saw a heartbeat."""
+        """Return for how many seconds the host has sent no heartbeat."""
+        heartbeat = False
         with suppress(BlockingIOError):
             # Drain the pipe. b"" means that the host has ended, which its connection reports.
             while os.read(self.pulse, 4096):
-                self.seen = time.monotonic()
-        return time.monotonic() - self.seen
+                heartbeat = True
+        return self.silence.record_check(heartbeat=heartbeat)
 
     def close(self) -> None:
         """Close the connection and kill the process. It is safe to call this twice."""
@@ -147,8 +154,9 @@ class Hosts:
                 break
             if now - began > limit:
                 raise LostError("timeout", f"{self.name(host)} did not {doing} within {limit:g} s")
-            if place.silent_s() > hosted_grid.HUNG_S:
-                raise LostError("hung", f"{self.name(host)} is frozen: no sign of life for {hosted_grid.HUNG_S:g} s")
+            hung_s = hosted_grid.HUNG_S if place.ready else START_S
+            if place.silent_s() > hung_s:
+                raise LostError("hung", f"{self.name(host)} is frozen: no heartbeat for {hung_s:g} s")
         place.taken.add(reference)
         return place.answers[reference]
 
@@ -209,6 +217,8 @@ class Hosts:
         except LostError as lost:
             kind = CapacityError if lost.kind == "out-of-memory" else ClusterLostError
             raise kind(f"{self.name(host)} cannot start: {lost}") from lost
+        self.places[host].ready = True
+        self.places[host].silence.record_check(heartbeat=True)
         return str(description)
 
     def _end(self, host: int) -> None:

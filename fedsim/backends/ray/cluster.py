@@ -5,15 +5,17 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
-from fedsim.backends.hosted_grid import PATIENCE_S
+from fedsim.backends.heartbeat import PATIENCE_S
 from fedsim.backends.ray import autoscaler
 from fedsim.core import CapacityError, ClusterLostError
-from fedsim.scenario import HostClass
 
-CONNECT_S = 5.0
-"""Time limit for the first answer of a cluster's control service (GCS)."""
+if TYPE_CHECKING:
+    from fedsim.scenario import HostClass
+
+CONNECT_S = 14.0
+"""Time limit for connecting to a cluster's control service (GCS) and getting its first answer."""
 WATCH_S = 5.0
 """Interval at which the driver checks the control service. After a minute without it, Ray would kill the driver."""
 POLL_S = 0.5
@@ -31,14 +33,18 @@ def check_reachable(address: str) -> None:
 
     host, _, port = address.rpartition(":")
     advice = "`ray start --head` prints a cluster's address"
+    deadline = time.monotonic() + CONNECT_S
     try:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_S).close()
         # Without this option, gRPC would send the request to an HTTP proxy named in the environment.
         with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
-            channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=CONNECT_S)
+            channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=deadline - time.monotonic())
     except OSError as error:
         raise ClusterLostError(f"no Ray cluster at {address}: nothing answers ({error}); {advice}") from error
     except grpc.RpcError as error:
+        if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+            text = f"no Ray cluster at {address}: the port is open, but nothing answered within {CONNECT_S:g} s"
+            raise ClusterLostError(f"{text}; {advice}") from error
         if error.code() != grpc.StatusCode.UNAUTHENTICATED:  # Ray's own message explains a wrong token better
             text = f"no Ray cluster at {address}: another service uses this port ({error.code().name}); {advice}"
             raise ClusterLostError(text) from error

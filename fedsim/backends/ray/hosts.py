@@ -19,9 +19,9 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from fedsim.backends import hosted_grid, pickling
 from fedsim.backends.grid import Notice
-from fedsim.backends.host import HEARTBEAT_S
+from fedsim.backends.heartbeat import HEARTBEAT_S, PATIENCE_S, SilenceTimer
 from fedsim.backends.host_factory import create_host
-from fedsim.backends.hosted_grid import PATIENCE_S, LostError, host_name, lighter
+from fedsim.backends.hosted_grid import LostError, host_name, lighter
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray import version_check
 from fedsim.backends.shared_memory import Reader, SharedArrayRef, SharedMemory, available
@@ -95,10 +95,9 @@ def _send_heartbeats(pulse: str) -> None:
     beats = 0
     while True:
         beats += 1
-        try:
+        # The control service may only be busy. If the cluster is gone, Ray ends this process.
+        with suppress(Exception):
             internal_kv._internal_kv_put(pulse, str(beats), overwrite=True)
-        except Exception:  # the cluster is gone, and Ray will end this process
-            return
         time.sleep(HEARTBEAT_S)
 
 
@@ -361,7 +360,7 @@ class _Pulse:
     def __init__(self, key: str) -> None:
         self._key = key
         self._last: bytes | None = None
-        self._since = time.monotonic()
+        self._silence = SilenceTimer()
 
     def silent_s(self) -> float:
         try:  # Without a time limit, a dead control service would block this call until Ray kills the driver.
@@ -369,9 +368,8 @@ class _Pulse:
             beat = client().internal_kv_get(self._key.encode(), None, timeout=ANSWER_S)
         except RayError:
             beat = self._last  # no answer counts as no heartbeat
-        if beat != self._last:
-            self._last, self._since = beat, time.monotonic()
-        return time.monotonic() - self._since
+        previous, self._last = self._last, beat
+        return self._silence.record_check(heartbeat=beat != previous)
 
 
 def _nodes() -> list[dict[str, Any]]:

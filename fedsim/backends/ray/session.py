@@ -6,6 +6,7 @@ import gc
 import logging
 import os
 import secrets
+import socket
 import subprocess
 import sys
 import tempfile
@@ -18,7 +19,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from fedsim.backends.hosted_grid import PATIENCE_S
+from fedsim.backends.heartbeat import PATIENCE_S
 from fedsim.backends.ray import reaper
 from fedsim.backends.ray.cluster import check_reachable
 from fedsim.backends.ray.reaper import MARK, clear
@@ -35,9 +36,13 @@ PINNED = {
 }
 """Environment of every process of a run. With one thread per host, results do not depend on the number of cores."""
 
-LOCAL = {"RAY_worker_register_timeout_seconds": "300", "RAY_worker_niceness": "0"}
-"""Additional environment of a local session. A busy machine is slow to start workers, and at Ray's default niceness of
-15 a host would get a thirtieth of a core beside two busy processes."""
+LOCAL = {
+    "RAY_worker_register_timeout_seconds": "300",
+    "RAY_agent_register_timeout_ms": "300000",
+    "RAY_worker_niceness": "0",
+}
+"""Additional environment of a local session. A busy machine is slow to start Ray's processes, and at Ray's default
+niceness of 15 a host would get a thirtieth of a core beside two busy processes."""
 TOKEN = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN")
 JOB_CONFIG = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Set by `ray job submit`. It refers to files stored in the job's cluster, which a local session cannot fetch."""
@@ -222,6 +227,7 @@ def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | N
         patch.object(utils, "set_sigterm_handler", lambda handler: None),
         # With `ray[default]` installed, the node's agent would otherwise load the dashboard's modules and open ports.
         patch.object(utils, "get_dashboard_dependency_error", ImportError),
+        patch.object(Node, "start_raylet", _start_raylet_without_waiting(Node.start_raylet)),
         patch.multiple(Node, **skipped),
     ):
         for last in (False, True):
@@ -237,6 +243,31 @@ def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | N
                 clear(str(folder))
                 started.clear()
                 folder.mkdir(mode=0o700)  # `clear` has removed it
+
+
+def _start_raylet_without_waiting(start_raylet: Callable[..., None]) -> Callable[..., None]:
+    """Wrap `Node.start_raylet`, so that the raylet knows the ports of its two agents before they have started.
+
+    Otherwise it waits for the agents, and crashes if they need more than 15 seconds. Ray has no setting for that limit.
+    """
+    from ray import _raylet
+
+    core: Any = _raylet
+
+    def start_with_ports(node: Any, *arguments: Any, **options: Any) -> None:
+        for unused in ("metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port"):
+            core.persist_port(node.get_session_dir_path(), node.node_id, unused, -1)  # as the minimal agent does
+        node._ray_params.runtime_env_agent_port = _reserve_port()
+        start_raylet(node, *arguments, **options)
+
+    return start_with_ports
+
+
+def _reserve_port() -> int:
+    """Return a free port. A closed connection keeps it in TIME_WAIT, so the system gives it to no other process."""
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+        server.accept()[0].close()
+        return int(server.getsockname()[1])
 
 
 def _mute_worker_reports() -> None:

@@ -12,8 +12,8 @@ from fedsim.backends.ray.cluster import live_machines
 from fedsim.core import ClusterLostError
 from fedsim.system.versions import PACKAGES
 
-CHECK_S = 90.0
-"""Time limit for a machine to report its versions. Ray needs up to a minute to notice that a machine has left."""
+CHECK_S = 300.0
+"""Time limit for a machine to report its versions. Starting Python on a network file system can take minutes."""
 
 
 def software() -> dict[str, str]:

@@ -20,11 +20,12 @@ RUN = 7
 def main(folder: str, ray: str, workers: str) -> None:
     sys.path.append(str(Path(__file__).parents[3]))
     from benchmarks.offline import offline_environment
+    from tests.cluster.namespaces import STARTUP
 
     os.environ.update(offline_environment(Path(ray, "home")))
     sys.path.insert(0, folder)
     # Ray's own niceness of 15 would leave clients a thirtieth of a core beside busy processes
-    os.environ.update({"PYTHONPATH": folder, "RAY_worker_niceness": "0"})
+    os.environ.update({"PYTHONPATH": f"{STARTUP}{os.pathsep}{folder}", "RAY_worker_niceness": "0"})
     parts = get_project_config(folder)["tool"]["flwr"]["app"]["components"]
     config = get_fused_config_from_dir(Path(folder), {})
     run = Run.create_empty(run_id=RUN)

@@ -1,0 +1,28 @@
+"""Tell a frozen host from a slow machine. Health checks import this module, so it must not load PyTorch."""
+
+from __future__ import annotations
+
+import time
+
+HEARTBEAT_S = 2.0
+"""The interval between a host's heartbeats, which a background thread sends."""
+PATIENCE_S = 10.0
+"""After this long without a reply, the driver logs what it is waiting for."""
+
+
+class SilenceTimer:
+    """Measures how long a host has sent no heartbeat while the driver was checking for one.
+
+    A long gap between two checks counts only as one heartbeat interval. The driver did not run during that gap, for
+    example because the job was suspended or the machine was swapping, so the host may not have run either.
+    """
+
+    def __init__(self) -> None:
+        self._checked = time.monotonic()
+        self._silent_s = 0.0
+
+    def record_check(self, *, heartbeat: bool) -> float:
+        """Record whether a check found a new heartbeat, and return the seconds of silence."""
+        before, self._checked = self._checked, time.monotonic()
+        self._silent_s = 0.0 if heartbeat else self._silent_s + min(self._checked - before, HEARTBEAT_S)
+        return self._silent_s
