@@ -74,7 +74,7 @@ class Batches:
     ----------
     positions : (C, K, B) indices into each client's examples. A short batch is padded by repeating its last index.
     cuts : the size of each batch.
-    round : the round for which the batches were drawn.
+    round : the round for which the batches were drawn; that of the first client if they differ.
     """
 
     positions: Integers
@@ -113,7 +113,12 @@ def processed(work: LocalWork, counts: Integers) -> Integers:
 
 
 def draw(
-    work: LocalWork, seed: int, round: int, clients: Integers, counts: Integers, taken: Integers | None = None
+    work: LocalWork,
+    seed: int,
+    round: int | Integers,
+    clients: Integers,
+    counts: Integers,
+    taken: Integers | None = None,
 ) -> Batches:
     """Draw one round's batches for C >= 1 clients that hold `counts` (C,) examples.
 
@@ -127,6 +132,8 @@ def draw(
 
     By default every round starts a new stream. With `carry_batches` a client has one stream for the whole run and
     continues where it stopped. `taken` (C,) is the number of rounds in which it has taken part; None means zero.
+
+    `round` is one number, or one for each client (C,).
     """
     if not work.carry_batches and (counts == counts[0]).all():
         return _draw_equal_sized(work, seed, round, clients, counts)
@@ -134,26 +141,32 @@ def draw(
     starts, sizes, inside, first = _cut_streams(work, counts, carried if work.carry_batches else np.zeros_like(counts))
     whole = counts <= work.batch_size
     if whole.all():
-        return Batches(inside, Cuts.made(sizes), round)
-    key = rng.digest(seed, "batches.carried") if work.carry_batches else rng.digest(seed, "batches", round)
+        return Batches(inside, Cuts.made(sizes), _get_first(round))
+    key = rng.digest(seed, "batches.carried") if work.carry_batches else rng.digest_rounds(seed, "batches", round)
     stream, heads = _draw_streams(key, clients, counts, (starts + sizes).max(axis=1), ~whole, first)
     positions = stream[starts[:, :, None] + inside + heads[:, None, None]]  # (C, K, B)
     if whole.any():
         positions = np.where(whole[:, None, None], inside, positions)  # Unshuffled clients have no stream.
-    return Batches(positions, Cuts.made(sizes), round)
+    return Batches(positions, Cuts.made(sizes), _get_first(round))
 
 
-def _draw_equal_sized(work: LocalWork, seed: int, round: int, clients: Integers, counts: Integers) -> Batches:
+def _get_first(round: int | Integers) -> int:
+    return int(round[0]) if isinstance(round, np.ndarray) else round
+
+
+def _draw_equal_sized(
+    work: LocalWork, seed: int, round: int | Integers, clients: Integers, counts: Integers
+) -> Batches:
     """Draw batches for clients that have the same number of examples. The batch sizes are computed only once."""
     count = int(counts[0])
     places, cuts, length = _plan_one_client(work, count)
     # A batch that holds all examples needs no shuffling.
     if count <= work.batch_size:
-        return Batches(np.broadcast_to(places, (len(clients), *places.shape)), cuts, round)
-    key = rng.digest(seed, "batches", round)
+        return Batches(np.broadcast_to(places, (len(clients), *places.shape)), cuts, _get_first(round))
+    key = rng.digest_rounds(seed, "batches", round)
     epochs = [rng.permutations(key, clients, counts, epoch) for epoch in range(-(-length // count))]
     stream = epochs[0] if len(epochs) == 1 else np.concatenate(epochs, axis=1)
-    return Batches(stream.take(places, axis=1), cuts, round)
+    return Batches(stream.take(places, axis=1), cuts, _get_first(round))
 
 
 @lru_cache(maxsize=64)
@@ -209,7 +222,7 @@ _ENTRIES_PER_DRAW = 1 << 18
 
 
 def _draw_streams(
-    key: int,
+    key: rng.Key,
     clients: Integers,
     counts: Integers,
     lengths: Integers,
@@ -230,7 +243,8 @@ def _draw_streams(
     for begin in range(0, len(rows), chunk):
         some = slice(begin, begin + chunk)
         here = rows[some]
-        order = rng.permutations(key, clients[here], counts[here], epoch[some])
+        keys = key[:, here] if isinstance(key, np.ndarray) else key
+        order = rng.permutations(keys, clients[here], counts[here], epoch[some])
         # Remove the padding: all rows are as wide as the largest client's permutation.
         parts.append(order[np.arange(order.shape[1]) < counts[here, None]])
     sizes = epochs * counts

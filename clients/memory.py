@@ -65,6 +65,8 @@ class Memory:
         self._known: Places = {}
         self._pending: Places = {}
         self._round = 0
+        self.reads_pending = False
+        """Whether `read` sees the writes of the open round, in which a buffered client can deliver twice."""
 
     @property
     def num_clients(self) -> int:
@@ -106,7 +108,11 @@ class Memory:
 
     def read(self, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
         """Return the positions in `clients` of those that have a committed row, and a copy of these rows (k, d)."""
-        slots = {place: self._known[client] for place, client in enumerate(clients.tolist()) if client in self._known}
+        ids = clients.tolist()
+        slots = {place: self._known[client] for place, client in enumerate(ids) if client in self._known}
+        if self.reads_pending and self._pending:
+            slots |= {place: self._pending[client] for place, client in enumerate(ids) if client in self._pending}
+            slots = dict(sorted(slots.items()))
         return np.array([*slots], np.int64), self._format.decode(self._device.put(self._rows([*slots.values()])))
 
     def write(self, clients: Ids, deltas: Rows) -> None:

@@ -140,7 +140,8 @@ class Node:
         paused = None if self._lora is None else find_paused_entries(self._lora, self.trainer.layout, task.round)
         self._paused = None if paused is None else PausedEntries(paused, self.device)
         active = None if paused is None else ~paused
-        self._sending = None if plan is None else Uplink(plan, self.memories, self.trainer.rate, task.round, active)
+        sent_in = self._get_sending_round(task)
+        self._sending = None if plan is None else Uplink(plan, self.memories, self.trainer.rate, sent_in, active)
         done = turn.delivery.run(partial(self._add, task, totals, delivered), lanes)
         clients = np.concatenate(delivered) if delivered else np.zeros(0, np.int64)
         if task.everyone is not None:
@@ -271,8 +272,7 @@ class Node:
 
     def _open(self, task: Task) -> Task:
         """Open the memories for the task's round, and return the task with the server's vectors on the device."""
-        for memory in self.memories.values():
-            memory.open(task.round)
+        self._open_memories(task.round)
         if task.receivers is not None:  # A repeated task writes the same rows again.
             own = self.memories[OWN_MODEL]
             own.overwrite(task.receivers, self.device.cached("model", task.params)[: own.size])
@@ -281,6 +281,14 @@ class Node:
         shared = {name: self.device.cached(f"shared {name}", vector) for name, vector in task.order.shared.items()}
         order = replace(task.order, shared=shared) if shared else task.order
         return replace(task, params=self.device.cached("model", task.params), order=order)
+
+    def _open_memories(self, round: int) -> None:
+        for memory in self.memories.values():
+            memory.open(round)
+
+    def _get_sending_round(self, task: Task) -> int:
+        """Return the round in which the server receives a task's updates."""
+        return task.round
 
     def _training_inputs(self, task: Task, clients: Ids) -> dict[str, Any]:
         """Return the keyword arguments of `Trainer.lanes` for some clients of a task; none for plain training."""
@@ -393,7 +401,7 @@ class Node:
                 self.memories[name].write(clients, kept)
             self._sending.notes = {}
             if WRITTEN in self.memories:
-                self.memories[WRITTEN].write(clients, np.full((len(clients), 1), task.round, np.float32))
+                self.memories[WRITTEN].write(clients, np.full((len(clients), 1), self._sending.round, np.float32))
         if TAKEN in self.memories:
             self.memories[TAKEN].write(clients, (self._taken(clients) + 1).astype(np.float32)[:, None])
         for name in self.halves.names:

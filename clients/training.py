@@ -19,7 +19,7 @@ from fedsim.clients.custom.model import Loaded
 from fedsim.clients.device import as_array
 from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.choice import KernelChoice, fit, plan
-from fedsim.clients.kernels.feed import Source, fresh, source
+from fedsim.clients.kernels.feed import Source, fresh, may_draw, source
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.module_check import Found, look
 from fedsim.clients.kernels.quadratic import QuadraticKernel
@@ -311,6 +311,13 @@ class Trainer:
             ways.append(ways[-1] + work.rate(round, step) * moved)
         found: Vector = np.array(ways)[steps]
         return found
+
+    @property
+    def mixes_rounds(self) -> bool:
+        """Whether the clients of one lane can train for different rounds, which `Given.draws` then names."""
+        work, kernel = self._work, self._kernel
+        plain = isinstance(kernel, LaneKernel) and not work.augment and not may_draw(kernel.source)
+        return work.constant_rate and (plain or isinstance(kernel, QuadraticKernel))
 
     @property
     def carries(self) -> bool:

@@ -67,7 +67,8 @@ class LaneKernel:
         given: Given = PLAIN,
     ) -> LaneResult:
         """Train the clients of one lane; see `Kernel.train`."""
-        batches = draw(self.work, self.seed, round, clients, self.source.counts[clients], given.taken)
+        rounds = given.get_draw_rounds(round)
+        batches = draw(self.work, self.seed, rounds, clients, self.source.counts[clients], given.taken)
         return self.go(self.source, batches, params, clients, round, kept, given)
 
     @cached_property
@@ -102,7 +103,7 @@ class LaneKernel:
             if given.pace is not None:
                 stacked = replace(stacked, pacing=Pacing(given.pace, given.rate))
             losses = torch.zeros(len(clients), dtype=torch.float64, device=self.device)
-            for number, batch in enumerate(self._steps(source, clients, batches, order, round), 1):
+            for number, batch in enumerate(self._steps(source, clients, batches, order, batches.round), 1):
                 count = len(batch.x)
                 here = stacked if count == len(clients) else stacked.first(count)  # Finished clients are last.
                 losses[:count].add_(step(here, batch, update.at(number)))

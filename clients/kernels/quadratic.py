@@ -55,7 +55,7 @@ class QuadraticKernel:
         pacing = None if given.pace is None else Pacing(given.pace, given.rate)
         losses = np.zeros(len(clients))
         steps = work.local_steps or work.epochs or 1
-        key = rng.digest(self._seed, "noise", round)
+        key = rng.digest_rounds(self._seed, "noise", given.get_draw_rounds(round))
         for step in range(steps):
             away = local - centers  # (C, d)
             losses += 0.5 * curvature[:, 0] * (away * away).sum(axis=1)
@@ -116,7 +116,7 @@ def _apply_step(
     stacked.apply(update, [torch.from_numpy(gradient)])
 
 
-def _draw_normals(key: int, clients: Ids, step: int, size: int) -> Matrix:
+def _draw_normals(key: rng.Key, clients: Ids, step: int, size: int) -> Matrix:
     """Return standard normal numbers (C, size), keyed by (client, step, coordinate), by the Box-Muller transform."""
     coordinates = np.arange(size)[None, :]
     radius = rng.uniforms(key, clients[:, None], step, coordinates, 0)

@@ -85,7 +85,8 @@ class SequentialKernel:
         given: Given = PLAIN,
     ) -> LaneResult:
         """Train the clients one after the other; see `Kernel.train`."""
-        batches = draw(self._work, self._seed, round, clients, self._source.counts[clients], given.taken)
+        rounds = given.get_draw_rounds(round)
+        batches = draw(self._work, self._seed, rounds, clients, self._source.counts[clients], given.taken)
         steps, update, size = batches.steps, self._update.begun(round, given), self._layout.size
         deltas, slots = self._deltas.rows(len(clients)), self._slots.rows(len(clients))
         done = self._fill(slots, kept)
@@ -105,7 +106,7 @@ class SequentialKernel:
                     stacked = replace(stacked, shift=tuple(part.unsqueeze(0) for part in shift))
                 if given.pace is not None:
                     stacked = replace(stacked, pacing=Pacing(given.pace, given.rate))
-                losses[place] = self._train_one(stacked, clients, batches, place, update, round, given.on_step)
+                losses[place] = self._train_one(stacked, clients, batches, place, update, batches.round, given.on_step)
                 with torch.no_grad():
                     for weight, start, delta in zip(self._weights, starts, self._cut(deltas[place]), strict=True):
                         torch.sub(weight, start, out=delta)

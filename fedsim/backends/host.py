@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.clients import numerics
+from fedsim.clients.buffered import BufferedNode
 from fedsim.clients.custom.kernel import Carried, Opens
 from fedsim.clients.custom.states import States
 from fedsim.clients.delivery import Delivery, Faults
@@ -62,6 +63,7 @@ class HostPlan:
     deterministic : the value of `engine.deterministic`.
     gpu_share : the fraction of a GPU's memory that one host may plan to use.
     gpus : the CUDA_VISIBLE_DEVICES of each worker process. Ray assigns GPUs itself.
+    buffered : whether the tasks are the steps of a buffered server.
     evaluation_batch : the number of examples in an evaluation batch.
     personal : the personalization method.
     """
@@ -83,6 +85,7 @@ class HostPlan:
     gpu_share: float = 1.0
     gpus: tuple[str, ...] = ()
     evaluation_batch: int | None = None
+    buffered: bool = False
     personal: PersonalMethod | None = None
 
 
@@ -104,7 +107,7 @@ class Host:
             partial(Evaluator, plan.model, data, None, device, plan.task, plan.seed, plan.evaluation_batch)
         )
         self.nodes = {
-            index: Node(
+            index: (BufferedNode if plan.buffered else Node)(
                 index,
                 self._create_node_trainer(index),
                 self.memories(index),

@@ -15,6 +15,7 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from fedsim.backends import arrays
 from fedsim.core import Failure, Reply, Task
 from fedsim.core.client_hooks import NOTHING, Order
+from fedsim.core.messages import Assignment, BufferedWork
 from fedsim.core.sums import restored
 
 MODEL = "model"
@@ -23,6 +24,7 @@ SUMS = "sums"
 REPLY = "reply"
 PARAMS = "params"
 SHARED = "shared:"
+VERSION = "version:"
 WORDS = "words"
 RAW = "raw"
 
@@ -33,6 +35,25 @@ def model(given: ArrayRecord, order: Order) -> ArrayRecord:
         return given
     shared = {SHARED + name: one for name, one in order.shared.items()}
     return arrays.record(**{PARAMS: given[PARAMS].numpy(), **shared})
+
+
+def model_versions(task: Task) -> ArrayRecord:
+    """Return the record of the large arrays of a buffered server's step: its versions and their broadcast vectors."""
+    assert task.buffered is not None
+    found = {f"{VERSION}{version}": params for version, params in task.buffered.models.items()}
+    for version, order in task.buffered.orders.items():
+        found |= {f"{VERSION}{version}:{name}": one for name, one in order.shared.items()}
+    return arrays.record(**{PARAMS: task.params, **found})
+
+
+def _decode_buffered_work(words: Mapping[str, Any], model: Any) -> BufferedWork:
+    orders = {
+        version: Order({name: model[f"{VERSION}{version}:{name}"].numpy() for name in names}, {}, pull, rate)
+        for version, names, pull, rate in words["orders"]
+    }
+    models = {version: model[f"{VERSION}{version}"].numpy() for version in words["versions"]}
+    arrivals, ahead = (tuple(map(Assignment._make, words[key])) for key in ("arrivals", "ahead"))
+    return BufferedWork(arrivals, ahead, models, orders)
 
 
 def encode_task(task: Task, model: Any) -> RecordDict:
@@ -56,6 +77,14 @@ def encode_task(task: Task, model: Any) -> RecordDict:
         words["everyone"] = True
     if task.receivers is not None:
         words["receivers"] = task.receivers.tolist()
+    if (work := task.buffered) is not None:
+        orders = [[version, [*order.shared], order.pull, order.rate] for version, order in work.orders.items()]
+        words["buffered"] = {
+            "arrivals": work.arrivals,
+            "ahead": work.ahead,
+            "versions": [*work.models],
+            "orders": orders,
+        }
     words["lengths"] = [len(column) for column in columns]
     raw = b"".join(column.tobytes() for column in columns)
     return RecordDict({MODEL: model, TASK: ConfigRecord({WORDS: json.dumps(words), RAW: raw})})
@@ -67,11 +96,11 @@ def is_task(asked: Task | RecordDict) -> bool:
 
 
 def clients(asked: Task | RecordDict) -> npt.NDArray[np.int64]:
-    """Return the clients of a task, in ascending order."""
+    """Return the clients that a task may train, in ascending order."""
     if isinstance(asked, Task):
-        return asked.clients
-    first: npt.NDArray[np.int64] = _read_header_and_columns(asked)[1][0].view(np.int64)
-    return first
+        return asked.trainees
+    words, columns = _read_header_and_columns(asked)
+    return decode_task(asked).trainees if "buffered" in words else columns[0].view(np.int64)
 
 
 def strike(asked: Task | RecordDict, struck: Mapping[int, tuple[str, str]]) -> Task | RecordDict:
@@ -98,7 +127,7 @@ def decode_task(content: RecordDict) -> Task:
     sums = {name: restored(options, columns) for name, *options in words["sums"]}
     order = NOTHING
     if "order" in words:
-        shared = {name.removeprefix(SHARED): each.numpy() for name, each in model.items() if name != PARAMS}
+        shared = {name.removeprefix(SHARED): each.numpy() for name, each in model.items() if name.startswith(SHARED)}
         numbers, *others = words["order"]  # The other fields of `Order`: pull, rate, silent.
         order = Order(shared, {name: next(columns) for name in numbers}, *others)
     return Task(
@@ -112,6 +141,7 @@ def decode_task(content: RecordDict) -> Task:
         order=order,
         # The last column, after those of the order.
         everyone=next(columns).view(np.int64) if "everyone" in words else None,
+        buffered=_decode_buffered_work(words["buffered"], model) if "buffered" in words else None,
         receivers=np.array(words["receivers"], np.int64) if "receivers" in words else None,
     )
 
@@ -125,6 +155,7 @@ def encode_reply(reply: Reply) -> RecordDict:
         "seconds": dict(reply.seconds),
         "failures": [[f.client, f.kind, f.text] for f in reply.failures],
         "scalars": [len(one) for one in reply.scalars],
+        **({"jobs": reply.jobs, "postponed": reply.postponed} if reply.jobs or reply.postponed else {}),
     }
     raw = b"".join([reply.clients.astype(np.int64, copy=False).tobytes(), *(one.tobytes() for one in reply.scalars)])
     return RecordDict({SUMS: arrays.record(**reply.sums), REPLY: ConfigRecord({WORDS: json.dumps(words), RAW: raw})})
@@ -146,6 +177,8 @@ def decode_reply(content: RecordDict) -> Reply:
         failures=tuple(Failure(c, kind, text) for c, kind, text in words["failures"]),
         seconds=words["seconds"],
         scalars=tuple(numbers[first:end] for first, end in pairwise(ends)),
+        jobs=tuple(words.get("jobs", ())),
+        postponed=tuple(words.get("postponed", ())),
     )
 
 

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fedsim.core.contracts import Cohort, Constant, Rule
-from fedsim.core.sums import DELTA, Asked, ClientDots, ClientRows, Dot, Vector
+from fedsim.core.sums import DELTA, LAG, Asked, ClientDots, ClientRows, Dot, Vector
 
 T = TypeVar("T")
 
@@ -68,14 +68,21 @@ def _sum_unit_vectors(asked: Asked, cohort: Cohort, width: int) -> Vector:
     if isinstance(asked, ClientDots):
         return np.zeros((len(cohort), 1))
     assert not isinstance(asked, ClientRows), "a rule that requests individual rows must set linear = False"
+    if asked.of == LAG:
+        return np.zeros(width)  # Old model versions are neither deltas nor stored updates.
     assert asked.of == DELTA, "a linear rule may only request sums of deltas"
     found, present = np.zeros(width), len(cohort)
+    # If a client is in a buffer again, its stored update is by then the delta at the previous position.
+    again = np.flatnonzero(cohort.clients[1:] == cohort.clients[:-1]) + 1
     if asked.over == "cohort":
         found[:present] = asked.fresh
         if asked.stale is not None:
-            found[present + cohort.clients] = asked.stale
+            stale = np.asarray(asked.stale)
+            found[present + np.delete(cohort.clients, again)] = np.delete(stale, again)
+            found[again - 1] += stale[again]
         return found
     found[:present] = asked.fresh[cohort.clients]
+    found[again - 1] = 0.0  # Only a client's last delta counts.
     if asked.stale is not None:
         found[present:] = asked.stale
         found[present + cohort.clients] = 0.0  # a participant contributes its delta instead of its stored update

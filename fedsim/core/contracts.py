@@ -101,9 +101,11 @@ class Cohort:
     Attributes
     ----------
     round : the round number, from 1.
-    clients : (|S|,) ascending client ids.
+    clients : (|S|,) ascending client ids. Under a buffered server a client can occur several times. Its updates are
+        then in the order of their arrival, and its h_i is renewed between them.
     statistics : totals over the clients that replied: `clients`, `examples`, `steps`, `loss`, `delta_square`, and any
         that the training method adds. They are available in `step`, but not yet in `ask`.
+    delays : (|S|,) set by a buffered server; read it through `staleness`.
 
     >>> len(Cohort(1, np.array([0, 3])))
     2
@@ -112,9 +114,15 @@ class Cohort:
     round: int
     clients: Ids
     statistics: Mapping[str, float] = field(default_factory=dict, compare=False)
+    delays: Ids | None = field(default=None, compare=False, repr=False)
 
     def __len__(self) -> int:
         return len(self.clients)
+
+    @property
+    def staleness(self) -> Ids:
+        """For each update (|S|,), the server steps since its client received the model; 0 in a synchronous round."""
+        return np.zeros(len(self.clients), np.int64) if self.delays is None else self.delays
 
 
 @dataclass(frozen=True)
@@ -332,6 +340,8 @@ class Rule(Strategy, ClientHalf, ABC):
     """
     needs_steps: ClassVar[bool] = False
     """True if the rule uses each client's number of local steps, so that `Population.steps` must be known."""
+    asynchronous: ClassVar[bool] = False
+    """True if the rule is designed for a buffered server. By default, the probe compares such rules only there."""
     forms: ClassVar[tuple[str, ...]] = ()
     """The options that select a variant of the rule. The probe evaluates the rule once for each of their values."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -42,6 +43,40 @@ LAST_OF_ONE = "`client.drop_last: true` leaves out a last batch of one example, 
 """Advice for batch norm failing on a batch of one example. It replaces the usual advice to skip failed clients."""
 
 
+class Assignment(NamedTuple):
+    """A job of a buffered server, as its node sees it.
+
+    Attributes
+    ----------
+    number, client, version, repeat : see `fedsim.participation.buffered.jobs.Job`.
+    slot : where the node keeps the update from its training until its arrival; -1 if it trains when it arrives.
+    """
+
+    number: int
+    client: int
+    version: int
+    repeat: int = 0
+    slot: int = -1
+
+
+@dataclass(frozen=True)
+class BufferedWork:
+    """What a task adds under a buffered server, where each client starts from a model version of its own.
+
+    Attributes
+    ----------
+    arrivals : the job of each of the task's clients.
+    ahead : the jobs to train first and store in their slots, in ascending order of clients. They may arrive later.
+    models : the parameters (d + b,) of the versions that jobs train from now.
+    orders : what the strategy sent along with these versions, if anything. The task's order has the numbers per client.
+    """
+
+    arrivals: tuple[Assignment, ...]
+    ahead: tuple[Assignment, ...]
+    models: Mapping[int, Parameters]
+    orders: Mapping[int, Order]
+
+
 @dataclass(frozen=True)
 class Task:
     """One node's work in one round.
@@ -57,6 +92,8 @@ class Task:
     struck : clients that crashed their worker earlier in this round. They are reported as failed and not trained.
     order : the data that the strategy sends along with the model.
     everyone : the ascending ids of all the node's clients. Set only if a sum covers all stored updates.
+    buffered : the jobs and model versions of a buffered server's step. `params` is then empty, and `clients` can
+        repeat.
     receivers : the ascending ids of the node's clients that store `params` as their own model before the round.
     """
 
@@ -69,6 +106,15 @@ class Task:
     struck: tuple[Failure, ...] = ()
     order: Order = NOTHING
     everyone: Ids | None = None
+    buffered: BufferedWork | None = None
+
+    @property
+    def trainees(self) -> Ids:
+        """The ascending ids of all clients that this task may train."""
+        if self.buffered is None:
+            return self.clients
+        return np.union1d(self.clients, [job.client for job in self.buffered.ahead]).astype(np.int64)
+
     receivers: Ids | None = None
 
 
@@ -86,6 +132,8 @@ class Reply:
     seconds : the node's wall-clock time in each phase.
     scalars : for each of `clients`, the decoded (n,) float32 scalars that it sent instead of a vector. Empty if clients
         send vectors.
+    jobs : under a buffered server, the number of the job of each of `clients`, which are then in no fixed order.
+    postponed : the jobs that failed when they were trained ahead of their arrival. They have no stored update.
     """
 
     node: int
@@ -96,3 +144,5 @@ class Reply:
     failures: tuple[Failure, ...] = ()
     seconds: Mapping[str, float] = field(default_factory=dict)
     scalars: tuple[npt.NDArray[np.float32], ...] = ()
+    jobs: tuple[int, ...] = ()
+    postponed: tuple[int, ...] = ()

@@ -27,6 +27,8 @@ from numpy.random.bit_generator import ISeedSequence
 
 U64 = npt.NDArray[np.uint64]
 Mask = npt.NDArray[np.bool_]
+Key = int | U64
+"""A 128-bit key, or an array of keys whose first axis holds their low and high halves."""
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 _MIX_1 = np.uint64(0xBF58476D1CE4E5B9)
@@ -38,6 +40,19 @@ def digest(seed: int, purpose: str, *numbers: int) -> int:
     # The separator appears in no purpose. Without it, ("a", 12) would collide with ("a1", 2).
     text = "\x1f".join([str(seed), purpose, *map(str, numbers)])
     return int.from_bytes(blake2b(text.encode(), digest_size=16).digest(), "little")
+
+
+def digest_rounds(seed: int, purpose: str, rounds: int | npt.NDArray[np.int64]) -> Key:
+    """Return the `digest` of one round, or the keys (2, C, 1) for C rows that each have a round of their own.
+
+    >>> rows = np.arange(2)[:, None]
+    >>> bool(bits(digest_rounds(1, "a", np.array([3, 4])), rows)[1] == bits(digest(1, "a", 4), rows)[1])
+    True
+    """
+    if not isinstance(rounds, np.ndarray):
+        return digest(seed, purpose, rounds)
+    halves = {round: divmod(digest(seed, purpose, round), 2**64)[::-1] for round in set(rounds.tolist())}
+    return np.array([halves[round] for round in rounds.tolist()], np.uint64).T[:, :, None]
 
 
 def stream(seed: int, purpose: str, *numbers: int) -> np.random.Generator:
@@ -75,14 +90,17 @@ def _mix_bits(z: U64) -> U64:
     return z ^ (z >> np.uint64(31))
 
 
-def bits(key: int, *coordinates: npt.ArrayLike) -> U64:
+def bits(key: Key, *coordinates: npt.ArrayLike) -> U64:
     """Return 64 hashed bits for each element of the broadcast `coordinates` (non-negative integers).
 
     `key` is what `digest` returns. The result at (i, j, ...) depends on nothing but key, i, j, ...
     """
     shape = np.broadcast_shapes(*(np.shape(c) for c in coordinates))
-    state: Any = np.full((1,) * len(shape), key & 0xFFFFFFFFFFFFFFFF, dtype=np.uint64)
-    high = np.uint64(key >> 64)
+    state: Any
+    if isinstance(key, np.ndarray):
+        state, high = key
+    else:
+        state, high = np.full((1,) * len(shape), key & 0xFFFFFFFFFFFFFFFF, dtype=np.uint64), np.uint64(key >> 64)
     # The hash relies on uint64 overflow, about which NumPy warns if a coordinate is a scalar.
     with np.errstate(over="ignore"):
         for coordinate in coordinates:
@@ -90,7 +108,7 @@ def bits(key: int, *coordinates: npt.ArrayLike) -> U64:
     return np.broadcast_to(state, shape) if state.shape != shape else state
 
 
-def uniforms(key: int, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float64]:
+def uniforms(key: Key, *coordinates: npt.ArrayLike) -> npt.NDArray[np.float64]:
     """Return numbers uniform on [0, 1), 53 bits each, one for each element of the broadcast coordinates."""
     # as many bits as float64 holds exactly
     return (bits(key, *coordinates) >> np.uint64(11)).astype(np.float64) * 2.0**-53
@@ -118,13 +136,13 @@ def uniform_rows(key: int, rows: npt.NDArray[np.int64], columns: npt.NDArray[np.
 
 
 def permutations(
-    key: int, clients: npt.NDArray[np.int64], counts: npt.NDArray[np.int64], epoch: int | npt.NDArray[np.int64]
+    key: Key, clients: npt.NDArray[np.int64], counts: npt.NDArray[np.int64], epoch: int | npt.NDArray[np.int64]
 ) -> npt.NDArray[np.int64]:
     """Return one keyed permutation per client, independent of the other clients in the call.
 
     Parameters
     ----------
-    key : the result of `digest`.
+    key : the result of `digest` or `digest_rounds`.
     clients : (C,) client ids.
     counts : (C,) the length of each client's permutation.
     epoch : one epoch for all clients, or one per client (C,).

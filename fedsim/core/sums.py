@@ -28,6 +28,10 @@ Over = Literal["cohort", "all memories"]
 DELTA = "delta"
 BUFFERS = "buffers"
 """The vector (b,) of a module's buffers, which change without being trained. No rule requests it."""
+LAG = "lag"
+"""The vector x_s - x (d,): the model version that a client started from, minus the current model.
+
+A buffered server answers a `LinearSum` of it from its own versions. Request it only if an update is stale."""
 LOST = "lost of "
 """A prefix for the name of a stored vector: its rounding error, the stored value minus the computed one.
 
@@ -206,7 +210,7 @@ class LinearSum(_Summed):
 
     def compute(self, clients: _Ids, vectors: Mapping[str, Vector], memories: Mapping[str, Vector]) -> Vector:
         """Compute the result directly from the cohort's float64 `vectors` (|S|, d) and everyone's `memories` (N, d)."""
-        if self.of.startswith(LOST):  # Nothing is rounded here.
+        if self.of.startswith(LOST) or self.of == LAG:  # Here nothing is rounded, and all start from one model.
             return np.zeros(vectors[DELTA].shape[1])
         cohort = self.over == "cohort"
         total: Vector = (self.fresh if cohort else self.fresh[clients]) @ vectors[self.of]

@@ -35,6 +35,7 @@ Fact = Literal[
     "deciles",
     "clusters",
     "lora",
+    "buffered",
 ]
 Facts = tuple[Fact, ...]
 FACTS: Mapping[Fact, str] = {
@@ -48,7 +49,8 @@ FACTS: Mapping[Fact, str] = {
     "controls": "`memory.audit` and a correction that tracks the mean of its client state",
     "estimates": "a strategy that estimates 1/p_i, where the p_i are known",
     "told": "a strategy that reports it",
-    "clock": "`devices`",
+    "clock": "`devices` or a buffered server",
+    "buffered": "a buffered server",
     "probe": "`probe`",
     "privacy": "`strategy.dp_delta`",
     "checkpoints": "`checkpoint`",

@@ -69,8 +69,12 @@ class Clock:
             + np.asarray(bytes_up, dtype=np.float64) / self.up_bytes_per_s[clients]
         )
         if self.jitter:
-            seconds = seconds * np.exp(self.jitter * _draw_normals(self.seed, round, clients))
+            seconds = seconds * self.draw_jitter(round, clients)
         return np.asarray(seconds, dtype=np.float64)
+
+    def draw_jitter(self, round: int, clients: Ids) -> Vector:
+        """Return the random factor exp(jitter z) of each client's time."""
+        return np.exp(self.jitter * _draw_normals(self.seed, round, clients))
 
     def wanted(self, num_invited: int) -> int:
         """Return how many replies end a round: `size`, or else floor(invited / invite), and at least one.

@@ -64,16 +64,27 @@ class Environment:
     def attend(self, round: int) -> Attendance:
         """Return the attendance of a round. The last result is cached, because each round is requested repeatedly."""
         if self._last is None or self._last.round != round:
-            scheduled, size = self.process.cohort(round), self.model_bytes
-            up = size if self.up_bytes is None else self.up_bytes
-            arrivals = None
+            scheduled, arrivals = self.process.cohort(round), None
             if self.clock is not None:
                 silent = None if self.silent is None else self.silent(round, scheduled)
-                more = self.beside(round)
-                sent = (0, 0.0) if more is None else (size + more[0], up * (1 + more[1] / size))
+                sent = self.count_message_bytes(round)
                 arrivals = self.clock.realise(round, scheduled, self.steps[scheduled], *sent, silent)
-            self._last = Attendance(round, scheduled, arrivals, size)
+            self._last = Attendance(round, scheduled, arrivals, self.model_bytes)
         return self._last
+
+    def count_message_bytes(self, round: int) -> tuple[float, float]:
+        """Return the bytes that one client receives and sends in a round."""
+        size, more = self.model_bytes, self.beside(round)
+        up = size if self.up_bytes is None else self.up_bytes
+        return (0, 0.0) if more is None else (size + more[0], up * (1 + more[1] / size))
+
+    def hash_so_far(self, rounds: int) -> ScheduleHash:
+        """Return the schedule's hash after some rounds, from which a resumed run continues."""
+        return hash_so_far(self.process, rounds)
+
+    def add_to_hash(self, running: ScheduleHash, attendance: Attendance) -> None:
+        """Add a round to the schedule's hash. It covers the invited clients, so client failures do not change it."""
+        running.update(attendance.scheduled)
 
     def present(self, round: int) -> Ids:
         """Return the clients whose replies count in a round, ascending."""
@@ -111,7 +122,11 @@ class ScheduleHash:
 
     def update(self, cohort: Ids) -> None:
         """Add the next round's cohort."""
-        self._digest.update(packed_row(cohort, self.num_clients).tobytes())
+        self.add_bytes(packed_row(cohort, self.num_clients).tobytes())
+
+    def add_bytes(self, encoded: bytes) -> None:
+        """Add the next round in its encoded form."""
+        self._digest.update(encoded)
 
     def hexdigest(self) -> str:
         """Return the hash of the rounds so far; more may follow."""

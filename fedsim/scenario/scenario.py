@@ -20,6 +20,7 @@ from fedsim.data.table import Table
 from fedsim.metrics import MetricsConfig
 from fedsim.models import plugin as foreign_models
 from fedsim.participation import AnyParticipation
+from fedsim.participation.buffered.config import AnyServer, BufferedServer, RoundServer
 from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.full import Full
@@ -138,6 +139,8 @@ class Scenario:
     """The source, claims and quick form of a paper's experiment, for `fedsim reproduce`."""
     figure: Figure | None = None
     """The plot that `fedsim figure` draws, and that `compare` and `sweep` write to figure.pdf."""
+    server: AnyServer = field(default_factory=RoundServer, metadata=LATER)
+    """How the server waits for clients: in synchronous `rounds`, or asynchronously with a buffer (`buffered`)."""
     folder: str = "."
     """The folder that relative input paths are resolved against. The default is the folder of the scenario file."""
     origin: Origin | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
@@ -159,6 +162,11 @@ class Scenario:
         """The number of clients, or None if it is known only after loading the data."""
         count: int | None = self.data.num_clients
         return count
+
+    @property
+    def buffered(self) -> BufferedServer | None:
+        """The `server:` section if the server is asynchronous, otherwise None."""
+        return self.server if isinstance(self.server, BufferedServer) else None
 
     @property
     def expected_targets(self) -> str | None:

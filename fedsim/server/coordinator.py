@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,8 +14,33 @@ from flwr.serverapp.strategy import Strategy
 from fedsim.backends import arrays
 from fedsim.backends.grid import NodeGrid, Work
 from fedsim.core import Cohort, Diagnostics, Failure, Reply
+from fedsim.core.client_hooks import Order
 from fedsim.core.coefficients import Coefficients
 from fedsim.core.contracts import SILENT, Ids, Parameters, RuleState, Vector
+
+
+@dataclass(frozen=True)
+class ModelVersion:
+    """A model as it was dispatched, with what the strategy sent along. The order's numbers belong to `jobs`."""
+
+    params: Parameters
+    order: Order | None = None
+    jobs: Ids | None = None
+
+
+@dataclass(frozen=True)
+class InFlight:
+    """What a buffered server keeps for its jobs in flight.
+
+    Attributes
+    ----------
+    versions : the model versions from which they started.
+    trained, slots : the numbers of the jobs that are trained already, and where their nodes keep the updates.
+    """
+
+    versions: Mapping[int, ModelVersion]
+    trained: Ids
+    slots: Ids
 
 
 @dataclass(frozen=True)
@@ -23,7 +48,7 @@ class ServerState:
     """The server's state after a round: the parameters, and the states of the rule, optimizer and correction.
 
     `written` (N,) is the round in which each client's memory was stored; 0 means never. It is kept only if memories are
-    rescaled to a changing learning rate.
+    rescaled to a changing learning rate. `in_flight` is set by a buffered server.
     """
 
     params: Parameters
@@ -31,6 +56,7 @@ class ServerState:
     optimizer: Any
     written: Ids | None = None
     correction: Any = None
+    in_flight: InFlight | None = None
 
 
 @dataclass(frozen=True)

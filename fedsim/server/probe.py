@@ -15,6 +15,10 @@ E v = sum_i s_i h_i + p_i (c_i delta_i + t_i h_i) and variance sum_i p_i (1 - p_
 Privacy noise N(0, s^2 I) is drawn again for every cohort and passed through the rule's step, so the variance of the
 run's own strategy includes it. The closed form, for a step that uses the sum unchanged, adds d s^2.
 
+Under a buffered server the M cohorts are the next M buffers of the schedule, each with the staleness of its updates.
+The deltas are still those at the current model. The estimate therefore shows what the clients' speeds and the staleness
+weights do to the update, and leaves out how far the model has moved since a client received it.
+
 With LoRA adapters, bias and variance are those of the product s B A (`fedsim.server.product_probe`). The values for the
 factors are reported beside them.
 """
@@ -37,6 +41,8 @@ from fedsim.core.config.plain import in_short
 from fedsim.core.contracts import Ids, Parameters, RuleState
 from fedsim.core.sums import DELTA, Vector
 from fedsim.models.lora.factors import Adapters
+from fedsim.participation.buffered.forecast import UpcomingBuffers
+from fedsim.participation.buffered.jobs import ArrivalSchedule
 from fedsim.participation.redraw import independent, redraws
 from fedsim.plugins.extension_point import given_to
 from fedsim.privacy.noise import SumNoise
@@ -50,10 +56,11 @@ OWN = "this"
 """The tag of the run's own strategy."""
 
 
-def family(numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
+def family(numbers: Mapping[str, Sequence[float]], *, buffered: bool = False) -> dict[str, Rule]:
     """Return the strategies that a probe compares by default, by tag: every variant of every linear built-in rule.
 
     `numbers` lists values for numeric options. A rule with such an option appears once per value, not at its default.
+    The asynchronous rules are included only with `buffered`.
     """
     found: dict[str, Rule] = {}
     for name, rule in catalogue().items():
@@ -61,12 +68,16 @@ def family(numbers: Mapping[str, Sequence[float]]) -> dict[str, Rule]:
             continue
         if not issubclass(rule, Rule) or not rule.linear or any(map(_is_required, fields(rule))):
             continue
+        if rule.asynchronous and not buffered:
+            continue
         if rule().corrected_by() is None:  # A correction changes the clients' updates, which shadows cannot do.
             found |= _build_rule_variants(name, rule, numbers)
     return found
 
 
-def compared_rules(chosen: Sequence[Any] | None, betas: Sequence[float], population: Population) -> dict[str, Rule]:
+def compared_rules(
+    chosen: Sequence[Any] | None, betas: Sequence[float], population: Population, *, buffered: bool = False
+) -> dict[str, Rule]:
     """Return the strategies that a probe compares, by tag: those that were chosen, or the whole family.
 
     Raises
@@ -75,7 +86,7 @@ def compared_rules(chosen: Sequence[Any] | None, betas: Sequence[float], populat
     """
     known = population.probabilities is not None
     if chosen is None:
-        rules = family({"beta": betas})
+        rules = family({"beta": betas}, buffered=buffered)
         return {tag: rule for tag, rule in rules.items() if known or not rule.needs_probabilities()}
     found: dict[str, Rule] = {}
     for tag, rule in zip(tags(chosen), chosen, strict=True):
@@ -265,7 +276,13 @@ class Prober:
     """
 
     def __init__(
-        self, scenario: Scenario, world: World, population: Population, size: int, adapters: Adapters | None = None
+        self,
+        scenario: Scenario,
+        world: World,
+        population: Population,
+        size: int,
+        adapters: Adapters | None = None,
+        arrivals: ArrivalSchedule | None = None,
     ) -> None:
         assert scenario.probe is not None
         self.every, self.draws = scenario.probe.every, scenario.probe.draws
@@ -275,11 +292,17 @@ class Prober:
         self.adapters = adapters if adapters is not None and adapters.layers else None
         self._unprojected = Sketch(world.seed, size, exact=True)
         self.noise = privacy.noise(scenario, population)
-        faults, there = scenario.faults, independent(scenario.participation, world)
-        self.redraw = redraws(scenario.participation, world, faults)
-        self.independent = there if there is None or faults is None else there * faults.replying
+        self.independent: Vector | None = None
+        self._draw_cohorts: Callable[[int], list[Cohort]]
+        if arrivals is None:
+            faults, there = scenario.faults, independent(scenario.participation, world)
+            redraw = redraws(scenario.participation, world, faults)
+            self._draw_cohorts = lambda round: [Cohort(round, redraw(round, draw)) for draw in range(self.draws)]
+            self.independent = there if there is None or faults is None else there * faults.replying
+        else:
+            self._draw_cohorts = UpcomingBuffers(arrivals, self.draws).sample
         self.chosen = scenario.probe.family is not None
-        self.rules = compared_rules(scenario.probe.family, scenario.probe.betas, population)
+        self.rules = compared_rules(scenario.probe.family, scenario.probe.betas, population, buffered=bool(arrivals))
 
     def start(self) -> dict[str, RuleState]:
         """Return the shadows' states before round 1; they need coefficients only, so their vectors have length 0."""
@@ -308,7 +331,7 @@ class Prober:
         `scale` (N,) rescales each client's memory to the round's learning rate.
         """
         # All rules see the same cohorts, so that differences come from the rules alone.
-        cohorts = cache(lambda: [self.redraw(round, draw) for draw in range(self.draws)])
+        cohorts = cache(partial(self._draw_cohorts, round))
         compare = partial(self._compare, round, own, shadows, correction, cohorts, scale)
         adapters = self.adapters
         if adapters is None:
@@ -332,7 +355,7 @@ class Prober:
         own: RuleState,
         shadows: Mapping[str, RuleState],
         correction: Any,
-        draw_cohorts: Callable[[], list[Ids]],
+        draw_cohorts: Callable[[], list[Cohort]],
         scale: Vector | None,
         fresh: Vector,
         stale: Vector,
@@ -364,14 +387,15 @@ class Prober:
                 continue
             cohorts = draw_cohorts()
             if plain:
-                updates = [combine(weigh(clients), clients, fresh, stale) for clients in cohorts]
-            else:
+                weights = self.population.weights
                 updates = [
-                    nonlinear_update(rule, state, Cohort(round, clients), fresh, stale, altered) for clients in cohorts
+                    combine(coefficients(rule, state, one, weights), one.clients, fresh, stale) for one in cohorts
                 ]
+            else:
+                updates = [nonlinear_update(rule, state, cohort, fresh, stale, altered) for cohort in cohorts]
                 updates = [self._drop_paused(update, round) for update in updates]
             if noise is not None:
-                drawn = (self._noise(noise, state, Cohort(round, ids), n, sketch) for n, ids in enumerate(cohorts))
+                drawn = (self._noise(noise, state, cohort, n, sketch) for n, cohort in enumerate(cohorts))
                 updates = [update + one for update, one in zip(updates, drawn, strict=True)]
             found[tag] = estimate(np.stack(updates), target, distances)
             if exact is not None:

@@ -8,7 +8,7 @@ the update.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 from zlib import adler32
@@ -146,8 +146,7 @@ class RuleStrategy(Coordinator):
         if self.state is None:
             self.begin(arrays[records.PARAMS].numpy())
         tasks = self.choose_tasks(server_round)
-        assert self._round is not None, "`choose_tasks` starts a round"
-        model, node_ids = records.model(arrays, self._round.order), sorted(grid.get_node_ids())
+        model, node_ids = self._record_models(arrays, tasks), sorted(grid.get_node_ids())
         return [
             Message(
                 records.encode_task(task, model),
@@ -157,6 +156,11 @@ class RuleStrategy(Coordinator):
             )
             for node, task in tasks.items()
         ]
+
+    def _record_models(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
+        """Return the large arrays of a round, which the messages of all its tasks share."""
+        assert self._round is not None, "`choose_tasks` starts a round"
+        return records.model(arrays, self._round.order)
 
     def choose(self, server_round: int, grid: NodeGrid) -> Work:
         """Select the participants and return the nodes' work: tasks if the grid is `near`, otherwise messages."""
@@ -169,7 +173,7 @@ class RuleStrategy(Coordinator):
         if self.rates is not None:
             # This precedes `ask`, because the running mean H and the memories h_i must have the same learning rate.
             state = self._rescale_mean(self.rates, state, server_round)
-        cohort = Cohort(server_round, self.participation(server_round))
+        cohort = self._invite(server_round)
         asked, scale = self._requests(state, cohort), self.rescaling(state, server_round)
         if scale is not None:
             asked = {name: one.rescaled(scale, cohort.clients) for name, one in asked.items()}
@@ -216,6 +220,20 @@ class RuleStrategy(Coordinator):
         clients = self.members[self.rule.receivers(state.rule, round)]
         return {node: clients[places] for node, places in by_node(clients, self.num_nodes)}
 
+    def _invite(self, round: int) -> Cohort:
+        """Return the clients whose updates a round expects."""
+        return Cohort(round, self.participation(round))
+
+    def _receive(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
+        """Return the clients that delivered, with their statistics."""
+        clients = np.sort(np.concatenate([reply.clients for reply in replies] or [np.zeros(0, np.int64)]))
+        here = np.searchsorted(self.members, clients)  # From the run's ids to indices into this population.
+        return Cohort(invited.round, here, total(reply.statistics for reply in replies))
+
+    def _complete_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
+        """Return the sums of the rule with what the server adds to them: the privacy noise."""
+        return sums if self.noise is None else self.noise.added(sums, invited.round)
+
     def _requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
         """Return the sums that the rule and its correction request. The correction's names get a prefix."""
         asked = dict(self.rule.ask(state.rule, cohort))
@@ -243,13 +261,11 @@ class RuleStrategy(Coordinator):
         assert current.invited.round == server_round, "`step` must follow `choose` of the same round"
         # Replies arrive in any order, and floating-point sums depend on the order.
         received = sorted(_decode_replies(replies), key=lambda reply: reply.node)
-        clients = np.sort(np.concatenate([reply.clients for reply in received] or [np.zeros(0, np.int64)]))
-        here = np.searchsorted(self.members, clients)  # From the run's ids to indices into this population.
-        cohort = Cohort(server_round, here, total(reply.statistics for reply in received))
+        cohort = self._receive(current.invited, received)
         size = len(current.state.params) - self.buffers
         sums = reduce([reply.sums for reply in received], current.plan.sent, size, self.buffers)
         own, corrected = current.plan.asked(sums)
-        asked: Sums = own if self.noise is None else self.noise.added(own, server_round)
+        asked = self._complete_sums(own, current.invited, received)
         rule_state, update = _step_rule(self.rule, current.state.rule, cohort, asked, size)
         noted = (
             current.state

@@ -79,7 +79,7 @@ class NodeApp(ClientApp):
 def _load_state(node: Node, host: Host, context: Context) -> None:
     """Load a node's stored updates and client state from the context."""
     if node.states is not None:
-        node.states = States()
+        node.states = type(node.states)()
     for part, key in _persistent_parts(node):
         part.clear()
         if key in context.state:
@@ -97,7 +97,9 @@ def _key(node: int, name: str) -> str:
 
 
 def _call(node: Node, action: str, fields: dict[str, Any], given: dict[str, Any]) -> RecordDict:
-    """Call a node's `audit`, `save` or `restore` method."""
+    """Call a node's `audit`, `get_lane_size`, `save` or `restore` method."""
+    if action == "get_lane_size":
+        return records.pack(action, {"result": called(node, action, ())})
     if action == "audit":
         return records.pack(action, {}, result=node.audit(given["weights"], fields["name"]))
     assert action in ("save", "restore"), f"nodes under Flower cannot {action}"

@@ -230,12 +230,14 @@ class FlowerGrid(NodeGrid):
         self._collect()
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call `save` or `restore` (shared location, round), or `audit` (weights, name), on each given node."""
+        """Call `save` or `restore` (shared location, round), `audit` (weights, name) or `get_lane_size` on nodes."""
         self.check_not_emptied(method)
         self._collect()
         for node, given in arguments.items():
             if method == "audit":
                 content = records.pack(method, {"name": given[1]}, weights=given[0])
+            elif not given:
+                content = records.pack(method, {})
             else:
                 place, round = given
                 content = records.pack(method, {"place": None if place is None else str(place), "round": round})

@@ -26,12 +26,13 @@ from fedsim.data.lazy import LazyData
 from fedsim.data.reading.arrays import channels_last
 from fedsim.data.reading.targets import as_numbers, must_be_chances
 from fedsim.engine.experiment import uplink
+from fedsim.engine.experiment.arrivals import check_arrival_schedule, repeats_process
 from fedsim.engine.experiment.components import Experiment, world_of
 from fedsim.engine.experiment.reported_metrics import why_unmeasured
 from fedsim.models import Model
 from fedsim.models.config import OwnModule
 from fedsim.models.lora.factors import Adapters, find_paused_entries
-from fedsim.participation.devices import environment
+from fedsim.participation.devices import Devices, environment
 from fedsim.participation.environment import local_steps
 from fedsim.participation.redraw import is_independent_bernoulli, redraws
 from fedsim.scenario import Scenario, placed, read_inputs
@@ -157,17 +158,20 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
     scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
     if began_in_old_release():
         scenario = replace(scenario, client=replace(scenario.client, began_in_old_release=True))
-    process, clock = environment(scenario.participation, scenario.devices, world)
+    server = scenario.buffered
+    devices = Devices() if scenario.devices is None and server is not None else scenario.devices
+    process, clock = environment(scenario.participation, devices, world)
     strategy = scenario.strategy
     if strategy.name == "stock" and (nodes := scenario.nodes_for(data.num_clients)) != data.num_clients:
         text = f"a stock Flower strategy needs one client per node: write nodes: {data.num_clients}, got {nodes}"
         raise ScenarioError(f"engine.nodes: {text}")
-    # If the clock excludes slow clients, the participation probabilities are unknown.
-    known = None if clock is not None and clock.selects else process.probabilities
+    # If the clients' speeds decide who takes part, the participation probabilities are unknown.
+    by_speed = (clock is not None and clock.selects) or (server is not None and not repeats_process(server, process))
+    known = None if by_speed else process.probabilities
     if known is not None and scenario.faults is not None:
         known = known * scenario.faults.replying  # p_i is the probability that a client replies.
     weights = objective_weights(strategy.weights, data.num_examples)
-    is_bernoulli = is_independent_bernoulli(scenario.participation) and (clock is None or not clock.selects)
+    is_bernoulli = is_independent_bernoulli(scenario.participation) and not by_speed
     # A Flower app decides its own number of local steps.
     steps = None if scenario.client.app is not None else local_steps(scenario.client, data)
     population = Population(data.num_examples, weights, known, steps, scenario.seed, is_bernoulli, scenario.client)
@@ -183,7 +187,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
             f"participation: client {never[0]} has p_i = 0 ({len(never)} such clients in all), but the strategy "
             "divides by p_i; give every client a positive probability"
         )
-    if scenario.probe is not None:
+    if scenario.probe is not None and server is None:
         if clock is not None and clock.selects:
             raise ScenarioError(
                 "probe: cannot be used with `devices.deadline_s` or `invite`, which change the cohort's distribution"
@@ -204,6 +208,8 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
         uplink.check(experiment.uplink.codec, uplink.length(scenario, size), changes=changes)
     if experiment.adapters is not None:
         _check_adapters(experiment.adapters, scenario)
+    if server is not None:
+        check_arrival_schedule(experiment.arrivals, scenario.rounds)
     _ = experiment.judge  # This raises an error if per-client evaluation is not possible.
     if scenario.probe is not None:
         _check_probe(strategy, population, size, strategy.name)

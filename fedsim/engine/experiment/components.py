@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
@@ -37,20 +37,24 @@ from fedsim.core import (
 from fedsim.core.client_work import OwnWork
 from fedsim.core.clusters import ClusterRule
 from fedsim.core.config.inputs import Input, place_of
-from fedsim.core.contracts import WEIGHT, Ids, RuleState
+from fedsim.core.contracts import WEIGHT, RuleState
 from fedsim.core.flower_project import read_project
 from fedsim.core.sums import DELTA
 from fedsim.data import QuadraticData
 from fedsim.engine.experiment import uplink as compression
+from fedsim.engine.experiment.arrivals import build_arrival_schedule
 from fedsim.engine.experiment.client_evaluation import ClientEvaluation, create_client_evaluation
 from fedsim.metrics import Fact
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import Adapters
+from fedsim.participation.buffered.environment import BufferedEnvironment
+from fedsim.participation.buffered.jobs import ArrivalSchedule
 from fedsim.participation.clock import Clock
 from fedsim.participation.environment import Environment, local_steps
 from fedsim.scenario import Scenario
 from fedsim.scenario.sections import is_deterministic, requested_device
 from fedsim.server import privacy
+from fedsim.server.buffered import BufferedStrategy
 from fedsim.server.clusters import ClusterStrategy
 from fedsim.server.coordinator import Coordinator
 from fedsim.server.gossip import GossipStrategy
@@ -114,6 +118,7 @@ class Experiment:
             "controls": scenario.memory.audit is not None and self._controlled,
             "estimates": WEIGHT in diagnostics.vectors and self.population.probabilities is not None,
             "clock": self.clock is not None,
+            "buffered": scenario.buffered is not None,
             "clusters": isinstance(scenario.strategy, ClusterRule),
             "lora": self.adapters is not None and bool(self.adapters.layers),
             "probe": scenario.probe is not None,
@@ -170,6 +175,7 @@ class Experiment:
         """Whether clients have state on their host, which is lost if the host fails."""
         held = self.trainer.layout.buffers
         kept = self.memories or self.trainer.state_size or self.trainer.carries or self.foreign is not None
+        kept = kept or self.scenario.buffered is not None  # Hosts keep the updates that they have trained ahead.
         return bool(kept) or (held.local and held.writable > 0)
 
     @property
@@ -191,7 +197,8 @@ class Experiment:
         """Return the variance probe, when the scenario asks for one."""
         if self.scenario.probe is None:
             return None
-        return Prober(self.scenario, self.world, self.population, self.trainer.layout.size, self.adapters)
+        arrivals = None if self.scenario.buffered is None else self.arrivals
+        return Prober(self.scenario, self.world, self.population, self.trainer.layout.size, self.adapters, arrivals)
 
     @cached_property
     def adapters(self) -> Adapters | None:
@@ -245,6 +252,21 @@ class Experiment:
 
     def environment(self) -> Environment:
         """Create the environment, which decides in each round which clients are available and which reply in time."""
+        environment, server = self._create_round_environment(), self.scenario.buffered
+        if server is None:
+            return environment
+        shared = environment.process, environment.clock, environment.steps, environment.model_bytes
+        return BufferedEnvironment(*shared, schedule=self.arrivals, max_staleness=server.max_staleness)
+
+    @cached_property
+    def arrivals(self) -> ArrivalSchedule:
+        """The schedule of the run's buffered server."""
+        assert self.scenario.buffered is not None, "only a buffered server has a schedule of arrivals"
+        environment = self._create_round_environment()
+        self.strategy(environment).begin(self.trainer.initial())  # The strategy's vectors count as message bytes.
+        return build_arrival_schedule(self.scenario.buffered, environment, self.world, self.scenario.faults)
+
+    def _create_round_environment(self) -> Environment:
         steps = local_steps(self.scenario.client, self.data)
         layout = self.trainer.layout
         up = compression.up_bytes(self.scenario, layout.size, layout.nbytes)
@@ -254,13 +276,13 @@ class Experiment:
 
     def strategy(self, environment: Environment) -> Coordinator:
         """Create the Flower strategy of a run with a server: for one rule, for clusters, or for a Flower built-in."""
-        strategy = self._create_strategy(environment.present)
+        strategy = self._create_strategy(environment)
         environment.beside = strategy.extra_bytes
         return strategy
 
-    def _create_strategy(self, participation: Callable[[int], Ids]) -> Coordinator:
+    def _create_strategy(self, environment: Environment) -> Coordinator:
         scenario, population, trainer = self.scenario, self.population, self.trainer
-        config, nodes = scenario.strategy, self.num_nodes
+        config, nodes, participation = scenario.strategy, self.num_nodes, environment.present
         if isinstance(config, Stock):
             return StockStrategy(config, trainer.layout, participation, scenario.seed, self.adapters)
         adapter = partial(
@@ -278,6 +300,8 @@ class Experiment:
             return ClusterStrategy(
                 config, population, participation, nodes, make=adapter, first=trainer.initial, sketch=sketch
             )
+        if isinstance(environment, BufferedEnvironment):
+            return BufferedStrategy(self.rule, population, participation, cursor=environment.cursor, **adapter.keywords)
         return adapter(self.rule, population, participation)
 
     def peers(self, environment: Environment) -> GossipStrategy:
@@ -310,6 +334,9 @@ class Experiment:
 
     def host_plan(self, device: str | None = None, memory_folder: Any = None) -> HostPlan:
         """Return the plan for the hosts; `device` defaults to `self.device`."""
+        faults, server = self.scenario.faults, self.scenario.buffered
+        if faults is not None and server is not None and server.arrivals is None:
+            faults = replace(faults, crash=0.0, message_loss=0.0)  # The schedule already leaves these updates out.
         return HostPlan(
             model=self.scenario.model,
             work=self.scenario.client,
@@ -326,7 +353,8 @@ class Experiment:
             evaluation_batch=None if self.task is None else self.evaluator.batch_size,
             uplink=self.uplink,
             personal=self.scenario.personalization,
-            faults=None if self.scenario.faults is None else partial(self.scenario.faults.events, self.scenario.seed),
+            faults=None if faults is None else partial(faults.events, self.scenario.seed),
+            buffered=server is not None,
         )
 
     def node_costs(self) -> dict[int, float]:

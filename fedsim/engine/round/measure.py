@@ -70,6 +70,9 @@ def round_metrics(
         values["num_late"] = float(len(attendance.arrivals.late))
         values["num_surplus"] = float(len(attendance.arrivals.surplus))
         values["virtual_s"] = totals.virtual_s
+    if outcome.cohort.delays is not None and len(outcome.cohort):
+        values["staleness_mean"] = float(outcome.cohort.delays.mean())
+        values["staleness_max"] = float(outcome.cohort.delays.max())
     if rule.remembers:
         ages = totals.ages(outcome.cohort.round)
         values["memory_age_mean"] = float(ages.mean()) if len(ages) else 0.0
@@ -143,6 +146,7 @@ class RunTotals:
         stored or part of a running mean. It shows which objective the run really optimized.
     virtual_s, traffic_bytes : the simulated time, and the bytes sent between server and clients.
     weights : the totals of a rule that estimates 1/p_i, otherwise None.
+    staleness : under a buffered server, the number of aggregated updates with staleness 0, 1, 2 and so on.
     missed : (N,) the total rank of the changes of a LoRA base that each client has yet to fetch, or None.
     """
 
@@ -152,6 +156,7 @@ class RunTotals:
     traffic_bytes: float = 0.0
     weights: WeightTotals | None = None
     missed: Ids | None = None
+    staleness: Ids | None = None
 
     @staticmethod
     def start(num_clients: int, diagnostics: Diagnostics) -> RunTotals:
@@ -169,7 +174,7 @@ class RunTotals:
             if outcome.used.stale is not None:
                 # A client that never took part has no memory, so its coefficient had no effect.
                 effective += np.where(self.last_seen > 0, outcome.used.stale, 0.0)
-            effective[cohort.clients] += outcome.used.fresh  # The ids are unique, so `+=` adds every term.
+            np.add.at(effective, cohort.clients, outcome.used.fresh)  # A client can be in a buffer twice.
         last_seen = self.last_seen.copy()
         last_seen[cohort.clients] = cohort.round
         weights, diagnostics = self.weights, outcome.diagnostics.vectors
@@ -182,6 +187,11 @@ class RunTotals:
             if outcome.extra_bytes is not None:  # Otherwise nothing was sent.
                 missed[attendance.scheduled] = 0
             missed += rank
+        staleness = self.staleness
+        if cohort.delays is not None:
+            before = np.zeros(0, np.int64) if staleness is None else staleness
+            staleness = np.bincount(cohort.delays, minlength=len(before))
+            staleness[: len(before)] += before
         return RunTotals(
             last_seen,
             effective,
@@ -189,6 +199,7 @@ class RunTotals:
             self.traffic_bytes + sum(sent.values()),
             weights,
             missed,
+            staleness,
         )
 
     def ages(self, round: int) -> npt.NDArray[np.int64]:
@@ -209,6 +220,8 @@ class RunTotals:
         found: Arrays = {"effective_weight": self.effective / mass if mass > 0 else self.effective}
         if rule.remembers:
             found["memory_age_histogram"] = np.bincount(self.ages(round))
+        if self.staleness is not None:
+            found["staleness_histogram"] = self.staleness
         return found | (self.weights.vectors(population.probabilities) if self.weights is not None else {})
 
 

@@ -239,8 +239,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
         values = {**self.advance(round, completed), **probed}
         if self.metrics:
             values |= self.custom_metrics(self.with_models(Round(round, outcome.cohort.clients, values), completed))
-        # The hash covers the invited clients, so client failures do not change it.
-        self.schedule.update(completed.attendance.scheduled)
+        self.environment.add_to_hash(self.schedule, completed.attendance)
         self.empty = self.empty and not len(outcome.cohort)
         self.report_evaluations(wait=False)  # Report the evaluations that have finished before reporting this round.
         scenario, finite = self.experiment.scenario, self.is_finite()

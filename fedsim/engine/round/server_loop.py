@@ -117,6 +117,8 @@ class Loop(Rounds[TrainingState, RoundResult]):
         values = round_metrics(
             outcome, totals, sent, attendance, rule, population, server.params[: self.experiment.trainer.layout.size]
         )
+        if server.in_flight is not None:
+            values["model_versions"] = float(len(server.in_flight.versions))
         every = self.experiment.scenario.memory.audit
         audited = {} if every is None or round % every else self.audit(round)
         return {**values, **self.phase_seconds(completed.host_seconds), **audited}

@@ -59,7 +59,6 @@ from fedsim.metrics.rounds_csv import RoundsCsv
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
-from fedsim.participation import hash_so_far
 from fedsim.scenario import dump, scenario_hash
 from fedsim.scenario.plugins import explain_error, foreign, unhashed
 from fedsim.scenario.sections import is_deterministic, requested_device
@@ -229,7 +228,7 @@ class Session:
                 overlap,
                 grid=grid,
                 run=self.run_id,
-                schedule=hash_so_far(self.experiment.process, 0),
+                schedule=environment.hash_so_far(0),
                 emit=self.recorder.emit,
                 csv=csv,
                 signals=self.signals,
@@ -312,7 +311,7 @@ class Session:
         loop.restore(first if saved is None else saved.state(first, plugins))
         loop.latest = {"final": {}, "probe": {}, **(saved.manifest.found if saved else {})}
         round = loop.last_round
-        loop.schedule = hash_so_far(self.experiment.process, round)  # A hash cannot be rewound, so recompute it.
+        loop.schedule = loop.environment.hash_so_far(round)  # A hash cannot be rewound, so recompute it.
         if saved is not None or discard_later:  # The nodes of a new run are already empty.
             path = saved.place if saved else None
             path = path.absolute() if isinstance(path, Path) else path

@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import zipfile
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
@@ -90,6 +90,14 @@ def write_schedule(path: str | Path, process: Process, rounds: int) -> str:
     return running.hexdigest()
 
 
+def write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
+    """Write named arrays to an .npz file atomically. Equal arrays give identical files."""
+    with _open_atomically(path) as stream, zipfile.ZipFile(stream, "w", zipfile.ZIP_STORED) as archive:
+        for name, value in arrays.items():
+            with archive.open(_create_zip_entry(name), "w", force_zip64=True) as member:
+                np.lib.format.write_array(member, np.asarray(value), allow_pickle=False)
+
+
 def read_schedule(path: str | Path) -> SavedSchedule:
     """Read and validate a schedule file. Raises ScenarioError if it is unreadable or invalid."""
     path = Path(path)
@@ -108,6 +116,8 @@ def read_schedule(path: str | Path) -> SavedSchedule:
 def _validate(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedSchedule:
     if f"{KEY}.npy" in archive.namelist():  # Without it, the version is 1.
         SCHEDULE_FORMAT.check(int(_scalar(archive, KEY)), path)
+    if "step_s.npy" in archive.namelist():
+        raise ScenarioError(f"{path}: is the schedule of a buffered server; use it as `server.file`")
     missing = sorted({"matrix.npy", "rounds.npy", "clients.npy", "hash.npy"} - set(archive.namelist()))
     if missing:
         names = ", ".join(name.removesuffix(".npy") for name in missing)

@@ -1,0 +1,63 @@
+"""Build the schedule of a run with a buffered server, and reject an impossible one before training."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import islice
+
+import numpy as np
+
+from fedsim.core import Process, ScenarioError, World
+from fedsim.core.config.inputs import place_of
+from fedsim.participation.buffered.config import BufferedServer
+from fedsim.participation.buffered.file import read_arrivals
+from fedsim.participation.buffered.jobs import ArrivalSchedule
+from fedsim.participation.buffered.recorded import build_listed_schedule
+from fedsim.participation.buffered.simulated import SimulatedSchedule
+from fedsim.participation.environment import Environment
+from fedsim.participation.faults import Faults
+
+CHECKED_UPDATES = 20_000
+"""The number of arrivals of a simulated schedule that are checked before training."""
+
+
+def build_arrival_schedule(
+    server: BufferedServer, environment: Environment, world: World, faults: Faults | None
+) -> ArrivalSchedule:
+    """Return the schedule: from `server.file`, from `server.arrivals`, or simulated.
+
+    `environment` supplies the availability, the devices, the local steps and the message sizes.
+
+    Raises
+    ------
+    ScenarioError : the section does not fit the number of clients.
+    """
+    if problems := [f"server.{key}: {message}" for key, message in server.problems_in(world)]:
+        raise ScenarioError("\n".join(problems))
+    if server.file is not None:
+        return read_arrivals(place_of(server.file, world.folder), world.num_clients).drop_stale(server.max_staleness)
+    assert environment.clock is not None, "a buffered server always has a clock"
+    steady, everyone = replace(environment.clock, jitter=0.0), np.arange(world.num_clients)
+    durations = steady.completion_s(1, everyone, environment.steps, *environment.count_message_bytes(1))
+    if server.arrivals is not None:
+        return build_listed_schedule(server.arrivals, durations).drop_stale(server.max_staleness)
+    return SimulatedSchedule(server, environment.process, environment.clock, durations, faults)
+
+
+def check_arrival_schedule(schedule: ArrivalSchedule, rounds: int) -> None:
+    """Raise ScenarioError if a schedule has fewer than `rounds` steps, or if its buffer cannot fill."""
+    if isinstance(schedule, SimulatedSchedule):
+        probabilities = schedule.process.probabilities
+        if probabilities is not None and not probabilities.any():
+            raise ScenarioError("server.buffer: the buffer can never fill, because no client is ever available")
+        rounds = min(rounds, 1 + CHECKED_UPDATES // (schedule.server.buffer or 1))
+    for _ in islice(schedule.steps(), rounds):
+        continue
+
+
+def repeats_process(server: BufferedServer, process: Process) -> bool:
+    """Return whether `server.arrivals` lists the cohorts of a participation process without any delay."""
+    return server.arrivals is not None and all(
+        sorted(pairs) == [(client, version) for client in process.cohort(version + 1).tolist()]
+        for version, pairs in enumerate(server.arrivals)
+    )

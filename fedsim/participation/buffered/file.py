@@ -1,0 +1,99 @@
+"""Read and write the schedule of a buffered server as an .npz file.
+
+The file has one entry per job in each of these arrays, first the jobs that ended, in that order:
+
+- `number`, `client`, `version`, `repeat` (int64) and `start_s`, `end_s` (float64); see `Job`.
+- `loss`: 0 for none, 1 for a crash, 2 for a lost message, and 3 for a missed deadline.
+- `step`: the server step before which the job ended, from 1; 0 if it is still in flight after the last step.
+- `used`: 1 if the update entered the buffer of that step, else 0.
+
+It also has `step_s`, the virtual time of each step, and the scalars `clients`, `hash` and `format`.
+"""
+
+from __future__ import annotations
+
+import zipfile
+import zlib
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.core import ScenarioError
+from fedsim.core.formats import KEY, Format
+from fedsim.participation.buffered.jobs import LOSSES, ArrivalSchedule, Job, ServerStep, hash_arrivals
+from fedsim.participation.buffered.recorded import RecordedSchedule
+from fedsim.participation.schedules.file import write_arrays
+
+ARRIVALS_FORMAT = Format("schedule of arrivals")
+COLUMNS = (*Job._fields, "step", "used")
+TIMES = ("start_s", "end_s", "step_s")
+
+
+def write_arrivals(path: str | Path, schedule: ArrivalSchedule, rounds: int) -> str:
+    """Write the first `rounds` steps of a schedule to `path` atomically, and return their hash."""
+    steps = tuple(islice(schedule.steps(), rounds))
+    rows = [(job, step.number, 1) for step in steps for job in step.arrived]
+    rows += [(job, step.number, 0) for step in steps for job in step.dropped]
+    rows.sort(key=lambda row: row[1])
+    ended = {job.number for job, _, _ in rows}
+    rows += [(job, 0, 0) for step in steps for job in step.dispatched if job.number not in ended]
+    table = [(*job[:-1], LOSSES.index(job.loss), step, used) for job, step, used in rows]
+    arrays: dict[str, Any] = {
+        name: np.array([row[place] for row in table], np.float64 if name in TIMES else np.int64)
+        for place, name in enumerate(COLUMNS)
+    }
+    digest = hash_arrivals(RecordedSchedule(schedule.num_clients, steps, str(path)), rounds).hexdigest()
+    arrays |= {"step_s": np.array([step.time_s for step in steps]), "clients": np.int64(schedule.num_clients)}
+    write_arrays(Path(path), arrays | {"hash": np.str_(digest), KEY: np.int64(ARRIVALS_FORMAT.version)})
+    return digest
+
+
+def read_arrivals(path: Path, num_clients: int) -> RecordedSchedule:
+    """Read and validate a schedule for `num_clients` clients. Raise ScenarioError if it is unreadable or invalid."""
+    try:
+        with zipfile.ZipFile(path) as archive:
+            names = [name.removesuffix(".npy") for name in archive.namelist()]
+            arrays = {name: np.lib.format.read_array(archive.open(f"{name}.npy"), allow_pickle=False) for name in names}
+        ARRIVALS_FORMAT.check(int(arrays.get(KEY, 1)), path)
+        if "matrix" in arrays:
+            raise ScenarioError(f"{path}: is the schedule of a synchronous run; use it as `participation.file`")
+        if int(arrays["clients"]) != num_clients:
+            raise ScenarioError(f"{path}: is for {int(arrays['clients'])} clients, but there are {num_clients}")
+        schedule = RecordedSchedule(num_clients, _build_steps(arrays, num_clients), "server.file")
+        if hash_arrivals(schedule, len(schedule.recorded)).hexdigest() != str(arrays["hash"]):
+            raise ValueError("the arrivals do not match the hash stored in the file")
+    except OSError as error:
+        raise ScenarioError(f"{path}: cannot be read: {error.strerror or error}") from None
+    except KeyError as error:
+        raise ScenarioError(f"{path}: is not a schedule of a buffered server: it lacks {error}") from None
+    except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, TypeError, ValueError) as error:
+        raise ScenarioError(f"{path}: truncated, corrupted or not a schedule file: {error}") from None
+    return schedule
+
+
+def _build_steps(arrays: dict[str, npt.NDArray[Any]], num_clients: int) -> tuple[ServerStep, ...]:
+    """Rebuild the steps from the arrays of a file. Raise ValueError if they are inconsistent."""
+    for name in (*COLUMNS, "step_s"):
+        column = arrays[name]
+        if column.ndim != 1 or column.dtype.kind != ("f" if name in TIMES else "i") or not (column >= 0).all():
+            raise ValueError(f"{name} is not a list of non-negative {'times' if name in TIMES else 'integers'}")
+    times = arrays["step_s"].tolist()
+    if len(np.unique(arrays["number"])) < len(arrays["number"]):
+        raise ValueError("two jobs have the same number")
+    dispatched, arrived, dropped = ([list[Job]() for _ in times] for _ in range(3))
+    for *values, loss, step, used in zip(*(arrays[name].tolist() for name in COLUMNS), strict=True):
+        job = Job._make([*values, LOSSES[min(loss, len(LOSSES) - 1)]])
+        if job.client >= num_clients or step > len(times) or job.version >= (step or len(times)) or (used and loss):
+            raise ValueError(
+                f"job {job.number} (client {job.client}, version {job.version}, step {step}) is impossible"
+            )
+        dispatched[job.version].append(job)
+        if step:
+            (arrived if used else dropped)[step - 1].append(job)
+    return tuple(
+        ServerStep(k + 1, time_s, tuple(sorted(dispatched[k])), tuple(arrived[k]), tuple(dropped[k]))
+        for k, time_s in enumerate(times)
+    )

@@ -1,0 +1,141 @@
+"""The parts of a buffered server's schedule (jobs and steps), its hash, and a cursor that follows it step by step."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import islice
+from typing import Literal, NamedTuple, Protocol
+
+import numpy as np
+
+from fedsim.core.contracts import Cohort, Ids
+from fedsim.participation.environment import ScheduleHash
+
+Loss = Literal["", "crash", "message_loss", "deadline"]
+LOSSES: tuple[Loss, ...] = ("", "crash", "message_loss", "deadline")
+
+
+class Job(NamedTuple):
+    """One client's training from one model version.
+
+    Attributes
+    ----------
+    number : identifies the job within its schedule.
+    client : the client's id.
+    version : the number of server steps that had been taken when the client received the model.
+    repeat : the number of earlier jobs of this client from the same version. It keeps their random draws apart.
+    start_s, end_s : the virtual times at which the job is dispatched, and at which it arrives or is given up.
+    loss : why the update never arrives, or "" if it does.
+    """
+
+    number: int
+    client: int
+    version: int
+    repeat: int
+    start_s: float
+    end_s: float
+    loss: Loss = ""
+
+
+@dataclass(frozen=True)
+class ServerStep:
+    """Everything that happens after one server step, up to and including the next.
+
+    Attributes
+    ----------
+    number : the number of the step, from 1. It turns version `number - 1` into version `number`.
+    time_s : the virtual time of the step.
+    dispatched : the jobs that start from version `number - 1`.
+    arrived : the jobs in the buffer, in the order of their arrival.
+    dropped : the jobs that ended without entering the buffer: those with a `loss`, and those that were too stale.
+    """
+
+    number: int
+    time_s: float
+    dispatched: tuple[Job, ...]
+    arrived: tuple[Job, ...]
+    dropped: tuple[Job, ...] = ()
+
+    @cached_property
+    def buffer(self) -> tuple[Job, ...]:
+        """The arrived jobs in ascending order of clients. The jobs of one client stay in the order of their arrival."""
+        return tuple(sorted(self.arrived, key=lambda job: job.client))
+
+    @cached_property
+    def cohort(self) -> Cohort:
+        """The buffer as a strategy sees it: its clients, and the staleness of their updates."""
+        versions = np.array([job.version for job in self.buffer], np.int64)
+        return Cohort(self.number, list_clients(self.buffer), delays=self.number - 1 - versions)
+
+
+class ArrivalSchedule(Protocol):
+    """The schedule of a buffered server. It depends neither on the model's values nor on the number of rounds."""
+
+    @property
+    def num_clients(self) -> int:
+        """The number of clients, N."""
+
+    def steps(self) -> Iterator[ServerStep]:
+        """Yield the steps from the first one. Raise ScenarioError if there can be no further step."""
+
+
+def list_clients(jobs: tuple[Job, ...]) -> Ids:
+    """Return the client of each job."""
+    return np.array([job.client for job in jobs], np.int64)
+
+
+def add_to_hash(running: ScheduleHash, step: ServerStep) -> None:
+    """Add a step to a schedule's hash: its number of arrivals, then their pairs (client, version), all as int64."""
+    numbers = [len(step.arrived), *(number for job in step.arrived for number in (job.client, job.version))]
+    running.add_bytes(np.array(numbers, "<i8").tobytes())
+
+
+def hash_arrivals(schedule: ArrivalSchedule, rounds: int) -> ScheduleHash:
+    """Return the hash of the first `rounds` steps of a schedule."""
+    running = ScheduleHash(schedule.num_clients)
+    for step in islice(schedule.steps(), rounds):
+        add_to_hash(running, step)
+    return running
+
+
+class ScheduleCursor:
+    """Follows a schedule and tracks the jobs in flight. Moving backward replays the schedule from its start.
+
+    Attributes
+    ----------
+    in_flight : by number, the jobs that can still enter a buffer after the current step.
+    previous_s : the virtual time of the step before the current one.
+    """
+
+    def __init__(self, schedule: ArrivalSchedule, max_staleness: int | None = None) -> None:
+        self._schedule, self._max_staleness = schedule, max_staleness
+        self._rewind()
+
+    def _rewind(self) -> None:
+        self._steps = self._schedule.steps()
+        self._step = ServerStep(0, 0.0, (), ())
+        self.in_flight: dict[int, Job] = {}
+        self.previous_s = 0.0
+
+    def move_to(self, number: int) -> ServerStep:
+        """Make a step the current one, and return it."""
+        if number < self._step.number:
+            self._rewind()
+        while self._step.number < number:
+            self.previous_s, self._step = self._step.time_s, next(self._steps)
+            self.in_flight.update((job.number, job) for job in self._step.dispatched if not job.loss)
+            for job in (*self._step.arrived, *self._step.dropped):
+                self.in_flight.pop(job.number, None)
+            if self._max_staleness is not None:
+                oldest = self._step.number - self._max_staleness
+                # Jobs are inserted in ascending order of versions, so those that are too old come first.
+                while self.in_flight and (job := next(iter(self.in_flight.values()))).version < oldest:
+                    del self.in_flight[job.number]
+        return self._step
+
+    @property
+    def versions(self) -> set[int]:
+        """The model versions from which the jobs in flight started."""
+        return {job.version for job in self.in_flight.values()}

@@ -1,0 +1,68 @@
+"""A buffered server's schedule that is given in full: by `server.arrivals`, or by a file."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from fedsim.core import ScenarioError
+from fedsim.core.contracts import Vector
+from fedsim.participation.buffered.jobs import Job, ServerStep
+
+
+@dataclass(frozen=True, eq=False)
+class RecordedSchedule:
+    """A finite schedule. `key` is the scenario key that it comes from."""
+
+    num_clients: int
+    recorded: tuple[ServerStep, ...]
+    key: str
+
+    def steps(self) -> Iterator[ServerStep]:
+        """Yield the steps. Raise ScenarioError if a step beyond the last one is requested."""
+        yield from self.recorded
+        raise ScenarioError(f"rounds: must not exceed the {len(self.recorded)} server steps of {self.key}")
+
+    def drop_stale(self, max_staleness: int | None) -> RecordedSchedule:
+        """Return the schedule without the arrivals whose staleness exceeds a limit. The steps stay where they are."""
+        if max_staleness is None:
+            return self
+
+        def drop(step: ServerStep) -> ServerStep:
+            oldest = step.number - 1 - max_staleness
+            kept = tuple(job for job in step.arrived if job.version >= oldest)
+            late = tuple(job for job in step.arrived if job.version < oldest)
+            return replace(step, arrived=kept, dropped=step.dropped + late)
+
+        return replace(self, recorded=tuple(map(drop, self.recorded)))
+
+
+def build_listed_schedule(arrivals: Sequence[Sequence[tuple[int, int]]], durations: Vector) -> RecordedSchedule:
+    """Build the schedule of `server.arrivals`.
+
+    A job starts when its version is created, and a step takes place as soon as all its jobs can have ended.
+
+    Parameters
+    ----------
+    arrivals : for each step, the pairs (client, version).
+    durations : (N,) each client's seconds from dispatch to arrival.
+
+    >>> import numpy as np
+    >>> schedule = build_listed_schedule([[(0, 0)], [(1, 0)], [(0, 1)]], np.array([1.0, 2.5]))
+    >>> [(step.time_s, step.cohort.staleness.tolist()) for step in schedule.recorded]
+    [(1.0, [0]), (2.5, [1]), (2.5, [1])]
+    """
+    times, repeats, number = [0.0], Counter[tuple[int, int]](), 0
+    dispatched: list[list[Job]] = [[] for _ in arrivals]
+    arrived: list[list[Job]] = [[] for _ in arrivals]
+    for step, pairs in enumerate(arrivals):
+        times.append(max([times[-1], *(times[version] + float(durations[client]) for client, version in pairs)]))
+        for client, version in pairs:
+            job = Job(number, client, version, repeats[client, version], times[version], times[-1])
+            repeats[client, version] += 1
+            number += 1
+            dispatched[version].append(job)
+            arrived[step].append(job)
+    steps = (ServerStep(k + 1, times[k + 1], tuple(dispatched[k]), tuple(arrived[k])) for k in range(len(arrivals)))
+    return RecordedSchedule(len(durations), tuple(steps), "server.arrivals")

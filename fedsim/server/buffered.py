@@ -1,0 +1,182 @@
+"""The strategy of a buffered server. One round of the training loop is one server step.
+
+The schedule says which jobs were dispatched since the last step and which arrive now. This module keeps the model
+versions of the jobs in flight, and tells each node which jobs arrive and which to train ahead of their arrival. The
+rule's `ask` and `step`, the sums and the model update are those of a synchronous round.
+
+Which jobs train together depends only on the schedule and the lane size, so the results depend neither on the number
+of rounds nor on checkpoints.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from heapq import nsmallest
+from itertools import count
+from typing import Any
+
+import numpy as np
+from flwr.app import ArrayRecord, Message
+
+from fedsim.backends import records
+from fedsim.backends.grid import NodeGrid, Work
+from fedsim.core import Cohort, Failure, Reply, Task
+from fedsim.core.client_hooks import NOTHING, Order
+from fedsim.core.contracts import Asked, LinearSum, Parameters, Sums
+from fedsim.core.errors import ScenarioError
+from fedsim.core.messages import Assignment, BufferedWork
+from fedsim.core.sums import LAG
+from fedsim.participation.buffered.jobs import Job, ScheduleCursor, ServerStep, list_clients
+from fedsim.server.coordinator import InFlight, ModelVersion, RoundResult, ServerState
+from fedsim.server.strategy import RuleStrategy
+
+
+class BufferedStrategy(RuleStrategy):
+    """Runs an aggregation rule on the buffers of a schedule.
+
+    Parameters
+    ----------
+    cursor : the position in the schedule. The other parameters are those of `RuleStrategy`.
+    """
+
+    def __init__(self, *args: Any, cursor: ScheduleCursor, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.cursor = cursor
+        self._lane_size: int | None = None
+        self._versions: dict[int, ModelVersion] = {}
+        self._slots: dict[int, int] = {}
+        self._lags: dict[str, LinearSum] = {}
+
+    def begin(self, params: Parameters) -> ServerState:
+        """Initialize and return the state before step 1."""
+        nobody = np.zeros(0, np.int64)
+        self.state = replace(super().begin(params), in_flight=InFlight({}, nobody, nobody))
+        return self.state
+
+    def choose(self, server_round: int, grid: NodeGrid) -> Work:
+        """Return the nodes' work for a step."""
+        if self._lane_size is None:  # Only the hosts know it, because it depends on their device.
+            self._lane_size = grid.each("get_lane_size", {0: ()})[0]
+        return super().choose(server_round, grid)
+
+    def choose_tasks(self, server_round: int) -> dict[int, Task]:
+        """Record the version that was dispatched, and return a task for each node that has arrivals."""
+        state, step = self.state, self.cursor.move_to(server_round)
+        assert state is not None, "`begin` must be called first"
+        assert state.in_flight is not None
+        self._versions = {**state.in_flight.versions, server_round - 1: self._record_version(state, step)}
+        self._slots = dict(zip(state.in_flight.trained.tolist(), state.in_flight.slots.tolist(), strict=True))
+        arrivals: dict[int, list[Job]] = {}
+        for job in step.buffer:
+            arrivals.setdefault(job.client % self.num_nodes, []).append(job)
+        tasks = super().choose_tasks(server_round)
+        ahead = self._choose_jobs_ahead(arrivals)
+        # All tasks share the same mappings, so that a back end sends each version once.
+        needed = {job.version for job in step.buffer if job.number not in self._slots}
+        needed |= {job.version for jobs in ahead.values() for job in jobs}
+        models = {version: self._versions[version].params for version in sorted(needed)}
+        orders = {v: replace(order, numbers={}) for v in models if (order := self._versions[v].order) is not None}
+        for node, task in tasks.items():
+            jobs = arrivals.get(node, [])
+            work = BufferedWork(self._assign(jobs), self._assign(ahead.get(node, [])), models, orders)
+            tasks[node] = replace(task, params=state.params[:0], order=self._gather_numbers(jobs), buffered=work)
+        return tasks
+
+    def _record_models(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
+        return records.model_versions(next(iter(tasks.values()))) if tasks else arrays
+
+    def _record_version(self, state: ServerState, step: ServerStep) -> ModelVersion:
+        """Return the current model with everything else that the step's dispatched jobs receive."""
+        jobs = tuple(sorted(step.dispatched, key=lambda job: job.client))
+        order = self.order(state, Cohort(step.number, list_clients(jobs))).sent() if jobs else NOTHING
+        if order.silent:
+            raise ScenarioError("strategy.name: rounds without communication need `server: {kind: rounds}`")
+        if order is NOTHING:
+            return ModelVersion(state.params)
+        return ModelVersion(state.params, order, np.array([job.number for job in jobs], np.int64))
+
+    def _gather_numbers(self, jobs: Sequence[Job]) -> Order:
+        """Return an order with only the per-client numbers that the jobs received when they were dispatched."""
+        numbers: dict[str, list[float]] = {}
+        for job in jobs:
+            version = self._versions[job.version]
+            for name, each in () if version.order is None else version.order.numbers.items():
+                numbers.setdefault(name, []).append(each[version.jobs == job.number].item())
+        return Order(numbers={name: np.array(each) for name, each in numbers.items()}) if numbers else NOTHING
+
+    def _choose_jobs_ahead(self, arrivals: Mapping[int, Sequence[Job]]) -> dict[int, list[Job]]:
+        """Choose the jobs that each node trains in shared lanes now, and give each a slot for its update.
+
+        A node trains only if one of its arrivals is untrained. It then fills its last lane with the jobs in flight
+        that will arrive soonest.
+        """
+        if not self._lane_size:
+            return {}
+        chosen = {node: [job for job in jobs if job.number not in self._slots] for node, jobs in arrivals.items()}
+        waiting: dict[int, list[Job]] = {node: [] for node, jobs in chosen.items() if jobs}
+        if not waiting:
+            return {}
+        for number in self.cursor.in_flight.keys() - self._slots.keys():
+            job = self.cursor.in_flight[number]
+            if job.client % self.num_nodes in waiting:
+                waiting[job.client % self.num_nodes].append(job)
+        for node, jobs in waiting.items():
+            room = -len(chosen[node]) % self._lane_size
+            chosen[node] += nsmallest(room, jobs, key=lambda job: (job.end_s, job.number))
+            chosen[node].sort(key=lambda job: (job.client, job.number))
+        taken = set(self._slots.values())
+        for node in sorted(chosen):
+            # A slot is tied to its node, so that a node's slots are reused and its memory stays bounded.
+            free = (slot for slot in count(node, self.num_nodes) if slot not in taken)
+            self._slots.update(zip((job.number for job in chosen[node]), free, strict=False))
+        return chosen
+
+    def _assign(self, jobs: Sequence[Job]) -> tuple[Assignment, ...]:
+        return tuple(Assignment(*job[:4], self._slots.get(job.number, -1)) for job in jobs)
+
+    def _invite(self, round: int) -> Cohort:
+        return self.cursor.move_to(round).cohort
+
+    def _requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
+        """Return the requests for the nodes. The server answers those about its own model versions."""
+        asked = super()._requests(state, cohort)
+        self._lags = {name: one for name, one in asked.items() if isinstance(one, LinearSum) and one.of == LAG}
+        return {name: one for name, one in asked.items() if name not in self._lags}
+
+    def _find_delivered(self, invited: Cohort, replies: Sequence[Reply]) -> list[int]:
+        """Return the positions in the buffer of the jobs that delivered."""
+        delivered = {number for reply in replies for number in reply.jobs}
+        return [place for place, job in enumerate(self.cursor.move_to(invited.round).buffer) if job.number in delivered]
+
+    def _receive(self, invited: Cohort, replies: Sequence[Reply]) -> Cohort:
+        for number in (number for reply in replies for number in reply.postponed):
+            del self._slots[number]  # The job failed ahead of its arrival. It trains again, and is reported then.
+        delays = invited.staleness[self._find_delivered(invited, replies)]
+        return replace(super()._receive(invited, replies), delays=delays)
+
+    def _complete_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
+        """Add sum_S c_i (x_s - x) for each such request, where x_s is the version that job i started from."""
+        sums, size = dict(super()._complete_sums(sums, invited, replies)), self._count_parameters()
+        for name, request in self._lags.items():
+            current, sums[name] = self._versions[invited.round - 1].params[:size].astype(np.float64), np.zeros(size)
+            for place in self._find_delivered(invited, replies):
+                start = self._versions[invited.round - 1 - int(invited.staleness[place])].params[:size]
+                sums[name] += request.fresh[place] * (start - current)
+        return sums
+
+    def _count_parameters(self) -> int:
+        assert self.state is not None
+        return len(self.state.params) - self.buffers
+
+    def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
+        """Take the server step, and release the versions and slots that no job in flight needs any more."""
+        outcome, step = super().step(server_round, replies), self.cursor.move_to(server_round)
+        assert self.state is not None, "`step` sets the state"
+        slots = {number: slot for number, slot in self._slots.items() if number in self.cursor.in_flight}
+        self._versions = {version: self._versions[version] for version in sorted(self.cursor.versions)}
+        in_flight = InFlight(self._versions, np.array([*slots], np.int64), np.array([*slots.values()], np.int64))
+        self.state = replace(self.state, in_flight=in_flight)
+        lost = (job for job in step.dropped if job.loss in ("crash", "message_loss"))
+        failures = tuple(Failure(job.client, job.loss, f"injected {job.loss}") for job in lost)
+        return replace(outcome, failures=failures + outcome.failures)

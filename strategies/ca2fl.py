@@ -1,0 +1,88 @@
+"""CA2FL: correct a buffer of updates with every client's cached update.
+
+Wang et al., "Tackling the data heterogeneity in asynchronous federated learning with cached update calibration", ICLR
+2024. With S the buffer, h_i a client's latest update (at first 0) and H the mean of the h_i before this step:
+
+    v = H + (1/|S|) sum_S (delta_i - h_i),   then   h_i <- delta_i on S
+
+A client that is in the buffer twice is treated in the order of its arrivals, and h_i is renewed between them. The
+fixed point is the optimum of the mean objective, whatever the clients' speeds.
+
+`mean_over: all` takes H over all N clients, and equals FedVARP without delay. `mean_over: seen` divides by the number
+of clients that have delivered before this step, as AsyncFlower does.
+
+State: H, float64, O(d), and with `seen` which clients have delivered, O(N). The hosts store the h_i (N x d). Empty
+buffer: the model moves by H.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import ClassVar, Literal
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.core.contracts import Cohort, LinearSum, MemoryOf, Parameters, Population, Rule, Sums, Vector
+from fedsim.strategies.inverse import uniform_only
+
+
+@dataclass(frozen=True)
+class CacheState:
+    """The mean (d,) of all N cached updates, and which clients have delivered (N,) if that is needed."""
+
+    mean: Vector
+    seen: npt.NDArray[np.bool_] | None
+    population: Population
+
+
+@dataclass(frozen=True, kw_only=True)
+class CA2FL(Rule):
+    """CA2FL: correct a buffer of asynchronous updates with every client's cached update (Wang et al. 2024).
+
+    >>> rule = CA2FL()
+    >>> state = rule.start(np.zeros(1, np.float32), Population(np.ones(4, np.int64), np.full(4, 0.25)))
+    >>> sums = {"update": np.array([8.0]), "innovation": np.array([8.0])}
+    >>> state, update = rule.step(state, Cohort(1, np.array([0, 3])), sums)
+    >>> update.tolist(), state.mean.tolist()
+    ([4.0], [2.0])
+    """
+
+    asynchronous: ClassVar[bool] = True
+    remembers: ClassVar[bool] = True
+    memory_of: ClassVar[MemoryOf] = "update"
+
+    name: Literal["ca2fl"] = "ca2fl"
+    mean_over: Literal["all", "seen"] = "all"
+    """Take the mean of the cached updates over all clients, or over those that have delivered so far."""
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Reject non-uniform client weights."""
+        yield from uniform_only(self.weights, "ca2fl")
+
+    def start(self, params: Parameters, population: Population) -> CacheState:
+        """Start with H = 0."""
+        seen = np.zeros(population.num_clients, bool) if self.mean_over == "seen" else None
+        return CacheState(np.zeros(len(params)), seen, population)
+
+    def ask(self, state: CacheState, cohort: Cohort) -> dict[str, LinearSum]:
+        """Request sum_S (delta_i - h_i) twice: exactly for the update, and rounded like the memories for H."""
+        ones = np.ones(len(cohort))
+        return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
+
+    def step(self, state: CacheState, cohort: Cohort, sums: Sums) -> tuple[CacheState, Vector | None]:
+        """Add the buffer's mean innovation to H, then renew H."""
+        count, cached, seen = state.population.num_clients, state.mean, state.seen
+        if seen is not None:
+            cached = cached * (count / max(1, np.count_nonzero(seen)))
+            seen = seen.copy()
+            seen[cohort.clients] = True
+        if len(cohort) == 0:
+            return state, cached
+        after = CacheState(state.mean + sums["innovation"] / count, seen, state.population)
+        return after, sums["update"] / len(cohort) + cached
+
+    def memory_mean(self, state: CacheState) -> Vector:
+        """Return the mean of all N cached updates."""
+        return state.mean

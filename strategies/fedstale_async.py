@@ -1,0 +1,165 @@
+"""FedStaleAsync: combine a buffer of updates with all stored updates, each discounted by its age.
+
+The rule follows its authors' code, AsyncFlower (github.com/anon8281714-boop/FedStaleAsync, commit 70890fc):
+
+    v = sum_i a_i b_i h_i + sum_S (a_i / p_i) (w(tau_i) delta_i - c_i h_i),   then   h_i <- delta_i on S
+
+    w      `staleness`, the weight of an arriving update
+    b_i    `memory_staleness` of the age of h_i, which is counted from the version that h_i was trained from
+    c_i    the mean of b_i over the steps since h_i was stored, including this one
+    p_i    the probability that client i is in a buffer; an estimate includes this step
+    a_i    the objective weights, scaled to sum to 1 over the clients seen so far
+
+`probabilities: estimated` takes 1/p_i as the mean number of steps between a client's arrivals, and counts an interval
+as at most `cutoff`. `uniform` takes p_i = |S| / (the number of clients seen), and at least 0.001.
+
+State: six numbers per client, O(N). The hosts store the h_i (N x d), and read all of them in every step. Empty buffer:
+the model does not change.
+
+The defaults of `weights` and `cutoff` are the authors'. Their code has no default for w, b and the estimator of p_i; it
+uses the weight 1 if none is given. Departures: a client can be in one buffer twice, and h_i is then renewed between
+its arrivals. The options for groups of clients and the first round with all clients are left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from typing import Annotated, ClassVar, Literal
+
+import numpy as np
+from annotated_types import Ge
+
+from fedsim.core import ScenarioError
+from fedsim.core.contracts import Cohort, Ids, LinearSum, MemoryOf, Parameters, Population, Rule, Sums, Vector
+from fedsim.strategies.inverse import Probability
+from fedsim.strategies.staleness import AnyStalenessWeight, StalenessWeight
+from fedsim.strategies.staleness.constant import Constant
+from fedsim.strategies.staleness.hinge import Hinge
+
+LOWEST_UNIFORM_PROBABILITY = 0.001
+
+
+@dataclass(frozen=True)
+class ArrivalHistory:
+    """What the server knows about each client. All arrays have shape (N,).
+
+    Attributes
+    ----------
+    buffers : the number of buffers that the client was in.
+    last_step : the last of these steps; 0 if there is none.
+    interval : the mean of the capped intervals between these steps.
+    version : the model version that h_i was trained from.
+    weight_sum, weight_count : the sum and the number of the b_i since h_i was stored.
+    """
+
+    buffers: Ids
+    last_step: Ids
+    interval: Vector
+    version: Ids
+    weight_sum: Vector
+    weight_count: Ids
+    population: Population
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedStaleAsync(Rule):
+    """FedStaleAsync: combine a buffer of asynchronous updates with all stored updates, each discounted by its age.
+
+    >>> rule = FedStaleAsync()
+    >>> state = rule.start(np.zeros(1, np.float32), Population(np.ones(2, np.int64), np.full(2, 0.5)))
+    >>> rule.ask(state, Cohort(3, np.array([1])))["arrived"].fresh.tolist()  # first seen after 3 steps: p_1 = 1/3
+    [1.5]
+    """
+
+    asynchronous: ClassVar[bool] = True
+    remembers: ClassVar[bool] = True
+    memory_of: ClassVar[MemoryOf] = "update"
+
+    name: Literal["fedstale_async"] = "fedstale_async"
+    weights: Literal["uniform", "examples"] = "examples"
+    """Client weights a_i in the objective: `uniform` is 1/N, and `examples` is proportional to the dataset size."""
+    staleness: AnyStalenessWeight = field(default_factory=Constant)
+    """The weight w(tau) of an arriving update. The default is 1."""
+    memory_staleness: AnyStalenessWeight = field(default_factory=Constant)
+    """The weight b of a stored update, as a function of its age. The default is 1."""
+    relative_threshold: bool = False
+    """Divide the threshold b of a `hinge` by each client's p_i, so that it counts the client's usual intervals."""
+    probabilities: Literal["estimated", "uniform"] | Probability | tuple[Probability, ...] = "estimated"
+    """The p_i: estimated per client, estimated as equal for all, one number for all, or a list of N numbers."""
+    cutoff: Annotated[int, Ge(1)] = 10
+    """The longest interval between arrivals, in server steps, that `probabilities: estimated` counts."""
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Reject a relative threshold without a hinge."""
+        if self.relative_threshold and not any(type(one) is Hinge for one in (self.staleness, self.memory_staleness)):
+            yield "relative_threshold", "needs `kind: hinge` in staleness or memory_staleness"
+
+    def start(self, params: Parameters, population: Population) -> ArrivalHistory:
+        """Start with no client seen."""
+        count = population.num_clients
+        if isinstance(self.probabilities, tuple) and len(self.probabilities) != count:
+            raise ScenarioError(f"strategy.probabilities: has {len(self.probabilities)} entries for {count} clients")
+        integers, numbers = np.zeros(count, np.int64), np.zeros(count)
+        return ArrivalHistory(integers, integers, numbers, integers, numbers, integers, population)
+
+    def ask(self, state: ArrivalHistory, cohort: Cohort) -> dict[str, LinearSum]:
+        """Request the terms of the clients in the buffer, and sum a_i b_i h_i over the other clients."""
+        clients, a = cohort.clients, state.population.weights
+        p = self._estimate_probabilities(self._count_arrivals(state, cohort), cohort)
+        b = self._weigh_memories(state, cohort, p)
+        stored, c = b[clients], (state.weight_sum[clients] + b[clients]) / (state.weight_count[clients] + 1)
+        # For a client's later arrival in this buffer, h_i is its previous arrival, which the first sum does not cover.
+        again = np.flatnonzero(clients[1:] == clients[:-1]) + 1
+        stored[again] = 0.0
+        c[again] = self._weigh(self.memory_staleness, cohort.staleness[again - 1], p[clients[again]])
+        w, scaled = self._weigh(self.staleness, cohort.staleness, p[clients]), a[clients] / p[clients]
+        return {
+            "arrived": LinearSum(scaled * w, a[clients] * stored - scaled * c),
+            "absent": LinearSum(np.zeros(len(a)), a * b, over="all memories"),
+        }
+
+    def step(self, state: ArrivalHistory, cohort: Cohort, sums: Sums) -> tuple[ArrivalHistory, Vector | None]:
+        """Divide the sums by the total weight of the clients seen, and record the arrivals."""
+        if len(cohort) == 0:
+            return state, None
+        after = self._count_arrivals(state, cohort)
+        weight_sum = state.weight_sum + self._weigh_memories(state, cohort, self._estimate_probabilities(after, cohort))
+        weight_count, version = state.weight_count + 1, state.version.copy()
+        weight_sum[cohort.clients], weight_count[cohort.clients] = 0.0, 0
+        last = np.append(cohort.clients[1:] != cohort.clients[:-1], True)
+        version[cohort.clients[last]] = cohort.round - 1 - cohort.staleness[last]
+        seen = state.population.weights[after.buffers > 0].sum()
+        after = replace(after, version=version, weight_sum=weight_sum, weight_count=weight_count)
+        return after, (sums["arrived"] + sums["absent"]) / seen
+
+    def _count_arrivals(self, state: ArrivalHistory, cohort: Cohort) -> ArrivalHistory:
+        """Return the state with this step's intervals included."""
+        clients = np.unique(cohort.clients)
+        buffers, last_step, interval = state.buffers.copy(), state.last_step.copy(), state.interval.copy()
+        newest = np.minimum(cohort.round - last_step[clients], self.cutoff)
+        interval[clients] = (buffers[clients] * interval[clients] + newest) / (buffers[clients] + 1)
+        buffers[clients] += 1
+        last_step[clients] = cohort.round
+        return replace(state, buffers=buffers, last_step=last_step, interval=interval)
+
+    def _estimate_probabilities(self, counted: ArrivalHistory, cohort: Cohort) -> Vector:
+        """Return the p_i (N,)."""
+        seen = counted.buffers > 0
+        if self.probabilities == "estimated":
+            return 1.0 / np.where(seen, counted.interval, self.cutoff)
+        if self.probabilities == "uniform":
+            share = len(np.unique(cohort.clients)) / max(1, np.count_nonzero(seen))
+            return np.full(len(seen), max(share, LOWEST_UNIFORM_PROBABILITY))
+        return np.broadcast_to(np.asarray(self.probabilities, np.float64), seen.shape)
+
+    def _weigh_memories(self, state: ArrivalHistory, cohort: Cohort, p: Vector) -> Vector:
+        """Return the b_i (N,); 0 for a client that has no stored update."""
+        stored, b = np.flatnonzero(state.buffers), np.zeros(len(p))
+        b[stored] = self._weigh(self.memory_staleness, cohort.round - 1 - state.version[stored], p[stored])
+        return b
+
+    def _weigh(self, weight: StalenessWeight, staleness: Ids, p: Vector) -> Vector:
+        if self.relative_threshold and type(weight) is Hinge:
+            return weight.compute(staleness, 1.0 / p)
+        return weight.compute(staleness)

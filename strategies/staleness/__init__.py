@@ -1,0 +1,28 @@
+"""Staleness weights: how much an update counts if the server has taken tau steps since its client got the model.
+
+To add a built-in weight, create a module in this package.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+from fedsim.core.config.catalogue import lazy_catalogue
+from fedsim.core.config.tagged import OneOf
+from fedsim.core.contracts import Ids, Vector
+
+
+@dataclass(frozen=True, kw_only=True)
+class StalenessWeight(ABC):
+    """Base class of staleness weights. A built-in has a field `kind: Literal["<module>"]`, its name in a scenario."""
+
+    @abstractmethod
+    def compute(self, staleness: Ids) -> Vector:
+        """Return the weight w(tau) of each staleness tau >= 0. Both arrays have shape (n,)."""
+
+
+catalogue = lazy_catalogue(__name__, "kind")
+AnyStalenessWeight = Annotated[Any, OneOf("kind", catalogue, f"{__name__}.plugin:EXTENSION_POINT")]
+"""The type of a key that accepts any staleness weight, selected by `kind`."""

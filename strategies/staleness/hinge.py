@@ -1,0 +1,32 @@
+"""A staleness weight that is 1 up to a threshold and then decays."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+import numpy as np
+from annotated_types import Ge
+
+from fedsim.core.contracts import Ids, Vector
+from fedsim.strategies.staleness import StalenessWeight
+
+
+@dataclass(frozen=True, kw_only=True)
+class Hinge(StalenessWeight):
+    """w(tau) = 1 for tau <= b, and 1 / (a (tau - b) + 1) above it.
+
+    >>> Hinge(a=0.5, b=1).compute(np.array([0, 1, 3])).tolist()
+    [1.0, 1.0, 0.5]
+    """
+
+    kind: Literal["hinge"] = "hinge"
+    a: Annotated[float, Ge(0)] = 10.0
+    """The slope: how fast the weight decays above the threshold."""
+    b: Annotated[float, Ge(0)] = 4.0
+    """The threshold: the largest staleness that has the weight 1."""
+
+    def compute(self, staleness: Ids, scale: Vector | float = 1.0) -> Vector:
+        """Return the weights. `scale` multiplies the threshold, for all entries or for each."""
+        weights: Vector = 1.0 / (self.a * np.maximum(staleness - self.b * scale, 0.0) + 1.0)
+        return weights

@@ -1,0 +1,60 @@
+"""Load a custom staleness weight: a function of one staleness, or a frozen dataclass derived from `StalenessWeight`."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+import numpy as np
+
+from fedsim.core.contracts import Ids, Vector
+from fedsim.plugins.errors import PluginError, guarded
+from fedsim.plugins.extension_point import ExtensionPoint, derived, made, options_of, refuse
+from fedsim.plugins.reference import PluginRef
+from fedsim.strategies.staleness import StalenessWeight
+
+
+def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+    """Validate a user's function or class and return its config class for `staleness:`."""
+    if isinstance(plugin_ref.target, type):
+        cls = derived(extension_point, plugin_ref, StalenessWeight, "a staleness weight has compute")
+        compute = guarded(cls.compute, str(plugin_ref.text))
+
+        def compute_with_class(self: StalenessWeight, staleness: Ids) -> Vector:
+            return _check_weights(plugin_ref, staleness, compute(self, staleness.copy()))
+
+        return made(extension_point, plugin_ref, "kind", cls, methods={"compute": compute_with_class})
+    if not inspect.isfunction(plugin_ref.target) or not inspect.signature(plugin_ref.target).parameters:
+        raise refuse(extension_point, plugin_ref)
+    first = next(iter(inspect.signature(plugin_ref.target).parameters))
+    options, _ = options_of(extension_point, plugin_ref, without=(first,))
+    function = guarded(plugin_ref.target, str(plugin_ref.text))
+
+    def compute_with_function(self: Any, staleness: Ids) -> Vector:
+        distinct, places = np.unique(staleness, return_inverse=True)
+        weights = [function(tau, **self.options()) for tau in distinct.tolist()]
+        return _check_weights(plugin_ref, distinct, weights)[places]
+
+    methods = {"compute": compute_with_function}
+    return made(extension_point, plugin_ref, "kind", StalenessWeight, options=options, methods=methods)
+
+
+def _check_weights(plugin_ref: PluginRef, staleness: Ids, returned: Any) -> Vector:
+    """Return a plugin's result as an array. Raise PluginError unless it has one finite weight >= 0 per staleness."""
+    where = f"{plugin_ref.text}: {plugin_ref.place}"
+    try:
+        weights: Vector = np.asarray(returned, np.float64).reshape(staleness.shape)
+    except (TypeError, ValueError):
+        raise PluginError(f"{where}: must return one number for each staleness, got {returned!r:.80}") from None
+    for place in np.flatnonzero(~(np.isfinite(weights) & (weights >= 0)))[:1]:
+        text = f"a weight must be finite and not negative, got {weights[place]} for staleness {staleness[place]}"
+        raise PluginError(f"{where}: {text}")
+    return weights
+
+
+EXTENSION_POINT = ExtensionPoint(
+    "fedsim.staleness_weights",
+    "a staleness weight: a function of the staleness that returns a number, or a frozen dataclass derived from "
+    "fedsim.strategies.staleness.StalenessWeight, with compute",
+    config,
+)

@@ -1,0 +1,176 @@
+"""Bitwise identical results: with synchronous rounds, across engines, and across checkpoints."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+import yaml
+
+import fedsim
+from fedsim.api import read
+from fedsim.clients.kernels.lane import LaneKernel
+from fedsim.engine.experiment import build
+from fedsim.engine.run.run import execute
+
+DIGITS = {
+    "name": "buffered",
+    "seed": 3,
+    "rounds": 12,
+    "data": {"dataset": "digits", "clients": 23, "partition": {"kind": "dirichlet", "alpha": 0.3}},
+    "model": {"name": "mlp", "hidden": [16]},
+    "client": {"local_epochs": 1, "batch_size": 16, "lr": 0.1, "lane": 3},
+    "evaluate": {"every": 100},
+    "engine": {"kind": "serial"},
+}
+# The speeds differ so much that fast clients are often in one buffer twice.
+ASYNCHRONOUS = DIGITS | {
+    "devices": {"steps_per_s": {"law": "lognormal", "median": 10, "sigma": 1.5}, "jitter": 0.2},
+    "participation": {"kind": "bernoulli", "probabilities": 0.8},
+    "server": {"kind": "buffered", "buffer": 4, "concurrency": 16, "max_staleness": 7},
+    "faults": {"crash": 0.1, "nan": 0.1},
+    "on_client_error": "drop",
+    "strategy": {"name": "ca2fl"},
+}
+CASES = {
+    "ca2fl": {"uplink": {"codec": "randk", "k": 0.5, "feedback": "ef14"}, "memory": {"dtype": "int8"}},
+    "scaffold": {"strategy": {"name": "fedasync", "correction": {"name": "scaffold"}}},
+    "fedstale_async": {"strategy": {"name": "fedstale_async", "memory_staleness": "hinge"}},
+    "ace": {"strategy": {"name": "ace"}, "server": {"kind": "buffered", "concurrency": 16}},
+    "sequential": {"strategy": {"name": "fedbuff"}, "client": {"local_steps": 2, "lane": 1, "carry_batches": True}},
+    "decay": {"strategy": {"name": "fedvarp"}, "client": {"local_steps": 2, "lr_decay": 0.9}},
+    "fedprox": {"strategy": {"name": "fedprox", "server_optimizer": {"kind": "adam"}, "server_lr": 0.01}},
+}
+
+
+def cases(*quick):
+    return [case if case in quick else pytest.param(case, marks=pytest.mark.full) for case in CASES]
+
+
+def bits(run):
+    rows = run.rounds.query("metric in ('train_loss', 'virtual_s', 'staleness_mean', 'bytes_up', 'model_versions')")
+    values = rows.sort_values(["round", "metric"])["value"].tolist()
+    return run.summary["params_sha256"], run.summary["schedule_hash"], values
+
+
+@pytest.mark.parametrize(
+    ("synchronous", "buffered", "more"),
+    [
+        ("fedavg", "fedbuff", {}),
+        ("fedvarp", "ca2fl", {"uplink": {"codec": "qsgd"}}),
+        ("mifa", "ace", {"client": {"local_steps": 2, "lane": 1}}),
+        ("fedavg", "fedavg", {"client": {"local_steps": 2, "momentum": 0.5, "lr_decay": 0.9}}),
+        ("fedstale", "fedstale", {"faults": {"crash": 0.2, "nan": 0.2}, "on_client_error": "drop"}),
+        ("scaffold", "scaffold", {}),
+        ("fedar", "fedar", {}),
+    ],
+)
+def test_without_delay_the_result_is_the_synchronous_one(synchronous, buffered, more, tmp_path):
+    scenario = DIGITS | {"rounds": 4, "participation": {"kind": "uniform", "size": 14}} | more
+    process = build(read(scenario, {})).process
+    arrivals = [[[int(client), version] for client in process.cohort(version + 1)[::-1]] for version in range(4)]
+    server = {"kind": "buffered", "buffer": 14, "arrivals": arrivals}
+    expected = fedsim.run(scenario | {"strategy": {"name": synchronous}}, out=tmp_path / "rounds")
+    found = fedsim.run(scenario | {"strategy": {"name": buffered}, "server": server}, out=tmp_path / "buffered")
+    assert found.summary["params_sha256"] == expected.summary["params_sha256"]
+
+
+def test_a_server_that_refills_after_a_step_of_all_clients_is_synchronous(tmp_path):
+    scenario = DIGITS | {"rounds": 3, "devices": {"steps_per_s": {"law": "lognormal", "median": 10, "sigma": 1}}}
+    server = {"kind": "buffered", "buffer": 23, "refill": "step"}
+    expected = fedsim.run(scenario, out=tmp_path / "rounds")
+    found = fedsim.run(scenario | {"strategy": {"name": "fedbuff"}, "server": server}, out=tmp_path / "buffered")
+    assert found.summary["params_sha256"] == expected.summary["params_sha256"]
+    times = [run.rounds.query("metric == 'virtual_s'")["value"].tolist() for run in (found, expected)]
+    assert times[0] == pytest.approx(times[1])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_hosts")
+@pytest.mark.parametrize("case", cases("ca2fl", "scaffold"))
+def test_processes_equal_serial(case, tmp_path):
+    scenario = ASYNCHRONOUS | CASES[case]
+    hosted = fedsim.run(scenario | {"engine": {"kind": "processes", "hosts": 2}}, out=tmp_path / "hosted")
+    assert bits(hosted) == bits(fedsim.run(scenario, out=tmp_path / "serial"))
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("case", cases("ca2fl"))
+def test_ray_equals_serial(case, cluster, tmp_path):
+    scenario = ASYNCHRONOUS | CASES[case]
+    hosted = fedsim.run(scenario | {"engine": {"kind": "ray", "hosts": 2, "address": cluster}}, out=tmp_path / "hosted")
+    assert bits(hosted) == bits(fedsim.run(scenario, out=tmp_path / "serial"))
+
+
+@pytest.mark.parametrize("case", cases("ca2fl", "scaffold", "ace"))
+def test_neither_rounds_nor_checkpoints_change_the_result(case, tmp_path):
+    scenario = ASYNCHRONOUS | CASES[case]
+    fedsim.run(scenario | {"rounds": 5, "checkpoint": {"every": 5}}, out=tmp_path / "short")
+    assert bits(fedsim.resume(tmp_path / "short", rounds=12)) == bits(fedsim.run(scenario, out=tmp_path / "whole"))
+
+
+@pytest.mark.parametrize("case", cases("ca2fl"))
+def test_an_interrupt_after_the_nodes_have_worked_changes_nothing(case, tmp_path):
+    def interrupt(phase, round):
+        if (phase, round) == ("step", 6):
+            os.kill(os.getpid(), signal.SIGINT)
+
+    scenario = ASYNCHRONOUS | CASES[case]
+    with pytest.raises(KeyboardInterrupt):
+        execute(read(scenario, {}), out=tmp_path / "stopped", at=interrupt)
+    assert bits(fedsim.resume(tmp_path / "stopped")) == bits(fedsim.run(scenario, out=tmp_path / "whole"))
+
+
+KILLED = """
+import os, signal, sys
+from fedsim.api import read
+from fedsim.engine.run.run import execute
+
+def kill(phase, round):
+    if (phase, round) == ("step", 8):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+execute(read(sys.argv[1], {}), out=sys.argv[2], at=kill)
+"""
+
+
+@pytest.mark.slow
+def test_a_kill_with_work_in_flight_changes_nothing(tmp_path):
+    scenario = ASYNCHRONOUS | CASES["ca2fl"] | {"checkpoint": {"every": 3}}
+    (tmp_path / "run.yaml").write_text(yaml.safe_dump(scenario))
+    command = [sys.executable, "-c", KILLED, str(tmp_path / "run.yaml"), str(tmp_path / "killed")]
+    assert subprocess.run(command, check=False, timeout=300).returncode == -signal.SIGKILL
+    assert bits(fedsim.resume(tmp_path / "killed")) == bits(fedsim.run(scenario, out=tmp_path / "whole"))
+
+
+def test_clients_in_flight_share_lanes_with_a_buffer_of_one_and_learn_the_same(monkeypatch, tmp_path):
+    sizes, train = [], LaneKernel.train
+
+    def count(self, params, clients, *args, **kwargs):
+        sizes.append(len(clients))
+        return train(self, params, clients, *args, **kwargs)
+
+    monkeypatch.setattr(LaneKernel, "train", count)
+    scenario = ASYNCHRONOUS | {
+        "rounds": 80,
+        "server": {"kind": "buffered"},
+        "faults": None,
+        "engine": {"kind": "serial", "nodes": 1},
+    }
+    scenario |= {"strategy": {"name": "fedbuff"}, "devices": {"jitter": 0.2}}
+    runs = [fedsim.run(scenario, out=tmp_path / str(lane), client__lane=lane) for lane in (1, "auto")]
+    assert len(sizes) < 20 < 80 <= sum(sizes)
+    with np.load(runs[0].folder / "params.npz") as alone, np.load(runs[1].folder / "params.npz") as together:
+        for name in alone:
+            np.testing.assert_allclose(together[name], alone[name], atol=1e-4)
+
+
+@pytest.mark.parametrize("lane", [1, "auto"])
+def test_two_jobs_of_a_client_from_one_version_draw_different_batches(lane, tmp_path):
+    scenario = DIGITS | {"rounds": 1, "client": {"local_steps": 1, "batch_size": 2, "lane": lane}}
+    run = fedsim.run(scenario | {"server": {"kind": "buffered", "arrivals": [[[0, 0], [0, 0]]]}}, out=tmp_path / "run")
+    assert run.rounds.query("metric == 'update_variance'")["value"].item() > 0
