@@ -32,7 +32,7 @@ from fedsim.clients.personal.trainer import PersonalTrainer
 from fedsim.clients.sketch import Sketch
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
-from fedsim.core import ClientHalf, Reply, Task
+from fedsim.core import ClientHalf, Failure, Reply, Task
 from fedsim.core.client_hooks import NOTHING, OWN_MODEL, PLAIN, Given, Order
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import CARRY, PAYLOAD
@@ -152,16 +152,38 @@ class Node:
             statistics = {**statistics, **sent}
         lengths = self.trainer.layout.size, self.trainer.layout.buffers.size
         sums = {name: task.sums[name].finish(total, *lengths) for name, total in totals.items()}
+        failures = done.failures if task.offline is None else done.failures + self._train_offline(turn, task.offline)
         return Reply(
             node=self.index,
             round=task.round,
             clients=clients,
             sums=sums,
             statistics=statistics,
-            failures=done.failures,
+            failures=failures,
             seconds={"train": done.train_s, "node": perf_counter() - began + turn.seconds},
             scalars=tuple(self._scalars),
         )
+
+    def _train_offline(self, turn: Turn, clients: Ids) -> tuple[Failure, ...]:
+        """Train absent clients, which send nothing, and return their failures.
+
+        They run the strategy's client hooks only if these ask for it. Other hooks assume that the server has seen every
+        change of their memories.
+        """
+        self._sending = None
+        task = replace(turn.task, clients=clients, sums={}, order=Order(turn.task.order.shared, silent=True))
+        hooked = any(half.trains_offline for half in self.halves.parts)
+        given = self._given(task) if hooked else lambda some: replace(PLAIN, taken=self._taken(some))
+        delivery = replace(
+            turn.delivery,
+            clients=clients,
+            faults=None,
+            struck=(),
+            given=given if hooked or TAKEN in self.memories else None,
+            buffers=self._buffers(clients, task.params) if BUFFERS in self.memories else None,
+        )
+        store = partial(self._add, replace(task, everyone=None), {}, []) if hooked else self._store_local
+        return delivery.run(store).failures
 
     def alone(self, task: Task, client: int) -> None:
         """Train one client of a task and discard the result, to find out whether it crashes its host."""
@@ -213,6 +235,19 @@ class Node:
             seen[self.memories[BUFFERS].read(clients)[0]] = True
         models, has_state = self.trainer.client_models(params, clients)
         return models, seen | has_state
+
+    def find_personalized_clients(self, round: int) -> Ids:
+        """Return the ascending ids of the clients that have local buffers or a personal state after `round`."""
+        found = np.zeros(0, np.int64)
+        for name in {PERSONAL, BUFFERS}.intersection(self.memories):
+            self.memories[name].settle(round)
+            found = np.union1d(found, np.array([client for client, _ in self.memories[name].items()], np.int64))
+        return found
+
+    def read_client_tensors(self, params: Parameters, clients: Ids, round: int, ranges: Ids) -> Rows:
+        """Return some entries of the clients' models; see `client_models`. `ranges` (k, 2) holds starts and ends."""
+        models, _ = self.client_models(params, clients, round)
+        return np.asarray(np.concatenate([models[:, first:end] for first, end in ranges.tolist()], axis=1))
 
     def lend(self, work: Callable[..., Any], *given: Any) -> Any:
         """Call `work(self, *given)` on this node's host."""
@@ -390,10 +425,7 @@ class Node:
     def _store(self, task: Task, lane: LaneResult, vectors: Mapping[str, Rows]) -> None:
         """Write everything that a lane's clients keep for later rounds."""
         clients = lane.clients
-        if self.states is not None and lane.states is not None:
-            self.states.write(clients, lane.states)
-        if PERSONAL in self.memories and lane.personal is not None:
-            self.memories[PERSONAL].write(clients, lane.personal)
+        self._store_local(lane)
         if task.remember and DELTA in self.memories and not task.order.silent:  # h_i is what the server has received.
             self.memories[DELTA].write(clients, vectors[DELTA])
         if self._sending is not None:
@@ -402,13 +434,21 @@ class Node:
             self._sending.notes = {}
             if WRITTEN in self.memories:
                 self.memories[WRITTEN].write(clients, np.full((len(clients), 1), self._sending.round, np.float32))
-        if TAKEN in self.memories:
-            self.memories[TAKEN].write(clients, (self._taken(clients) + 1).astype(np.float32)[:, None])
         for name in self.halves.names:
             if name in self.memories:
                 self.memories[name].write(clients, vectors[name])
-        if BUFFERS in self.memories:
-            self.memories[BUFFERS].write(clients, vectors[BUFFERS][:, : self.memories[BUFFERS].size])
+
+    def _store_local(self, lane: LaneResult) -> None:
+        """Write what a lane's clients keep from their training alone, whatever the strategy."""
+        clients = lane.clients
+        if self.states is not None and lane.states is not None:
+            self.states.write(clients, lane.states)
+        if PERSONAL in self.memories and lane.personal is not None:
+            self.memories[PERSONAL].write(clients, lane.personal)
+        if TAKEN in self.memories:
+            self.memories[TAKEN].write(clients, (self._taken(clients) + 1).astype(np.float32)[:, None])
+        if BUFFERS in self.memories and lane.buffers is not None:
+            self.memories[BUFFERS].write(clients, lane.buffers[:, : self.memories[BUFFERS].size])
 
     def _add_absent(self, task: Task, totals: Totals, absent: Ids) -> None:
         """Add the memories of the clients that did not deliver to the sums over all memories, in ascending order."""

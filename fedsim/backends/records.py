@@ -77,6 +77,8 @@ def encode_task(task: Task, model: Any) -> RecordDict:
         words["everyone"] = True
     if task.receivers is not None:
         words["receivers"] = task.receivers.tolist()
+    if task.offline is not None:
+        words["offline"] = task.offline.tolist()
     if (work := task.buffered) is not None:
         orders = [[version, [*order.shared], order.pull, order.rate] for version, order in work.orders.items()]
         words["buffered"] = {
@@ -143,6 +145,7 @@ def decode_task(content: RecordDict) -> Task:
         everyone=next(columns).view(np.int64) if "everyone" in words else None,
         buffered=_decode_buffered_work(words["buffered"], model) if "buffered" in words else None,
         receivers=np.array(words["receivers"], np.int64) if "receivers" in words else None,
+        offline=np.array(words["offline"], np.int64) if "offline" in words else None,
     )
 
 

@@ -221,6 +221,8 @@ class ClientHalf:
     """Whether the hooks need `Before.gradient`, which costs one more pass over each client's examples."""
     informed: ClassVar[bool] = False
     """Whether the hooks need `Trained.fisher`, which costs one pass for each class."""
+    trains_offline: ClassVar[bool] = False
+    """Whether absent clients train too. They run the hooks without `numbers`, and send nothing."""
     one_model: ClassVar[str | None] = None
     """The reason why the hooks cannot be used when clients move between server models; None if they can."""
 

@@ -95,6 +95,7 @@ class Task:
     buffered : the jobs and model versions of a buffered server's step. `params` is then empty, and `clients` can
         repeat.
     receivers : the ascending ids of the node's clients that store `params` as their own model before the round.
+    offline : the ascending ids of the node's absent clients, if these train too. They send nothing.
     """
 
     round: int
@@ -116,6 +117,7 @@ class Task:
         return np.union1d(self.clients, [job.client for job in self.buffered.ahead]).astype(np.int64)
 
     receivers: Ids | None = None
+    offline: Ids | None = None
 
 
 @dataclass(frozen=True)

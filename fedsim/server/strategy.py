@@ -63,6 +63,7 @@ class RuleStrategy(Coordinator):
     noise : the privacy noise that the server adds to the rule's sum.
     members : the run's ids of the population's clients, in ascending order, if the population is a subset (a cluster).
     pace : a factor for the server's learning rate.
+    offline : whether absent clients train too, also if the rule does not ask for it.
     adapters : the model's LoRA adapters, if it has any.
     """
 
@@ -82,6 +83,7 @@ class RuleStrategy(Coordinator):
         members: Ids | None = None,
         pace: float = 1.0,
         adapters: Adapters | None = None,
+        offline: bool = False,
     ) -> None:
         self.rule = rule
         self.correction = rule.corrected_by()
@@ -96,6 +98,7 @@ class RuleStrategy(Coordinator):
         self.noise = noise
         self.members = np.arange(population.num_clients) if members is None else members
         self.pace = pace
+        self.offline = offline or rule.trains_offline
         self.buffers = 0 if layout is None else layout.buffers.size
         self.lora = None if adapters is None else AdapterServer(adapters, rule, population.weights, self.members)
         self._round: _Round | None = None
@@ -193,8 +196,9 @@ class RuleStrategy(Coordinator):
         tasks = {}
         clients = self.members[cohort.clients]
         receivers = self._find_receivers(state, server_round)
-        for node, places in by_node(clients, self.num_nodes, everywhere=everywhere or bool(receivers)):
-            if not (len(places) or everywhere or node in receivers):
+        offline = self._group_by_node(np.setdiff1d(self.members, clients, assume_unique=True)) if self.offline else {}
+        for node, places in by_node(clients, self.num_nodes, everywhere=everywhere or bool(receivers or offline)):
+            if not (len(places) or everywhere or node in receivers or node in offline):
                 continue
             # Indices into `members`.
             living = np.flatnonzero(self.members % self.num_nodes == node) if everywhere else None
@@ -210,6 +214,7 @@ class RuleStrategy(Coordinator):
                 order=order if order is NOTHING else order.at(places),
                 everyone=None if living is None else self.members[living],
                 receivers=receivers.get(node),
+                offline=offline.get(node),
             )
         return tasks
 
@@ -217,7 +222,9 @@ class RuleStrategy(Coordinator):
         """Return, by node, the clients that store the server's model as their own before a round."""
         if not self.rule.keeps_models:
             return {}
-        clients = self.members[self.rule.receivers(state.rule, round)]
+        return self._group_by_node(self.members[self.rule.receivers(state.rule, round)])
+
+    def _group_by_node(self, clients: Ids) -> dict[int, Ids]:
         return {node: clients[places] for node, places in by_node(clients, self.num_nodes)}
 
     def _invite(self, round: int) -> Cohort:

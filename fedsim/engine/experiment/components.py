@@ -294,6 +294,7 @@ class Experiment:
             layout=trainer.layout,
             noise=privacy.noise(scenario, population),
             adapters=self.adapters,
+            offline=scenario.personal is not None and scenario.personal.trains_offline,
         )
         if isinstance(config, ClusterRule):
             sketch = Sketch(scenario.seed, trainer.layout.size)
