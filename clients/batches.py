@@ -109,7 +109,7 @@ def processed(work: LocalWork, counts: Integers) -> Integers:
     if work.epochs is not None:
         return _count_usable(work, counts) * work.epochs
     assert work.local_steps is not None
-    return np.minimum(counts, work.batch_size) * work.local_steps
+    return np.minimum(counts, work.step_examples) * work.local_steps
 
 
 def draw(
@@ -129,6 +129,7 @@ def draw(
     - In both cases, `drop_last` skips the examples after the last full batch of each permutation.
     - A client whose examples fit into one batch is not shuffled, because shuffling would only change rounding.
     - A client without examples takes no steps.
+    - With `accumulate`, a batch holds the examples of all its parts.
 
     By default every round starts a new stream. With `carry_batches` a client has one stream for the whole run and
     continues where it stopped. `taken` (C,) is the number of rounds in which it has taken part; None means zero.
@@ -139,7 +140,7 @@ def draw(
         return _draw_equal_sized(work, seed, round, clients, counts)
     carried = np.zeros_like(counts) if taken is None else taken
     starts, sizes, inside, first = _cut_streams(work, counts, carried if work.carry_batches else np.zeros_like(counts))
-    whole = counts <= work.batch_size
+    whole = counts <= work.step_examples
     if whole.all():
         return Batches(inside, Cuts.made(sizes), _get_first(round))
     key = rng.digest(seed, "batches.carried") if work.carry_batches else rng.digest_rounds(seed, "batches", round)
@@ -161,7 +162,7 @@ def _draw_equal_sized(
     count = int(counts[0])
     places, cuts, length = _plan_one_client(work, count)
     # A batch that holds all examples needs no shuffling.
-    if count <= work.batch_size:
+    if count <= work.step_examples:
         return Batches(np.broadcast_to(places, (len(clients), *places.shape)), cuts, _get_first(round))
     key = rng.digest_rounds(seed, "batches", round)
     epochs = [rng.permutations(key, clients, counts, epoch) for epoch in range(-(-length // count))]
@@ -173,13 +174,13 @@ def _draw_equal_sized(
 def _plan_one_client(work: LocalWork, count: int) -> tuple[Integers, Cuts, int]:
     """For a client with `count` examples, return the stream indices (K, B), the batch sizes and the stream length."""
     starts, sizes, inside, _ = _cut_streams(work, np.array([count]), np.array([0]))
-    places = inside[0] if count <= work.batch_size else starts[0, :, None] + inside[0]
+    places = inside[0] if count <= work.step_examples else starts[0, :, None] + inside[0]
     return places, Cuts.made(sizes), int((starts + sizes).max(initial=0))
 
 
 def _count_usable(work: LocalWork, counts: Integers) -> Integers:
     """Return how many examples of each permutation are used."""
-    full = np.maximum(np.minimum(counts, work.batch_size), 1)
+    full = np.maximum(np.minimum(counts, work.step_examples), 1)
     return counts // full * full if work.drop_last else counts
 
 
@@ -195,7 +196,7 @@ def _cut_streams(work: LocalWork, counts: Integers, taken: Integers) -> tuple[In
     """
     usable = _count_usable(work, counts)
     if work.local_steps is not None:
-        full = np.minimum(counts, work.batch_size)[:, None]
+        full = np.minimum(counts, work.step_examples)[:, None]
         each = np.maximum(usable, 1)[:, None]
         # The examples processed before each step (C, K), as complete permutations and the offset in the next one.
         passes, within = np.divmod(full * (taken[:, None] * work.local_steps + np.arange(work.local_steps)), each)
@@ -206,11 +207,11 @@ def _cut_streams(work: LocalWork, counts: Integers, taken: Integers) -> tuple[In
     else:
         assert work.epochs is not None
         first = taken * work.epochs
-        per_epoch = -(-usable // work.batch_size)
+        per_epoch = -(-usable // work.step_examples)
         steps = np.arange(int(per_epoch.max(initial=0)) * work.epochs)
         epoch, batch = np.divmod(steps, np.maximum(per_epoch, 1)[:, None])
-        inside = batch * work.batch_size
-        sizes = np.where(epoch < work.epochs, np.clip(usable[:, None] - inside, 0, work.batch_size), 0)
+        inside = batch * work.step_examples
+        sizes = np.where(epoch < work.epochs, np.clip(usable[:, None] - inside, 0, work.step_examples), 0)
         # Steps that a client does not take must not lengthen its stream.
         starts = np.where(sizes > 0, epoch * counts[:, None] + inside, 0)
     last = np.maximum(sizes - 1, 0)[:, :, None]

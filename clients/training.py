@@ -43,6 +43,7 @@ from fedsim.models.lora.layers import read_frozen_factors
 from fedsim.models.modules import generators
 from fedsim.models.modules.buffers import resting
 from fedsim.models.modules.building import build, layout, values
+from fedsim.models.modules.checkpointing import enable_checkpointing
 from fedsim.models.modules.fisher import information
 from fedsim.models.modules.flops import forward_flops
 from fedsim.models.modules.frozen import frozen_sha256
@@ -118,6 +119,8 @@ class Trainer:
         base = share_frozen(module, self._device) if foreign is None else share_frozen(module, writable=True)
         if custom or foreign is not None:
             move(module, self._device)
+        if work.gradient_checkpointing:
+            enable_checkpointing(module)
         self._full_batch_trainer: Trainer | None = None
         self._examples: Source | None = None
         self._fisher_module: torch.nn.Module | None = None
@@ -268,6 +271,9 @@ class Trainer:
         if self._full_batch_trainer is None:
             examples, decay = max(1, int(self._counts.max(initial=1))), self._work.weight_decay
             work = LocalWork(local_epochs=1, batch_size=examples, lr=1.0, weight_decay=decay)
+            if self._work.memory_option is not None:  # All examples at once would not fit.
+                size, recompute = self._work.batch_size, self._work.gradient_checkpointing
+                work = replace(work, batch_size=size, accumulate=-(-examples // size), gradient_checkpointing=recompute)
             work = replace(work, began_in_old_release=self._work.began_in_old_release)
             if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too
                 work = replace(work, lane_bytes=self._work.lane_bytes)

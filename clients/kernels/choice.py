@@ -54,6 +54,7 @@ def plan(
     """Choose the kernel and the lane size. `found` is the result of the trial of a custom model or loss.
 
     - Quadratic problems always use the `quadratic` kernel, and `lane: 1` otherwise selects `sequential`.
+      So do bfloat16, gradient accumulation and gradient checkpointing.
     - Linear layers with ReLU use `stack` if the loss has a hand-written derivative. Other models use `vmap`.
     - A custom model uses the kernel that its trial found.
     - `lane: auto` takes as many clients as fit into `lane_bytes`. On a CPU, where the limit stands for a cache,
@@ -69,6 +70,8 @@ def plan(
         return KernelChoice("quadratic", fitting if work.lane == "auto" else work.lane, "closed form")
     if work.lane == 1:
         return KernelChoice("sequential", 1, "client.lane is 1")
+    if work.memory_option is not None:
+        return KernelChoice("sequential", 1, f"client.{work.memory_option} is set")
     if found is not None and found.kernel == "sequential":
         return KernelChoice("sequential", 1, found.reason)
     name, note = config.trained_by if found is None else found.kernel, ""

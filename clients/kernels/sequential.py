@@ -15,6 +15,7 @@ from fedsim.clients.augment import Augment
 from fedsim.clients.batches import Batches, draw
 from fedsim.clients.device import as_array
 from fedsim.clients.kernels import feed
+from fedsim.clients.kernels.accumulation import accumulate, compute_output
 from fedsim.clients.kernels.base import AT_ONCE, LaneResult
 from fedsim.clients.kernels.feed import Buffer, fresh, shared, source
 from fedsim.clients.kernels.stacked import Stacked, completed, parted, writable
@@ -208,29 +209,25 @@ class SequentialKernel:
         return loss
 
     def _seeded_gradient(self, x: Tensor, y: Tensor, key: int) -> tuple[Tensor, Sequence[Tensor | None]]:
-        """Call `_gradient`, with the random draws of a custom module seeded by `key`."""
+        """Return the loss and gradients of a step, with the random draws of a custom module seeded by `key`."""
         if self._own:
             generators.turn(key, self._device)
-        with resting(self._few if len(x) == 1 else ()):
-            return self._gradient(x, y)
+        size = self._work.batch_size
+        if not self._own:  # The batches of a custom module are not split further, because its examples may interact.
+            size = min(size, AT_ONCE)
+        return self._gradient(x, y) if len(x) <= size else accumulate(self._gradient, self._loss, x, y, size)
 
-    def _gradient(self, x: Tensor, y: Tensor) -> tuple[Tensor, Sequence[Tensor | None]]:
-        """Return the mean loss of a batch and its gradients. A parameter that the loss does not use gets None."""
-        if self._own:  # A custom module gets the whole batch at once, because its examples may interact.
-            loss = self._loss.mean(self._module(x), y)
-            if not self._backward:
-                return loss.detach().float(), torch.autograd.grad(loss, self._weights, allow_unused=True)
-            self._module.zero_grad()
-            loss.backward()  # type: ignore[no-untyped-call]
-            return loss.detach().float(), [weight.grad for weight in self._weights]
-        total, whole = torch.zeros((), device=self._device), None
-        for part, targets in zip(torch.split(x, AT_ONCE), torch.split(y, AT_ONCE), strict=True):
-            loss = self._loss.mean(self._module(part), targets) * (len(part) / len(x))
-            found = torch.autograd.grad(loss, self._weights, allow_unused=True, materialize_grads=True)
-            total += loss.detach()
-            whole = [*found] if whole is None else [one.add_(other) for one, other in zip(whole, found, strict=True)]
-        assert whole is not None, "a batch has examples"
-        return total, whole
+    def _gradient(self, x: Tensor, y: Tensor, share: Tensor | None = None) -> tuple[Tensor, Sequence[Tensor | None]]:
+        """Return a batch's mean loss times `share`, and its gradients. A custom module's unused parameters get None."""
+        with resting(self._few if len(x) == 1 else ()):
+            loss = self._loss.mean(compute_output(self._module, x, self._work.precision), y)
+            loss = loss if share is None else loss * share
+            if self._backward:
+                self._module.zero_grad()
+                loss.backward()  # type: ignore[no-untyped-call]
+                return loss.detach().float(), [weight.grad for weight in self._weights]
+            found = torch.autograd.grad(loss, self._weights, allow_unused=True, materialize_grads=not self._own)
+        return loss.detach().float(), found
 
     def _cut(self, flat: Tensor) -> list[Tensor]:
         """Return views of a flat vector (d,) in the shapes of the parameters."""

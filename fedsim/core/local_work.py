@@ -21,6 +21,7 @@ Counts = npt.NDArray[np.int64]
 STEP = (
     *("momentum", "weight_decay", "proximal_mu", "lane", "lane_bytes"),
     *("optimizer", "nesterov", "betas", "eps", "clip_norm", "carry_batches"),
+    *("precision", "accumulate", "gradient_checkpointing"),
 )
 """Options of the built-in training step. They do not apply to custom training."""
 BATCHES = ("local_steps", "local_epochs", "batch_size", "drop_last", "augment")
@@ -117,6 +118,18 @@ class LocalWork:
     """
     began_in_old_release: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether release 0.1 or 0.2 began the run. Its lanes and evaluation batches then keep their sizes."""
+    precision: Literal["float32", "bfloat16"] = field(default="float32", metadata=LATER)
+    """The precision of the forward and backward pass in training. bfloat16 uses PyTorch's autocast. The trained
+    parameters, the loss, the optimizer and evaluation stay in float32.
+    """
+    accumulate: Annotated[int, Ge(1)] = field(default=1, metadata=LATER)
+    """Gradient accumulation: each local step averages the gradients of this many batches. It sees
+    batch_size * accumulate examples, but needs memory for only one batch.
+    """
+    gradient_checkpointing: bool = field(default=False, metadata=LATER)
+    """Compute the activations of each block again in the backward pass instead of storing them. This saves memory and
+    costs one more forward pass. The blocks of a custom module are the elements of its ModuleList or Sequential.
+    """
 
     def __post_init__(self) -> None:
         """Use the training method's default number of steps if neither steps nor epochs are set."""
@@ -183,6 +196,17 @@ class LocalWork:
         """The number of local epochs, or None if `local_steps` is set."""
         return None if self.local_steps is not None else (self.local_epochs or 1)
 
+    @property
+    def step_examples(self) -> int:
+        """The number of examples in a full local step."""
+        return self.batch_size * self.accumulate
+
+    @property
+    def memory_option(self) -> str | None:
+        """The first option that is set to save memory, or None. Clients then train one at a time."""
+        keys = {"precision": "float32", "accumulate": 1, "gradient_checkpointing": False}
+        return next((key for key, default in keys.items() if getattr(self, key) != default), None)
+
     def steps(self, counts: Counts) -> Counts:
         """Return how many local steps clients with `counts` (C,) examples take in a round.
 
@@ -192,8 +216,8 @@ class LocalWork:
         if self.local_steps is not None:
             return np.full(len(counts), self.local_steps, np.int64)
         # A client with less than a full batch takes one step, and a client without examples takes none.
-        whole = np.maximum(counts // self.batch_size, np.minimum(counts, 1))
-        return (self.epochs or 1) * (whole if self.drop_last else -(-counts // self.batch_size))
+        whole = np.maximum(counts // self.step_examples, np.minimum(counts, 1))
+        return (self.epochs or 1) * (whole if self.drop_last else -(-counts // self.step_examples))
 
     def rate(self, round: int, step: int = 1) -> float:
         """Return the learning rate of a local step in a round, both counted from 1.

@@ -11,7 +11,8 @@ from annotated_types import Ge
 from fedsim.core import Layout
 from fedsim.core.config.plain import LATER
 from fedsim.core.contracts import Parameters
-from fedsim.models.lora import Lora
+from fedsim.models.lora import Lora, find_lora
+from fedsim.models.lora.factors import factor_suffix
 from fedsim.models.starting import Init, Weights, drawn
 
 if TYPE_CHECKING:
@@ -70,7 +71,9 @@ class Model(ABC):
     @property
     def private_patterns(self) -> tuple[str, ...]:
         """Patterns over the names of the tensors that stay with each client, under any `personal:` section."""
-        return ()
+        lora = find_lora(self)
+        private = None if lora is None else lora.variant.private
+        return () if private is None else (f"*{factor_suffix(private)}",)
 
     @property
     def smallest_side(self) -> int:

@@ -61,7 +61,7 @@ def training_s(experiment: Experiment) -> float:
     present = experiment.process.probabilities
     share = np.full(data.num_clients, 0.5) if present is None else present  # If p_i is unknown, assume 0.5.
     examples = experiment.trainer.cost(np.arange(data.num_clients)).astype(float)
-    steps = np.maximum(1.0, examples / max(1, scenario.client.batch_size))
+    steps = np.maximum(1.0, examples / max(1, scenario.client.step_examples))
     each = (
         steps * ALONE_S.get(experiment.trainer.plan.kernel, STEP_S)
         # One forward pass, and a backward pass that costs about twice as much.

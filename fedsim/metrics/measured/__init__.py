@@ -3,5 +3,5 @@
 The modules are discovered automatically.
 """
 
-SUBJECTS = ("attendance", "learning", "fairness", "variance", "gossip", "traffic", "time")
+SUBJECTS = ("attendance", "learning", "fairness", "variance", "lora", "gossip", "traffic", "time")
 """The column order of rounds.csv. Metrics of other modules follow, ordered by module name."""

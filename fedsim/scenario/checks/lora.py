@@ -61,3 +61,16 @@ def check_paused_factor_with_custom_work(model: Any, client: Any) -> Found:
     if lora is not None and lora.variant.paused(1) and not client.ours:
         text = f"{lora.method} freezes a factor in each round, but client.work and client.app decide what they train"
         yield METHOD, f"{text}; use the built-in training, or another method"
+
+
+@about("model.lora", each=True)
+def check_private_factor(model: Any, strategy: Any, client: Any) -> Found:
+    """Require a server and updates as vectors for a method in which clients keep a factor."""
+    lora = find_lora(model)
+    if lora is None or lora.variant.private is None:
+        return
+    text = f"{lora.method} keeps {lora.variant.private} on the clients and sends the other factor to a server"
+    if strategy.name == "gossip":
+        yield ("strategy",), f"model.lora.method: {text}, but gossip has none; use another strategy or method"
+    elif client.work.restores:
+        yield METHOD, f"{text}, but the scalars of {client.work.name} encode both; use another method"

@@ -1,0 +1,52 @@
+"""The gradient of one local step, computed in parts (`client.accumulate`) and in `client.precision`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from fedsim.clients.kernels.stacked import writable
+from fedsim.task import Loss
+
+Gradients = Sequence[Tensor | None]
+
+
+def compute_output(module: nn.Module, x: Tensor, precision: str) -> Tensor:
+    """Return the module's output. In bfloat16 the forward pass runs under autocast, and the output is float32."""
+    if precision == "float32":
+        output: Tensor = module(x)
+        return output
+    with torch.autocast(x.device.type, dtype=torch.bfloat16):
+        output = module(x)
+    return output.float()
+
+
+def accumulate(
+    differentiate: Callable[[Tensor, Tensor, Tensor], tuple[Tensor, Gradients]],
+    loss: Loss,
+    x: Tensor,
+    y: Tensor,
+    size: int,
+) -> tuple[Tensor, Gradients]:
+    """Return the mean loss of a batch and its gradients, from passes over at most `size` examples.
+
+    Each part is weighted by its share of the targets that count, so that the result is that of one pass.
+
+    Parameters
+    ----------
+    differentiate : maps inputs, targets and a weight to the weighted mean loss and its gradients. A gradient is None
+        if the loss does not use the parameter.
+    """
+    counts = torch.stack([part.sum() for part in torch.split(loss.counted(y), size)])
+    shares = counts / counts.sum().clamp(min=torch.finfo(counts.dtype).tiny)  # All targets may be masked.
+    total = torch.zeros((), device=x.device)
+    sums: dict[int, Tensor] = {}
+    for part, targets, share in zip(torch.split(x, size), torch.split(y, size), shares, strict=True):
+        value, found = differentiate(part, targets, share)
+        total += value
+        used = {k: gradient for k, gradient in enumerate(found) if gradient is not None}
+        for k, gradient in zip(used, writable([*used.values()]), strict=True):
+            sums[k] = sums[k].add_(gradient) if k in sums else gradient
+    return total, [sums.get(k) for k in range(len(found))]
