@@ -1,6 +1,7 @@
-"""`fedsim ...` in a process of its own, forked from one that has loaded the program: a moment instead of four seconds.
+"""Run a `fedsim` command in a separate process, without the seconds that a new interpreter spends on imports.
 
-What a command does while it starts (signals, encodings, other folders on the path) needs `python -m fedsim` itself.
+The process is forked from a server that has loaded fedsim. To test what a command does at start-up (signals, encodings,
+the module search path), run `python -m fedsim` instead.
 """
 
 from __future__ import annotations
@@ -19,13 +20,16 @@ from pathlib import Path
 from traceback import print_exc
 from typing import Any
 
-LOADED = ("fedsim.cli", "fedsim.engine.run.run", "fedsim.backends.flower.app_run", "flwr.serverapp.strategy")
+PRELOADED = (
+    *("fedsim.cli", "fedsim.study.forking.parent", "fedsim.backends.flower.app_run", "flwr.serverapp.strategy"),
+    *("pandas", "matplotlib.figure", "matplotlib.backends.backend_agg", "scipy.stats"),
+)
 
 
 def fedsim(
     *words: object, cwd: Path | None = None, env: Mapping[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end; return its exit code and what it said."""
+    """Run a command, and return its exit code and output."""
     with tempfile.TemporaryDirectory(prefix="fedsim-command-") as name:
         out, err = Path(name, "out"), Path(name, "err")
         job = {
@@ -50,8 +54,8 @@ def _parent() -> subprocess.Popen[str]:
     return parent
 
 
-def _become(job: Mapping[str, Any]) -> None:
-    """Be the command, in a child, to its end."""
+def _run_job(job: Mapping[str, Any]) -> None:
+    """Run the command in this forked process, and exit."""
     for number, place in ((0, os.devnull), (1, job["out"]), (2, job["err"])):
         os.dup2(os.open(place, os.O_RDWR | os.O_CREAT), number)
     os.chdir(job["cwd"])
@@ -73,13 +77,13 @@ def _become(job: Mapping[str, Any]) -> None:
 
 def _serve() -> None:
     import_module("fedsim.system.garbage_collection").collect_seldom()
-    for name in LOADED:
+    for name in PRELOADED:
         import_module(name)
-    gc.freeze()  # or a collection in a child would copy all pages
+    gc.freeze()  # Otherwise a garbage collection in a child would copy all memory pages.
     for line in sys.stdin:
         child = os.fork()
         if child == 0:
-            _become(json.loads(line))
+            _run_job(json.loads(line))
         sys.stdout.write(f"{os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])}\n")
         sys.stdout.flush()
 

@@ -41,7 +41,7 @@ def test_every_formula_is_set_and_nothing_is_fetched_from_elsewhere(tmp_path: Pa
 
 @pytest.mark.slow
 def test_the_build_command_of_the_gate_fails_on_a_broken_link(tmp_path: Path) -> None:
-    (options,) = re.findall(r"^step .* mkdocs build (.*) --site-dir", (ROOT / "check").read_text(), re.MULTILINE)
+    (options,) = re.findall(r"^ *step .* mkdocs build (.*) --site-dir", (ROOT / "check").read_text(), re.MULTILINE)
     (tmp_path / "mkdocs.yml").write_text("site_name: test\n")
     (tmp_path / "docs").mkdir()
     codes = []
