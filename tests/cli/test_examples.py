@@ -23,7 +23,7 @@ SHORTER = {
     "phase": ["--parallel", "1", "--seeds", "2", "--probes", "1"],
     "reproduce": ["--parallel", "1", "--set", "rounds=2"],
 }
-"""What is said besides, so that no process is started for each core and less is trained."""
+"""Further options that shorten the training and start no worker processes."""
 
 
 def examples(command: str, capsys: pytest.CaptureFixture[str]) -> list[list[str]]:
@@ -34,16 +34,23 @@ def examples(command: str, capsys: pytest.CaptureFixture[str]) -> list[list[str]
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(3000)  # a minute of work; a busy machine takes its time
-def test_the_examples_of_every_help_run_one_after_the_other(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.usefixtures("quick_studies")
+def test_the_examples_of_every_help_run_one_after_the_other(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     for command in COMMANDS:
         lines = examples(command, capsys)
         assert lines, f"fedsim {command} --help shows no example"
         for program, *words in lines:
             assert (program, words[0]) == ("fedsim", command)
-            if command != "serve":
-                done = fedsim(*words, *SHORTER.get(command, []), cwd=tmp_path)
+            if command not in ("flower-app", "serve"):
+                code, output = main([*words, *SHORTER.get(command, [])]), capsys.readouterr()
+                assert code == 0, f"{shlex.join(words)}\n{output.err}"
+                continue
+            if command == "flower-app":  # An app's modules must not stay in this process.
+                done = fedsim(*words, cwd=tmp_path)
                 assert done.returncode == 0, f"{shlex.join(words)}\n{done.stdout}{done.stderr}"
                 continue
             with subprocess.Popen(

@@ -78,7 +78,19 @@ def test_a_world_without_anybody_is_told_before_and_after(
     [
         ["sweep", "--set", "sweep={seed: [1, 2]}"],
         ["compare", "--strategies", "fedavg,mifa", "--seeds", "1"],
-        ["phase", "--x", "client.lr=0.1,0.2", "--y", "client.local_steps=1,2", "--family", "fedavg,mifa"],
+        [
+            "phase",
+            "--x",
+            "client.lr=0.1,0.2",
+            "--y",
+            "client.local_steps=1,2",
+            "--family",
+            "fedavg,mifa",
+            "--seeds",
+            "2",
+            "--probes",
+            "1",
+        ],
     ],
 )
 def test_a_study_without_anybody_is_told_before_and_after(

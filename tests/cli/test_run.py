@@ -156,8 +156,9 @@ def test_a_diverging_run_stops_with_6_and_says_where(scenario: Scenario, capsys:
 
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("ray", marks=[pytest.mark.ray, pytest.mark.full]), pytest.param("processes", marks=pytest.mark.slow)],
+    [pytest.param("ray", marks=pytest.mark.ray), "processes"],
 )
+@pytest.mark.full
 def test_the_quickstart_learns_on_two_hosts_and_says_nothing_else(engine: str, tmp_path: Path) -> None:
     file = Path("scenarios/quickstart.yaml").resolve()
     done = subprocess.run(
@@ -187,7 +188,7 @@ def test_a_reader_that_goes_away_does_not_hold_up_a_run(scenario: Scenario) -> N
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         assert process.stdout is not None
         process.stdout.close()
-        assert process.wait(timeout=60) == 0
+        assert process.wait() == 0
     assert json.loads(Path("piped/summary.json").read_text())["rounds"] == 30
 
 

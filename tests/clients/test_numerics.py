@@ -48,7 +48,7 @@ def test_a_product_before_a_run_moves_no_bit_where_fedsim_was_imported_and_else_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("given", [None, "1"])
+@pytest.mark.parametrize("given", [None, pytest.param("1", marks=pytest.mark.full)])
 def test_flower_sends_nothing_home_unless_the_user_has_it_so(given: str | None) -> None:
     environment = {name: value for name, value in os.environ.items() if name != "FLWR_TELEMETRY_ENABLED"}
     environment |= {} if given is None else {"FLWR_TELEMETRY_ENABLED": given}

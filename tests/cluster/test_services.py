@@ -41,7 +41,7 @@ SET = {**SECRETS, "OBJECT_STORE_BYTES": "100000000"}
 ASK = """
 import sys, urllib.request
 request = urllib.request.Request(sys.argv[1], headers={"Authorization": "Bearer " + sys.argv[2]})
-sys.stdout.write(urllib.request.urlopen(request, timeout=10).read().decode())
+sys.stdout.write(urllib.request.urlopen(request, timeout=120).read().decode())
 """
 
 
@@ -65,7 +65,7 @@ def _start(machine: Machine, service: str, **swapped: str) -> subprocess.Popen[s
 
 
 def _await(machine: Machine, command: str, what: str) -> None:
-    loop = f"until {command} > /dev/null 2>&1; do sleep 0.3; done"
+    loop = f"until {command} > /dev/null 2>&1; do sleep 1; done"
     waiting = machine.start("timeout", 500, "bash", "-c", loop)
     waiting.communicate()
     assert waiting.returncode == 0, f"{what} did not come up: {(machine.net.folder / 'log').read_text()[-3000:]}"

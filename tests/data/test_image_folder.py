@@ -170,8 +170,13 @@ def test_the_hash_covers_content_and_class_but_not_the_location(capsys: pytest.C
 
 @pytest.mark.parametrize(
     "engine",
-    ["serial", pytest.param("processes", marks=pytest.mark.slow), pytest.param("ray", marks=pytest.mark.ray)],
+    [
+        "serial",
+        pytest.param("processes", marks=pytest.mark.slow),
+        pytest.param("ray", marks=[pytest.mark.ray, pytest.mark.full]),
+    ],
 )
+@pytest.mark.usefixtures("quick_hosts")
 def test_a_resumed_run_on_any_engine_equals_the_serial_one(engine: str, request: pytest.FixtureRequest) -> None:
     whole = fedsim.run(scenario(), rounds=4, out="whole")
     address = {"address": request.getfixturevalue("cluster")} if engine == "ray" else {}
@@ -182,6 +187,7 @@ def test_a_resumed_run_on_any_engine_equals_the_serial_one(engine: str, request:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("quick_hosts")
 def test_an_unreadable_image_on_a_host_is_named() -> None:
     shutil.copytree("photos/green", "held/green")
     Path("photos/red/3.png").write_bytes(b"")

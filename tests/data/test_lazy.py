@@ -313,16 +313,22 @@ class Work:
 JITTERED = {"dataset": "./mine.py:load", "clients": 4, "lazy": True}
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize(
-    "engine",
-    [pytest.param("processes", marks=pytest.mark.slow), pytest.param("ray", marks=pytest.mark.ray)],
+    ("engine", "model"),
+    [
+        ("processes", "linear"),
+        ("processes", "./mine.py:Net"),
+        pytest.param("ray", "linear", marks=[pytest.mark.ray, pytest.mark.full]),
+        pytest.param("ray", "./mine.py:Net", marks=pytest.mark.ray),
+    ],
 )
-@pytest.mark.parametrize("model", [{"name": "linear"}, {"name": "./mine.py:Net"}], ids=["built-in", "dropout"])
-def test_other_engines_equal_the_serial_engine(engine: str, model: Any, request: pytest.FixtureRequest) -> None:
+def test_other_engines_equal_the_serial_engine(engine: str, model: str, request: pytest.FixtureRequest) -> None:
     Path("mine.py").write_text(CODE)
     address = {"address": request.getfixturevalue("cluster")} if engine == "ray" else {}
     hosts = {"kind": engine, "hosts": 2, "nodes": 2, **address}
-    assert trained(JITTERED, model=model, engine=hosts) == trained(JITTERED, model=model)
+    assert trained(JITTERED, model={"name": model}, engine=hosts) == trained(JITTERED, model={"name": model})
 
 
 @pytest.mark.parametrize("client", [BASE["client"], {"work": "./mine.py:Work", "local_epochs": 1, "batch_size": 4}])

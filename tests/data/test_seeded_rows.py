@@ -114,6 +114,7 @@ def test_a_run_repeats_and_verifies(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("quick_hosts")
 def test_processes_equal_the_serial_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     write("np.random")

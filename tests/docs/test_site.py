@@ -16,6 +16,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.browser
 @pytest.mark.slow
+@pytest.mark.full
 def test_every_formula_is_set_and_nothing_is_fetched_from_elsewhere(tmp_path: Path) -> None:
     command = ["mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     subprocess.run(command, cwd=ROOT, check=True, env=os.environ | {"NO_MKDOCS_2_WARNING": "1"})

@@ -74,7 +74,9 @@ def main(grid, context):
 """
 
 
-@pytest.fixture(scope="module", params=["0", pytest.param("2", marks=pytest.mark.ray)], ids=["here", "hosts"])
+@pytest.fixture(
+    scope="module", params=["0", pytest.param("2", marks=[pytest.mark.ray, pytest.mark.full])], ids=["here", "hosts"]
+)
 def said(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> subprocess.CompletedProcess[str]:
     """What is heard of an app whose package has the name of a folder of ours, and most of whose clients fail."""
     return ours(write(tmp_path_factory.mktemp("words"), WORDS, "strategies"), "--hosts", request.param)

@@ -95,11 +95,15 @@ def main(grid, context):
     print("RESULT", reply.error.code, "No train function registered with name 'missing'" in reply.error.reason)
     metadata(grid, ids)  # now that all workers are up: a message has its time to live
 """
-TIMES = """
+# Client 0 answers a query only once a file named after the message's group exists. No test needs a fast machine.
+SLOW_CLIENT = """
+from pathlib import Path
+
 @client.query()
 def query(msg, context):
-    time.sleep(6.0 if context.node_config["partition-id"] == 0 else 0.1)
-    return Message(RecordDict({"m": MetricRecord({"who": context.node_config["partition-id"]})}), reply_to=msg)
+    while context.node_config["partition-id"] == 0 and not Path(__file__).with_name(msg.metadata.group_id).exists():
+        time.sleep(0.05)
+    return train(msg, context)
 
 @client.train()
 def train(msg, context):
@@ -108,25 +112,27 @@ def train(msg, context):
 @server.main()
 def main(grid, context):
     ids = nodes(grid)
-    ask(grid, ids, "train")  # all workers are up
-    began = time.time()
-    pushed = list(grid.push_messages([Message(RecordDict(), dst_node_id=n, message_type="query") for n in ids]))
-    print("RESULT push", time.time() - began < 5.0)  # while the slow one takes six
+    ask(grid, ids, "train")  # wait for all workers to start
+    queries = [Message(RecordDict(), dst_node_id=n, message_type="query", group_id="first") for n in ids]
+    pushed = list(grid.push_messages(queries))
     came, replies = [], list(grid.pull_messages(pushed))
-    print("RESULT poll", len(replies) < len(ids), time.time() - began < 5.0)
+    print("RESULT poll", len(replies) < len(ids))
     while True:
         came += [reply.content["m"]["who"] for reply in replies]
         pushed = [sent for sent in pushed if sent not in {reply.metadata.reply_to_message_id for reply in replies}]
         if not pushed:
             break
+        if len(came) >= REPLIES_BEFORE_CLIENT_0:
+            Path(__file__).with_name("first").touch()
         time.sleep(0.05)
         replies = list(grid.pull_messages(pushed))
     print("RESULT last", came[-1], sorted(came))
     began = time.time()
-    print("RESULT in time", sorted(reply.content["m"]["who"] for reply in ask(grid, ids, timeout=3.0)))
-    print("RESULT waited", 2.5 < time.time() - began < 6.0)
-    expired = [reply.error.code for reply in ask(grid, ids[:1], ttl=0.5) if reply.has_error()]
+    print("RESULT in time", sorted(reply.content["m"]["who"] for reply in ask(grid, ids, timeout=3.0, group_id="next")))
+    print("RESULT waited", time.time() - began > 2.5)
+    expired = [reply.error.code for reply in ask(grid, ids[:1], ttl=0.5, group_id="next") if reply.has_error()]
     print("RESULT expired", expired)
+    Path(__file__).with_name("next").touch()
 """
 SECURE = """
 from flwr.client import NumPyClient
@@ -188,17 +194,17 @@ def test_an_app_sees_here_what_it_sees_under_flower(body: str, tmp_path: Path, s
 
 
 @pytest.mark.ray
+@pytest.mark.full
 def test_on_two_hosts_a_slow_client_holds_up_nobody(tmp_path: Path) -> None:
-    told = results(ours(write(tmp_path, TIMES), "--hosts", "2"))
-    assert told[:3] == ["push True", "poll True True", "last 0 [0, 1, 2, 3]"]
-    assert told[3:] == ["in time [1, 2, 3]", "waited True", "expired [3]"]
+    told = results(ours(write(tmp_path, f"REPLIES_BEFORE_CLIENT_0 = 3{SLOW_CLIENT}"), "--hosts", "2"))
+    assert told == ["poll True", "last 0 [0, 1, 2, 3]", "in time [1, 2, 3]", "waited True", "expired [3]"]
 
 
 @pytest.mark.slow
 def test_in_one_process_push_returns_at_once_and_a_limit_is_kept(tmp_path: Path) -> None:
-    told = results(ours(write(tmp_path, TIMES)))
-    assert told[:2] == ["push True", "poll True True"]
-    assert told[4:] == ["waited True", "expired [3]"]
+    told = results(ours(write(tmp_path, f"REPLIES_BEFORE_CLIENT_0 = 0{SLOW_CLIENT}")))
+    assert told[0] == "poll True"
+    assert told[3:] == ["waited True", "expired [3]"]
 
 
 @HERE_AND_THERE

@@ -110,6 +110,7 @@ def test_fedstale_in_a_server_app_is_fedsims_own_run(folder: Path) -> None:
 
 @pytest.mark.ray
 @pytest.mark.slow
+@pytest.mark.full
 def test_it_runs_under_flowers_own_engine(folder: Path) -> None:
     own(folder, 1)
     client = folder / "app" / "digits" / "client_app.py"  # that engine, started by hand, gives clients no run_config

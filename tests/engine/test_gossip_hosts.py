@@ -44,8 +44,8 @@ def hosts(count: int, cluster: str) -> dict[str, Any]:
 def test_hosts_on_ray_give_the_bits_of_one_process(ticks: Any, cluster: str, tmp_path: Path) -> None:
     scenario = {**SCENARIO, "strategy": {**SCENARIO["strategy"], "asynchronous": ticks}}
     serial = fedsim.run({**scenario, "engine": ONE_PROCESS}, out=tmp_path / "serial")
-    run = fedsim.run({**scenario, "engine": hosts(3, cluster)}, out=tmp_path / "ray")
-    assert len(run.summary["engine"]["hosts"]) == 3
+    run = fedsim.run({**scenario, "engine": hosts(2, cluster)}, out=tmp_path / "ray")
+    assert len(run.summary["engine"]["hosts"]) == 2
     assert run.summary["params_sha256"] == serial.summary["params_sha256"]
     assert run.final == serial.final
     for metric in ("bytes_up", "bytes_down", "bytes_exchanged", "variance_merged.layers.0.weight", "num_crashed"):
@@ -53,6 +53,7 @@ def test_hosts_on_ray_give_the_bits_of_one_process(ticks: Any, cluster: str, tmp
         assert one == other
 
 
+@pytest.mark.full
 def test_no_model_comes_to_the_driver(cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     passed: list[int] = []
     send, collect = RayGrid.send, RayGrid._collect

@@ -57,6 +57,7 @@ def test_host_processes_load_nothing_that_only_the_driver_needs(tmp_path: Path) 
 
 
 @pytest.mark.ray
+@pytest.mark.full
 def test_host_actors_load_nothing_that_only_the_driver_needs(cluster: str, tmp_path: Path) -> None:
     found = _loaded(tmp_path, {"kind": "ray", "address": cluster})
     assert len(found) == 2

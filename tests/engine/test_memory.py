@@ -87,6 +87,7 @@ def in_a_process(scenario: dict[str, Any], out: Path) -> dict[str, Any]:
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_memories_on_disk_take_no_memory_and_change_no_bit(tmp_path: Path) -> None:
     ram = in_a_process(LARGE, tmp_path / "ram")
     disk = in_a_process({**LARGE, "memory": {"tier": "disk"}}, tmp_path / "disk")

@@ -58,6 +58,7 @@ def test_true_stops_the_run_where_a_shorter_one_ends(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", [2, 3])
+@pytest.mark.usefixtures("quick_hosts")
 def test_hosts_that_train_ahead_stop_after_the_same_round(end: int, tmp_path: Path) -> None:
     engines: list[dict[str, Any]] = [{"kind": "serial"}, {"kind": "processes", "hosts": 2}]
     ends = {}

@@ -72,9 +72,12 @@ def test_shared_memory_leaves_no_file_open_and_cannot_be_read_after_its_end() ->
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale"])
+@pytest.mark.parametrize(
+    ("strategy", "hosts"),
+    [("fedstale", 1), *(pytest.param(name, 2, marks=pytest.mark.full) for name in ("fedavg", "fedstale"))],
+)
 def test_a_model_in_shared_memory_gives_the_bits_of_one_in_the_object_store_and_of_one_process(
-    strategy: str, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    strategy: str, hosts: int, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     posts: list[int] = []
     post = transport.post
@@ -89,7 +92,7 @@ def test_a_model_in_shared_memory_gives_the_bits_of_one_in_the_object_store_and_
         "strategy": {"name": strategy},
     }
     found = {fedsim.run(scenario, out=tmp_path / "serial").summary["params_sha256"]}
-    engine = {"kind": "ray", "hosts": 2, "address": cluster}
+    engine = {"kind": "ray", "hosts": hosts, "address": cluster}
     found.add(fedsim.run(scenario | {"engine": engine}, out=tmp_path / "sharing").summary["params_sha256"])
     assert len(posts) == 5
     monkeypatch.setattr(ray_hosts, "available", lambda: False)

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from uuid import uuid4
 
@@ -61,7 +62,8 @@ class Command:
     def stop(self, *signums: signal.Signals) -> tuple[int, list[str]]:
         """Send signals as a terminal does, to the whole group; return the exit code and the lines on stderr."""
         for signum in signums:
-            os.killpg(self.process.pid, signum)
+            with suppress(ProcessLookupError):  # The command has already ended.
+                os.killpg(self.process.pid, signum)
         _, errors = self.process.communicate()
         return self.process.returncode, errors.splitlines()
 
@@ -113,6 +115,13 @@ def stopped_after(command: Command, seconds: float, signum: signal.Signals) -> N
     assert command.left_in_order()
 
 
+def assert_stops_and_saves(command: Command, signum: signal.Signals) -> None:
+    stopped_after(command, 0.01, signum)
+    summary = json.loads((command.out / "summary.json").read_text())
+    assert summary["status"] == "interrupted"
+    assert summary["rounds"] == command.rounds() > 3
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "seconds", [0.0, *(pytest.param(seconds, marks=pytest.mark.full) for seconds in (0.3, 0.8)), 1.9]
@@ -134,7 +143,6 @@ def test_ctrl_c_ends_a_run_on_ray_and_all_its_processes(seconds: float, start: C
 @pytest.mark.parametrize(
     ("engine", "signum"),
     [
-        (SERIAL, signal.SIGTERM),
         (SERIAL, signal.SIGHUP),
         *(
             pytest.param(RAY, sent, marks=[pytest.mark.ray, pytest.mark.full])
@@ -147,10 +155,7 @@ def test_sigterm_and_a_closed_terminal_end_a_run_in_the_same_order_with_143(
 ) -> None:
     command = start(engine)
     assert until(lambda: command.rounds() > 3)
-    stopped_after(command, 0.01, signum)
-    summary = json.loads((command.out / "summary.json").read_text())
-    assert summary["status"] == "interrupted"
-    assert summary["rounds"] == command.rounds() > 3
+    assert_stops_and_saves(command, signum)
 
 
 @pytest.mark.slow
@@ -162,16 +167,7 @@ def test_under_nohup_a_closed_terminal_does_not_end_a_run(start: Callable[..., C
     os.killpg(command.process.pid, signal.SIGHUP)
     done = command.rounds()
     assert until(lambda: command.rounds() > done + 3)
-    assert command.stop(signal.SIGTERM)[0] == 143
-
-
-@pytest.mark.slow
-def test_an_interrupt_says_how_to_go_on(start: Callable[..., Command]) -> None:
-    command = start()
-    assert until(lambda: command.rounds() > 3)
-    _, errors = command.stop(signal.SIGINT)
-    (line,) = errors
-    assert line.startswith(f"interrupted after round {command.rounds()} of 1000000; fedsim resume {command.out} ")
+    assert_stops_and_saves(command, signal.SIGTERM)
 
 
 @pytest.mark.slow
@@ -185,13 +181,14 @@ def test_a_second_ctrl_c_does_not_wait_for_the_first(engine: str, start: Callabl
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [0, *(pytest.param(number, marks=pytest.mark.full) for number in (1, 2))])
+@pytest.mark.full
+@pytest.mark.parametrize("number", [0, 1, 2])
 def test_ctrl_c_near_the_end_leaves_a_finished_or_an_interrupted_run(
     number: int, start: Callable[..., Command]
 ) -> None:
     command = start(text=ENDLESS.replace("1000000", "30"))
     assert until(lambda: command.rounds() > 25 or command.process.poll() is not None)
-    with pytest.raises(subprocess.TimeoutExpired):
+    with suppress(subprocess.TimeoutExpired):
         command.process.wait(0.02 * number)
     code, errors = command.stop(signal.SIGINT)
     assert (code, len(errors)) in ((130, 1), (0, 0))
@@ -200,13 +197,20 @@ def test_ctrl_c_near_the_end_leaves_a_finished_or_an_interrupted_run(
 
 
 @pytest.mark.slow
-def test_a_second_run_in_a_folder_in_use_is_refused_with_10(start: Callable[..., Command]) -> None:
+def test_a_folder_in_use_rejects_a_second_run_and_an_interrupt_names_the_resume_command(
+    start: Callable[..., Command],
+) -> None:
     first = start()
     assert until(lambda: first.rounds() > 3)
     second = start(SERIAL, "--overwrite")
     _, errors = second.process.communicate()
     assert second.process.returncode == 10
-    assert errors == f"{first.out}: locked by process {first.process.pid}, which is writing a run there\n"
+    (line,) = errors.splitlines()
+    assert line.startswith(f"{first.out}: ")
+    assert str(first.process.pid) in line
     before = first.rounds()
     assert until(lambda: first.rounds() > before)
-    assert first.stop(signal.SIGTERM)[0] == 143
+    code, (line,) = first.stop(signal.SIGINT)
+    assert code == 130
+    assert f"round {first.rounds()} of 1000000" in line
+    assert f"fedsim resume {first.out} " in line

@@ -126,7 +126,8 @@ def test_a_round_is_dealt_anew_unless_memories_bind_clients_to_hosts(
 
 
 @pytest.mark.ray
-@pytest.mark.parametrize("sharing", [pytest.param(True, marks=pytest.mark.full), False])
+@pytest.mark.parametrize("sharing", [True, False])
+@pytest.mark.full
 def test_what_a_round_puts_into_the_object_store_is_freed(
     sharing: bool, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,6 +19,8 @@ from fedsim.engine.run.run import Run
 from fedsim.store.database import Store
 
 ROUNDS = 12
+ENDLESS = 100_000
+"""The rounds of a run that is killed from outside. It cannot finish first, however slow the test is."""
 BAD, ROUND = 4, 5
 """A client that brings its host down, and when."""
 COHORTS = [[0, 3, 4, 8], [1, 2, 9], [4, 5, 16], [0, 6, 13], [2, 4, 7, 8]]
@@ -76,6 +78,13 @@ def assert_as_undisturbed(run: Run, other: Run) -> None:
     pd.testing.assert_frame_equal(rows_in_store(run), rows_in_store(other), check_exact=True)
     pd.testing.assert_frame_equal(rows_in_file(run), rows_in_file(other))
     assert not list(run.folder.rglob("*.tmp"))
+
+
+def assert_resumes_as_undisturbed(folder: Path, strategy: str) -> None:
+    """Resume a killed endless run for a few more rounds, and compare it with a serial run of that length."""
+    rounds = (folder / "rounds.csv").read_text().count("\n") + 5
+    serial = fedsim.run(scene(strategy, rounds=rounds), out=folder.parent / "serial" / "run")
+    assert_as_undisturbed(fedsim.resume(folder, rounds=rounds), serial)
 
 
 def notices(run: Run) -> list[dict[str, Any]]:

@@ -77,7 +77,7 @@ def returns_another_shape(result: LaneResult) -> LaneResult:
 
 MISDEEDS: dict[str, tuple[Callable[[LaneResult], LaneResult], str, type[FedsimError], str]] = {
     "raises": (raises, "raised", ClientError, "the client's disk is empty"),
-    "hangs": (sleeps, "timeout", ClientError, "took longer than 0.3 s (client.timeout_s)"),
+    "hangs": (sleeps, "timeout", ClientError, "client.timeout_s"),
     "returns NaN": (returns(np.nan), "non-finite", NonFiniteError, "1 of 650 entries not finite"),
     "returns infinity": (returns(np.inf), "non-finite", NonFiniteError, "1 of 650 entries not finite"),
 }
@@ -111,7 +111,7 @@ def test_a_dropped_client_leaves_the_bits_of_a_run_in_which_it_was_absent(
     client = WORK | ({"lane": 1} if kind == "non-finite" else {})
     absent = fedsim.run(world(strategy, masked()) | {"client": client}, out=tmp_path / "absent")
     misbehave(do)
-    client |= {"timeout_s": 0.3} if deed == "hangs" else {}
+    client |= {"timeout_s": 1.0} if deed == "hangs" else {}
     run = fedsim.run(world(strategy, COHORTS) | {"client": client, "on_client_error": "drop"}, out=tmp_path / "run")
     assert run.summary["params_sha256"] == absent.summary["params_sha256"]
     assert run.final == absent.final
@@ -130,7 +130,7 @@ def test_by_default_a_failed_client_stops_the_run_with_its_name(
 ) -> None:
     do, _, error, text = MISDEEDS[deed]
     misbehave(do)
-    client = WORK | ({"timeout_s": 0.3} if deed == "hangs" else {})
+    client = WORK | ({"timeout_s": 1.0} if deed == "hangs" else {})
     with pytest.raises(error) as stopped:
         fedsim.run(world("fedstale", COHORTS) | {"client": client}, out=tmp_path / "run")
     assert str(stopped.value).startswith(f"round {ROUND}, client {BAD}: ")

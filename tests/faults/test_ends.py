@@ -11,11 +11,10 @@ from pathlib import Path
 import grpc
 import pytest
 
-import fedsim
 from benchmarks.victims import CODES, Command, as_documented, environment, until
-from fedsim.engine.run.run import Run, resume
+from fedsim.engine.run.run import Run
 from fedsim.metrics.summary import read_summary
-from tests.faults.scenes import assert_as_undisturbed, scene, undisturbed
+from tests.faults.scenes import ENDLESS, assert_as_undisturbed, assert_resumes_as_undisturbed, scene, undisturbed
 
 pytestmark = [
     pytest.mark.faults,
@@ -24,9 +23,6 @@ pytestmark = [
     # files and processes that Ray itself leaves to the garbage collector
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
-
-LONG = 60
-"""Rounds of runs that something happens to; slow ones, so that it happens in their middle."""
 
 
 @pytest.fixture
@@ -42,18 +38,6 @@ def start() -> Iterator[Callable[..., Command]]:
         if command.process.poll() is None:
             command.process.kill()
             command.process.communicate()
-
-
-def long_scene(strategy: str, hosts: int = 2) -> dict[str, object]:
-    client = {"local_steps": 150, "batch_size": 8, "lr": 0.01}
-    return scene(strategy, rounds=LONG, client=client, engine={"kind": "ray", "hosts": hosts})
-
-
-@pytest.fixture(scope="module")
-def quiet_end(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """The long run without Ray and without a fault."""
-    scenario = long_scene("fedstale") | {"engine": {"kind": "serial"}}
-    return fedsim.run(scenario, out=tmp_path_factory.mktemp("quiet") / "run")
 
 
 def holders(folder: str) -> set[str]:
@@ -126,27 +110,35 @@ def assert_closed_to_others(command: Command) -> None:
     [victim if victim in ("driver", "raylet") else pytest.param(victim, marks=pytest.mark.full) for victim in CODES],
 )
 def test_a_run_of_which_a_part_is_killed_ends_as_documented_leaves_nothing_and_can_be_resumed(
-    victim: str, start: Callable[..., Command], quiet_end: Run, tmp_path: Path
+    victim: str, start: Callable[..., Command], tmp_path: Path
 ) -> None:
-    command = start(tmp_path / "a", long_scene("fedstale"))
-    assert until(lambda: command.rounds() >= LONG // 4)
+    command = start(tmp_path / "a", scene("fedstale", rounds=ENDLESS, engine={"kind": "ray", "hosts": 1}))
+    assert until(lambda: command.rounds() >= 5)
     session = command.session()
     if victim == "driver":
         assert_closed_to_others(command)
     command.kill(victim)
-    assert as_documented(command, victim) == ""
+    if victim == "host":  # The run replaces the host and goes on.
+        killed_in = command.rounds()
+        assert until(lambda: command.rounds() > killed_in + 20)
+        command.process.terminate()
+        assert command.ended()[0] == 143
+    else:
+        assert as_documented(command, victim) == ""
     assert_nothing_left(command, session)
-    assert_as_undisturbed(resume(command.out), quiet_end)
+    assert_resumes_as_undisturbed(command.out, "fedstale")
 
 
+@pytest.mark.full
 def test_behind_flowers_engine_a_session_is_as_closed_as_our_own(start: Callable[..., Command], tmp_path: Path) -> None:
-    command = start(tmp_path / "a", long_scene("fedavg") | {"engine": {"kind": "flower"}})
+    command = start(tmp_path / "a", scene("fedavg", rounds=ENDLESS, engine={"kind": "flower"}))
     assert until(lambda: command.rounds() > 1)
     assert_closed_to_others(command)
     command.process.terminate()
     assert command.ended()[0] == 143
 
 
+@pytest.mark.full
 def test_two_runs_at_once_do_not_disturb_each_other_and_leave_nothing(
     start: Callable[..., Command], tmp_path: Path
 ) -> None:

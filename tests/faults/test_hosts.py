@@ -27,6 +27,7 @@ from tests.faults.scenes import (
     BAD,
     COHORTS,
     ROUND,
+    STRATEGIES,
     assert_as_undisturbed,
     notices,
     poisoned_host,
@@ -42,6 +43,8 @@ pytestmark = [
     # files and processes that Ray itself leaves to the garbage collector
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
+KILL_AND_FREEZE = {("collect", 3): ([1], signal.SIGKILL), ("collect", 9): ([0], signal.SIGSTOP)}
+MANY_FAULTS = KILL_AND_FREEZE | {("send", 6): ([0, 1], signal.SIGKILL), ("checkpoint.nodes", 6): ([0], signal.SIGKILL)}
 
 
 @pytest.fixture(scope="module")
@@ -74,18 +77,16 @@ class Killer:
 
 
 @pytest.mark.parametrize(
-    "strategy", ["fedstale", *(pytest.param(name, marks=pytest.mark.full) for name in ("fedavg", "gossip"))]
+    ("strategy", "plan"),
+    [
+        pytest.param("fedstale", KILL_AND_FREEZE, id="fedstale"),
+        *(pytest.param(name, MANY_FAULTS, id=f"{name}, many faults", marks=pytest.mark.full) for name in STRATEGIES),
+    ],
 )
 def test_dead_and_frozen_hosts_are_replaced_and_change_no_bit(
-    strategy: str, ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    strategy: str, plan: Any, ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hosted_grid, "HUNG_S", 5.0)
-    plan = {
-        ("collect", 3): ([1], signal.SIGKILL),
-        ("send", 6): ([0, 1], signal.SIGKILL),
-        ("checkpoint.nodes", 6): ([0], signal.SIGKILL),
-        ("collect", 9): ([0], signal.SIGSTOP),
-    }
     killer = Killer(monkeypatch, plan)
     scenario = scene(strategy, engine={"kind": "ray", "hosts": 2})
     run = execute(read(scenario, {}), out=tmp_path / "run", ray=ray, at=killer.at)
@@ -150,7 +151,7 @@ def test_a_client_that_brings_its_host_down_is_found_and_left_out(
     monkeypatch.setattr(RayGrid, "actor_type", poisoned(deed))
     monkeypatch.setattr(hosted_grid, "GRACE_S", 3.0)
     engine = {"kind": "ray", "hosts": 2}
-    client |= {"timeout_s": 0.5} if deed == "is stuck" else {}
+    client |= {"timeout_s": 1.0} if deed == "is stuck" else {}
     scenario = world(strategy, cohorts, engine=engine, client=client, on_client_error="drop")
     run = execute(read(scenario, {}), out=tmp_path / "run", ray=ray)
     assert run.summary["params_sha256"] == without.summary["params_sha256"]
@@ -172,6 +173,7 @@ def test_by_default_a_client_that_brings_its_host_down_stops_the_run_with_3(
     assert stopped.value.exit_code == 3
 
 
+@pytest.mark.full
 def test_hosts_that_find_no_place_end_the_run_with_4_and_the_numbers(ray: RaySession, tmp_path: Path) -> None:
     engine = {"kind": "ray", "hosts": 4, "nodes": 4, "capacity_timeout_s": 12}
     told: list[str] = []

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import fedsim
+from benchmarks.victims import until
 from fedsim.api import read
 from fedsim.backends import hosted_grid
 from fedsim.backends.processes import hosts as process_hosts
@@ -22,14 +23,16 @@ from fedsim.backends.processes.grid import ProcessGrid
 from fedsim.backends.processes.hosts import Hosts
 from fedsim.backends.processes.worker import Worker
 from fedsim.core import CapacityError, ClientError
-from fedsim.engine.run.run import execute, resume
+from fedsim.engine.run.run import execute
 from fedsim.metrics.peak_rss import family
 from fedsim.system.portable import command_of
 from tests.faults.scenes import (
     BAD,
     COHORTS,
+    ENDLESS,
     ROUND,
     assert_as_undisturbed,
+    assert_resumes_as_undisturbed,
     notices,
     poisoned_host,
     scene,
@@ -37,7 +40,7 @@ from tests.faults.scenes import (
     world,
 )
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.faults
 
 TWO = {"kind": "processes", "hosts": 2}
 
@@ -118,6 +121,7 @@ def test_where_python_cannot_fork_hosts_are_fresh_processes_and_are_replaced_ali
 
 
 @pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale"])
+@pytest.mark.usefixtures("quick_hosts")
 def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_bit(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -155,6 +159,7 @@ def poisoned(deed: str) -> type[Worker]:
 @pytest.mark.parametrize(
     ("strategy", "deed", "kind"), [("fedavg", "kills", "host"), ("fedstale", "is stuck", "timeout")]
 )
+@pytest.mark.usefixtures("quick_hosts")
 def test_a_client_that_brings_its_host_down_is_found_and_left_out(
     strategy: str, deed: str, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,7 +169,7 @@ def test_a_client_that_brings_its_host_down_is_found_and_left_out(
     without = fedsim.run(world(strategy, absent, client=client), out=tmp_path / "without")
     monkeypatch.setattr(ProcessGrid, "worker_type", poisoned(deed))
     monkeypatch.setattr(hosted_grid, "GRACE_S", 3.0)
-    client |= {"timeout_s": 0.5} if deed == "is stuck" else {}
+    client |= {"timeout_s": 1.0} if deed == "is stuck" else {}
     scenario = world(strategy, cohorts, engine=TWO, client=client, on_client_error="drop")
     run = execute(read(scenario, {}), out=tmp_path / "run")
     assert run.summary["params_sha256"] == without.summary["params_sha256"]
@@ -173,6 +178,7 @@ def test_a_client_that_brings_its_host_down_is_found_and_left_out(
     assert run.rounds.query("metric == 'num_crashed'")["value"].sum() == 1
 
 
+@pytest.mark.usefixtures("quick_hosts")
 def test_by_default_a_client_that_brings_its_host_down_stops_the_run_with_3(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +192,7 @@ def test_by_default_a_client_that_brings_its_host_down_stops_the_run_with_3(
     assert stopped.value.exit_code == 3
 
 
+@pytest.mark.usefixtures("quick_hosts")
 def test_a_host_killed_for_memory_is_told_apart_with_the_numbers_to_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -199,6 +206,7 @@ def test_a_host_killed_for_memory_is_told_apart_with_the_numbers_to_change(
     assert "lower engine.hosts (now 2), client.lane (now auto), memory.dtype (bfloat16)" in told["text"]
 
 
+@pytest.mark.usefixtures("quick_hosts")
 def test_a_host_for_which_there_is_no_memory_ends_the_run_with_4(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -219,12 +227,11 @@ def test_a_host_for_which_there_is_no_memory_ends_the_run_with_4(
     "signum",
     [signal.SIGKILL, *(pytest.param(signum, marks=pytest.mark.full) for signum in (signal.SIGTERM, signal.SIGINT))],
 )
+@pytest.mark.usefixtures("quick_hosts")
 def test_whatever_ends_the_driver_no_process_stays_and_a_resume_ends_the_run(
     signum: signal.Signals, tmp_path: Path
 ) -> None:
-    client = {"local_steps": 150, "batch_size": 8, "lr": 0.01}
-    scenario = scene("fedstale", rounds=40, client=client)
-    alone = fedsim.run(scenario, out=tmp_path / "alone")
+    scenario = scene("fedstale", rounds=ENDLESS)
     text = f"import fedsim; fedsim.run({scenario | {'engine': TWO}!r}, out={str(tmp_path / 'a' / 'run')!r})"
     with subprocess.Popen([sys.executable, "-c", text], stderr=subprocess.DEVNULL) as driver:
         rows = tmp_path / "a" / "run" / "rounds.csv"
@@ -235,8 +242,5 @@ def test_whatever_ends_the_driver_no_process_stays_and_a_resume_ends_the_run(
         assert len(all_of_it) == 4  # driver, parent, two hosts
         driver.send_signal(signum)
         assert driver.wait() != 0
-    until = time.monotonic() + 30.0
-    while not all(gone(process) for process in all_of_it):
-        assert time.monotonic() < until
-        time.sleep(0.05)
-    assert_as_undisturbed(resume(tmp_path / "a" / "run"), alone)
+    assert until(lambda: all(map(gone, all_of_it)))
+    assert_resumes_as_undisturbed(rows.parent, "fedstale")

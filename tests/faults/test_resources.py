@@ -17,7 +17,7 @@ from tests.faults.scenes import scene
 pytestmark = [
     pytest.mark.faults,
     pytest.mark.ray,
-    pytest.mark.slow,
+    pytest.mark.full,
     pytest.mark.timeout(600),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
@@ -40,7 +40,7 @@ def slope(values: list[int]) -> float:
     return float(np.median((y[second] - y[first]) / (second - first)))
 
 
-@pytest.mark.parametrize("strategy", ["fedstale", pytest.param("gossip", marks=pytest.mark.full)])
+@pytest.mark.parametrize("strategy", ["fedstale", "gossip"])
 def test_five_hundred_rounds_need_no_more_memory_than_two_hundred(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -30,7 +30,7 @@ def mlp_data(tmp_path_factory):
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize("strategy", ["fedavg", "fedstale", "scaffold"])
+@pytest.mark.parametrize("strategy", ["fedavg", pytest.param("fedstale", marks=pytest.mark.full), "scaffold"])
 def test_transfers_of_the_mlp_are_small_and_do_not_grow_with_the_cohort(strategy, mlp_data):
     workload, path = mlp_data
     source = workload.scenario(path, 2, {"kind": "serial", "nodes": 4}) | {"strategy": {"name": strategy}}
@@ -60,7 +60,9 @@ CASES = {
 
 
 @pytest.mark.simulated
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.full) if name == "fisher" else name for name in CASES]
+)
 def test_no_update_of_a_client_is_transferred(name):
     source = scenario(**CASES[name] | EVERYONE, model={"name": "mlp", "hidden": [200]}, engine={"kind": "serial"})
     few, many = (last_round(source, data__clients=count, engine__nodes=1) for count in (2, 10))
@@ -79,7 +81,24 @@ OTHERS = {
 }
 
 
-@pytest.mark.parametrize("name", CASES | OTHERS)
+SIMILAR_TO_TEST_CASES = {
+    "fedexp",
+    "fedvarp",
+    "fisher",
+    "mifa",
+    "feddyn",
+    "amplified_scaffold",
+    "fedadmm",
+    "fedhyper",
+    "mime-lite",
+    "buffers",
+}
+
+
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=pytest.mark.full) if name in SIMILAR_TO_TEST_CASES else name for name in CASES | OTHERS],
+)
 def test_the_gpu_agrees_with_the_cpu(name):
     source = scenario(**(CASES | OTHERS)[name] | (EVERYONE if name == "scaffnew" else {}))
     gpu, cpu = run(source), run(source, "cpu")

@@ -142,6 +142,7 @@ class Elsewhere(Sgd):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("work", ["Counts", "Hooks"])
+@pytest.mark.usefixtures("quick_hosts")
 def test_what_work_leaves_on_the_module_is_gone_for_the_next_client(own: Path, work: str) -> None:
     (own / "work.py").write_text(WORK)
     runs = [

@@ -36,7 +36,15 @@ CANNOT_BE_WRONG = {
 }  # fmt: skip
 """They take nothing, or any text: there is no request against their schema."""
 RIGHT, WRONG = schemathesis.GenerationMode.POSITIVE, schemathesis.GenerationMode.NEGATIVE
-TRIED = [*((one, RIGHT) for one in OPERATIONS), *((one, WRONG) for one in OPERATIONS if one not in CANNOT_BE_WRONG)]
+WITH_MOST_INPUTS = {"POST /api/events", "GET /api/compare", "GET /api/runs/{run}/series"}
+TRIED = [
+    *((one, RIGHT) for one in OPERATIONS),
+    *(
+        pytest.param(one, WRONG, marks=() if one in WITH_MOST_INPUTS else pytest.mark.full)
+        for one in OPERATIONS
+        if one not in CANNOT_BE_WRONG
+    ),
+]
 
 
 @pytest.fixture

@@ -69,14 +69,13 @@ LOCAL = ("http://127.0.0.1:", "data:", "blob:")
 
 
 @pytest.fixture
-def shoot(page: Page, tmp_path: Path) -> Callable[[str], None]:
-    """Keep a picture of the page, in FEDSIM_TEST_SCREENSHOTS or beside the test's other files."""
-    folder = Path(os.environ.get("FEDSIM_TEST_SCREENSHOTS") or tmp_path)
-    folder.mkdir(parents=True, exist_ok=True)
+def shoot(page: Page) -> Callable[[str], None]:
+    """Return a function that saves a screenshot if the variable FEDSIM_TEST_SCREENSHOTS names a folder."""
 
     def shoot(name: str) -> None:
-        width = page.viewport_size["width"] if page.viewport_size else 0
-        page.screenshot(path=folder / f"{name}-{width}.png", full_page=True)
+        if folder := os.environ.get("FEDSIM_TEST_SCREENSHOTS"):
+            width = page.viewport_size["width"] if page.viewport_size else 0
+            page.screenshot(path=Path(folder, f"{name}-{width}.png"), full_page=True)
 
     return shoot
 

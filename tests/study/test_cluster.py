@@ -125,6 +125,7 @@ def test_a_study_on_a_cluster_equals_one_here_and_takes_its_files_along(
 
 @pytest.mark.ray
 @pytest.mark.faults
+@pytest.mark.full
 def test_a_run_that_ends_its_process_takes_no_other_with_it(
     cluster: str, world: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,6 +144,7 @@ def test_a_run_that_ends_its_process_takes_no_other_with_it(
 
 @pytest.mark.ray
 @pytest.mark.faults
+@pytest.mark.full
 def test_an_interrupted_study_saves_its_runs_and_goes_on(cluster: str, world: dict[str, Any], tmp_path: Path) -> None:
     marks = tmp_path / "marks"
     world |= {"engine": {"kind": "auto", "address": cluster}, "sweep": {"seed": [1, 2]}, "rounds": 40}

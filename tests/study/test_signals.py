@@ -26,7 +26,9 @@ compare: [{name: fedavg}, {name: mifa}]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("signum", "code"), [(signal.SIGTERM, 143), (signal.SIGINT, 130)])
+@pytest.mark.parametrize(
+    ("signum", "code"), [pytest.param(signal.SIGTERM, 143, marks=pytest.mark.full), (signal.SIGINT, 130)]
+)
 def test_all_runs_under_way_are_saved(signum: signal.Signals, code: int, tmp_path: Path) -> None:
     (tmp_path / "s.yaml").write_text(ENDLESS)
     command = [sys.executable, "-m", "fedsim", "compare", "s.yaml", "--seeds", "1", "--parallel", "2", "--out", "all"]
