@@ -40,9 +40,6 @@ from fedsim.task import LearningTask
 if TYPE_CHECKING:
     from flwr.app import RecordDict
 
-HEARTBEAT_S = 2.0
-"""The interval between a host's heartbeats, which a background thread sends."""
-
 
 Publications = Mapping[int, Any]
 """The data that nodes publish for other nodes in one phase of a round, by node. Only gossip uses it."""

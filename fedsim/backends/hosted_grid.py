@@ -26,10 +26,6 @@ ATTEMPTS = 3
 """After a host is lost this many times in one round, its clients are tried one by one to find the cause."""
 GRACE_S = 10.0
 """The time that a host may take in addition to its clients' `client.timeout_s`."""
-
-
-PATIENCE_S = 10.0
-"""After this long without a reply, the driver logs what it is waiting for."""
 HUNG_S = 20.0
 """A host that has sent no heartbeat for this long counts as frozen and is killed."""
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import Connection
 from typing import Any, ClassVar
 
-from fedsim.backends.host import HEARTBEAT_S
+from fedsim.backends.heartbeat import HEARTBEAT_S
 from fedsim.backends.host_factory import create_host
 from fedsim.backends.processes.transport import Packed, Packer
 from fedsim.backends.shared_memory import Reader
