@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate, pairwise
 from typing import Any
@@ -222,6 +222,24 @@ def unpack(content: RecordDict) -> tuple[str, dict[str, Any], dict[str, npt.NDAr
             assert isinstance(value, bytes)
             arrays[name] = np.frombuffer(value, np.dtype(dtype.removeprefix("|")) if dtype != "|b1" else np.bool_)
     return str(config["action"]), json.loads(str(config["told"])), arrays
+
+
+def pack_values(action: str, values: Sequence[Any]) -> RecordDict:
+    """Encode the arguments or results of a call. Each is an array of any shape or a JSON value.
+
+    >>> unpack_values(pack_values("read", [3, np.array([[1, 2]])]))
+    [3, array([[1, 2]])]
+    """
+    arrays = {str(place): value for place, value in enumerate(values) if isinstance(value, np.ndarray)}
+    plain = [value.shape if isinstance(value, np.ndarray) else value for value in values]
+    return pack(action, {"values": plain}, **arrays)
+
+
+def unpack_values(content: RecordDict) -> list[Any]:
+    """Decode a record made by `pack_values`."""
+    _, fields, arrays = unpack(content)
+    values = enumerate(fields["values"])
+    return [arrays[str(place)].reshape(value) if str(place) in arrays else value for place, value in values]
 
 
 def num_bytes(content: RecordDict) -> int:

@@ -28,6 +28,8 @@ NODE = "node"
 TIMING = "timing"
 WHERE = "where"
 NOWHERE = -1
+QUERIES = ("audit", "get_lane_size", "find_personalized_clients", "read_client_tensors")
+"""The methods of a node that the server may call. Each argument and the result is an array or a JSON value."""
 
 
 class NodeApp(ClientApp):
@@ -50,7 +52,7 @@ class NodeApp(ClientApp):
         """Handle one message: a query for this SuperNode's partition, a call of a node's method, or a training task."""
         content = message.content
         if records.RECORD in content:
-            action, fields, given = records.unpack(content)
+            action, _, _ = records.unpack(content)
             if action == WHERE:
                 config = context.node_config
                 files = [[list(one.key), one.role, one.path, one.sha256] for one in self.read(context)]
@@ -66,7 +68,7 @@ class NodeApp(ClientApp):
         node = host.nodes[index]
         _load_state(node, host, context)
         if records.RECORD in content:
-            answer = _call(node, action, fields, given)
+            answer = _call(node, action, records.unpack_values(content))
         else:
             began = perf_counter()
             answer = host.handle(index, content)
@@ -96,16 +98,12 @@ def _key(node: int, name: str) -> str:
     return f"memory-{node}" if name == DELTA else f"memory-{node}.{name}"
 
 
-def _call(node: Node, action: str, fields: dict[str, Any], given: dict[str, Any]) -> RecordDict:
-    """Call a node's `audit`, `get_lane_size`, `save` or `restore` method."""
-    if action == "get_lane_size":
-        return records.pack(action, {"result": called(node, action, ())})
-    if action == "audit":
-        return records.pack(action, {}, result=node.audit(given["weights"], fields["name"]))
-    assert action in ("save", "restore"), f"nodes under Flower cannot {action}"
-    text = fields["place"]
-    place = text and (CheckpointURL(text) if "://" in text else Path(text))
-    return records.pack(action, {"result": called(node, action, (place, fields["round"]))})
+def _call(node: Node, action: str, values: list[Any]) -> RecordDict:
+    """Call a node's `save` or `restore` method, or one of `QUERIES`."""
+    assert action in ("save", "restore", *QUERIES), f"nodes under Flower cannot {action}"
+    if action not in QUERIES and values[0] is not None:
+        values[0] = CheckpointURL(values[0]) if "://" in values[0] else Path(values[0])
+    return records.pack_values(action, [called(node, action, values)])
 
 
 class StoredHost:

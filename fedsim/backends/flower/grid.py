@@ -230,21 +230,17 @@ class FlowerGrid(NodeGrid):
         self._collect()
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call `save` or `restore` (shared location, round), `audit` (weights, name) or `get_lane_size` on nodes."""
+        """Call `save` or `restore` (shared location, round), or one of `client_app.QUERIES`, on each given node."""
         self.check_not_emptied(method)
         self._collect()
         for node, given in arguments.items():
-            if method == "audit":
-                content = records.pack(method, {"name": given[1]}, weights=given[0])
-            elif not given:
-                content = records.pack(method, {})
-            else:
-                place, round = given
-                content = records.pack(method, {"place": None if place is None else str(place), "round": round})
+            if method in ("save", "restore") and given[0] is not None:
+                given = (str(given[0]), *given[1:])
+            content = records.pack_values(method, given)
             self._waiting.append(_Request(f"{method}-{node}", node, content, MessageType.QUERY))
-        answers = {node: records.unpack(content) for node, content in self._collect().values()}
+        answers = {node: records.unpack_values(content)[0] for node, content in self._collect().values()}
         self.emptied = False
-        return {node: arrays["result"] if arrays else fields["result"] for node, (_, fields, arrays) in answers.items()}
+        return answers
 
     def describe(self) -> dict[str, Any]:
         """Return the backend's name, the number of nodes and the training method."""
