@@ -11,14 +11,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from html import escape
-from math import floor, isfinite, log10, nan
+from math import floor, log10, nan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
 from fedsim.analysis.bands import Band, band
-from fedsim.analysis.curves.x_axis import SENT, over_bytes
+from fedsim.analysis.budgets import SOURCES, BudgetCurves, arrange_panels, place_on_budgets
+from fedsim.analysis.curves.x_axis import SENT, Measured, over_bytes
 from fedsim.analysis.figures import Forest, Panel
 from fedsim.analysis.frames import COLUMNS, load_runs
 from fedsim.analysis.outcome import RunResult
@@ -35,7 +36,15 @@ from fedsim.analysis.paired import (
     rounds_to_target,
     t_interval,
 )
-from fedsim.analysis.tables import TextTable, describe_final_values, format_with_interval, number, scrollable
+from fedsim.analysis.staleness import build_staleness_panels
+from fedsim.analysis.tables import (
+    TextTable,
+    describe_final_values,
+    format_difference,
+    format_with_interval,
+    number,
+    scrollable,
+)
 from fedsim.analysis.tuned import Tuning
 from fedsim.core.config.plain import plain_value
 from fedsim.metrics.metric import Better
@@ -175,7 +184,7 @@ class Comparison:
     @cached_property
     def _series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
         """(metric, label) -> seed -> (rounds, values), for the metrics of the measures."""
-        wanted = {*SENT, *(one.metric for one in self._candidate_measures)} | (
+        wanted = {*SENT, *SOURCES, *(one.metric for one in self._candidate_measures)} | (
             {self.asked.metric} if self.asked else set()
         )
         found: dict[tuple[str, str], dict[int, tuple[Any, Any]]] = {}
@@ -187,8 +196,18 @@ class Comparison:
 
     def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
         """Return a strategy's (rounds, values) for each seed. Failed runs are excluded unless all runs failed."""
-        found, failed = self._series.get((metric, label), {}), {e.seed for e in self.failed if e.label == label}
-        return [one for seed, one in found.items() if seed not in failed] or list(found.values())
+        return list((self._read_completed(metric, label) or self._series.get((metric, label), {})).values())
+
+    def _read_completed(self, metric: str, label: str) -> dict[int, Measured]:
+        failed = {e.seed for e in self.failed if e.label == label}
+        return {seed: one for seed, one in self._series.get((metric, label), {}).items() if seed not in failed}
+
+    @cached_property
+    def budgets(self) -> list[BudgetCurves]:
+        """The main metric over simulated seconds and over client updates. Empty unless all runs have a clock."""
+        main = [one.metric for one in self.measures if one.better is not None and not one.per_round][:1]
+        main = main if self.asked is None else [self.asked.metric]
+        return [found for metric in main for found in place_on_budgets(metric, self.labels, self._read_completed)]
 
     @cached_property
     def lost(self) -> list[ComparedRun]:
@@ -373,7 +392,9 @@ class Comparison:
             sent = {label: next(filter(None, (self.series(m, label) for m in SENT)), []) for label in self.labels}
             bytes_too = over_bytes(panels[0], sent) if isinstance(panels[0], Panel) else None
             panels += [] if bytes_too is None else [bytes_too]
-        return panels
+        summaries = {label: [e.outcome.summary for e in self.entries if e.label == label] for label in self.labels}
+        staleness = build_staleness_panels(summaries)
+        return [*arrange_panels(panels, self.budgets, self._read_completed, self.labels), *staleness]
 
     def plot(self) -> Figure:
         """Return a matplotlib figure with the curves, their confidence bands, and the paired differences."""
@@ -431,10 +452,21 @@ def _columns(name: str, found: Interval) -> dict[str, float]:
 
 
 def tables(found: Comparison) -> list[TextTable]:
-    """Return the text tables of a comparison: tuning results, one table per measure, and rounds to the target."""
+    """Return the text tables of a comparison: tuning results, one table per measure, and the cost of the target."""
     result = [] if found.tuning is None else [found.tuning.as_table()]
     result += [_measure_table(found, k) for k in range(len(found.measures))]
-    return [*result, _target_table(found)] if found.target is not None else result
+    result += [] if found.target is None else [_target_table(found)]
+    return result + [table for _, table in list_budget_tables(found)]
+
+
+def list_budget_tables(found: Comparison) -> list[tuple[str, TextTable]]:
+    """Return (metric, table) for the values at equal simulated time and client updates, and the cost of the target."""
+    made, target = [], found.target
+    for curves in found.budgets:
+        made.append((curves.metric, curves.tabulate_values(found.baseline)))
+        if target is not None and target.metric == curves.metric:
+            made.append((curves.metric, curves.tabulate_costs(found.baseline, target.value)))
+    return made
 
 
 def remarks(found: Comparison) -> TextTable | None:
@@ -494,16 +526,6 @@ def _target_table(found: Comparison) -> TextTable:
 
 def _p(found: Difference) -> str:
     return "<1e-16" if found.p_value < 1e-16 else number(found.p_value, ".2g")
-
-
-def format_difference(found: Difference, form: str = ".3g") -> str:
-    """Format a mean difference with its confidence interval."""
-    if not isfinite(found.mean):
-        return "–"
-    if not isfinite(found.low):
-        return f"{found.mean:+{form}}"
-    middle = 0.0 if abs(found.mean) < 1e-9 * found.half else found.mean  # Show a rounding error as zero.
-    return f"{middle:+{form}} [{found.low:+{form}}, {found.high:+{form}}]"
 
 
 def html_of_comparison(found: Comparison) -> str:

@@ -18,6 +18,7 @@ import numpy as np
 
 from fedsim.analysis.attendance import blocks
 from fedsim.analysis.bands import Band, band
+from fedsim.analysis.budgets import SOURCES, BudgetCurves, arrange_panels, place_on_budgets
 from fedsim.analysis.figures import Forest, Panel, draw
 from fedsim.analysis.frames import about
 from fedsim.analysis.grouping import NOT_COMPARED, RunGroup, common_name, flat, groups, not_counted
@@ -27,6 +28,7 @@ from fedsim.analysis.paper_figure import figure
 from fedsim.analysis.pictures.canvas import DPI, blank, saved
 from fedsim.analysis.pictures.clusters import clusters, memberships
 from fedsim.analysis.pictures.presence import presence
+from fedsim.analysis.staleness import build_staleness_panels
 from fedsim.analysis.tables import TextTable, format_with_interval, number
 from fedsim.core import ScenarioError
 from fedsim.metrics.registry import bounds, called, direction, select_task_metrics
@@ -72,7 +74,8 @@ class Report:
 
     @cached_property
     def _parts(self) -> dict[Pair, Series]:
-        return series(self.store, {(row.run, metric): -1 for row in self.rows for metric in self._candidate_metrics})
+        wanted = (*self._candidate_metrics, *SOURCES)
+        return series(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
 
     @cached_property
     def _candidate_metrics(self) -> list[str]:
@@ -84,6 +87,17 @@ class Report:
         """Return the series of a group's seeds."""
         found = {seed: self._parts.get((run, metric)) for seed, run in group.by_seed.items()}
         return {seed: one for seed, one in found.items() if one is not None}
+
+    def _read_counted(self, metric: str, label: str) -> dict[int, Series]:
+        """Return the series of a group's seeds, or none if the group is excluded from the statistics."""
+        group = next(group for group in self.grouped if group.label == label)
+        return self._of(group, metric) if group.results or len(self.rows) == 1 else {}
+
+    @cached_property
+    def budgets(self) -> list[BudgetCurves]:
+        """The first metric over simulated seconds and over client updates. Empty unless all runs have a clock."""
+        labels = [group.label for group in self.grouped]
+        return [one for metric, _ in self.measured[:1] for one in place_on_budgets(metric, labels, self._read_counted)]
 
     @cached_property
     def measured(self) -> list[tuple[str, str]]:
@@ -131,7 +145,12 @@ class Report:
             rows = {label: found for label, found in self.differences(metric).items() if found.count}
             if rows:
                 made.insert(min(2, len(made)), Forest(f"{title}: paired difference to {self.grouped[0].label}", rows))
-        return made + self._clustered()
+        labels = [group.label for group in self.grouped]
+        summaries = {row.run: row.summary for row in self.rows}
+        staleness = build_staleness_panels(
+            {g.label: map(summaries.__getitem__, g.by_seed.values()) for g in self.grouped}
+        )
+        return [*arrange_panels(made, self.budgets, self._read_counted, labels), *staleness, *self._clustered()]
 
     def _clustered(self) -> list[Panel]:
         """Return the per-cluster curves. Only each group's first seed is used, as cluster numbers vary by seed."""
@@ -191,7 +210,7 @@ class Report:
             when = "mean over rounds" if metric in PER_ROUND else "last evaluation"
             header = ("", "mean ± 95 %", "seeds", f"difference to {self.grouped[0].label}", "pairs", "p", "p (Holm)")
             made.append(TextTable(f"{title} ({when}{direction(metric)})", header, tuple(rows)))
-        return made
+        return made + [curves.tabulate_values(self.grouped[0].label) for curves in self.budgets]
 
     @cached_property
     def provenance(self) -> TextTable:

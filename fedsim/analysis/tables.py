@@ -8,7 +8,7 @@ from html import escape
 from math import isfinite
 from typing import Any
 
-from fedsim.analysis.paired import Interval
+from fedsim.analysis.paired import Difference, Interval
 
 
 @dataclass(frozen=True)
@@ -71,3 +71,13 @@ def format_with_interval(found: Interval) -> str:
     if not isfinite(found.mean):
         return "–"
     return f"{found.mean:.4g} ± {found.half:.2g}" if isfinite(found.half) else f"{found.mean:.4g}"
+
+
+def format_difference(found: Difference, form: str = ".3g") -> str:
+    """Format a mean difference with its confidence interval."""
+    if not isfinite(found.mean):
+        return "–"
+    if not isfinite(found.low):
+        return f"{found.mean:+{form}}"
+    middle = 0.0 if abs(found.mean) < 1e-9 * found.half else found.mean  # Show a rounding error as zero.
+    return f"{middle:+{form}} [{found.low:+{form}}, {found.high:+{form}}]"

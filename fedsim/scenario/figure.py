@@ -20,7 +20,8 @@ class Figure:
     """The plot that `fedsim figure` draws, and that `compare` and `sweep` write to figure.pdf."""
 
     x: str = ROUND
-    """The x axis: round, or a metric such as virtual_s or bytes_up. Per-round bytes and seconds are accumulated."""
+    """The x axis: round, or a metric such as virtual_s, client_updates or bytes_up. Per-round bytes and seconds are
+    accumulated."""
     y: Annotated[tuple[str, ...], MinLen(1)] | None = None
     """The metrics to plot, one panel each. The default is the runs' main test metric, such as test_accuracy."""
     panels: str | None = None

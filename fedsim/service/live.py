@@ -21,7 +21,8 @@ SHOWN = (
     "test_accuracy", "test_loss", "train_loss", "distance", "update_variance", "cohort_size", "num_invited",
     "memory_age_mean", "memory_age_max", "objective_tv", "round_s", "virtual_s", "consensus_distance",
     "node_accuracy_mean", "node_accuracy_min", "node_accuracy_q10", "node_accuracy_median", "node_accuracy_q90",
-    "node_accuracy_max", "node_loss_mean", "spectral_gap", "num_clusters",
+    "node_accuracy_max", "node_loss_mean", "spectral_gap", "num_clusters", "client_updates", "staleness_mean",
+    "staleness_max",
 )  # fmt: skip
 """The metrics on a run's page, in addition to the task metrics and the tagged metrics below."""
 OF_TASKS = ("test_", "client_", "personal_")

@@ -16,15 +16,16 @@ from fedsim.service.thinning import kept
 from fedsim.store.database import Store
 from fedsim.store.queries import Pair, Series, finite, series
 
-Axis = Literal["round", "virtual", "bytes", "up", "wall"]
+Axis = Literal["round", "virtual", "updates", "bytes", "up", "wall"]
 AXES: dict[str, tuple[str, ...]] = {
     "round": (),
     "virtual": ("virtual_s",),
+    "updates": ("cohort_size",),
     "bytes": ("bytes_down", "bytes_up", "bytes_exchanged"),
     "up": ("bytes_up",),
     "wall": ("round_s",),
 }
-"""The metrics behind each x axis: simulated time, and cumulative total bytes, uploaded bytes and training time."""
+"""The metrics behind each x axis: simulated time, and the totals of client updates, bytes and training time."""
 
 Vector = npt.NDArray[np.float64]
 

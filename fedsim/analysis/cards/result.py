@@ -9,9 +9,9 @@ from math import isfinite
 from typing import Any
 
 from fedsim.analysis.cards.claims import ClaimResult, check_claim, check_rounds_claim, check_rounds_limit
-from fedsim.analysis.comparison import Comparison, format_difference, tables
+from fedsim.analysis.comparison import Comparison, list_budget_tables, tables
 from fedsim.analysis.paired import t_interval
-from fedsim.analysis.tables import TextTable, format_with_interval
+from fedsim.analysis.tables import TextTable, format_difference, format_with_interval
 from fedsim.scenario.card import Card, Published
 from fedsim.scenario.claim import ROUNDS, At, Claim, describe_measure
 
@@ -120,15 +120,14 @@ class CardResult:
     @property
     def tables(self) -> list[TextTable]:
         """All tables: the claims, the published numbers, and the measurements."""
-        return [self.claims, *self._measured.values()]
+        return [self.claims, *(table for _, table in self._measured)]
 
     @cached_property
-    def _measured(self) -> dict[str, TextTable]:
+    def _measured(self) -> list[tuple[str, TextTable]]:
         """Published numbers, and the tables of the comparison by their metrics."""
-        names = [*(measure.name for measure in self.found.measures), ROUNDS]
-        published = {} if self.published is None else {"published": self.published}
-        # without a target there is no table of rounds to it
-        return published | dict(zip(names, tables(self.found), strict=False))
+        names = [*(measure.name for measure in self.found.measures), *[ROUNDS] * (self.found.target is not None)]
+        published = [] if self.published is None else [("published", self.published)]
+        return [*published, *zip(names, tables(self.found), strict=False), *list_budget_tables(self.found)]
 
     def as_json(self) -> dict[str, Any]:
         """Return the content of card.json: verdicts, tables, the values of each run, and hashes."""
@@ -148,7 +147,7 @@ class CardResult:
             "hours": {"expected": vars(self.card.hours), "spent": round(self.hours, 4), "cores": self.cores},
             "data": dict(self.data),
             "schedules": self._schedules(),
-            "tables": [{"metric": metric, **vars(table)} for metric, table in self._measured.items()],
+            "tables": [{"metric": metric, **vars(table)} for metric, table in self._measured],
             "comparison": found,
         }
 

@@ -12,7 +12,7 @@ from typing import Literal
 
 from fedsim.analysis import paper_figure
 from fedsim.analysis.bands import Band, band
-from fedsim.analysis.curves.x_axis import over
+from fedsim.analysis.curves.x_axis import find_source, over
 from fedsim.analysis.figures import Panel, draw
 from fedsim.analysis.frames import about, open_for_reading
 from fedsim.analysis.grouping import About, RunGroup, common_name, flat, groups, not_counted
@@ -48,11 +48,15 @@ class Drawn:
         """The runs' common scenario name, or the number of runs if they have none."""
         return common_name(row.name for row in self.rows) or f"{len(self.rows)} runs"
 
+    @property
+    def _x_source(self) -> str:
+        return find_source(self.asked.x)
+
     @cached_property
     def metrics(self) -> tuple[str, ...]:
         """The metrics on the y axes. Raises ScenarioError for one that no run has."""
         there = sorted({name for row in self.rows for name in names(self.store, row.run)})
-        wanted = [("--y", name) for name in self.asked.y or ()] + [("--x", self.asked.x)] * (self.asked.x != ROUND)
+        wanted = [("--y", name) for name in self.asked.y or ()] + [("--x", self._x_source)] * (self.asked.x != ROUND)
         lacking = [
             f"{key}: these runs have no {name}{did_you_mean(name, there)}" for key, name in wanted if name not in there
         ]
@@ -68,7 +72,7 @@ class Drawn:
     @cached_property
     def parts(self) -> Mapping[Pair, Series]:
         """The measured (rounds, values) by run and metric."""
-        wanted = {*self.metrics, self.asked.x} - {ROUND}
+        wanted = {*self.metrics, self._x_source} - {ROUND}
         return series(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
 
     def _facets(self) -> Iterator[tuple[str, list[About]]]:
@@ -110,13 +114,13 @@ class Drawn:
 
     def _curve(self, group: RunGroup, metric: str) -> Band:
         """Return a group's band for a metric. The x values are rounds, or the x metric's mean over seeds."""
-        wanted = {metric, self.asked.x} - {ROUND}
+        wanted = {metric, self._x_source} - {ROUND}
         runs = [run for run in group.by_seed.values() if all((run, one) in self.parts for one in wanted)]
         found = band([self.parts[run, metric] for run in runs], places=MAX_POINTS, ended=bool(group.results))
         found = found.within(*bounds(metric))
         if self.asked.x == ROUND:
             return found
-        return over(found, self.asked.x, [self.parts[run, self.asked.x] for run in runs])
+        return over(found, self.asked.x, [self.parts[run, self._x_source] for run in runs])
 
     def file(self, kind: Kind, only: Panel | None = None) -> bytes:
         """Render the figure, or the panel `only`, in the format `kind`. PDF and SVG are sized for a paper."""

@@ -15,25 +15,31 @@ Measured = tuple[Rounds, Vector]
 UP = "bytes_up"
 SENT = ("bytes_exchanged", UP)
 """The metrics for client traffic, by priority. In gossip, models go to neighbors and only reports are uploaded."""
+TIME, UPDATES = "virtual_s", "client_updates"
 ALIKE = 1.01
 """If total bytes differ by at most this factor, a plot against bytes would only repeat the plot against rounds."""
 
 
 def over(curve: Band, metric: str, measured: Sequence[Measured]) -> Band:
     """Replace a curve's rounds by the values of `metric` in these rounds, averaged over the seeds in `measured`."""
-    ways = [_accumulate_x_values(metric, one) for one in measured]
+    ways = [accumulate_x_values(metric, one) for one in measured]
     if not ways:
         return band([])
     places = np.mean([np.interp(curve.rounds, rounds, values) for rounds, values in ways], axis=0)
     return replace(curve, rounds=places)
 
 
-def _accumulate_x_values(metric: str, found: Measured) -> Measured:
-    """Return a series as x values. Per-round amounts are accumulated, and bytes and times start at 0 in round 0."""
+def find_source(axis: str) -> str:
+    """Return the stored metric from which an x axis is computed. Every run's client updates follow from its cohorts."""
+    return "cohort_size" if axis == UPDATES else axis
+
+
+def accumulate_x_values(metric: str, found: Measured) -> Measured:
+    """Convert the series of an axis's source to x values. Per-round amounts are added up, and totals start at 0."""
     (rounds, values), about = found, reported(metric)
-    if about.adds_up:
+    if about.adds_up or metric == UPDATES:
         values = np.cumsum(np.nan_to_num(values))
-    if rounds[0] > 0 and about.unit in ("bytes", "s"):
+    if rounds[0] > 0 and (about.unit in ("bytes", "s") or metric == UPDATES):
         rounds, values = np.concatenate([[0], rounds]), np.concatenate([[0.0], values])
     return rounds, values
 

@@ -19,7 +19,8 @@ def figure(
     ],
     out: Annotated[Path, typer.Option(help="The file to write: .pdf, .svg, .png or .html.")] = Path("figure.pdf"),
     x: Annotated[
-        str | None, typer.Option("--x", help="The x axis: round, or a metric such as virtual_s or bytes_up.")
+        str | None,
+        typer.Option("--x", help="The x axis: round, or a metric such as virtual_s, client_updates or bytes_up."),
     ] = None,
     y: Annotated[
         str | None, typer.Option("--y", help="Metrics to plot, one panel each: test_accuracy,test_loss.")

@@ -9,6 +9,7 @@ CLOCK: Facts = ("clock",)
 METRICS = (
     Metric("round", "round", "number of the round; training rounds start at 1"),
     Metric("cohort_size", "clients", "clients whose update was aggregated", title="cohort"),
+    Metric("client_updates", "clients", "client updates aggregated so far", when=("buffered",)),
     Metric("empty_round", "0/1", "1 if no client update was aggregated"),
     Metric("num_invited", "clients", "clients that were selected to train", title="invited clients"),
     Metric("num_crashed", "clients", "invited clients that failed"),

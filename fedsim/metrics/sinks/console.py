@@ -19,6 +19,10 @@ KEPT = 1000
 """How many rounds of training metrics are kept. Evaluation runs in parallel and may arrive rounds later."""
 COLUMNS = 80
 """The assumed terminal width. The line that identifies the run is shortened to fit."""
+PRIORITY = (
+    "round", "test_accuracy", "eta", "virtual_s", "client_updates", "test_loss", "train_loss", "rate", "cohort_size",
+)  # fmt: skip
+"""The pieces of the progress line, in the order in which they get space on a narrow terminal."""
 CLIENT_NOTICES = 5
 """How many notices about clients are printed; the store has all of them. Notices about hosts are always printed."""
 
@@ -38,6 +42,7 @@ class ConsoleSink(Sink):
         self._start: RunStarted | None = None
         self._trained: dict[int, Mapping[str, float]] = {}  # training metrics of rounds that await evaluation
         self._tested: Mapping[str, float] = {}
+        self._latest: Mapping[str, float] = {}
         self._done: list[tuple[int, float]] = []  # (round, time) of the first and the latest round
         self._printed = (0, float("-inf"))
         self._client_notices = 0
@@ -70,7 +75,7 @@ class ConsoleSink(Sink):
         self._erase()
 
     def _on_round(self, event: RoundDone) -> None:
-        self._trained[event.round] = event.values
+        self._trained[event.round] = self._latest = event.values
         while len(self._trained) > KEPT:
             del self._trained[next(iter(self._trained))]
         self._done = [*self._done[:1], (event.round, event.wall_time)]
@@ -95,6 +100,10 @@ class ConsoleSink(Sink):
         rounds = self._start.rounds if self._start else round
         clients = self._start.num_clients if self._start else 1
         parts = {"round": f"round {round:>{len(str(rounds))}}/{rounds}"}
+        if "virtual_s" in values:
+            parts["virtual_s"] = f"simulated {values['virtual_s']:,.1f} s"
+        if "client_updates" in values:
+            parts["client_updates"] = f"updates {values['client_updates']:,.0f}"
         for name, form in (
             ("cohort_size", f"<{len(str(clients))}.0f"),
             ("train_loss", "<8.4g"),
@@ -114,10 +123,10 @@ class ConsoleSink(Sink):
 
     def _show(self) -> None:
         latest = self._done[-1][0]
-        parts = self._parts(latest, {**self._trained.get(latest, {}), **self._tested})
+        parts = self._parts(latest, {**self._latest, **self._tested})
         width = self._console.width - 1  # some terminals wrap when the last column is used
         kept: list[str] = []
-        for name in ("round", "test_accuracy", "eta", "test_loss", "train_loss", "rate", "cohort_size"):
+        for name in PRIORITY:
             if name in parts and sum(len(parts[k]) + 2 for k in (*kept, name)) - 2 <= width:
                 kept.append(name)
         self._erase()
@@ -151,7 +160,7 @@ class ConsoleSink(Sink):
         if event.status == "interrupted" or restored:  # the command prints its own line after Ctrl-C
             self._erase()
             return
-        for line in result(self._start, event, self._client_notices):
+        for line in result(self._start, event, self._client_notices, self._latest):
             self._print_line(line, "bold" if not line.startswith(" ") else "")
         self._done.clear()
 
@@ -167,11 +176,18 @@ def header(event: RunStarted) -> str:
     ).replace("\n", " ")
 
 
-def result(start: RunStarted | None, end: RunEnded, num_notices: int = 0) -> list[str]:
-    """Return the final lines of a run: its status, a table of final metrics, and the output paths."""
+def result(
+    start: RunStarted | None, end: RunEnded, num_notices: int = 0, latest: Mapping[str, float] | None = None
+) -> list[str]:
+    """Return the final lines of a run: status, final metrics and output paths. `latest` is the last round's metrics."""
     took = f" in {duration(end.wall_time - start.wall_time)}" if start else ""
     lines = [f"{end.status} after {end.summary.get('rounds', '?')} rounds{took}"]
     table = {called(name): f"{value:.6g}" for name, value in _numbers(end.summary.get("final", {})).items()}
+    totals = _numbers(latest)
+    table |= {called(name): f"{totals[name]:,.8g}" for name in ("virtual_s", "client_updates") if name in totals}
+    if staleness := end.summary.get("staleness"):
+        median, high, most = (staleness["percentiles"][place] for place in (50, 95, 100))
+        table["staleness"] = f"mean {staleness['mean']:.3g}, median {median}, 95th percentile {high}, maximum {most}"
     timing = _numbers(end.summary.get("timing", {}))
     if "round_s_median" in timing:
         table["round time, median"] = f"{timing['round_s_median'] * 1000:.3g} ms"

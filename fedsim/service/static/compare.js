@@ -4,7 +4,7 @@ import { ask, failure, h, linkState, query, svg } from "./dom.js";
 import { metricName, number, titled } from "./format.js";
 import { chosen } from "./list.js";
 
-const AXES = { round: "rounds", virtual: metricName("virtual_s"), bytes: "bytes exchanged", up: metricName("bytes_up"), wall: "training time (s)" };
+const AXES = { round: "rounds", virtual: metricName("virtual_s"), updates: metricName("client_updates"), bytes: "bytes exchanged", up: metricName("bytes_up"), wall: "training time (s)" };
 const FIRST = ["test_accuracy", "node_accuracy_mean", "distance", "test_loss", "consensus_distance"];
 
 export function showCompare(main, given) {

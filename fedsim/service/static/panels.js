@@ -17,6 +17,7 @@ const PANELS = [
   { hint: "probe: variance of each strategy's update over resampled cohorts", family: "probe_variance", log: true },
   { hint: "probe: expected update versus the full-participation update", family: "probe_bias2", log: true },
   { hint: "clients invited, and clients whose update was aggregated", metrics: ["cohort_size", "num_invited"], faint: ["num_invited"], yaxis: { rangemode: "tozero" } },
+  { hint: "server steps between the dispatch and the use of an update", metrics: ["staleness_mean", "staleness_max"], faint: ["staleness_max"], yaxis: { rangemode: "tozero" } },
   { hint: "rounds since clients last took part", metrics: ["memory_age_mean", "memory_age_max"], yaxis: { rangemode: "tozero" } },
   { hint: "total variation distance between effective and target client weights", metrics: ["objective_tv"], log: false },
   { hint: "mean squared distance of the nodes' models from their mean", metrics: ["consensus_distance"], log: true },
@@ -25,7 +26,8 @@ const PANELS = [
   { metrics: ["round_s"], log: false, yaxis: { rangemode: "tozero" } },
 ];
 
-export function linePanels(run, series) {
+// `view.x` names the x axis: "round", or a metric that only grows, such as the simulated time.
+export function linePanels(run, series, view) {
   const entries = PANELS.map((panel) => ({ panel, chart: null }));
   return (place) => {
     let added = false;
@@ -40,7 +42,7 @@ export function linePanels(run, series) {
       const names = there(one.panel, series);
       if (!names.length) continue;
       if (!one.chart) {
-        one.chart = linePanel(run, one.panel, series);
+        one.chart = linePanel(run, one.panel, series, view);
         const after = entries.slice(entries.indexOf(one) + 1).find((other) => other.chart);
         place.insertBefore(one.chart.node, after ? after.chart.node : place.querySelector(".full"));
         added = true;
@@ -57,21 +59,43 @@ function there(panel, series) {
   return found.sort((one, other) => other.endsWith(".this") - one.endsWith(".this"));
 }
 
-function linePanel(run, panel, series) {
+// Convert rounds to an axis by interpolation, because the series are downsampled at different rounds.
+function along(axis, rounds) {
+  if (!axis) return rounds;
+  let k = 0;
+  return rounds.map((round) => {
+    while (k < axis.round.length - 1 && axis.round[k] < round) k += 1;
+    const [first, start] = k ? [axis.round[k - 1], axis.value[k - 1]] : [0, 0];
+    return start + (axis.value[k] - start) * Math.min(1, (round - first) / (axis.round[k] - first));
+  });
+}
+
+export function stalenessPanel(run) {
+  const rows = () => [["percentile", "staleness"], ...run.summary.staleness.percentiles.entries()];
+  return new Chart({ title: "Distribution of staleness", hint: "share of all updates with at most this staleness", file: `${run.id}-staleness`, rows }, () => {
+    const { percentiles } = run.summary.staleness;
+    const trace = line(percentiles, percentiles.map((_, k) => k / 100), "share of updates", 0, { showlegend: false });
+    trace.line.shape = "hv";
+    return { traces: [trace], layout: { hovermode: "closest", xaxis: { title: { text: "staleness", standoff: 4 } }, yaxis: { tickformat: ".0%", range: [0, 1.02] } } };
+  });
+}
+
+function linePanel(run, panel, series, view) {
   const label = (name) => (panel.family ? name.slice(panel.family.length + 1).replace(/^this$/, "this run") : metricName(name));
   const rows = () => [["metric", "round", "value"], ...there(panel, series).flatMap((name) => { const { round, value } = series.get(name); return round.map((r, k) => [name, r, value[k]]); })];
   const title = titled(panel.family ?? there(panel, series)[0]);
   return new Chart({ title, hint: panel.hint, log: panel.log ?? null, file: `${run}-${title.toLowerCase().replace(/[^a-z0-9]+/g, "-")}`, rows }, () => {
     const names = there(panel, series);
+    const axis = series.get(view.x);
     const traces = names.map((name, k) => {
       const { round, value } = series.get(name);
       const soft = panel.faint?.includes(name);
-      return line(round, value, label(name), k, { showlegend: names.length > 1, ...(soft && { line: { color: faint(colour(k), 0.75), width: 1.2 } }) });
+      return line(along(axis, round), value, label(name), k, { showlegend: names.length > 1, ...(soft && { line: { color: faint(colour(k), 0.75), width: 1.2 } }) });
     });
     if (panel.faint) traces.sort((one, other) => (one.line.width ?? 0) - (other.line.width ?? 0)); // draw faint lines first
     const [low, high] = (panel.band ?? []).map((name) => series.get(name));
-    if (low && high) traces.unshift(band(low.round, low.value, high.value, 0));
-    return { traces, layout: { xaxis: { title: { text: "round", standoff: 4 } }, yaxis: panel.yaxis } };
+    if (low && high) traces.unshift(band(along(axis, low.round), low.value, high.value, 0));
+    return { traces, layout: { xaxis: { title: { text: axis ? metricName(view.x) : "round", standoff: 4 } }, yaxis: panel.yaxis } };
   });
 }
 

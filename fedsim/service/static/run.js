@@ -1,9 +1,10 @@
 // The page of one run. It receives a snapshot and then new rounds as they finish.
 import { announce, ask, failure, h, linkState } from "./dom.js";
-import { ago, headline, moment, number, progress, seconds, state, titled, whole } from "./format.js";
-import { heatPanel, linePanels, phasePanel } from "./panels.js";
+import { ago, headline, metricName, moment, number, progress, seconds, state, titled, whole } from "./format.js";
+import { heatPanel, linePanels, phasePanel, stalenessPanel } from "./panels.js";
 
 const MOST_POINTS = 2500;
+const AXES = ["virtual_s", "client_updates"];
 
 export function showRun(main, id) {
   const address = `/api/runs/${encodeURIComponent(id)}`;
@@ -35,7 +36,11 @@ export function showRun(main, id) {
     const phases = phasePanel(id, held);
     const panels = h("div", { className: "panels" });
     const notices = h("details", { className: "card", hidden: true });
-    const draw = linePanels(id, series);
+    const view = { x: "round" };
+    const draw = linePanels(id, series, view);
+    let staleness = null;
+    const axes = h("select", { onchange: () => { view.x = axes.value; draw(panels); } }, h("option", { value: "round" }, "rounds"));
+    const controls = h("div", { className: "bar" }, h("label", { className: "field" }, "X axis", axes));
     main.replaceChildren(title, meta(run), tiles, panels, notices, ...about(run));
     heading();
 
@@ -68,6 +73,7 @@ export function showRun(main, id) {
       source.addEventListener("end", (event) => {
         take(JSON.parse(event.data));
         loadParticipation();
+        loadStaleness();
         source.close();
         linkState("");
         const resumed = setInterval(async () => {
@@ -93,7 +99,20 @@ export function showRun(main, id) {
         known.value = [...known.value, ...value.slice(fresh)];
       }
       heading();
+      for (const name of AXES.filter((one) => series.has(one) && ![...axes.options].some((option) => option.value === one))) {
+        axes.append(h("option", { value: name }, metricName(name)));
+        panels.before(controls);
+      }
       if (draw(panels)) panels.append(...[heat, phases].map((chart) => chart.node).filter((node) => node.isConnected));
+    }
+
+    async function loadStaleness() {
+      const found = series.has("staleness_mean") ? await ask(address).catch(() => null) : null;
+      if (closed || !found?.content.summary.staleness) return;
+      run.summary = found.content.summary;
+      staleness ??= stalenessPanel(run);
+      panels.insertBefore(staleness.node, panels.querySelector(".full"));
+      staleness.refresh();
     }
 
     let waiting = null;
@@ -131,6 +150,7 @@ function tilesOf(run, series) {
   for (const name of ["test_accuracy", "node_accuracy_mean", "test_loss", "distance", "consensus_distance", "update_variance"]) {
     if (series.has(name)) found.push(tile(titled(name), headline(name, last(name))));
   }
+  for (const name of AXES) if (series.has(name)) found.push(tile(titled(name), number(last(name), 6)));
   if (series.has("cohort_size")) found.push(tile(titled("cohort_size"), whole(last("cohort_size") ?? 0), h("small", {}, ` of ${whole(run.num_clients)}`)));
   if (speed) found.push(tile("Speed", number(speed, 3), h("small", {}, left ? ` rounds/s, ${left} left` : " rounds/s")));
   else found.push(tile("Updated", ago(run.updated)));

@@ -1,0 +1,150 @@
+"""Compare runs at equal simulated time and at equal numbers of client updates.
+
+Rounds are not comparable between a synchronous and a buffered server, or between buffer sizes. Here each run's
+evaluations are first placed on the run's own axis, and the seeds are then averaged at common positions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from math import nan
+
+import numpy as np
+
+from fedsim.analysis.bands import Band, Vector, band
+from fedsim.analysis.curves.x_axis import TIME, UPDATES, Measured, accumulate_x_values, find_source
+from fedsim.analysis.figures import Forest, Panel
+from fedsim.analysis.paired import holm, paired_difference, t_interval
+from fedsim.analysis.tables import TextTable, format_difference, format_with_interval, number
+from fedsim.metrics.registry import bounds, called, direction, higher_is_better
+
+SOURCES = (find_source(TIME), find_source(UPDATES))
+"""The stored metrics from which the two axes are computed."""
+POINTS = 101
+"""The number of positions at which a curve is drawn."""
+UNLIKE_LENGTHS = 2
+"""Runs are not drawn over rounds if their numbers of rounds differ by more than this factor."""
+Reader = Callable[[str, str], Mapping[int, Measured]]
+WORDS = {TIME: "simulated seconds", UPDATES: "client updates"}
+
+
+@dataclass(frozen=True)
+class BudgetCurves:
+    """One metric of several groups of runs over a budget.
+
+    Attributes
+    ----------
+    metric : the metric on the y axis.
+    axis : `virtual_s` or `client_updates`.
+    runs : by label and seed, the budget that was spent at each evaluation, and the metric's value there.
+    """
+
+    metric: str
+    axis: str
+    runs: Mapping[str, Mapping[int, tuple[Vector, Vector]]]
+
+    @property
+    def _totals(self) -> list[float]:
+        return [float(spent[-1]) for seeds in self.runs.values() for spent, _ in seeds.values()]
+
+    @property
+    def common_budget(self) -> float:
+        """The largest budget that every run has spent."""
+        return min(self._totals)
+
+    def build_panel(self, target: float | None = None) -> Panel:
+        """Return the mean curves with their bands. A group's curve ends where its shortest run ends."""
+        curves = {label: self._average(list(seeds.values())) for label, seeds in self.runs.items() if seeds}
+        return Panel(f"{called(self.metric)} over {WORDS[self.axis]}", curves, self.metric, target, self.axis)
+
+    def _average(self, runs: list[tuple[Vector, Vector]]) -> Band:
+        places = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), POINTS)
+        found = band([(np.arange(POINTS), np.interp(places, spent, values)) for spent, values in runs])
+        return replace(found, rounds=places[found.rounds.astype(np.int64)]).within(*bounds(self.metric))
+
+    def tabulate_values(self, baseline: str) -> TextTable:
+        """Return each group's value at the common budget, interpolated between evaluations."""
+        budget = self.common_budget
+        title = f"{called(self.metric)} after {budget:,.6g} {WORDS[self.axis]} (interpolated{direction(self.metric)})"
+        return self._tabulate(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
+
+    def tabulate_costs(self, baseline: str, target: float) -> TextTable:
+        """Return the budget at each group's first evaluation that reaches a target, over the seeds that reach it."""
+        higher = higher_is_better(self.metric)
+
+        def find_cost(spent: Vector, values: Vector) -> float:
+            reached = spent[values >= target if higher else values <= target]
+            return float(reached[0]) if len(reached) else nan
+
+        goal = f"{called(self.metric)} is {'at least' if higher else 'at most'} {target:.10g}"
+        return self._tabulate(f"{WORDS[self.axis]} until {goal} (over the seeds that reach it)", baseline, find_cost)
+
+    def _tabulate(self, title: str, baseline: str, measure: Callable[[Vector, Vector], float]) -> TextTable:
+        seeds = sorted({seed for runs in self.runs.values() for seed in runs})
+        values = {
+            label: [measure(*runs[seed]) if seed in runs else nan for seed in seeds]
+            for label, runs in self.runs.items()
+        }
+        others = {label: paired_difference(values[label], values[baseline]) for label in values if label != baseline}
+        adjusted = dict(zip(others, holm([found.p_value for found in others.values()]), strict=True))
+        rows = []
+        for label, ours in values.items():
+            mean, cells = t_interval(ours), ("baseline", "")
+            if label != baseline:
+                cells = format_difference(others[label], ".4g"), number(adjusted[label], ".2g")
+            rows.append((label, format_with_interval(mean), f"{mean.count}/{len(seeds)}", *cells))
+        return TextTable(title, ("", "mean ± 95 %", "seeds", f"difference to {baseline}", "p (Holm)"), tuple(rows))
+
+
+def place_on_budgets(metric: str, labels: list[str], read: Reader) -> list[BudgetCurves]:
+    """Return a metric's curves over simulated time and over client updates.
+
+    Parameters
+    ----------
+    metric : the metric on the y axis.
+    labels : the groups of runs.
+    read : returns the (rounds, values) of a metric and a label, by seed.
+
+    Returns
+    -------
+    One entry per axis, or none unless every run has a virtual clock.
+    """
+    found = []
+    for axis in (TIME, UPDATES):
+        runs: dict[str, dict[int, tuple[Vector, Vector]]] = {}
+        for label in labels:
+            measured, spent = read(metric, label), read(find_source(axis), label)
+            if not measured.keys() <= spent.keys():
+                return []
+            runs[label] = {
+                seed: (np.interp(rounds, *accumulate_x_values(axis, spent[seed])), values)
+                for seed, (rounds, values) in measured.items()
+            }
+        if any(runs.values()):
+            found.append(BudgetCurves(metric, axis, runs))
+    return found
+
+
+def arrange_panels(
+    panels: list[Panel | Forest], budgets: list[BudgetCurves], read: Reader, labels: list[str]
+) -> list[Panel | Forest]:
+    """Add the panels over budgets to a figure's panels over rounds.
+
+    If the groups ran for very different numbers of rounds, as with different buffer sizes, a common axis of rounds
+    shows little. The panels over budgets then come first, and the other curves are drawn over simulated time.
+    """
+    if not budgets:
+        return panels
+    main = budgets[0].metric
+    target = next((one.target for one in panels if isinstance(one, Panel) and one.metric == main), None)
+    added: list[Panel | Forest] = [curves.build_panel(target) for curves in budgets]
+    lengths = [rounds[-1] for label in labels for rounds, _ in read(main, label).values()]
+    if max(lengths) <= UNLIKE_LENGTHS * min(lengths):
+        return panels + added
+    for panel in panels:
+        if not isinstance(panel, Panel) or panel.over != "round":
+            added.append(panel)
+        elif panel.metric != main:
+            added += [curves.build_panel(panel.target) for curves in place_on_budgets(panel.metric, labels, read)[:1]]
+    return added

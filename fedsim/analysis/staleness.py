@@ -1,0 +1,25 @@
+"""The distribution of staleness under a buffered server, from the percentiles in the runs' summaries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import numpy as np
+
+from fedsim.analysis.bands import band
+from fedsim.analysis.figures import Panel
+
+KEY = "staleness"
+
+
+def build_staleness_panels(summaries: Mapping[str, Iterable[Mapping[str, Any]]]) -> list[Panel]:
+    """Return a panel of cumulative distributions, given the runs' summaries by label. Synchronous runs are left out."""
+    curves = {}
+    for label, runs in summaries.items():
+        percentiles = [np.array(run[KEY]["percentiles"]) for run in runs if KEY in run]
+        if percentiles:
+            steps = np.unique(np.concatenate(percentiles))
+            shares = [(steps, np.searchsorted(one[1:], steps, side="right") / 100) for one in percentiles]
+            curves[label] = band(shares).within(0.0, 1.0)
+    return [Panel("share of updates with at most this staleness", curves, "share", over=KEY)] if curves else []

@@ -1,0 +1,92 @@
+"""Curves and tables over simulated seconds and client updates."""
+
+import numpy as np
+import pytest
+
+import fedsim
+from fedsim.analysis.budgets import arrange_panels, place_on_budgets
+from fedsim.analysis.comparison import tables
+from fedsim.analysis.curves.plot import Drawn
+from fedsim.analysis.figures import Panel
+from fedsim.analysis.frames import open_for_reading
+from fedsim.analysis.report import report
+from fedsim.analysis.staleness import build_staleness_panels
+from fedsim.scenario.figure import Figure
+
+
+def make_run(rounds, seconds, cohort):
+    """Return a run whose accuracy is one hundredth of its simulated time."""
+    trained = np.arange(1, rounds + 1)
+    every = np.arange(rounds + 1)
+    return {
+        "test_accuracy": (every, every * seconds / 100),
+        "test_loss": (every, 1 - every * seconds / 100),
+        "virtual_s": (trained, trained * seconds),
+        "cohort_size": (trained, np.full(rounds, cohort)),
+    }
+
+
+RUNS = {
+    "rounds": {1: make_run(4, 10.0, 5), 2: make_run(2, 30.0, 5)},
+    "steps": {s: make_run(50, 1.0, 1) for s in (1, 2)},
+}
+
+
+def read(metric, label):
+    return {seed: run[metric] for seed, run in RUNS[label].items() if metric in run}
+
+
+def test_seeds_are_averaged_at_equal_times_and_not_in_equal_rounds():
+    time, updates = place_on_budgets("test_accuracy", [*RUNS], read)
+    curve = time.build_panel().curves["rounds"]
+    assert curve.rounds[-1] == 40
+    np.testing.assert_allclose([curve.low, curve.high], [curve.rounds / 100] * 2, atol=1e-12)
+    assert (time.common_budget, updates.common_budget) == (40, 10)
+    # After 10 updates, the seeds of `rounds` are at 20 and 60 seconds, and those of `steps` at 10.
+    assert [row[1].split()[0] for row in updates.tabulate_values("rounds").rows] == ["0.4", "0.1"]
+    costs = time.tabulate_costs("rounds", 0.45).rows
+    assert [(row[1].split()[0], row[2]) for row in costs] == [("60", "1/2"), ("45", "2/2")]
+
+
+def test_runs_of_very_different_lengths_are_not_drawn_over_rounds():
+    panels = [Panel(name, {}, name) for name in ("test_accuracy", "test_loss")]
+    arranged = arrange_panels(panels, place_on_budgets("test_accuracy", [*RUNS], read), read, [*RUNS])
+    assert [(panel.metric, panel.over) for panel in arranged] == [
+        ("test_accuracy", "virtual_s"),
+        ("test_accuracy", "client_updates"),
+        ("test_loss", "virtual_s"),
+    ]
+
+
+def test_a_run_without_a_clock_has_no_budgets():
+    assert place_on_budgets("test_accuracy", [*RUNS], lambda m, label: {} if m == "virtual_s" else read(m, label)) == []
+
+
+def test_the_distribution_of_staleness_follows_from_percentiles():
+    summary = {"staleness": {"percentiles": [0] * 26 + [3] * 74 + [9]}}
+    (panel,) = build_staleness_panels({"buffered": [summary], "rounds": [{}]})
+    assert [*panel.curves] == ["buffered"]
+    curve = panel.curves["buffered"]
+    assert (curve.rounds.tolist(), curve.mean.tolist()) == ([0, 3, 9], [0.25, 0.99, 1.0])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
+def test_comparisons_reports_and_figures_use_the_axes(tmp_path):
+    scenario = {
+        "name": "clock",
+        "rounds": 4,
+        "data": {"dataset": "quadratic", "centers": [[0.0], [4.0]]},
+        "model": {"name": "point", "init": [9.0]},
+        "client": {"local_steps": 2, "lr": 0.1},
+        "devices": {"steps_per_s": [2.0, 1.0], "up_bytes_per_s": 1e12, "down_bytes_per_s": 1e12},
+    }
+    found = fedsim.compare(scenario, ["fedavg", "mifa"], seeds=2, out=tmp_path, parallel=1)
+    assert [curves.common_budget for curves in found.budgets] == pytest.approx([8.0, 8.0])
+    assert sum("after 8 simulated seconds" in table.title for table in tables(found)) == 1
+    with open_for_reading(tmp_path) as store:
+        rows = tuple(store.runs([entry.outcome.summary["run"] for entry in found.entries]))
+        for panels in (found.panels, report(store, rows).panels):
+            assert {"virtual_s", "client_updates"} <= {getattr(panel, "over", None) for panel in panels}
+        (panel,) = Drawn(store, rows, Figure(x="client_updates")).panels
+    assert [curve.rounds[-1] for curve in panel.curves.values()] == [8, 8]
