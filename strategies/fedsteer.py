@@ -15,7 +15,7 @@ update. With a_i = `weights`, p_i = `probabilities` and lambda = `ridge`:
 The server chooses the core after each of the first `selection_rounds` rounds, and later until k clients have been seen.
 The candidates are the clients seen so far. Orthogonal matching pursuit picks those whose stored updates best explain a
 set of target updates, and the targets' s_i are refitted. With `core: participants` the targets are the candidates' own
-stored updates. With a list of clients nothing is chosen.
+stored updates. With a list of clients nothing is chosen. The vector `core` records the core of a run.
 
 State: Q and the s_i, O(k d + N k), and the updates of all clients seen while the core is being chosen. Empty round: the
 model moves by sum_i a_i Q s_i.
@@ -131,13 +131,15 @@ class FedSteer(Rule):
         update = np.einsum("k,kd->d", mixture, state.basis) + np.einsum("i,id->d", scaled, deltas)
 
         basis, present = state.basis.copy(), np.isin(state.core, clients)
-        basis[present] = deltas[np.searchsorted(clients, state.core[present])] / len(basis)
+        last = np.searchsorted(clients, state.core[present], side="right") - 1  # A buffer can hold a client twice.
+        basis[present] = deltas[last] / len(basis)
         state = replace(state, inverse=state.inverse.after(cohort), basis=basis, coefficients=refitted)
         return self._choose_core(state, cohort, deltas) if state.selecting else state, update
 
     def diagnostics(self, state: SteerState, cohort: Cohort) -> Diagnostics:
-        """Report the estimate of 1/p_i if there is one."""
-        return state.inverse.diagnostics(cohort)
+        """Report which clients are in the core, and the estimate of 1/p_i if there is one."""
+        base, members = state.inverse.diagnostics(cohort), np.isin(np.arange(len(state.coefficients)), state.core)
+        return replace(base, vectors={**base.vectors, "core": members.astype(np.int64)})
 
     def _fit(self, basis: Vector, deltas: Vector) -> Vector:
         """Return the ridge coefficients (n, k) of `deltas` (n, d) in `basis` (k, d)."""

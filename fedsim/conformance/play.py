@@ -157,15 +157,8 @@ def _round(
         models[rule.receivers(now.rule, cohort.round)] = now.params
         now = replace(now, memories={**now.memories, OWN_MODEL: models})
     order, lane = before(rule, problem, now, clients)
-    given = [half.begin(given_to(half, lane)) for half in halves]
-    delta = _train(problem, now.params, clients, given, order.pull, problem.lr * order.rate)
-    steps = np.full(len(clients), problem.steps)
-    fisher = np.broadcast_to(problem.curvature[clients, None], delta.shape)
-    trained = Trained(delta, steps, steps * problem.lr * order.rate, fisher=fisher)
-    made = {DELTA: delta} | {
-        name: rows for half in halves for name, rows in half.remember(*given_to(half, (lane, trained))).items()
-    }
-    statistics = {"clients": float(len(clients)), "steps": float(steps.sum())}
+    made = _run_clients(halves, problem, clients, lane, order)
+    statistics = {"clients": float(len(clients)), "steps": float(len(clients) * problem.steps)}
     who = replace(cohort, statistics=statistics)
     sums = {name: asked.compute(clients, made, now.memories) for name, asked in rule.ask(now.rule, cohort).items()}
     state, update = rule.step(now.rule, who, sums)
@@ -179,8 +172,29 @@ def _round(
     for name in memories:
         memories[name][clients] = made[name]
     seen[clients] = True
+    if rule.trains_offline:
+        absent = np.setdiff1d(np.arange(len(seen)), clients)
+        lane = before(rule, problem, now, absent)[1]
+        for name, rows in _run_clients(halves, problem, absent, lane, Order()).items():
+            if name in memories and name != DELTA:
+                memories[name][absent] = rows
+        seen[absent] = True
     params = now.params if update is None else now.params + rule.server_rate(cohort.round) * update
     return Moment(cohort.round, params, state, own, memories, seen)
+
+
+def _run_clients(
+    halves: list[ClientHalf], problem: Problem, clients: Ids, lane: Before, order: Order
+) -> dict[str, Vector]:
+    """Train clients between their hooks, and return their deltas and the hooks' vectors (C, d) by name."""
+    given = [half.begin(given_to(half, lane)) for half in halves]
+    delta = _train(problem, lane.params, clients, given, order.pull, problem.lr * order.rate)
+    steps = np.full(len(clients), problem.steps)
+    fisher = np.broadcast_to(problem.curvature[clients, None], delta.shape)
+    trained = Trained(delta, steps, steps * problem.lr * order.rate, fisher=fisher)
+    return {DELTA: delta} | {
+        name: rows for half in halves for name, rows in half.remember(*given_to(half, (lane, trained))).items()
+    }
 
 
 def _train(problem: Problem, params: Vector, clients: Ids, given: list[Given], pull: float, lr: float) -> Vector:

@@ -24,6 +24,7 @@ AUTHORS = {
 }
 STRATEGIES = {
     "fedawe": {"name": "fedawe"},
+    "fedpbc": {"name": "fedpbc"},
     "fedsteer": {"name": "fedsteer", "core_size": 4, "ridge": 0.001},
     "per_client": {"name": "fedstale", "beta": "per_client"},
 }
@@ -67,6 +68,7 @@ def build_steer_scenario(**strategy):
     ("strategy", "expected"),
     [
         ("{name: fedawe}", [0.81, 4.06, 2.2658, 1.835298, 2.76063769]),
+        ("{name: fedpbc}", [0.81, 3.2797, 2.089247, 1.69229007, 2.45599158]),
         (
             "{name: fedstale, beta: per_client, probabilities: [0.8, 0.6]}",
             [0.88125, 2.15921875, 2.4319248, 2.4714689, 2.70066342],
@@ -182,7 +184,7 @@ def test_a_resumed_run_gives_the_same_bits(tmp_path, strategy):
     assert read_params(fedsim.resume(tmp_path / "parts", rounds=8)).tobytes() == read_params(whole).tobytes()
 
 
-@pytest.mark.parametrize("name", ["fedawe"])
+@pytest.mark.parametrize("name", ["fedawe", "fedpbc"])
 def test_clients_with_their_own_models_cause_the_traffic_of_fedavg(tmp_path, name):
     own, plain = (fedsim.run(DIGITS, out=tmp_path / one, strategy={"name": one}) for one in (name, "fedavg"))
     for metric in ("cohort_size", "bytes_up", "bytes_down"):
@@ -201,6 +203,7 @@ def test_clipping_bounds_the_step_from_a_clients_own_model(tmp_path):
         ("memory.dtype", {"strategy": {"name": "fedawe"}, "memory": {"dtype": "int8"}}),
         ("probe", {"strategy": {"name": "fedawe"}, "probe": {"every": 1}}),
         ("strategy.correction", {"strategy": {"name": "fedawe", "correction": {"name": "scaffold"}}}),
+        ("uplink", {"strategy": {"name": "fedpbc"}, "uplink": {"codec": "sign"}}),
         ("strategy.core", {"strategy": {"name": "fedsteer", "core": [1, 1]}}),
         ("strategy.core_size", {"strategy": {"name": "fedsteer", "core": [1], "core_size": 3}}),
         ("probe.family", {"probe": {"every": 1, "family": [STRATEGIES["per_client"]]}}),

@@ -73,6 +73,8 @@ def round_metrics(
     if outcome.cohort.delays is not None and len(outcome.cohort):
         values["staleness_mean"] = float(outcome.cohort.delays.mean())
         values["staleness_max"] = float(outcome.cohort.delays.max())
+    if totals.staleness is not None:
+        values["client_updates"] = float(totals.staleness.sum())
     if rule.remembers:
         ages = totals.ages(outcome.cohort.round)
         values["memory_age_mean"] = float(ages.mean()) if len(ages) else 0.0

@@ -21,6 +21,6 @@ def check_own_models_are_exact(strategy: Any, memory: Any) -> Found:
 @about("uplink", each=True)
 def check_own_models_are_compressible(strategy: Any, uplink: Any) -> Found:
     """Reject compression if the server does not know the model that a client has trained from."""
-    if _keeps_own_models(strategy) and getattr(strategy.rule, "trains_offline", False):
+    if _keeps_own_models(strategy) and strategy.rule.trains_offline:
         text = f"compresses updates, but in {strategy.name} clients send models that they trained while unavailable"
         yield ("uplink",), f"{text}; remove this section"

@@ -1,0 +1,51 @@
+"""FedPBC: all clients train in every round, and the server sends its average only to the participants.
+
+Xiang, Ioannidis, Yeh, Joe-Wong and Su, 2024, arXiv 2404.10091. PBC stands for postponed broadcast.
+Every client trains from its own model x_i in every round, also when it
+cannot reach the server:
+
+    on all clients:   x_i <- x_i + delta_i
+    x = mean_S x_i
+    then, on S only:  x_i <- x
+
+Averaging within S does not change the mean of all x_i, so every client's training enters that mean with the same
+weight. The method needs no p_i. The run's model is the server's average x. A round costs as much computation as one
+with full participation, but only the participants count as traffic.
+
+State: the clients' last rounds, O(N). The hosts store the clients' models (N x d). Empty round: the clients train, and
+the server's model does not change.
+
+Departures from the paper: with `weights: examples` the mean is weighted.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import ClassVar, Literal
+
+from fedsim.core.contracts import Cohort, LinearSum, Sums, Vector
+from fedsim.strategies.own_models import OFFSET, LastRounds, OwnModelRule
+
+
+@dataclass(frozen=True, kw_only=True)
+class FedPBC(OwnModelRule):
+    """FedPBC: clients keep training while they are unavailable, and only participants receive the average.
+
+    >>> from fedsim.conformance import Problem, play
+    >>> [round(moment.params.item(), 4) for moment in play(FedPBC(), Problem(), [[0], [1], [0, 1]])]
+    [1.0, 0.81, 3.2797, 2.0892]
+    """
+
+    trains_offline: ClassVar[bool] = True
+
+    name: Literal["fedpbc"] = "fedpbc"
+
+    def ask(self, state: LastRounds, cohort: Cohort) -> dict[str, LinearSum]:
+        """Request sum_S a_i (x_i - x) and sum_S a_i delta_i, with x_i from before the round."""
+        weights = state.population.weights[cohort.clients]
+        return {"offset": LinearSum(weights, of=OFFSET), "update": LinearSum(weights)}
+
+    def step(self, state: LastRounds, cohort: Cohort, sums: Sums) -> tuple[LastRounds, Vector | None]:
+        """Move the server's model to the participants' mean."""
+        weight = float(state.population.weights[cohort.clients].sum())
+        return state.after(cohort), (sums["offset"] + sums["update"]) / weight if weight else None
