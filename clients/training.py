@@ -136,8 +136,11 @@ class Trainer:
             self.plan = KernelChoice("foreign", 1, foreign.describe())
             self._kernel = CustomKernel(foreign.open(whole, data, work, seed))
         else:
-            sample = self._sample() if custom else None
-            self._found = found = None if sample is None else look(config, module, *sample, self._loss, self._outputs)
+            # The trial and the kernel check cost several training steps of a large model, on every host.
+            known = config.trained_by == "sequential" and not self._loss.brought
+            sample = self._sample() if custom and not known else None
+            found = None if sample is None else look(config, module, *sample, self._loss, self._outputs)
+            self._found = found = Found("sequential", "the model is pretrained") if known else found
             self.plan = plan(
                 config, work, module, data.input_shape, device, self._loss, tokens=targets.integers, found=found
             )
@@ -221,11 +224,20 @@ class Trainer:
         return np.broadcast_to(params, (len(clients), self.layout.total)), np.zeros(len(clients), bool)
 
     def named(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
-        """Convert a model (d + b,) to the module's full `state_dict()`, including tensors outside the vector."""
+        """Convert a model (d + b,) to the module's `state_dict()`. `model.save` says whether it is complete."""
         if self._loaded is None:  # A built-in model has no other tensors.
             return dict(self.layout.views(params))
         self._loaded.load(params)
-        return self._loaded.state()
+        return self._loaded.state(frozen=self._config.saves_frozen_tensors)
+
+    def get_module(self) -> torch.nn.Module:
+        """Return the module of a custom or pretrained model, for reading. Its trainable tensors have any values."""
+        assert self._loaded is not None, "a custom module is always loaded"
+        return self._loaded.module
+
+    def create_module(self) -> torch.nn.Module:
+        """Return a new module with the initial weights, which the caller may modify."""
+        return self._build()
 
     @property
     def example_flops(self) -> float:

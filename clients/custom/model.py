@@ -105,13 +105,15 @@ class Loaded:
         self._moving = tuple(name for name, part in zip(kept.names, parts, strict=True) if part.any())
         return self._moving
 
-    def state(self) -> dict[str, npt.NDArray[Any]]:
-        """Return the dense tensors in the module's `state_dict`, by name.
+    def state(self, *, frozen: bool = True) -> dict[str, npt.NDArray[Any]]:
+        """Return the dense tensors in the module's `state_dict` by name. `frozen` includes those outside the vector.
 
         They are copies, except for the shared frozen parameters of a module that is not lent, which are read-only.
         """
         found = {}
         for name, value in self._dense_state().items():
+            if not (frozen or self._trains.get(name) or name in self.layout.buffers.names):
+                continue
             # numpy has no bfloat16
             array = (value.float() if value.dtype == torch.bfloat16 else value).detach().cpu().numpy()
             if name in self._base and not self._lent:

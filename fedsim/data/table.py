@@ -37,6 +37,7 @@ from fedsim.data.reading.table_columns import (
 from fedsim.data.reading.table_columns import listed as listed
 from fedsim.data.reading.table_encoding import EncodedTable, encode
 from fedsim.data.reading.table_file import open_table
+from fedsim.data.reading.table_texts import attach_texts
 from fedsim.data.reading.targets import target_warnings
 from fedsim.tabular.cells import Dialect
 from fedsim.tabular.decoding import is_text_encoding
@@ -58,14 +59,15 @@ class Table:
 
     The encoding, delimiter, decimal mark, header row and compression are detected. By default, the features are the
     columns of numbers. Text, booleans and whole numbers in the label column are classes, and other numbers are
-    regression targets. `task: {loss: mse}` makes whole numbers regression targets too.
+    regression targets. `task: {loss: mse}` makes whole numbers regression targets too. For the model `huggingface`,
+    the input is the column `text`, or the columns `prompt` and `response`.
     """
 
     dataset: Literal["table"] = "table"
     path: InputPath
     """The file, relative to the scenario file."""
-    label: Annotated[str, MinLen(1)]
-    """The column to predict."""
+    label: Annotated[str, MinLen(1)] | None = None
+    """The column to predict. Only a language model needs none."""
     features: Annotated[tuple[str, ...], MinLen(1)] | Literal["all"] | None = None
     """The input columns, or `all`. Text columns are one-hot encoded. The default is every named column of numbers."""
     client: Annotated[str, MinLen(1)] | None = None
@@ -100,6 +102,14 @@ class Table:
     """The text encoding, e.g. cp1251 or shift_jis, if it is not UTF-8, UTF-16 or cp1252."""
     sheet: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
     """The sheet of a workbook. The default is the one that has the label column."""
+    text: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    """The column of text for the model's tokenizer. Without `label`, a language model learns all its tokens."""
+    prompt: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    """The column of prompts for a language model. They do not count in the loss."""
+    response: Annotated[str, MinLen(1)] | None = field(default=None, metadata=LATER)
+    """The column of responses, which a language model learns to give to the prompts."""
+    max_length: Annotated[int, Ge(2)] | None = field(default=None, metadata=LATER)
+    """The most tokens of a text, or of a prompt with its response. The default is the model's limit."""
 
     def __post_init__(self) -> None:
         names = _ColumnNames(self.columns or ())
@@ -111,8 +121,15 @@ class Table:
         """The number of clients, or None if the file determines it."""
         return self.clients
 
+    @property
+    def text_columns(self) -> dict[str, str]:
+        """The columns for a tokenizer, by key."""
+        named = {"text": self.text, "prompt": self.prompt, "response": self.response}
+        return {key: name for key, name in named.items() if name is not None}
+
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that do not fit together."""
+        yield from self._text_problems()
         if self.clients is None and self.client is None:
             yield "clients", "set the number of clients, or name the column of client ids in `client`"
         if self.client is not None and not isinstance(self.partition, Iid):
@@ -122,12 +139,30 @@ class Table:
                 yield f"features.{place}", f"{name} is listed twice"
             elif name in (self.label, self.client):
                 yield f"features.{place}", f"{name} is {'the label' if name == self.label else 'the client'}"
-        if self.client == self.label:
+        if self.client is not None and self.client == self.label:
             yield "client", f"{self.client} is the label"
         if self.encoding is not None and not is_text_encoding(self.encoding):
             yield "encoding", f"{self.encoding!r} is not a text encoding; examples are utf-8, cp1251 and shift_jis"
         if self.delimiter in ('"', "\n", "\r"):
             yield "delimiter", "cannot be a quote or a line break"
+
+    def _text_problems(self) -> Iterator[tuple[str, str]]:
+        keys = list(self.text_columns)
+        if not keys:
+            if self.label is None:
+                yield "label", "is required: name the column to predict"
+            if self.max_length is not None:
+                yield "max_length", "counts the tokens of `text`, or of `prompt` and `response`; name these columns"
+            return
+        if self.text is not None and len(keys) > 1:
+            yield keys[1], "cannot be combined with `text`; give either `text`, or `prompt` and `response`"
+        elif self.text is None and len(keys) == 1:
+            yield "response" if self.response is None else "prompt", f"is required together with `{keys[0]}`"
+        elif self.text is None and self.label is not None:
+            yield "label", "the response is the target; remove `label`"
+        for key in ("features", "divide_by", "normalise"):
+            if getattr(self, key) is not None:
+                yield key, f"applies to columns of features, but the input is `{keys[0]}`; remove `{key}`"
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Read the files, and yield (key, message) if they cannot be used."""
@@ -156,6 +191,8 @@ class Table:
             table = self._parsed(folder)
             yield from table.warnings
             label = table.label
+            if self.label is None:
+                return
             if label.texts is None and answers is None and not _is_regression(label, answers):
                 count = len(np.unique(label.values))
                 # Class ids are nearly consecutive. Measurements, such as weights in grams, leave gaps.
@@ -191,15 +228,18 @@ class Table:
         if len(table.features) * table.num_main_rows > MAX_CACHED_CELLS:
             _last_parsed.clear()
         split = self._split(table, seed, folder, answers)
+        ids = None
+        if table.client is not None and table.client.texts is not None:
+            ids = tuple(table.client.texts[int(index)] for index in np.unique(table.client.values))
+        if self.text_columns:
+            columns = dict(zip(self.text_columns, table.features, strict=True))
+            return attach_texts(split, columns, table.label.name, ids, self.max_length)
         x, encodings = encode(table.features, split.order, impute=self.missing == "impute")
         assert split.test is not None, "`partition_arrays` always holds out a test set"
         divisor = self.divide_by or 1.0
         test = Examples(x[split.test.x[:, 0]] / np.float32(divisor), split.test.y)
         for array in (x, test.x):
             array.setflags(write=False)
-        ids = None
-        if table.client is not None and table.client.texts is not None:
-            ids = tuple(table.client.texts[int(index)] for index in np.unique(table.client.values))
         data = replace(split, x=x[: table.num_main_rows], test=test, divisor=divisor)
         encoded = EncodedTable(**vars(data), label=table.label.name, encodings=encodings, client_ids=ids)
         return normalised(encoded, self.normalise)
@@ -218,13 +258,14 @@ class Table:
                 raise ColumnError(key, f"{path} {kind}; expected a CSV, Excel, JSON Lines or Parquet file")
         dialect = Dialect(self.encoding, self.delimiter, self.sheet, tuple(self.columns) or None)
         features = self._named_features or self.features
-        options = (self.label, self.client, features, self.missing, self.rename_labels or {})
+        options = (self.label, self.client, features, self.missing, self.rename_labels or {}, self.text_columns)
         hashes = [content(InputFile(("data", key), "", path)).sha256 for key, path in paths.items()]
         identity = repr((paths, hashes, dialect, self.decimal, options, is_accepted()))
         table = _last_parsed.get(identity)
         if table is None:
             _last_parsed.clear()
-            names = (self.label, self.client, self._named_features)
+            texts = list(self.text_columns.values())
+            names = (self.label or texts[0], self.client, (*self._named_features, *texts))
             try:
                 files = [open_table(path, *names, dialect, self.decimal) for path in paths.values()]
                 table = _last_parsed[identity] = TableParser(files, *options).parse()
@@ -243,7 +284,11 @@ class Table:
             arrays |= {"x_test": rows[main:], "y_test": y[main:]}
         if table.client is not None:
             arrays[CLIENT] = table.client.values
-        return self._partition(arrays, seed, folder, numbers=_is_regression(label, answers), texts=texts, divisor=1.0)
+        numbers = self.label is None or _is_regression(label, answers)
+        if self.label is None and self.client is None and getattr(self.partition, "by_label", False):
+            advice = "use iid or quantity, or name a `client` column"
+            raise ScenarioError(f"data.partition.kind: {self.partition.kind} needs a `label` column; {advice}")
+        return self._partition(arrays, seed, folder, numbers=numbers, texts=texts, divisor=1.0)
 
     def _partition(self, arrays: dict[str, Any], seed: int, folder: str, **options: Any) -> Partitioned:
         pooled = partition_arrays(

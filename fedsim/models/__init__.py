@@ -17,7 +17,7 @@ __all__ = ["Model", "catalogue"]
 def catalogue() -> dict[str, type[Model]]:
     """Return the config class of each built-in model, by its name in `model: {name: ...}`.
 
-    >>> sorted(catalogue())
-    ['cnn', 'embedding-gru', 'lenet', 'linear', 'linear-regression', 'mlp', 'point', 'resnet18-gn', 'transformer-tiny']
+    >>> catalogue()["mlp"].__name__
+    'Mlp'
     """
     return discover(__name__, __path__, "name")

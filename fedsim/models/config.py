@@ -32,9 +32,9 @@ class Model(ABC):
     name: str
     """The name of the model."""
 
-    trained_by: ClassVar[Literal["stack", "vmap", "quadratic"]] = "vmap"
+    trained_by: ClassVar[Literal["stack", "vmap", "quadratic", "sequential"]] = "vmap"
     """The kernel that trains several clients at once: `stack` for linear layers with ReLU between them, `vmap` for any
-    other module, and `quadratic` for the model `point`."""
+    other module, and `quadratic` for the model `point`. A model that is known to need `sequential` skips the trial."""
     convolves: ClassVar[bool] = False
     """Whether the model is convolutional. It then needs images (channels, height, width) with sides of at least
     `smallest_side`, and on a CPU it trains one client at a time by default."""
@@ -54,6 +54,11 @@ class Model(ABC):
     def keeps_values(self) -> bool:
         """Whether the values with which the module is built are used. It is then built with seeded generators."""
         return self.brought
+
+    @property
+    def saves_frozen_tensors(self) -> bool:
+        """Whether params.npz also holds the tensors that training does not change."""
+        return True
 
     @property
     def start_file(self) -> Weights | None:
@@ -106,6 +111,14 @@ class Network(Model):
     """The initial weights. glorot (also called xavier), kaiming and caffe_xavier draw the weights and set the biases to
     zero. torch applies PyTorch's default for linear layers to every layer. kaiming_hidden is kaiming with torch for
     the last layer. module keeps the module's own seeded initialization. `{file: w.safetensors}` loads a file."""
+    save: Literal["all", "trainable"] = field(default="all", metadata=LATER)
+    """What params.npz holds: the whole `state_dict`, or only the trainable parameters and the aggregated buffers. A
+    custom module that has a parameter `save` or `**kwargs` receives this key instead."""
+
+    @property
+    def saves_frozen_tensors(self) -> bool:
+        """Whether params.npz also holds the tensors that training does not change."""
+        return self.save == "all" or any(option.name == "save" for option in getattr(self, "passed", ()))
 
     @property
     def keeps_values(self) -> bool:

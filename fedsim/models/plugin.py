@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from fedsim.models.config import OwnModule
 from fedsim.models.lora import Lora
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 SHAPES = ("input_shape", "num_classes", "num_outputs")
 """The arguments that fedsim supplies to a custom model."""
-YIELDED = ("lora",)
+YIELDED = ("lora", "save")
 """The keys of `model:` that go to the module instead of fedsim if its signature accepts them."""
 
 
@@ -30,6 +30,7 @@ class _KeywordModule(OwnModule):
     """A custom model with `**kwargs`. The saved defaults of the `YIELDED` keys would reach it on resume."""
 
     lora: Lora | None = field(default=None, metadata={"internal": True})
+    save: Literal["all", "trainable"] = field(default="all", metadata={"internal": True})
 
 
 def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:

@@ -154,7 +154,9 @@ def read_cells(path: Path, expected: Sequence[str], dialect: Dialect = DETECT, *
     written = header.names
     if row_names and _has_row_names(sample[header.start :], len(written)):
         header = replace(header, names=("", *written))
-    rows = _data_rows(islice(candidate.records(), header.start, None), written, len(header.names))
+    rows: Iterable[Record] = islice(candidate.records(), header.start, None)
+    is_json = candidate.delimiter is None and candidate.sheet is None
+    rows = _data_rows(rows, written, len(header.names), has_comments=not is_json)  # JSON's are already skipped.
     return _collect(path, header, candidate, rows)
 
 
@@ -164,14 +166,14 @@ def _has_row_names(sample: Sequence[Record], width: int) -> bool:
     return is_wider and len({cells[0] for cells in rows}) == len(rows)
 
 
-def _data_rows(records: Iterable[Record], names: Sequence[str], width: int) -> Iterator[Record]:
+def _data_rows(records: Iterable[Record], names: Sequence[str], width: int, *, has_comments: bool) -> Iterator[Record]:
     keys = list(map(name_key, trimmed(list(names))))
     first_name = names[0].casefold()
     for line, cells in records:
         first = cells[0].strip() if cells else ""
         if not first and is_blank(cells):
             continue
-        if first.startswith(("#", "```")) and is_comment(cells, width):
+        if has_comments and first.startswith(("#", "```")) and is_comment(cells, width):
             continue
         if first.casefold() == first_name and _repeats_header(cells, keys):
             continue

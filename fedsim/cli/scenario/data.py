@@ -112,6 +112,8 @@ def _print_split(scenario: Scenario, split: ClientData, summary: DataSummary) ->
     import numpy as np
 
     from fedsim.core import Targets
+    from fedsim.core.input_fields import find_fields
+    from fedsim.data.reading.table_texts import TextTable
     from fedsim.data.table import Table, listed
 
     labels = split.num_classes
@@ -140,13 +142,21 @@ def _print_split(scenario: Scenario, split: ClientData, summary: DataSummary) ->
     typer.echo(f"\ntest split  {len(split.test) if split.test else 0:,} examples")
     targets = Targets.of(split)
     kind = f"{targets.classes} classes" if targets.classes else "numbers"
-    typer.echo(f"features    {shape} {'int64' if targets.integers else 'float32'}")
+    is_text, inputs = isinstance(split, TextTable), find_fields(split)
+    if is_text:
+        typer.echo("features    text, for the model's tokenizer")
+    elif inputs is not None:
+        typer.echo(f"features    {', '.join(f'{one.name} {one.shape} {one.dtype}' for one in inputs.fields)}")
+    else:
+        typer.echo(f"features    {shape} {'int64' if targets.integers else 'float32'}")
     if isinstance(scenario.data, Table):
         names, others = scenario.data.used_columns(scenario.folder)
         typer.echo(f"columns     {listed(names)}")
         if others:
             typer.echo(f"left out    {listed([f'{name} ({why})' for name, why in others.items()])}")
-    if targets.shape or targets.numbers:
+    if is_text and scenario.data.label is None:
+        typer.echo("targets     the next token")
+    elif targets.shape or targets.numbers:
         typer.echo(f"targets     {' x '.join(map(str, targets.shape)) or 'one'} of {kind}")
     typer.echo(f"in memory   {_size(split.nbytes)}")
 

@@ -32,6 +32,8 @@ SETTLED_NS = 2_000_000_000
 ATTEMPTS = 3
 TREE = "/"
 """A role that ends in this character stands for a folder with all files below it, however many they are."""
+DOWNLOADED = "downloaded:"
+"""A role that starts with this stands for a file that every machine downloads for itself."""
 
 
 @dataclass(frozen=True)
@@ -69,8 +71,13 @@ class Input:
 
     @property
     def is_tree(self) -> bool:
-        """Whether it is a whole folder. Such an input is hashed, but never copied to other machines or to buckets."""
+        """Whether it is a whole folder."""
         return self.role.endswith(TREE)
+
+    @property
+    def is_copied(self) -> bool:
+        """Whether it is copied to other machines and to buckets. Folders and downloads are only hashed."""
+        return not self.is_tree and not self.role.startswith(DOWNLOADED)
 
 
 _sent: ContextVar[tuple[str, str] | None] = ContextVar("sent", default=None)

@@ -62,7 +62,7 @@ class Feature:
     """
 
     name: str
-    values: npt.NDArray[np.float32]
+    values: npt.NDArray[np.floating[Any]]
     categories: tuple[str, ...] | None = None
 
 
@@ -123,29 +123,34 @@ def find_column(file: TableFile, name: str, key: str) -> int:
 
 @dataclass
 class TableParser:
-    """Turns a file, and optionally a test file, into a `ParsedTable`. The fields are the keys of `Table`."""
+    """Turns a file, and optionally a test file, into a `ParsedTable`. The fields are the keys of `Table`.
+
+    `texts` names the columns for a tokenizer by key. They replace the features, and need no label.
+    """
 
     files: Sequence[TableFile]
-    label: str
+    label: str | None
     client: str | None
     features: tuple[str, ...] | Literal["all"] | None
     missing: Missing
     rename_labels: Mapping[str, LabelValue]
+    texts: Mapping[str, str] = field(default_factory=dict)
     _warnings: list[tuple[str, str]] = field(default_factory=list)
 
     def parse(self) -> ParsedTable:
         """Return the table. Raise ColumnError or ReadError for the first problem."""
         main = self.files[0]
-        label_index = find_column(main, self.label, "label")
+        label_index = None if self.label is None else find_column(main, self.label, "label")
         client_index = None if self.client is None else find_column(main, self.client, "client")
         for key, file in zip(("path", "test_path"), self.files, strict=False):
             if not file.num_rows:
                 raise ColumnError(key, f"{file.path} has a header but no rows")
             if file.total_line is not None:
                 self._warnings.append((key, f"line {file.total_line} of {file.path} holds totals and is left out"))
-        label = self._label(self._column(label_index))
+        unlabeled = Label("", np.zeros(sum(file.num_rows for file in self.files)))
+        label = unlabeled if label_index is None else self._label(self._column(label_index))
         client = None if client_index is None else self._client(main.column(client_index))
-        features, dropped = self._features({label_index, client_index})
+        features, dropped = (self._read_texts if self.texts else self._features)({label_index, client_index})
         keep = self._complete_rows(features, label, client)
         if not keep.all():
             features = [replace(one, values=one.values[keep]) for one in features]
@@ -164,6 +169,22 @@ class TableParser:
     def _place(self, row: int) -> str:
         main = self.files[0]
         return main.place(row) if row < main.num_rows else self.files[1].place(row - main.num_rows)
+
+    def _read_texts(self, taken: set[int | None]) -> tuple[list[Feature], dict[str, str]]:
+        """Return the text columns exactly as they were written, and the reason for each column that is not used."""
+        main, *others = self.files
+        features = []
+        for key, name in self.texts.items():
+            index = find_column(main, name, key)
+            if index in taken:
+                raise ColumnError(key, f"{name} is already the label, the client or another text")
+            taken = taken | {index}
+            cells = main.cells(index)
+            for file in others:
+                cells = cells + file.cells(find_column(file, main.names[index], "test_path"))
+            texts, values = _index_texts([cell if cell.strip() else "" for cell in cells], np.arange(len(cells)))
+            features.append(Feature(main.names[index], values, texts))
+        return features, {name: "not named" for index, name in enumerate(main.names) if index not in taken}
 
     def _features(self, taken: set[int | None]) -> tuple[list[Feature], dict[str, str]]:
         """Return the features, and the reason for each column that is not one."""
@@ -315,9 +336,12 @@ class TableParser:
             self._warnings.append((key, f"{message}: {listed(alike)}; {advice}"))
 
     def _complete_rows(self, features: Sequence[Feature], label: Label, client: Label | None) -> Mask:
-        """Return the rows to keep under `missing`. A label or a client is never imputed."""
+        """Return the rows to keep under `missing`. A label, a client or a text is never imputed."""
         columns: list[tuple[str, Feature | Label]] = [("label", label), *([("client", client)] if client else [])]
-        columns += [("missing", one) for one in features if self.missing != "impute"]
+        if self.texts:
+            columns += zip(self.texts, features, strict=True)
+        elif self.missing != "impute":
+            columns += [("missing", one) for one in features]
         keep = np.ones(len(label.values), bool)
         for key, column in columns:
             rows = np.flatnonzero(np.isnan(column.values))
@@ -330,7 +354,7 @@ class TableParser:
             if not kept.any():
                 raise ColumnError("missing", f"every row of {file.path} has a missing value, so no row is left")
         if not keep.all():
-            what = "a missing value" if self.missing == "drop" else "a missing label or client"
+            what = "a missing value" if self.missing == "drop" or self.texts else "a missing label or client"
             self._warnings.append(("missing", f"{(~keep).sum():,} of {len(keep):,} rows have {what} and are dropped"))
         return keep
 

@@ -53,6 +53,7 @@ class TableFile:
     Attributes
     ----------
     names : the column names. As in pandas, the unnamed column k is called "Unnamed: k".
+    cells : returns a column as it was written, without reading it as numbers.
     lines : (n,) the line of each row; None for Parquet.
     total_line : the line of a row of totals that was left out.
     """
@@ -61,6 +62,7 @@ class TableFile:
     names: tuple[str, ...]
     num_rows: int
     column: Callable[[int], Column]
+    cells: Callable[[int], list[str]]
     lines: Any = None
     total_line: int | None = None
 
@@ -94,7 +96,7 @@ def open_table(
     names = tuple(name or f"{UNNAMED}{index}" for index, name in enumerate(cells.names))
     parser = NumberParser(cells, decimal, matching_columns(names, client) if client else ())
     column = partial(_text_column, cells, parser, names)
-    return TableFile(path, names, len(cells.lines), column, cells.lines, cells.total_line)
+    return TableFile(path, names, len(cells.lines), column, cells.column, cells.lines, cells.total_line)
 
 
 def _text_column(cells: Cells, parser: NumberParser, names: Sequence[str], index: int) -> Column:
@@ -121,7 +123,11 @@ def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
     in_index = [name for name in in_index if name not in frame.columns]
     frame = with_float_decimals((frame.reset_index(in_index) if in_index else frame).infer_objects())
     names = tuple(map(clean, frame.columns))
-    return TableFile(path, names, len(frame), lambda index: _typed_column(names[index], frame.iloc[:, index]))
+
+    def column(index: int) -> Column:
+        return _typed_column(names[index], frame.iloc[:, index])
+
+    return TableFile(path, names, len(frame), column, lambda index: column(index).cells())
 
 
 def _typed_column(name: str, series: pd.Series[Any]) -> Column:

@@ -31,6 +31,7 @@ from fedsim.engine.experiment.components import Experiment, world_of
 from fedsim.engine.experiment.reported_metrics import why_unmeasured
 from fedsim.models import Model
 from fedsim.models.config import OwnModule
+from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora.factors import Adapters, find_paused_entries
 from fedsim.participation.devices import Devices, environment
 from fedsim.participation.environment import local_steps
@@ -98,6 +99,10 @@ def _convert_data(scenario: Scenario, data: ClientData) -> ClientData:
     """Convert the data for the model and the task: labels to floats for regression, integer features to floats."""
     if not isinstance(data, Partitioned):
         return data
+    if isinstance(scenario.model, HuggingFace):
+        from fedsim.engine.experiment.pretrained_data import prepare_data  # It imports transformers.
+
+        data = prepare_data(scenario.model, data)
     if data.input_fields is not None and not isinstance(scenario.model, OwnModule):
         raise ScenarioError(
             f"model.name: {scenario.model.name} takes one array, but the inputs are a dict "
@@ -153,9 +158,9 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
         raise ScenarioError("client.timeout_s: only the main thread can be interrupted; run in it, or remove the key")
     if data is None:
         data = scenario.load_data()
+    scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
     data = _convert_data(scenario, data)
     world = world_of(scenario, data, inputs)
-    scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
     if began_in_old_release():
         scenario = replace(scenario, client=replace(scenario.client, began_in_old_release=True))
     server = scenario.buffered

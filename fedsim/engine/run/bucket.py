@@ -42,7 +42,7 @@ RUN_FILES = (SCENARIO, NOTE, ROUNDS, SCALARS)
 def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[Input]) -> None:
     """Add the files of the run folder to a checkpoint, and upload the input files that the bucket lacks."""
     shared = checkpoint.parent.parent / INPUTS
-    inputs = [one for one in inputs if not one.is_tree]
+    inputs = [one for one in inputs if one.is_copied]
     stored = set(shared.names("file")) if inputs else set()
     for one in inputs:
         # A file that has changed since the run read it is not uploaded. The run reports the change at its end.
@@ -163,7 +163,7 @@ def _download_inputs(shared: CheckpointURL, files: Mapping[str, str], root: Path
 def _input_moves(note: Mapping[str, Any], home: str, root: Path) -> Iterator[tuple[str, str]]:
     """Yield the scenario overrides that make the paths of uploaded inputs point below `root`.
 
-    Image folders are not uploaded. They keep their place, so their paths become absolute.
+    Folders of images and of models are not uploaded. They keep their place, so their paths become absolute.
     """
     yield "folder", str(_place_under_root(root, note["scenario"]["folder"]))
     trees = {tuple(one["key"]): one["path"] for one in note["inputs"] if one["role"].endswith(TREE)}

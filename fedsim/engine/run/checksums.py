@@ -9,7 +9,19 @@ from typing import Any
 
 from fedsim.core import ScenarioError
 from fedsim.engine.checkpoint import local as checkpoint
-from fedsim.engine.run.folder import CODE, KEPT, LOCK, NOTE, PARAMS, PREPROCESSING, ROUNDS, SCENARIO, SUMMARY
+from fedsim.engine.run.folder import (
+    ADAPTER,
+    CODE,
+    KEPT,
+    LOCK,
+    MERGED,
+    NOTE,
+    PARAMS,
+    PREPROCESSING,
+    ROUNDS,
+    SCENARIO,
+    SUMMARY,
+)
 from fedsim.metrics.event_json import from_json
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.spool import SPOOL, read_header
@@ -23,7 +35,8 @@ def file_checksums(folder: Path) -> dict[str, str]:
     """Return the sha256 of the run's files by relative path. Logs and the summary itself are excluded."""
     names = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS, PREPROCESSING)
     found = [path for name in names if (path := folder / name).is_file()]
-    found += sorted(path for name in (CODE, checkpoint.FOLDER) for path in (folder / name).rglob("*") if path.is_file())
+    folders = (CODE, ADAPTER, MERGED, checkpoint.FOLDER)
+    found += sorted(path for name in folders for path in (folder / name).rglob("*") if path.is_file())
     return {path.relative_to(folder).as_posix(): _hash_file(path) for path in found}
 
 

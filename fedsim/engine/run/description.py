@@ -6,20 +6,31 @@ import csv
 import os
 import statistics
 from collections.abc import Iterable, Mapping
+from importlib import metadata
 from pathlib import Path
 
 from fedsim.clients import numerics
 from fedsim.engine.experiment import Experiment
 from fedsim.metrics import RunStarted
+from fedsim.models.huggingface import HuggingFace
+from fedsim.models.lora import find_lora
 from fedsim.scenario import Scenario, why_nobody
 from fedsim.scenario.messages import printable
 from fedsim.system.versions import versions
 
 
+def find_versions(scenario: Scenario | None = None) -> dict[str, str]:
+    """Return the versions of the software that can change a run's results, including the libraries of its model."""
+    model = None if scenario is None else scenario.model
+    libraries = ["transformers", "tokenizers"] if isinstance(model, HuggingFace) else []
+    libraries += [] if find_lora(model) is None else ["peft"]
+    return versions() | {name: metadata.version(name) for name in libraries}
+
+
 def scenario_header(experiment: Experiment, hash: str) -> str:
     """Return the comment lines at the top of the run's scenario.yaml: its hash, software versions and input files."""
     lines = [f"# scenario_hash: {hash}"]
-    lines += [f"# {name}: {version}" for name, version in versions().items()]
+    lines += [f"# {name}: {version}" for name, version in find_versions(experiment.scenario).items()]
     lines += [f"# input {printable(str(one))}: sha256 {one.sha256}" for one in experiment.inputs]
     return "\n".join(lines) + "\n"
 
@@ -36,15 +47,16 @@ def start_event(experiment: Experiment, run: str, hash: str, folder: Path, store
         rounds=scenario.rounds,
         scenario=text,
         scenario_hash=hash,
-        versions=versions(),
+        versions=find_versions(scenario),
         folder=os.path.abspath(folder),
         store=store,
     )
 
 
-def machine(device: str = "cpu") -> dict[str, str]:
+def machine(device: str = "cpu", scenario: Scenario | None = None) -> dict[str, str]:
     """Return what results may depend on besides the scenario: software, processor, threads and the hosts' `device`."""
-    return {**versions(), **{name: str(value) for name, value in numerics.pin().items()}, "device": device}
+    settings = {name: str(value) for name, value in numerics.pin().items()}
+    return {**find_versions(scenario), **settings, "device": device}
 
 
 def timing(seconds: Mapping[str, Iterable[float]], startup_s: float) -> dict[str, float]:

@@ -38,6 +38,8 @@ SCENARIO, ROUNDS, PARAMS, SUMMARY = "scenario.yaml", "rounds.csv", "params.npz",
 LOCK, NOTE, CODE, ERROR_LOG = ".lock", outputs.NOTE, "code", "error.log"
 PREPROCESSING = "preprocessing.json"
 """The class names of a data table, and how its columns were imputed, encoded and scaled."""
+ADAPTER, MERGED = "adapter", "merged"
+"""The subfolders with a fine-tuned model, in the formats of peft and of transformers."""
 KEPT = ".earlier"
 """The subfolder with a backup of the previous result, while a resumed session overwrites it."""
 PLACEMENT_KEYS = ("engine.address", "engine.capacity_timeout_s", "engine.device", "engine.hosts")
@@ -48,6 +50,8 @@ OWN = (
     SCALARS,
     PARAMS,
     PREPROCESSING,
+    ADAPTER,
+    MERGED,
     SUMMARY,
     LOCK,
     NOTE,

@@ -36,7 +36,14 @@ from fedsim.engine.round.rounds import AnyRounds, RunState, no_hook
 from fedsim.engine.round.suspension import Suspendable, run_to_end
 from fedsim.engine.run.bucket import upload_run_files
 from fedsim.engine.run.checksums import FILES, file_checksums
-from fedsim.engine.run.description import explain_empty_run, machine, scenario_header, start_event, timing
+from fedsim.engine.run.description import (
+    explain_empty_run,
+    find_versions,
+    machine,
+    scenario_header,
+    start_event,
+    timing,
+)
 from fedsim.engine.run.folder import (
     PREPROCESSING,
     ROUNDS,
@@ -48,6 +55,7 @@ from fedsim.engine.run.folder import (
     write_note,
 )
 from fedsim.engine.run.frozen_weights import frozen_weights
+from fedsim.engine.run.model_files import write_model_files
 from fedsim.engine.run.open_backend import open_grid, open_loop
 from fedsim.engine.run.plugin_files import keep_code
 from fedsim.engine.run.previous_result import PreviousResult, lost_rounds_warning, remove_backup, resend_rounds
@@ -67,7 +75,6 @@ from fedsim.store.sink import Database, Later
 from fedsim.system.files import atomic_write
 from fedsim.system.remote_folder import CHECK_ACCESS, CheckpointURL, Digests
 from fedsim.system.signals import Signals, Stopped
-from fedsim.system.versions import versions
 
 if TYPE_CHECKING:
     from flwr.serverapp import Grid
@@ -348,7 +355,7 @@ class Session:
             run=self.run_id,
             round=round,
             scenario_hash=self.hash,
-            versions=machine(self.device),
+            versions=machine(self.device, self.scenario),
             keep=self.scenario.checkpoint.keep if self.scenario.checkpoint else 1,
             at=lambda step: self.at(step, round),
         )
@@ -389,11 +396,11 @@ class Session:
         ------
         ScenarioError : something differs, and the session is `strict`.
         """
-        names = {*(self.saved.manifest.versions if self.saved else ()), *machine()}
+        names = {*(self.saved.manifest.versions if self.saved else ()), *machine(scenario=self.scenario)}
         self._check_machine(sorted(names if self.device == "cpu" else names - {"device"}))
 
     def _check_machine(self, names: Sequence[str]) -> None:
-        before, now = self.saved.manifest.versions if self.saved else {}, machine(self.device)
+        before, now = self.saved.manifest.versions if self.saved else {}, machine(self.device, self.scenario)
         for name in names if before else ():
             if before.get(name) != now.get(name):
                 was, value = before.get(name, "unknown"), now.get(name, "unknown")
@@ -432,7 +439,7 @@ class Session:
             "peak_rss_bytes": self.peak or peak_rss_bytes(),
             "engine": {**self.place, "deterministic": is_deterministic(scenario.engine)},
             "machine": {**numerics.pin(), "device": self.device},
-            "versions": versions(),
+            "versions": find_versions(scenario),
             "store": self.store,
             "folder": os.path.abspath(self.bound_for or self.folder.path),
         }
@@ -484,6 +491,7 @@ class Session:
         try:
             if self.results is not None:
                 self.folder.write_params(self.results[0])
+                write_model_files(self.experiment, self.results[0], path)
             self.recorder.flush()
             known = rounds_of(self.run_id, path / ROUNDS)
             found = lacking(self.store, self.run_id, known) if self.bound_for is None else []

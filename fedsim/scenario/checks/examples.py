@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from fedsim.data.table import Table
 from fedsim.scenario.checks.consistency import ask_config, float32_problems
 from fedsim.scenario.checks.goals import walk_processes
 from fedsim.scenario.checks.triggers import Found, about
@@ -47,6 +48,34 @@ def check_participation_labels(data: Any, participation: Any) -> Found:
     laws = (getattr(getattr(part, "probabilities", None), "law", None) for part in walk_processes(participation))
     if "label_dirichlet" in laws:
         yield ("participation", "probabilities"), "label_dirichlet needs a dataset with labels, and quadratic has none"
+
+
+@about("model.name=huggingface")
+def check_pretrained_model(data: Any, model: Any, folder: str) -> Found:
+    """Check the folder of a pretrained model, and that its head suits the columns of a table."""
+    yield from ask_config("model", model, folder)
+    if not isinstance(data, Table) or (model.head == "image_classification" and not data.text_columns):
+        return
+    if not data.text_columns:
+        yield ("data", "text"), "is required for the model huggingface: name the column of text"
+    elif model.head == "image_classification" or (model.head != "causal_lm" and data.text is None):
+        wanted = "causal_lm" if data.label is None else "sequence_classification"
+        yield (
+            ("model", "head"),
+            f"{model.head} cannot be trained on `data.{next(iter(data.text_columns))}`; use {wanted}",
+        )
+    elif model.head == "causal_lm" and data.label is not None:
+        yield ("data", "label"), "causal_lm predicts the next token; remove `label`, or use sequence_classification"
+    elif model.head != "causal_lm" and data.label is None:
+        yield ("data", "label"), f"is required for {model.head}: name the column to predict"
+
+
+@about("data.text", "data.prompt")
+def check_text_has_tokenizer(data: Any, model: Any) -> Found:
+    """Require a model with a tokenizer for a table of texts."""
+    if isinstance(data, Table) and model.name != "huggingface":
+        text = "has no tokenizer for the table's text; use the model huggingface, or tokenize in a custom dataset"
+        yield ("model", "name"), f"{model.name} {text}"
 
 
 @about("model.convolves")

@@ -155,7 +155,7 @@ class _Dispatcher:
 
     def _send(self, group: _Group) -> None:
         jobs = {place: replace(job, scenario=_attach_study_store(job)) for place, job in group.jobs.items()}
-        paths = {one.path for job in jobs.values() for one in job.inputs if not one.is_tree}
+        paths = {one.path for job in jobs.values() for one in job.inputs if one.is_copied}
         paths |= {str(path) for job in jobs.values() for path in code(job.scenario).values()}
         begun = {
             place: packed(job.folder)

@@ -1,0 +1,55 @@
+"""Tables whose inputs are text. The model's tokenizer encodes the texts when the run is assembled."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from fedsim.core import Examples
+from fedsim.data.partitioned import Partitioned
+from fedsim.data.reading.table_columns import Feature, Ints
+from fedsim.data.reading.table_encoding import EncodedTable, Encoding
+
+
+@dataclass(frozen=True)
+class TextTable(EncodedTable):
+    """A partitioned table of texts. The only feature of an example is its row number.
+
+    Attributes
+    ----------
+    texts : the text of each row, by the key that names the column: `text`, or `prompt` and `response`.
+    max_length : the value of `data.max_length`.
+    """
+
+    texts: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    max_length: int | None = None
+
+    def with_tokens(self, x: Ints, y: Ints | None) -> EncodedTable:
+        """Return the table with the inputs x (n, W) of all rows, and with their targets y (n, T) if these are given."""
+        assert self.test is not None, "a table always has a test set"
+        rows, test_rows = self.x[:, 0].astype(np.int64), self.test.x[:, 0].astype(np.int64)
+        train = Examples(x[rows], self.y if y is None else y[rows])
+        test = Examples(x[test_rows], self.test.y if y is None else y[test_rows])
+        for array in (train.x, train.y, test.x, test.y):
+            array.setflags(write=False)
+        kept = {name: value for name, value in vars(self).items() if name not in ("texts", "max_length")}
+        return replace(EncodedTable(**kept), x=train.x, y=train.y, test=test)
+
+
+def attach_texts(
+    numbered: Partitioned,
+    columns: Mapping[str, Feature],
+    label: str,
+    client_ids: tuple[str, ...] | None,
+    limit: int | None,
+) -> TextTable:
+    """Return partitioned row numbers together with the texts of the `columns`, which are given by key."""
+    texts = {
+        key: [(one.categories or ())[index] for index in one.values.astype(np.int64)] for key, one in columns.items()
+    }
+    encodings = tuple(Encoding(one.name, None, None) for one in columns.values())
+    return TextTable(
+        **vars(numbered), label=label, encodings=encodings, client_ids=client_ids, texts=texts, max_length=limit
+    )

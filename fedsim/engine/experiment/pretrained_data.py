@@ -1,0 +1,129 @@
+"""Prepare the data for a Hugging Face model: tokenize texts, and check token ids and images against the model."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.core import Examples, ScenarioError
+from fedsim.core.input_fields import IGNORE_INDEX
+from fedsim.data import Partitioned
+from fedsim.data.lazy import LazyArray, LazyData
+from fedsim.data.reading.dict_inputs import pack_parts
+from fedsim.data.reading.table_texts import TextTable
+from fedsim.models.huggingface import HuggingFace
+from fedsim.models.pretrained.loading import find_pad_id, load_config
+from fedsim.models.pretrained.tokenizing import TextEncoder
+
+log = logging.getLogger(__name__)
+
+_CHECKED_ROWS = 64
+"""The number of images, and of lazily read rows, whose values are checked."""
+
+
+def prepare_data(model: HuggingFace, data: Partitioned) -> Partitioned:
+    """Return the data in the form that the model takes.
+
+    Raises
+    ------
+    ScenarioError : the data does not suit the model's head, vocabulary or length limit.
+    """
+    config = load_config(model)
+    if model.head == "image_classification":
+        return data if data.input_fields is not None else _prepare_images(data, getattr(config, "num_channels", 3))
+    if isinstance(data, TextTable):
+        data = _tokenize(model, data, find_pad_id(config))
+    text = config.get_text_config()
+    _check_tokens(model, data, text.vocab_size, getattr(text, "max_position_embeddings", -1))
+    return _prepare_next_tokens(data, text.vocab_size) if model.head == "causal_lm" else data
+
+
+def _tokenize(model: HuggingFace, data: TextTable, pad_id: int) -> Partitioned:
+    encoder = TextEncoder(model, data.max_length)
+    if "text" not in data.texts:
+        tokens = encoder.encode_pairs(data.texts["prompt"], data.texts["response"])
+    elif model.head == "causal_lm":
+        tokens = encoder.encode_documents(data.texts["text"])
+    else:
+        tokens = encoder.encode_inputs(data.texts["text"])
+    if tokens.num_cut:
+        text = f"{tokens.num_cut:,} of {len(tokens.ids):,} rows are cut to {encoder.max_length} tokens"
+        log.warning("data.max_length: %s", text)
+    inputs = {"input_ids": tokens.ids, "attention_mask": [[1] * len(row) for row in tokens.ids]}
+    ((x, y),), fields = pack_parts([(inputs, tokens.targets or np.zeros(len(tokens.ids), np.int64))], pad_id)
+    if tokens.targets is None:
+        return replace(data.with_tokens(x, None), input_fields=fields)
+    return replace(data.with_tokens(x, y), input_fields=fields, num_classes=1 + int(y.max()), has_masked_targets=True)
+
+
+def _read_ids(data: Partitioned, x: Any) -> npt.NDArray[Any]:
+    """Return the token ids of rows x. Of lazy data, only the first rows are read."""
+    if data.input_fields is not None:
+        return np.asarray(x[:, data.input_fields.columns.get("input_ids", slice(0))])
+    return np.asarray(x[:_CHECKED_ROWS] if isinstance(data, LazyData) else x)
+
+
+def _check_tokens(model: HuggingFace, data: Partitioned, vocabulary: int, positions: int) -> None:
+    has_ids = data.input_dtype == np.int64 if data.input_fields is None else "input_ids" in data.input_fields.columns
+    if not has_ids or len(data.input_shape) != 1:
+        raise ScenarioError(
+            f"model.head: {model.head} needs text (`data.text` of a table) or rows of int64 token ids, "
+            f"but an example is {np.dtype(data.input_dtype)} of shape {data.input_shape}"
+        )
+    for x in (data.x,) if data.test is None else (data.x, data.test.x):
+        ids = _read_ids(data, x)
+        if ids.min() < 0 or ids.max() >= vocabulary:
+            raise ScenarioError(
+                f"model.path: {model.path} has the token ids 0 to {vocabulary - 1}, but the data has {ids.min():.0f} "
+                f"to {ids.max():.0f}; use the model's own tokenizer"
+            )
+        if 0 < positions < ids.shape[1]:
+            text = f"accepts at most {positions} tokens, but the data has rows of {ids.shape[1]}; truncate them"
+            raise ScenarioError(f"model.path: {model.path} {text}")
+
+
+def _prepare_next_tokens(data: Partitioned, vocabulary: int) -> Partitioned:
+    """Give the targets the model's vocabulary. Labels that equal the inputs, as transformers has them, are shifted."""
+    ids = _read_ids(data, data.x)
+    if data.target_shape != ids.shape[1:] or not 0 < data.num_classes <= vocabulary:
+        raise ScenarioError(
+            f"model.head: causal_lm needs one of {vocabulary} tokens as the target of each of the {ids.shape[1]} "
+            f"inputs, but a target has shape {data.target_shape} and {data.num_classes} classes"
+        )
+    labels = data.y[: len(ids)]
+    if not ((labels == ids) | (labels == IGNORE_INDEX)).all():
+        return replace(data, num_classes=vocabulary)
+    test = None if data.test is None else Examples(data.test.x, _shift_left(data.test.y))
+    return replace(data, y=_shift_left(data.y), test=test, num_classes=vocabulary, has_masked_targets=True)
+
+
+def _shift_left(labels: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
+    return np.pad(labels[:, 1:], ((0, 0), (0, 1)), constant_values=IGNORE_INDEX)
+
+
+def _prepare_images(data: Partitioned, channels: int) -> Partitioned:
+    """Return images with values in [0, 1]. The image processor replaces the dataset's own normalization."""
+    if len(data.input_shape) != 3 or data.input_shape[0] not in (1, channels):
+        raise ScenarioError(
+            f"model.head: image_classification needs images ({channels}, height, width) or (1, height, width), "
+            f"but an example has shape {data.input_shape}; for images with channels last, set `data.layout`"
+        )
+    if data.mean is not None and data.std is not None and data.test is not None:
+        x: Any = data.x
+        test: Any = data.test.x
+        if isinstance(x, LazyArray):
+            x, test = replace(x, mean=None, std=None), replace(test, mean=None, std=None)
+        else:  # Only the test images are stored normalized.
+            test = test * data.std + data.mean
+        data = replace(data, x=x, test=Examples(test, data.test.y), mean=None, std=None)
+    sample = np.asarray(data.take(data.order[:_CHECKED_ROWS]).x)
+    if sample.min() < 0 or sample.max() > 1:
+        raise ScenarioError(
+            f"data: the image processor needs pixels from 0 to 1, but they range from {sample.min():g} to "
+            f"{sample.max():g}; set `divide_by`, and do not normalize them yourself"
+        )
+    return data

@@ -1,0 +1,47 @@
+"""Write the run's final model as a peft adapter or as a merged model, beside params.npz."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.engine.experiment import Experiment
+from fedsim.engine.run.folder import ADAPTER, MERGED
+from fedsim.models.huggingface import HuggingFace
+from fedsim.models.lora import find_lora
+from fedsim.models.pretrained.export import write_adapter, write_merged
+from fedsim.system.files import atomic_folder
+
+
+def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[Any]], folder: Path) -> None:
+    """Write `adapter/` for a LoRA model whose base is unchanged, and `merged/` where the pretrained base has changed.
+
+    Other models need neither, because params.npz holds all that has trained.
+
+    Parameters
+    ----------
+    arrays : the content of params.npz.
+    folder : the run's folder.
+    """
+    config, trainer = experiment.scenario.model, experiment.trainer
+    lora = find_lora(config)
+    if lora is None and not (isinstance(config, HuggingFace) and config.train != "head"):
+        return
+    layout = trainer.layout
+    first = trainer.named(trainer.initial()) if lora is not None and layout.buffers.size else {}
+    # An adapter holds no running statistics of the base.
+    has_moved = any(not np.array_equal(first[name], arrays[name]) for name in layout.buffers.names if name in first)
+    for name in (ADAPTER, MERGED):  # A resumed run replaces its earlier result.
+        shutil.rmtree(folder / name, ignore_errors=True)
+    if lora is not None and not lora.moves_base and not has_moved:
+        with atomic_folder(folder / ADAPTER) as new:
+            write_adapter(config, trainer.get_module(), arrays, new)
+        return
+    labels = getattr(experiment.data, "values", None)
+    with atomic_folder(folder / MERGED) as new:
+        write_merged(config, trainer.create_module(), arrays, [] if labels is None else [*map(str, labels)], new)

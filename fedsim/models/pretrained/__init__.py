@@ -1,0 +1,1 @@
+"""Pretrained models of the transformers library: their files, loading, tokenization and export."""

@@ -1,0 +1,188 @@
+"""Load a pretrained model, its configuration and its tokenizer or image processor with transformers."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import torch
+import transformers
+from torch import Tensor, nn
+from transformers.utils import logging as library_logging
+
+from fedsim.core import ScenarioError
+from fedsim.models.modules.frozen_memory import SMALLEST_TENSOR
+from fedsim.plugins.errors import format_error
+from fedsim.system.memory_limit import allocation_failed
+
+if TYPE_CHECKING:
+    from transformers import BaseImageProcessor, PreTrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
+
+    from fedsim.models.huggingface import HuggingFace
+
+HEAD = "_fedsim_head"
+"""The attribute of a loaded model that names the layers which are not pretrained or belong to the task."""
+_CLASSES = {
+    "sequence_classification": ("AutoModelForSequenceClassification", "MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING"),
+    "causal_lm": ("AutoModelForCausalLM", "MODEL_FOR_CAUSAL_LM_MAPPING"),
+    "image_classification": ("AutoModelForImageClassification", "MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING"),
+}
+"""For each head, the class that loads it and the table of the architectures that have it."""
+
+
+def load_config(model: HuggingFace) -> PreTrainedConfig:
+    """Return the model's configuration, with a padding token.
+
+    Raises
+    ------
+    ScenarioError : the configuration cannot be read, needs remote code, or its architecture lacks the head.
+    """
+    config: PreTrainedConfig = _load(model, "AutoConfig", "configuration")
+    heads = [head for head in _CLASSES if _has_head(config, head)]
+    if model.head not in heads and not (model.trust_remote_code and hasattr(config, "auto_map")):
+        advice = f"use {' or '.join(heads)}" if heads else "use another model"
+        raise ScenarioError(f"model.head: {model.path} ({config.model_type}) cannot be used for {model.head}; {advice}")
+    if model.head == "sequence_classification":
+        # A decoder such as GPT-2 classifies at the last token that is not padding.
+        config.pad_token_id = find_pad_id(config)
+    return config
+
+
+def find_pad_id(config: PreTrainedConfig) -> int:
+    """Return the token that pads the inputs: the model's padding token, or else its end-of-sequence token."""
+    for name in ("pad_token_id", "eos_token_id"):
+        found = getattr(config.get_text_config(), name, None)
+        found = found[0] if isinstance(found, list) else found
+        if isinstance(found, int) and found >= 0:
+            return found
+    return 0
+
+
+def load_tokenizer(model: HuggingFace) -> PreTrainedTokenizerBase:
+    """Return the model's tokenizer. Raise ScenarioError if it has none."""
+    tokenizer: PreTrainedTokenizerBase = _load(model, "AutoTokenizer", "tokenizer")
+    if len(tokenizer) <= len(tokenizer.all_special_ids):  # Without its files, transformers makes an empty one.
+        raise ScenarioError(f"model.path: {model.path} has no tokenizer; save one there with `save_pretrained`")
+    return tokenizer
+
+
+def load_image_processor(model: HuggingFace) -> BaseImageProcessor:
+    """Return the model's image processor. Raise ScenarioError if it has none."""
+    processor: BaseImageProcessor = _load(model, "AutoImageProcessor", "image processor")
+    return processor
+
+
+def load_model(model: HuggingFace, num_outputs: int) -> nn.Module:
+    """Return the pretrained model with its head. A new head is drawn from torch's global generator.
+
+    Raises
+    ------
+    ScenarioError : the files cannot be read, or they lack weights of the base.
+    """
+    config = load_config(model)
+    if model.head != "causal_lm":
+        config.num_labels = num_outputs
+    dtype = "float32" if model.needs_float32 else model.dtype
+    options = {"config": config, "dtype": dtype, "ignore_mismatched_sizes": True, "output_loading_info": True}
+    module, report = _load(model, _CLASSES[model.head][0], "weights", **options)
+    if hasattr(module.config, "use_cache"):
+        module.config.use_cache = False  # The cache of keys and values only helps generation.
+    head = _find_head(model, module, {*report["missing_keys"], *(one[0] for one in report["mismatched_keys"])})
+    setattr(module, HEAD, head)
+    if model.train == "head":
+        module.requires_grad_(False)
+    for layer in map(module.get_submodule, head):
+        layer.float().requires_grad_(True)
+        layer.register_forward_pre_hook(_cast_to_float32)
+    for weight in module.parameters():
+        # The weights are views of the mapped file. It is unmapped once `share_frozen` has replaced the large ones.
+        if weight.nbytes < SMALLEST_TENSOR or (weight.requires_grad and model.lora is None):
+            weight.data = weight.data.clone()
+    if model.head == "image_classification":
+        channels = getattr(config, "num_channels", 3)
+        module.register_forward_pre_hook(_ProcessImages(load_image_processor(model), channels, module.dtype))
+    loaded: nn.Module = module
+    return loaded
+
+
+@contextmanager
+def silence_transformers() -> Iterator[None]:
+    """Hide the progress bars and the loading reports of transformers, which every host would print."""
+    level, shows_bars = library_logging.get_verbosity(), library_logging.is_progress_bar_enabled()
+    library_logging.set_verbosity_error()
+    library_logging.disable_progress_bar()
+    try:
+        yield
+    finally:
+        library_logging.set_verbosity(level)
+        if shows_bars:
+            library_logging.enable_progress_bar()
+
+
+def _load(model: HuggingFace, loader: str, what: str, **options: Any) -> Any:
+    """Call `from_pretrained` of one of the Auto classes on the model's folder."""
+    folder = model.locate().folder
+    try:
+        with silence_transformers():
+            # An explicit False also keeps transformers from asking on the terminal.
+            auto_class = getattr(transformers, loader)
+            return auto_class.from_pretrained(folder, trust_remote_code=model.trust_remote_code, **options)
+    except Exception as error:  # Damaged files raise errors of many libraries.
+        if allocation_failed(error):
+            raise
+        if "trust_remote_code" in str(error) and not model.trust_remote_code:
+            raise ScenarioError(
+                f"model.trust_remote_code: {model.path} needs to run its own Python code; "
+                "read that code, and set this key to true if you trust it"
+            ) from error
+        reason = " ".join(format_error(error).split())[:300]
+        raise ScenarioError(f"model.path: the {what} of {model.path} cannot be loaded: {reason}") from error
+
+
+def _has_head(config: PreTrainedConfig, head: str) -> bool:
+    if type(config) not in getattr(transformers, _CLASSES[head][1]):
+        return False
+    # transformers also has this head for encoders such as BERT, but they would see the token that they must predict.
+    is_encoder = type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False)
+    return head != "causal_lm" or not is_encoder
+
+
+def _find_head(model: HuggingFace, module: PreTrainedModel, drawn: Collection[str]) -> tuple[str, ...]:
+    """Return the layers outside the base, and the base's pooler if its weights were `drawn` instead of loaded."""
+    outer = {name: layer for name, layer in module.named_children() if layer is not module.base_model}
+    head = [name for name, layer in outer.items() if next(layer.parameters(), None) is not None]
+    weights = dict(module.named_parameters())
+    inner = sorted(name for name in drawn if name in weights and name.partition(".")[0] not in head)
+    if lacking := [name for name in inner if ".pooler." not in name]:
+        raise ScenarioError(
+            f"model.path: {model.path} lacks {len(lacking)} of the weights that its config.json describes, such as "
+            f"{lacking[0]}, or has them in another shape"
+        )
+    if model.head == "causal_lm" and model.train != "head":  # This head is pretrained, so LoRA leaves it frozen.
+        head = [name for name in head if any(one in weights and one.startswith(f"{name}.") for one in drawn)]
+    return (*head, *dict.fromkeys(name.partition(".pooler.")[0] + ".pooler" for name in inner))
+
+
+def _cast_to_float32(layer: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Convert the outputs of a 16-bit base for the head."""
+    return tuple(one.float() if isinstance(one, Tensor) and one.is_floating_point() else one for one in inputs)
+
+
+@dataclass(frozen=True)
+class _ProcessImages:
+    """A forward pre-hook that passes images (B, c, h, w) with values in [0, 1] through the model's image processor."""
+
+    processor: BaseImageProcessor
+    channels: int
+    dtype: torch.dtype
+
+    def __call__(self, module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...] | None:
+        if len(inputs) != 1:  # The data already holds `pixel_values`.
+            return None
+        (x,) = inputs
+        pixels = (x * 255).round().clamp(0, 255).to(torch.uint8).expand(-1, self.channels, -1, -1)
+        done = self.processor(list(pixels.cpu().numpy()), input_data_format="channels_first", return_tensors="pt")
+        # Copy, because the alignment of the processor's arrays varies, and it can affect rounding.
+        return (done["pixel_values"].to(x.device, self.dtype, copy=True),)

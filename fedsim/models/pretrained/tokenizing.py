@@ -1,0 +1,114 @@
+"""Turn texts into the token ids and targets of a pretrained model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from fedsim.core import ScenarioError
+from fedsim.core.input_fields import IGNORE_INDEX
+from fedsim.models.pretrained.loading import load_config, load_tokenizer, silence_transformers
+
+if TYPE_CHECKING:
+    from fedsim.models.huggingface import HuggingFace
+
+_UNLIMITED = 10**9
+"""A tokenizer without a limit reports a length above this."""
+
+
+@dataclass(frozen=True)
+class Tokens:
+    """Tokenized rows, without padding.
+
+    Attributes
+    ----------
+    ids : the input ids of each row.
+    targets : for a language model, the token that follows each input, or -100 where it does not count.
+    num_cut : the number of rows that were longer than the limit.
+    """
+
+    ids: list[list[int]]
+    targets: list[list[int]] | None
+    num_cut: int
+
+
+class TextEncoder:
+    """Tokenizes texts with a model's own tokenizer, and cuts them to `max_length` or to the model's limit.
+
+    Raises
+    ------
+    ScenarioError : the model has no tokenizer, or `max_length` exceeds its limit.
+    """
+
+    def __init__(self, model: HuggingFace, max_length: int | None) -> None:
+        positions = getattr(load_config(model).get_text_config(), "max_position_embeddings", None) or _UNLIMITED
+        self._tokenizer = load_tokenizer(model)
+        limit = min(self._tokenizer.model_max_length, positions if positions > 0 else _UNLIMITED)
+        if max_length is not None and max_length > limit:
+            raise ScenarioError(f"data.max_length: {model.path} accepts at most {limit} tokens, got {max_length}")
+        self.max_length: int = max_length or limit
+        self._uses_chat_template = model.chat_template and self._tokenizer.chat_template is not None
+        end = self._tokenizer.eos_token_id
+        self._end: list[int] = [] if end is None else [end]
+
+    def encode_inputs(self, texts: Sequence[str]) -> Tokens:
+        """Tokenize the inputs of a classifier. A long text loses its end, but keeps the tokenizer's special tokens."""
+        ids = self._tokenize(texts)
+        long = [place for place, row in enumerate(ids) if len(row) > self.max_length]
+        for place in long:
+            ids[place] = self._tokenizer(texts[place], truncation=True, max_length=self.max_length)["input_ids"]
+        return Tokens(ids, None, len(long))
+
+    def encode_documents(self, texts: Sequence[str]) -> Tokens:
+        """Tokenize texts for next-token prediction. Each ends with the end-of-sequence token, and all tokens count."""
+        rows = [self._remove_end(row) + self._end for row in self._tokenize(texts)]
+        return self._join([[] for _ in rows], rows)
+
+    def encode_pairs(self, prompts: Sequence[str], responses: Sequence[str]) -> Tokens:
+        """Tokenize prompts followed by their responses. Only the tokens of a response count in the loss."""
+        if not self._uses_chat_template:
+            endings = [row + self._end for row in self._tokenize(responses, special_tokens=False)]
+            return self._join([self._remove_end(row) for row in self._tokenize(prompts)], endings)
+        starts, ends = zip(*map(self._format_chat, prompts, responses), strict=True)
+        return self._join(self._tokenize(starts, special_tokens=False), self._tokenize(ends, special_tokens=False))
+
+    def _format_chat(self, prompt: str, response: str) -> tuple[str, str]:
+        """Return the text of a conversation up to the response, and the rest of it."""
+        question = {"role": "user", "content": prompt}
+        format_turns = self._tokenizer.apply_chat_template
+        start = str(format_turns([question], tokenize=False, add_generation_prompt=True))
+        whole = str(format_turns([question, {"role": "assistant", "content": response}], tokenize=False))
+        # Some templates open a reasoning section only for generation.
+        return start, whole[len(start) :] if whole.startswith(start) else f"{response}{self._tokenizer.eos_token or ''}"
+
+    def _join(self, prompts: Sequence[list[int]], responses: Sequence[list[int]]) -> Tokens:
+        pairs = [
+            cut_pair(prompt, response, self.max_length) for prompt, response in zip(prompts, responses, strict=True)
+        ]
+        labels = ([IGNORE_INDEX] * len(prompt) + response for prompt, response in pairs)
+        num_cut = sum(len(one) + len(other) > self.max_length for one, other in zip(prompts, responses, strict=True))
+        # transformers shifts the labels inside its loss. fedsim's targets are already the next tokens.
+        return Tokens(
+            [prompt + response for prompt, response in pairs], [[*row[1:], IGNORE_INDEX] for row in labels], num_cut
+        )
+
+    def _tokenize(self, texts: Sequence[str], *, special_tokens: bool = True) -> list[list[int]]:
+        with silence_transformers():  # It warns about rows that are cut later.
+            ids: list[list[int]] = self._tokenizer(list(texts), add_special_tokens=special_tokens)["input_ids"]
+        return ids
+
+    def _remove_end(self, row: list[int]) -> list[int]:
+        return row[:-1] if self._end and row[-1:] == self._end else row
+
+
+def cut_pair(prompt: list[int], response: list[int], limit: int) -> tuple[list[int], list[int]]:
+    """Cut a prompt and its response to `limit` tokens in all. The response loses its end, and the prompt its start.
+
+    The prompt is cut only as far as is needed to leave half of the limit to the response.
+
+    >>> cut_pair([1], [5, 6, 7, 8], 4), cut_pair([1, 2, 3, 4], [5, 6, 7], 4), cut_pair([1, 2, 3, 4], [5], 4)
+    (([1], [5, 6, 7]), ([3, 4], [5, 6]), ([2, 3, 4], [5]))
+    """
+    response = response[: max(limit - len(prompt), limit // 2)]
+    return prompt[max(0, len(prompt) + len(response) - limit) :], response

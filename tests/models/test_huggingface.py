@@ -1,0 +1,328 @@
+"""`model: huggingface`, checked against transformers and peft themselves."""
+
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import yaml
+from sklearn.datasets import load_digits
+
+import fedsim
+from fedsim.cli import main
+from fedsim.core import ScenarioError
+from fedsim.core.errors import InputsChangedError
+from tests.models.pretrained import VOCABULARY, save_model, write_table
+
+pytestmark = pytest.mark.slow  # Importing transformers and peft takes seconds.
+
+CLASSIFY = {"text": "review", "label": "stars"}
+ANSWER = {"prompt": "review", "response": "answer"}
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory):
+    root = tmp_path_factory.mktemp("models")
+
+    def find(kind, dropout=0.0):
+        folder = root / f"{kind}-{dropout}"
+        return str(folder) if folder.exists() else save_model(kind, folder, dropout)
+
+    return find
+
+
+@pytest.fixture
+def rows(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return write_table("train.jsonl", 24, 0), write_table("test.jsonl", 12, 1)
+
+
+def create_scenario(path, columns, **model):
+    head = "sequence_classification" if "label" in columns else "causal_lm"
+    return {
+        "name": "tune",
+        "rounds": 2,
+        "data": {"dataset": "table", "path": "train.jsonl", "test_path": "test.jsonl", "client": "author", **columns},
+        "model": {"name": "huggingface", "path": path, "head": head, **model},
+        "client": {"local_steps": 2, "batch_size": 4, "lr": 0.3},
+        "evaluate": {"batch_size": 5},
+        "engine": {"kind": "serial"},
+    }
+
+
+def load_base(path, columns, **options):
+    from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
+
+    if "label" in columns:
+        return AutoModelForSequenceClassification.from_pretrained(path, num_labels=3, **options)
+    return AutoModelForCausalLM.from_pretrained(path, **options)
+
+
+def create_batch(path, columns, rows):
+    """Tokenize rows as a user of transformers would, with labels that its models shift themselves."""
+    from transformers import AutoTokenizer
+
+    tokenizer = AutoTokenizer.from_pretrained(path)
+    tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+    starts = texts = [row["review"] for row in rows]
+    if "prompt" in columns and tokenizer.chat_template:
+        turns = [
+            [{"role": "user", "content": row["review"]}, {"role": "assistant", "content": row["answer"]}]
+            for row in rows
+        ]
+        texts = tokenizer.apply_chat_template(turns, tokenize=False)
+        starts = tokenizer.apply_chat_template([one[:1] for one in turns], tokenize=False, add_generation_prompt=True)
+    elif "label" not in columns:
+        texts = [f"{row['review']} {row['answer'] if 'prompt' in columns else ''} [END]" for row in rows]
+    batch = tokenizer(texts, padding=True, return_tensors="pt", return_token_type_ids=False)
+    if "label" in columns:
+        return {**batch, "labels": torch.tensor([row["stars"] // 2 for row in rows])}
+    labels = batch["input_ids"].masked_fill(batch["attention_mask"] == 0, -100)
+    for place, start in enumerate(starts if "prompt" in columns else ()):
+        labels[place, : len(tokenizer(start)["input_ids"])] = -100
+    return {**batch, "labels": labels}
+
+
+def assert_same_metrics(final, model, batch, tolerance=1e-5):
+    with torch.no_grad():
+        output = model.eval()(**batch)
+    guesses, labels = output.logits.argmax(-1), batch["labels"]
+    if labels.ndim == 2:
+        guesses, labels = guesses[:, :-1], labels[:, 1:]
+    assert final["test_loss"] == pytest.approx(float(output.loss), rel=tolerance)
+    assert final["test_accuracy"] == int((guesses == labels).sum()) / int((labels >= 0).sum())
+
+
+@pytest.mark.parametrize(
+    ("kind", "columns", "targets"), [("bert", CLASSIFY, ["query", "value"]), ("gpt2", ANSWER, ["c_attn"])]
+)
+def test_one_client_equals_a_plain_peft_loop(models, rows, kind, columns, targets):
+    from peft import LoraConfig, PeftModel, get_peft_model, get_peft_model_state_dict, set_peft_model_state_dict
+    from safetensors.torch import load_file
+
+    path, rows = models(kind), rows[0]
+    scenario = create_scenario(path, columns, lora={"rank": 2, "alpha": 4, "targets": targets})
+    scenario["data"] |= {"client": None, "clients": 1}
+    scenario["client"] = {"local_steps": 3, "batch_size": 24, "optimizer": "adamw", "lr": 0.01, "weight_decay": 0.01}
+    start = fedsim.run(scenario, out="start", rounds=1, client__lr=0)
+    run = fedsim.run(scenario, out="run")
+
+    task = "SEQ_CLS" if "label" in columns else "CAUSAL_LM"
+    config = LoraConfig(r=2, lora_alpha=4, target_modules=targets, task_type=task, fan_in_fan_out=kind == "gpt2")
+    model, batch = get_peft_model(load_base(path, columns), config).train(), create_batch(path, columns, rows)
+    set_peft_model_state_dict(model, load_file(start.folder / "adapter/adapter_model.safetensors"))
+    for _ in range(2):
+        optimizer = torch.optim.AdamW([one for one in model.parameters() if one.requires_grad], lr=0.01)
+        for _ in range(3):
+            optimizer.zero_grad()
+            model(**batch).loss.backward()
+            optimizer.step()
+    trained = load_file(run.folder / "adapter/adapter_model.safetensors")
+    torch.testing.assert_close(trained, get_peft_model_state_dict(model), rtol=0, atol=1e-5)
+    assert all(one.abs().max() > 0.01 for name, one in trained.items() if "lora_B" in name)
+
+    test = create_batch(path, columns, [json.loads(line) for line in Path("test.jsonl").read_text().splitlines()])
+    assert_same_metrics(run.final, PeftModel.from_pretrained(load_base(path, columns), run.folder / "adapter"), test)
+    with np.load(run.folder / "params.npz") as saved:
+        assert len(saved.files) == len(trained)
+    assert not (run.folder / "merged").exists()
+    assert {"transformers", "tokenizers", "peft"} <= run.summary["versions"].keys()
+
+
+@pytest.mark.parametrize(
+    ("kind", "columns", "options"),
+    [("gpt2", ANSWER, {}), ("gpt2", {"text": "review"}, {}), ("llama", ANSWER, {"dtype": "float32"})],
+    ids=["responses", "documents", "chat template"],
+)
+def test_the_loss_at_round_0_is_that_of_transformers(models, rows, kind, columns, options):
+    run = fedsim.run(create_scenario(models(kind), columns, lora={}, **options), out="run", rounds=1)
+    first = run.metrics.set_index("round").loc[0]
+    batch = create_batch(models(kind), columns, rows[1])
+    assert_same_metrics(first, load_base(models(kind), columns, **options), batch)
+    assert first["test_perplexity"] == pytest.approx(np.exp(first["test_loss"]), rel=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("kind", "columns", "lora"),
+    [("bert", CLASSIFY, {"method": "ffa"}), ("gpt2", CLASSIFY, {"train": ["ln_f"]}), ("llama", CLASSIFY, {})],
+    ids=["a frozen factor", "a decoder and a trained layer", "a base in bfloat16"],
+)
+def test_peft_alone_loads_the_adapter(models, rows, kind, columns, lora):
+    from peft import PeftModel
+
+    run = fedsim.run(create_scenario(models(kind), columns, lora=lora, save="all"), out="run")
+    base = load_base(models(kind), columns, pad_token_id=0 if kind == "bert" else 4)
+    model, batch = PeftModel.from_pretrained(base, run.folder / "adapter"), create_batch(models(kind), columns, rows[1])
+    # peft rounds the head to the base's bfloat16.
+    assert_same_metrics(run.final, model, batch, 2e-2 if kind == "llama" else 1e-5)
+    assert any("embed" in name or "wte" in name for name in np.load(run.folder / "params.npz").files)
+
+
+@pytest.mark.parametrize(
+    ("kind", "columns", "options"),
+    [("bert", CLASSIFY, {}), ("gpt2", ANSWER, {}), ("gpt2", ANSWER, {"lora": {"method": "fedex"}})],
+    ids=["whole classifier", "whole language model", "fedex"],
+)
+def test_transformers_alone_loads_a_model_whose_base_has_moved(models, rows, kind, columns, options):
+    run = fedsim.run(create_scenario(models(kind), columns, **options), out="run")
+    merged = run.folder / "merged"
+    model = load_base(merged, columns)
+    assert_same_metrics(run.final, model, create_batch(merged, columns, rows[1]))
+    assert "label" not in columns or model.config.id2label == {0: "1", 1: "3", 2: "5"}
+    assert not (run.folder / "adapter").exists()
+    assert "merged/model.safetensors" in run.summary["files"]
+
+
+def test_only_the_head_trains(models, rows):
+    run = fedsim.run(create_scenario(models("bert"), CLASSIFY, train="head"), out="run")
+    saved, model = np.load(run.folder / "params.npz"), load_base(models("bert"), CLASSIFY)
+    assert saved.files == ["classifier.weight", "classifier.bias"]
+    model.load_state_dict({name: torch.from_numpy(saved[name]) for name in saved.files}, strict=False)
+    assert_same_metrics(run.final, model, create_batch(models("bert"), CLASSIFY, rows[1]))
+
+
+@pytest.mark.parametrize(("kind", "options"), [("vit", {"lora": {"targets": "all-linear"}}), ("resnet", {})])
+def test_images_pass_through_the_models_own_processor(models, rows, kind, options):
+    from peft import PeftModel
+    from PIL import Image
+    from transformers import AutoImageProcessor, AutoModelForImageClassification
+
+    digits = load_digits()
+    x, y = (digits.images[:40] * 15).astype(np.uint8), digits.target[:40] % 3
+    np.savez("images.npz", x=x[:30], y=y[:30], x_test=x[30:], y_test=y[30:])
+    scenario = create_scenario(models(kind), {}, head="image_classification", **options)
+    scenario["data"] = {"dataset": "npz", "path": "images.npz", "clients": 2, "divide_by": 255, "normalise": "channel"}
+    run = fedsim.run(scenario, out="run")
+    path = models(kind) if options else run.folder / "merged"
+    model = AutoModelForImageClassification.from_pretrained(path, num_labels=3, ignore_mismatched_sizes=True)
+    model = PeftModel.from_pretrained(model, run.folder / "adapter") if options else model
+    images = [Image.fromarray(one).convert("RGB") for one in x[30:]]
+    batch = AutoImageProcessor.from_pretrained(path)(images, return_tensors="pt")
+    assert_same_metrics(run.final, model, {**batch, "labels": torch.from_numpy(y[30:])})
+    with pytest.raises(ScenarioError, match="divide_by"):
+        fedsim.run(scenario, out="unscaled", data__divide_by=1)
+
+
+def test_labels_that_equal_the_inputs_are_shifted_as_in_transformers(models, rows):
+    scenario = create_scenario(models("gpt2"), ANSWER, lora={})
+    scenario["data"] |= {"client": None, "clients": 2}
+    train, test = (create_batch(models("gpt2"), ANSWER, part) for part in rows)
+    tokenized = fedsim.run(scenario, out="tokenized", data={"dataset": (train, test), "clients": 2})
+    assert tokenized.summary["params_sha256"] == fedsim.run(scenario, out="table").summary["params_sha256"]
+
+
+def test_long_rows_are_cut_and_keep_their_response(models, rows, caplog):
+    from fedsim.engine.experiment import build
+    from fedsim.scenario import from_dict
+
+    scenario = create_scenario(models("gpt2"), ANSWER | {"max_length": 4}, lora={})
+    data = build(from_dict(scenario)).data
+    assert data.target_shape == (4,)
+    assert data.num_classes == VOCABULARY
+    assert ((data.y >= 0).sum(1) >= 2).all()
+    assert "data.max_length" in caplog.text
+    classified = build(from_dict(create_scenario(models("bert"), CLASSIFY | {"max_length": 4}))).data
+    assert (classified.x[:, 0] == 2).all()
+    assert (classified.x[:, 3] == 3).all()  # [SEP] still ends the row.
+
+
+def test_engines_and_a_resume_give_identical_results(models, rows, two_hosts):
+    scenario = create_scenario(models("gpt2", dropout=0.1), ANSWER, lora={"dropout": 0.1})
+    scenario |= {"rounds": 3, "participation": {"kind": "bernoulli", "probabilities": 0.7}}
+    scenario |= {"strategy": {"name": "fedstale"}, "checkpoint": {"every": 1}}
+    serial = fedsim.run(scenario, out="serial", engine__nodes=2)
+    other = fedsim.run(scenario, out="other", engine=two_hosts | {"nodes": 2})
+    fedsim.run(scenario, out="resumed", rounds=1, engine__nodes=2)
+    resumed = fedsim.resume("resumed", rounds=3)
+    for run in (other, resumed):
+        assert run.summary["params_sha256"] == serial.summary["params_sha256"]
+        assert run.final == serial.final
+        for name in ("adapter/adapter_model.safetensors", "adapter/adapter_config.json"):
+            assert run.summary["files"][name] == serial.summary["files"][name]
+
+
+def test_the_content_of_the_base_is_part_of_the_run(models, rows):
+    for name in ("one", "other"):
+        shutil.copytree(models("bert"), name)
+    one, other = (
+        fedsim.run(create_scenario(name, CLASSIFY), out=f"run-{name}", checkpoint={"every": 1})
+        for name in ("one", "other")
+    )
+    assert one.summary["scenario_hash"] == other.summary["scenario_hash"]
+    assert main(["verify", str(one.folder)]) == 0
+    save_model("bert", "one", seed=1)
+    with pytest.raises(InputsChangedError, match=r"model\.path"):
+        fedsim.resume(one.folder, rounds=3)
+
+
+def test_a_model_on_the_hub_is_hashed_file_by_file_and_pinned(models, rows, monkeypatch):
+    snapshot = Path(shutil.copytree(models("gpt2"), "cache/0123abc")).absolute()
+    (snapshot / "README.md").write_text("not part of the model")
+    monkeypatch.setattr("huggingface_hub.snapshot_download", lambda name, **options: str(snapshot))
+    run = fedsim.run(create_scenario("somebody/tiny", ANSWER, lora={}), out="run")
+    hashed = {Path(one["path"]).name for one in run.summary["inputs"]}
+    assert {"model.safetensors", "config.json", "tokenizer.json"} <= hashed
+    assert "README.md" not in hashed
+    settings = json.loads((run.folder / "adapter/adapter_config.json").read_text())
+    assert (settings["base_model_name_or_path"], settings["revision"]) == ("somebody/tiny", "0123abc")
+
+
+def damage_model(folder, change):
+    config = json.loads((folder / "config.json").read_text())
+    if change == "remote code":
+        (folder / "code.py").write_text("open('ran', 'w')")
+        config |= {"model_type": "own", "auto_map": {"AutoConfig": "code.Config"}}
+    elif change == "more layers":
+        config["num_hidden_layers"] = 2
+    elif change == "cut weights":
+        (folder / "model.safetensors").write_bytes((folder / "model.safetensors").read_bytes()[:999])
+    elif change == "no tokenizer":
+        for file in folder.glob("tokenizer*"):
+            file.unlink()
+    (folder / "config.json").write_text(json.dumps(config))
+
+
+@pytest.mark.parametrize(
+    ("change", "key"),
+    [
+        ("remote code", "model.trust_remote_code"),
+        ("more layers", "model.path"),
+        ("cut weights", "model.path"),
+        ("no tokenizer", "model.path"),
+        ("model.path=./missing", "model.path"),
+        ("model.path=nobody/missing", "model.path"),
+        ("model.revision=v1", "model.revision"),
+        ("model.lora={targets: [qeury]}", "model.lora.targets"),
+        ("model.head=causal_lm data.label=null", "model.head"),
+        ("model.head=causal_lm", "data.label"),
+        ("model.head=image_classification", "model.head"),
+        ("model.train=head model.lora={}", "model.train"),
+        ("model.dtype=bfloat16", "model.dtype"),
+        ("model={name: mlp}", "model.name"),
+        ("data.max_length=33", "data.max_length"),
+        ("data.text=reviews", "data.text"),
+        ("data.text=null data.prompt=review", "data.response"),
+        ("data.label=null", "data.label"),
+        ("data.features=[stars]", "data.features"),
+        ("no extra", "model.name"),
+    ],
+)
+def test_bad_input_is_rejected_before_training(models, rows, capfd, monkeypatch, change, key):
+    def fail_offline(name, **options):
+        raise OSError("no such repository")
+
+    monkeypatch.setattr("huggingface_hub.snapshot_download", fail_offline)
+    if change == "no extra":
+        monkeypatch.setattr("fedsim.models.huggingface.find_spec", lambda name: None)
+    damage_model(Path(shutil.copytree(models("bert"), "base")), change)
+    Path("s.yaml").write_text(yaml.safe_dump(create_scenario("base", CLASSIFY)))
+    changes = change.replace(" model.", "|model.").replace(" data.", "|data.").split("|") if "=" in change else []
+    capfd.readouterr()
+    assert main(["run", "s.yaml", "--out", "run", *(f"--set={one}" for one in changes)]) == 2
+    message = capfd.readouterr().err
+    assert key in message
+    assert "Traceback" not in message
+    assert not Path("ran").exists()
+    assert not Path("run/rounds.csv").exists()
