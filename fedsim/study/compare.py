@@ -144,7 +144,8 @@ def compare(
         run_all(jobs, parallel, lanes=lanes, signals=signals, done=newly, here=True, load=LIBRARIES, say=say)
         entries = [ended[place] for place in range(len(plan))]
         plain = [label for label, one in lines.items() if not isinstance(one, Variant)]
-        _assert_same_schedules([entry for entry in entries if entry.label in plain])
+        if scenario.buffered is None:  # A buffered schedule also depends on how much a strategy sends.
+            _assert_same_schedules([entry for entry in entries if entry.label in plain])
         marks = _note_differences(ready, held, entries, chosen if chosen in plain or not plain else plain[0])
         found = Comparison(
             scenario.name, folder, rules, chosen, numbers, tuple(entries), target, last, marks, tuple(also), tuning

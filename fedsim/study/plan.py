@@ -18,6 +18,7 @@ from fedsim.engine.run.run import execute
 from fedsim.metrics import Evaluated, Event, MetricsConfig, RoundDone
 from fedsim.metrics.peak_rss import peak_rss_bytes
 from fedsim.metrics.sinks.base import Sink
+from fedsim.participation.buffered.forecast import ScheduleSummary, summarize_arrivals
 from fedsim.participation.schedules.statistics import summarise
 from fedsim.scenario import Evaluate, Ray, Scenario, Sourced, sources
 from fedsim.strategies.gossip import Gossip
@@ -150,6 +151,11 @@ def plan(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
 def expected_cohorts(experiment: Experiment) -> Cohorts:
     """Summarize the participation schedule, ignoring clients lost to deadlines or crashes."""
     rounds = min(experiment.scenario.rounds, SAMPLED_ROUNDS)
+    if experiment.scenario.buffered is not None:
+        sizes = _summarize_arrivals(experiment).sizes
+        return Cohorts(
+            float(sizes.mean()), int(sizes.min()), int(sizes.max()), rounds, float((sizes == 0).mean()), False
+        )
     found = summarise(experiment.process, rounds)
     p = found.probabilities
     return Cohorts(
@@ -160,6 +166,27 @@ def expected_cohorts(experiment: Experiment) -> Cohorts:
         empty=float((found.sizes == 0).mean()) if found.empty_probability is None else found.empty_probability,
         exact=found.empty_probability is not None,
     )
+
+
+def _summarize_arrivals(experiment: Experiment) -> ScheduleSummary:
+    server = experiment.scenario.buffered
+    assert server is not None
+    return summarize_arrivals(
+        experiment.arrivals, min(experiment.scenario.rounds, SAMPLED_ROUNDS), server.max_staleness
+    )
+
+
+def _find_needs_in_flight(experiment: Experiment) -> Iterator[Need]:
+    """Yield what a buffered server and its hosts keep for the jobs in flight."""
+    if experiment.scenario.buffered is None:
+        return
+    found, layout = _summarize_arrivals(experiment), experiment.trainer.layout
+    sampled = f"at most, in the first {len(found.sizes):,} steps"
+    note = f"{found.most_versions:,} versions x {4 * layout.total:,} bytes {sampled}"
+    yield Need("model versions", found.most_versions * 4 * layout.total, "ram", note)
+    if experiment.trainer.plan.lane > 1:
+        note = f"{found.most_jobs:,} jobs x {4 * layout.size:,} bytes {sampled}"
+        yield Need("updates in flight", found.most_jobs * 4 * layout.size, "ram", note)
 
 
 def needs(experiment: Experiment, cohorts: Cohorts) -> Iterator[Need]:
@@ -179,6 +206,8 @@ def needs(experiment: Experiment, cohorts: Cohorts) -> Iterator[Need]:
     if need is not None:
         note = f"{need.clients:,} clients ever seen x {need.each:,} bytes"
         yield Need("client memories", need.total, need.tier, note)
+    in_flight = list(_find_needs_in_flight(experiment))
+    yield from in_flight
     if isinstance(scenario.engine, Ray) and scenario.engine.address == "local":
         hosts = scenario.hosts_for(population.num_clients)
         count = hosts if isinstance(hosts, int) else nodes
@@ -190,7 +219,7 @@ def needs(experiment: Experiment, cohorts: Cohorts) -> Iterator[Need]:
     yield Need("measurements", stored, "disk", f"{scenario.rounds:,} rounds in the store and rounds.csv")
     if scenario.checkpoint is not None:
         held = 0 if need is None else need.total
-        each_bytes = 4 * size + held
+        each_bytes = 4 * size + held + sum(one.count for one in in_flight)
         # One extra, because the oldest checkpoint is deleted only after the new one is complete.
         note = f"{scenario.checkpoint.keep + 1} x {megabytes(each_bytes)}"
         yield Need("checkpoints", each_bytes * (scenario.checkpoint.keep + 1), "disk", note)

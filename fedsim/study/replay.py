@@ -34,6 +34,9 @@ def replay(path: str | Path, rounds: int | None = None) -> Verified:
     if not past.scenario.client.work.restores:
         text = "cannot be replayed, because its clients send vectors instead of scalars; remove --replay-scalars"
         raise ScenarioError(f"{folder}: {text}")
+    if past.scenario.buffered is not None:
+        text = "cannot be replayed, because its scalars do not name their model versions; remove --replay-scalars"
+        raise ScenarioError(f"{folder}: {text}")
     last, digest = int(summary.get("rounds") or 0), summary.get("params_sha256")
     if not last or not digest:
         raise ScenarioError(f"{folder}: nothing to verify, the run has not finished a round")

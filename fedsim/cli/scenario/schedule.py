@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -16,7 +17,8 @@ def schedule(
 ) -> None:
     """Write a scenario's participation as a file of rounds x clients that can be hashed, shared and replayed.
 
-    Replay it with `participation: {kind: schedule, file: schedule.npz}`.
+    Replay it with `participation: {kind: schedule, file: schedule.npz}`. For a buffered server the file holds the
+    dispatches and arrivals; replay it with `server: {kind: buffered, file: schedule.npz}`.
 
     Examples
     --------
@@ -28,9 +30,17 @@ def schedule(
     from fedsim.scenario import load
 
     loaded = load(scenario, set or [])
+    count = rounds or loaded.rounds
+    if loaded.buffered is not None:
+        from fedsim.engine.experiment import build  # The schedule depends on the size of the model.
+        from fedsim.participation.buffered.file import write_arrivals
+
+        arrivals = build(replace(loaded, rounds=count)).arrivals
+        found = write_arrivals(out, arrivals, count)
+        typer.echo(f"{out}: {count:,} server steps, {arrivals.num_clients:,} clients, hash {found}")
+        return
     data = loaded.load_data()
     world = World(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
     process, _ = environment(loaded.participation, loaded.devices, world)
-    count = rounds or loaded.rounds
     found = write_schedule(out, process, count)
     typer.echo(f"{out}: {count:,} rounds x {process.num_clients:,} clients, hash {found}")

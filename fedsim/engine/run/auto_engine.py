@@ -60,6 +60,8 @@ def training_s(experiment: Experiment) -> float:
     scenario, data = experiment.scenario, experiment.data
     present = experiment.process.probabilities
     share = np.full(data.num_clients, 0.5) if present is None else present  # If p_i is unknown, assume 0.5.
+    if scenario.buffered is not None:
+        share = np.full(data.num_clients, (scenario.buffered.buffer or 1) / data.num_clients)
     examples = experiment.trainer.cost(np.arange(data.num_clients)).astype(float)
     steps = np.maximum(1.0, examples / max(1, scenario.client.step_examples))
     each = (

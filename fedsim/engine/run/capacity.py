@@ -80,6 +80,8 @@ def memory_need(experiment: Experiment, folder: Path) -> MemoryNeed | None:
         each = row_bytes(experiment.trainer.layout.size, scenario.memory.dtype) * len(experiment.memories)
         if experiment.population.probabilities is not None:
             seen = 1.0 - (1.0 - experiment.population.probabilities) ** scenario.rounds
+        elif (server := scenario.buffered) is not None and server.is_simulated:
+            seen *= min(1.0, scenario.rounds * (server.buffer or 1) / count)
     else:
         return None
     engine = scenario.engine.on_ray if isinstance(scenario.engine, Auto) else scenario.engine
