@@ -11,6 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients.evaluation import Chunks, Evaluator, Runner
+from fedsim.clients.kernels import LaneResult
 from fedsim.core import ClientData, Examples, LocalWork, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.task import TaskMetric
@@ -72,11 +73,44 @@ class ClientEvaluator:
         return self._values((run or self.evaluator.run)(job, len(groups)))
 
     def _values(self, parts: Iterable[tuple[int, Measured]]) -> Vector:
-        """Add up each client's measurements in order, and return its metric."""
-        whole: dict[int, Measured] = {}
-        for client, part in parts:
-            whole[client] = self.metric.add(whole[client], part) if client in whole else part
-        return np.array([self.metric.value(whole[client]) for client in self.clients.tolist()])
+        return add_measurements(self.metric, parts, self.clients)
+
+
+def add_measurements(metric: TaskMetric, parts: Iterable[tuple[int, Measured]], clients: Ids) -> Vector:
+    """Add up each client's measurements in order, and return the metric (C,) of the `clients`."""
+    whole: dict[int, Measured] = {}
+    for client, part in parts:
+        whole[client] = metric.add(whole[client], part) if client in whole else part
+    return np.array([metric.value(whole[client]) for client in clients.tolist()])
+
+
+def measure_own_models(
+    evaluator: Evaluator, models: Parameters, clients: Ids, fine_tuning: LocalWork | None, round: int
+) -> list[tuple[int, Measured]]:
+    """Measure each client's model on the client's own examples; see `Evaluator.by_owner`.
+
+    `models` is (C, d + b), or (d + b,) if all clients start from the same. With `fine_tuning`, each client first trains
+    a copy with the learning rate of `round`.
+    """
+    rows = np.broadcast_to(models, (len(clients), models.shape[-1]))
+
+    def fine_tune(work: LocalWork) -> Iterator[Parameters]:
+        for lane in evaluator.personal_trainer(work).lanes(models, clients, round):
+            yield from compute_trained_models(rows[clients.searchsorted(lane.clients)], lane)
+
+    found = []
+    for client, own in zip(clients, rows if fine_tuning is None else fine_tune(fine_tuning), strict=True):
+        found += evaluator.by_owner(own, _batches(evaluator, np.array([client])), check=False).results
+    return found
+
+
+def compute_trained_models(starts: Parameters, lane: LaneResult) -> Parameters:
+    """Return the models (C, d + b) with which the clients of a lane finished. `starts` is (C, d + b) or (d + b,)."""
+    models, size = np.broadcast_to(starts, (len(lane.clients), starts.shape[-1])).copy(), lane.deltas.shape[1]
+    models[:, :size] += lane.deltas
+    if lane.buffers is not None:
+        models[:, size : size + lane.buffers.shape[1]] = lane.buffers
+    return models
 
 
 def _evaluate_batches(evaluator: Evaluator, chunks: range, params: Parameters, clients: Ids) -> Chunks:
@@ -86,16 +120,8 @@ def _evaluate_batches(evaluator: Evaluator, chunks: range, params: Parameters, c
 def _personalize_groups(
     evaluator: Evaluator, chunks: range, params: Parameters, groups: list[Ids], work: LocalWork, round: int
 ) -> Chunks:
-    trainer, found = evaluator.personal_trainer(work), []
-    params, size = evaluator.arrays.cached("model", params), trainer.layout.size
-    for number in chunks:
-        for lane in trainer.lanes(params, groups[number], round):
-            for place, client in enumerate(lane.clients):
-                own = params.copy()
-                own[:size] += lane.deltas[place]
-                if lane.buffers is not None:
-                    own[size:] = lane.buffers[place]
-                found += evaluator.by_owner(own, _batches(evaluator, np.array([client])), check=False).results
+    params = evaluator.arrays.cached("model", params)
+    found = [one for number in chunks for one in measure_own_models(evaluator, params, groups[number], work, round)]
     return Chunks(found)  # Generators and buffers are reset for each client, so the chunks are independent.
 
 

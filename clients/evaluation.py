@@ -24,7 +24,7 @@ from fedsim.clients.evaluation_batch import choose_batch_size, measure_example_b
 from fedsim.clients.kernels.feed import fresh, shared
 from fedsim.clients.numerics import pin
 from fedsim.clients.training import Trainer
-from fedsim.core import ClientData, Examples, FedsimError, LocalWork, ScenarioError, Targets, rng
+from fedsim.core import ClientData, Examples, FedsimError, Layout, LocalWork, ScenarioError, Targets, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.input_fields import find_fields
 from fedsim.data import QuadraticData
@@ -36,7 +36,7 @@ from fedsim.models.modules.frozen_memory import share_frozen
 from fedsim.models.modules.output_check import called, refuse_counting, usable
 from fedsim.plugins.errors import failed, place_of_error
 from fedsim.plugins.randomness import no_unseeded
-from fedsim.task import LearningTask
+from fedsim.task import LearningTask, TaskMetric
 from fedsim.task.metric import Measured
 
 _KEY = 1
@@ -122,6 +122,16 @@ class Evaluator:
             return self._batch_size
         x = fresh(self._test.x[:2], self._device)
         return choose_batch_size(measure_example_bytes(self._module, x), self._sized_for)
+
+    @property
+    def layout(self) -> Layout:
+        """The layout of the whole model."""
+        return self._layout
+
+    @property
+    def metrics(self) -> tuple[TaskMetric, ...]:
+        """The task's metrics."""
+        return self._metrics
 
     def try_out(self) -> None:
         """Check on two test examples that the loss can compare the model's outputs with the targets.
@@ -222,10 +232,13 @@ class Evaluator:
             return Chunks(found, check and independent())
 
     def personal_trainer(self, work: LocalWork) -> Trainer:
-        """Return the trainer that fine-tunes the model for personal evaluation. Its seed differs from the run's."""
+        """Return the trainer that fine-tunes the model for personal evaluation. Its batches have their own seed."""
         if self._personal is None or self._personal[0] != work:
             seed = rng.digest(self._seed, "evaluate.personal") >> 65  # A scenario's seed also has 63 bits.
-            self._personal = work, Trainer(self._config, work, self.data, seed, str(self._device), self._loss)
+            # Frozen weights may be random, so the module needs the run's seed. Release 0.2 used the other one.
+            built = seed if work.began_in_old_release else self._seed
+            trainer = Trainer(self._config, work, self.data, built, str(self._device), self._loss)
+            self._personal = work, trainer.with_work(work, seed)
         return self._personal[1]
 
     def _test_batches(self, chunks: range, params: Parameters) -> Chunks:

@@ -115,6 +115,10 @@ class Memory:
             slots = dict(sorted(slots.items()))
         return np.array([*slots], np.int64), self._format.decode(self._device.put(self._rows([*slots.values()])))
 
+    def contains(self, clients: Ids) -> npt.NDArray[np.bool_]:
+        """Return which of the clients have a committed row."""
+        return np.array([client in self._known for client in clients.tolist()], bool)
+
     def write(self, clients: Ids, deltas: Rows) -> None:
         """Store the clients' vectors (k, d) as pending writes of the open round."""
         places = self._keep(clients, self._format.encode(deltas, clients, self._round))

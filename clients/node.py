@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fedsim.clients.client_evaluation import compute_trained_models, personal_work
 from fedsim.clients.custom.kernel import Carried
 from fedsim.clients.custom.states import States
 from fedsim.clients.delivery import Delivery, Faults
@@ -29,6 +30,7 @@ from fedsim.clients.memory import Memory
 from fedsim.clients.paused import PausedEntries
 from fedsim.clients.personal.state import PERSONAL
 from fedsim.clients.personal.trainer import PersonalTrainer
+from fedsim.clients.personal_evaluation import LAST_SEEN, score_own_models
 from fedsim.clients.sketch import Sketch
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
@@ -182,8 +184,8 @@ class Node:
             given=given if hooked or TAKEN in self.memories else None,
             buffers=self._buffers(clients, task.params) if BUFFERS in self.memories else None,
         )
-        store = partial(self._add, replace(task, everyone=None), {}, []) if hooked else self._store_local
-        return delivery.run(store).failures
+        with_hooks = partial(self._add, replace(task, everyone=None), {}, [])
+        return delivery.run(with_hooks if hooked else partial(self._store_local, task.params)).failures
 
     def alone(self, task: Task, client: int) -> None:
         """Train one client of a task and discard the result, to find out whether it crashes its host."""
@@ -234,7 +236,49 @@ class Node:
             params = np.concatenate([shared, self._buffers(clients, params)], axis=1)
             seen[self.memories[BUFFERS].read(clients)[0]] = True
         models, has_state = self.trainer.client_models(params, clients)
+        if self.states is not None:
+            states = self.states.read_settled(round)
+            models = self.trainer.personalize(models, clients, round, states)
+            seen |= [bool(states.get(client)) for client in clients.tolist()]
         return models, seen | has_state
+
+    def evaluate_clients(self, params: Parameters, clients: Ids, round: int, personal: bool, epochs: int) -> Vector:
+        """Evaluate the own models of some of this node's clients (C,) after `round`. Nothing is stored.
+
+        Returns
+        -------
+        (3, C) with NaN for what is not evaluated. Row 0 is 1 for the clients that have state, and else 0. If `personal`
+        is set, row 1 has the metric of `client_models` for the server's `params`, after `epochs` of fine-tuning. Row 2
+        has the metric of the model that the client last trained, if the node stores these models.
+        """
+        assert self._evaluator is not None, "the host gives its nodes an evaluator"
+        found, last_seen = np.zeros((3, len(clients))), self.memories.get(LAST_SEEN)
+        found[1:] = np.nan
+        if self.states is not None:
+            states = self.states.read_settled(round)
+            found[0] = [bool(states.get(client)) for client in clients.tolist()]
+
+        def get_current(group: Ids) -> Rows:
+            models, found[0, clients.searchsorted(group)] = self.client_models(params, group, round)
+            return models
+
+        if personal:
+            work = personal_work(self.trainer.work, epochs) if epochs else None
+            found[1] = score_own_models(self._evaluator(), get_current, clients, work, round)
+        if last_seen is not None:
+            last_seen.settle(round)
+            stored = last_seen.contains(clients)
+            found[2, stored] = score_own_models(
+                self._evaluator(),
+                lambda group: self.client_models(last_seen.read(group)[1], group, round)[0],
+                clients[stored],
+            )
+        return found
+
+    def store_last_seen(self, starts: Parameters, lane: LaneResult) -> None:
+        """Store the shared part of the models that a lane has trained from `starts`, if `evaluate.last_seen` is set."""
+        if LAST_SEEN in self.memories:
+            self.memories[LAST_SEEN].write(lane.clients, compute_trained_models(starts, lane))
 
     def find_personalized_clients(self, round: int) -> Ids:
         """Return the ascending ids of the clients that have local buffers or a personal state after `round`."""
@@ -425,7 +469,11 @@ class Node:
     def _store(self, task: Task, lane: LaneResult, vectors: Mapping[str, Rows]) -> None:
         """Write everything that a lane's clients keep for later rounds."""
         clients = lane.clients
-        self._store_local(lane)
+        starts = task.params
+        if LAST_SEEN in self.memories and OWN_MODEL in vectors:  # These clients continue from models of their own.
+            starts = np.broadcast_to(starts, (len(clients), starts.shape[-1])).copy()
+            starts[:, : self.trainer.layout.size] = vectors[OWN_MODEL] - lane.deltas
+        self._store_local(starts, lane)
         if task.remember and DELTA in self.memories and not task.order.silent:  # h_i is what the server has received.
             self.memories[DELTA].write(clients, vectors[DELTA])
         if self._sending is not None:
@@ -438,11 +486,12 @@ class Node:
             if name in self.memories:
                 self.memories[name].write(clients, vectors[name])
 
-    def _store_local(self, lane: LaneResult) -> None:
-        """Write what a lane's clients keep from their training alone, whatever the strategy."""
+    def _store_local(self, starts: Parameters, lane: LaneResult) -> None:
+        """Write what a lane's clients keep from training from `starts` alone, whatever the strategy."""
         clients = lane.clients
         if self.states is not None and lane.states is not None:
             self.states.write(clients, lane.states)
+        self.store_last_seen(starts, lane)
         if PERSONAL in self.memories and lane.personal is not None:
             self.memories[PERSONAL].write(clients, lane.personal)
         if TAKEN in self.memories:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -222,6 +222,16 @@ class Trainer:
         `params` is the server's model (d + b,), or one for each client (C, d + b).
         """
         return np.broadcast_to(params, (len(clients), self.layout.total)), np.zeros(len(clients), bool)
+
+    def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
+        """Return whole models (C, d + b) with the states of custom work applied, if that work provides for it."""
+        kernel = self._kernel
+        return kernel.personalize(models, clients, round, states) if isinstance(kernel, CustomKernel) else models
+
+    @property
+    def work(self) -> LocalWork:
+        """The settings of local training."""
+        return self._work
 
     def named(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
         """Convert a model (d + b,) to the module's `state_dict()`. `model.save` says whether it is complete."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import isfinite
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -59,6 +59,14 @@ class CustomWork(Protocol):
         """
 
 
+@runtime_checkable
+class PersonalizingWork(Protocol):
+    """Custom work that may keep a part of each client's model in the client's state."""
+
+    def personalize(self, client: int, round: int, model: Parameters, state: bytes) -> Parameters:
+        """Return the client's own model (d + b,), given the global one and the client's state after `round`."""
+
+
 class Opens(Protocol):
     """A picklable description of custom work, which each host loads with `open`."""
 
@@ -76,6 +84,16 @@ class CustomKernel:
 
     def __init__(self, work: CustomWork) -> None:
         self._work = work
+
+    def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
+        """Return the models (C, d + b) with the clients' states applied, if the work provides for that."""
+        if not isinstance(self._work, PersonalizingWork):
+            return models
+        models = np.array(models)
+        for place, client in enumerate(clients.tolist()):
+            if state := states.get(client):
+                models[place] = self._work.personalize(client, round, models[place], state)
+        return models
 
     def train(
         self,

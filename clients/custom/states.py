@@ -142,6 +142,11 @@ class States:
             self._held |= self._pending
         self._round, self._pending = round, {}
 
+    def read_settled(self, round: int) -> Mapping[int, bytes]:
+        """Return the states as they are after `round`; see `settle`."""
+        self.settle(round)
+        return self._held
+
     def save(self, folder: Path, stem: str) -> None:
         """Write the committed states to STEM.states.npz."""
         assert not self._pending, "`settle` must be called before `save`"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -25,11 +24,12 @@ from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.feed import Source, fresh, source
 from fedsim.compression import Codec
 from fedsim.core import ClientData, LocalWork, ScenarioError, rng
-from fedsim.core.client_work import SHARED, ClientWork, Work
+from fedsim.core.client_work import CLIENT, SHARED, ClientWork, Work
 from fedsim.core.contracts import Parameters
 from fedsim.core.messages import LAST_OF_ONE
 from fedsim.data import QuadraticData
 from fedsim.data.lazy import ExampleError
+from fedsim.plugins.client_work import find_optional_arguments
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError, failed, format_error
 from fedsim.plugins.randomness import lent, no_unseeded
 from fedsim.plugins.reference import defined
@@ -146,7 +146,7 @@ class _LoadedWork:
             _QuadraticSource(data, model.device) if isinstance(data, QuadraticData) else source(data, model.device)
         )
         self._where = defined(made.train)
-        self._shared = SHARED in inspect.signature(made.train).parameters
+        self._optional = find_optional_arguments(made.train)
 
     def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
         """Train one client; see `CustomWork.train`."""
@@ -156,9 +156,9 @@ class _LoadedWork:
         if self._recorded is not None:
             return self._replay(client, round, batches, params)
         held = None if state is None else decode(state, str(self._model.device))
-        beside = (
-            {SHARED: {name: np.array(vector, np.float32) for name, vector in shared.items()}} if self._shared else {}
-        )
+        beside: dict[str, object] = {CLIENT: client} if CLIENT in self._optional else {}
+        if SHARED in self._optional:
+            beside[SHARED] = {name: np.array(vector, np.float32) for name, vector in shared.items()}
         with self._guard(client, round):
             own = self._make_generator(client, round)
             # Pass a copy of `params`, which the user's code may modify.
@@ -168,6 +168,21 @@ class _LoadedWork:
             return done
         read = self._decode_scalars(found.scalars, client, round)
         return replace(done, delta=self._rebuild_delta(read, client, round, batches, params), scalars=read)
+
+    def personalize(self, client: int, round: int, model: Parameters, state: bytes) -> Parameters:
+        """Return a client's own model; see `PersonalizingWork`."""
+        method = getattr(self._made, "personalize", None)
+        if not callable(method):
+            return model
+        self._model.load(model)
+        with self._guard(client, round):
+            found = method(self._model.module, decode(state, str(self._model.device)))
+        if found is not None and found is not self._model.module:
+            if not isinstance(found, nn.Module):
+                text = f"personalize must return a module or None, but returned a {type(found).__name__}"
+                raise PluginError(f"{defined(method)}: {text}")
+            self._delta(found, model[: self._model.layout.size])  # This loads the returned module's tensors.
+        return np.concatenate([self._model.parameters(self._model.module), self._model.buffers()])
 
     def _make_generator(self, client: int, round: int) -> np.random.Generator:
         return rng.stream(self._seed, "client work", round, client)

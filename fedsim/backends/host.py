@@ -29,6 +29,7 @@ from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node, finished, lanes
 from fedsim.clients.personal.state import PERSONAL
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
+from fedsim.clients.personal_evaluation import LAST_SEEN
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import UplinkPlan
 from fedsim.core import ClientData, ClientHalf, LocalWork, PersonalMethod, Reply, Task
@@ -63,6 +64,7 @@ class HostPlan:
     buffered : whether the tasks are the steps of a buffered server.
     evaluation_batch : the number of examples in an evaluation batch.
     personal : the personalization method.
+    last_seen : whether clients keep the model that they last trained, for `evaluate.last_seen`.
     """
 
     model: Any
@@ -84,6 +86,7 @@ class HostPlan:
     evaluation_batch: int | None = None
     buffered: bool = False
     personal: PersonalMethod | None = None
+    last_seen: bool = False
 
 
 class Host:
@@ -107,7 +110,7 @@ class Host:
             index: (BufferedNode if plan.buffered else Node)(
                 index,
                 self._create_node_trainer(index),
-                self.memories(index),
+                self.memories(index) | self._create_last_seen(index),
                 plan.faults,
                 plan.work.timeout_s,
                 halves=plan.halves,
@@ -132,6 +135,11 @@ class Host:
         path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{PERSONAL}.rows"
         # States are always float32: rounding a model in every round would change what the client learns.
         return self.trainer.with_memory(Memory(self.trainer.state_size, path=path, device=self.device))
+
+    def _create_last_seen(self, node: int) -> dict[str, Memory]:
+        path = self.plan.memory_folder and self.plan.memory_folder / f"node-{node}.{LAST_SEEN}.rows"
+        size = self.trainer.layout.total
+        return {LAST_SEEN: Memory(size, path=path, device=self.device)} if self.plan.last_seen else {}
 
     def memories(self, node: int) -> dict[str, Memory]:
         """Create the empty memories of a node, by name."""
@@ -179,6 +187,9 @@ class Host:
             states.write(lane.clients, lane.states)
         if personal is not None and lane.personal is not None:
             personal.write(lane.clients, lane.personal)
+        if self.plan.last_seen:
+            self.nodes[client].memories[LAST_SEEN].open(instruction.round)
+            self.nodes[client].store_last_seen(params, lane)
         delta, buffers = np.asarray(lane.deltas[0]), None if lane.buffers is None else np.asarray(lane.buffers[0])
         # A Flower app loads its own data and reports the number of examples.
         examples = lane.examples[0] if isinstance(self.plan.foreign, AppWork) else self.num_examples[client]

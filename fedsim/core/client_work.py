@@ -13,6 +13,12 @@
     state    the `state` of this client's previous `Work`, or None the first time
 
 If `train` also has a parameter `shared`, it receives the (d,) float32 vectors that the strategy's `order` broadcasts.
+If it has a parameter `client`, it receives the client's id.
+
+If a part of the model is kept in `state`, the class needs a method that provides the model to evaluate. It gets the
+module with the global parameters, and either changes it in place or returns another module with the same tensors:
+
+    personalize(module, state) -> module or None
 
 Clients can send a few scalars instead of a vector by returning `Work(scalars=...)`. The class then needs a second
 method, which reconstructs the delta from the decoded scalars. It has no access to the client's data:
@@ -34,6 +40,8 @@ from fedsim.core.config.tagged import OneOf
 ARGUMENTS = ("module", "batches", "start", "round", "rng", "state")
 SHARED = "shared"
 """The optional parameter of `train` that receives the strategy's broadcast vectors."""
+CLIENT = "client"
+"""The optional parameter of `train` that receives the client's id."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +79,8 @@ class ClientWork:
     """The default number of local steps if `client:` sets neither steps nor epochs. None means one epoch."""
     restores: ClassVar[bool] = False
     """Whether clients send scalars from which `restore` reconstructs their deltas."""
+    personalizes: ClassVar[bool] = False
+    """Whether `personalize` turns the global model and a client's state into the client's own model."""
 
     def build(self, folder: str, client: Any) -> Any:
         """Return the object whose `train` method trains a client, or None for built-in training.

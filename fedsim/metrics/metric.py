@@ -7,7 +7,8 @@ A *tagged* metric (a family) is reported once per tag, as `<name>.<tag>`, for ex
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import lru_cache, partial
 from math import inf
 from typing import Any, Literal
 
@@ -32,6 +33,8 @@ Fact = Literal[
     "checkpoints",
     "own",
     "personal",
+    "last_seen",
+    "held_out",
     "deciles",
     "clusters",
     "lora",
@@ -55,7 +58,9 @@ FACTS: Mapping[Fact, str] = {
     "privacy": "`strategy.dp_delta`",
     "checkpoints": "`checkpoint`",
     "own": "`evaluate.clients`",
-    "personal": "`evaluate.personal_epochs`",
+    "personal": "`evaluate.clients` with personal models or `evaluate.personal_epochs`",
+    "last_seen": "`evaluate.last_seen`",
+    "held_out": "`evaluate.held_out`",
     "clusters": "a strategy with several server models",
     "lora": "`model.lora` with factors that a server aggregates",
     "deciles": "`evaluate.clients`, at least ten clients, and known p_i that are not all equal",
@@ -79,6 +84,14 @@ SHORT: Mapping[str, str] = {
     "worst_decile": "worst tenth",
 }
 """Short labels for the abbreviated keys of `SPREAD`."""
+GROUPS: Mapping[str, str] = {
+    "seen": "have trained",
+    "never_seen": "have never trained, although they are not held out",
+    "held_out": "are held out of training",
+}
+"""The groups of clients that are reported apart, with their descriptions."""
+GROUPS_OF_KIND: Mapping[str, tuple[str, ...]] = {"client": ("held_out",), "personal": (*GROUPS,), "last_seen": ()}
+"""The groups that are reported for each kind of model."""
 
 CLUSTERS: Facts = ("clusters",)
 _COUNT_UNITS = frozenset({"clients", "nodes", "messages", "bytes", "0/1", "round"})
@@ -194,27 +207,36 @@ def task_test_metric(metric: TaskMetric) -> Metric:
     )
 
 
-def per_client_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
-    """Return the per-client statistics of a task metric: global model, personalized models, and by decile of p_i."""
-    found = []
+@lru_cache(maxsize=64)
+def _describe_per_client(name: str, unit: str, better: Better | None, signed: bool, most: float) -> tuple[Metric, ...]:
     kinds: tuple[tuple[Fact, str, str, str], ...] = (
-        ("own", "client", "of the global model on each client's own examples", "of the clients"),
-        ("personal", "personal", "on each client's own examples after local fine-tuning", "after local epochs"),
+        ("own", "client", "the global model", "of the clients"),
+        ("personal", "personal", "the personal model, after any fine-tuning,", "of the personal models"),
+        ("last_seen", "last_seen", "the model that the client last trained,", "as last seen"),
     )
-    for fact, prefix, what, called in kinds:
+    spreads, parts = [], []
+    for fact, prefix, model, called in kinds:
+        stem, text = f"{prefix}_{name}", f"{name} of {model} on each client's own examples"
+        title = f"{name.replace('_', ' ')} {called}"
+        one = partial(Metric, unit=unit, better=better, when=(fact,), signed=signed, most=most)
         for key, statistic in SPREAD.items():
-            better: Better | None = "lower" if key == "sd" else metric.better
-            name, text = f"{prefix}_{metric.name}_{key}", f"{metric.name} {what}: {statistic}"
-            signed = metric.signed and key != "sd"
-            title = f"{metric.name.replace('_', ' ')} {called}, {SHORT.get(key, key)}"
-            found.append(Metric(name, metric.unit, text, better, (fact,), signed=signed, most=metric.most, title=title))
-    for tenth in range(1, 11):
-        text = f"{metric.name} of the global model on the clients' own examples: mean over decile {tenth} of p_i"
-        name = f"client_{metric.name}_p{tenth}"
-        found.append(
-            Metric(name, metric.unit, text, metric.better, ("deciles",), signed=metric.signed, most=metric.most)
-        )
-    return tuple(found)
+            found = one(f"{stem}_{key}", meaning=f"{text}: {statistic}", title=f"{title}, {SHORT.get(key, key)}")
+            spreads.append(replace(found, better="lower", signed=False) if key == "sd" else found)
+        when: Facts = ("deciles",) if fact == "own" else (fact, "deciles")
+        parts += [one(f"{stem}_p{k}", meaning=f"{text}: mean over decile {k} of p_i", when=when) for k in range(1, 11)]
+        for key in GROUPS_OF_KIND[prefix]:
+            when = (fact, "held_out") if key == "held_out" else (fact,)
+            meaning = f"{text}: mean over the clients that {GROUPS[key]}"
+            parts.append(one(f"{stem}_{key}", meaning=meaning, when=when, title=f"{title}, {key.replace('_', ' ')}"))
+        if fact != "own":
+            meaning = f"{text}: mean by the number of rounds since the client took part (tags 0, 1, 2-3, 4-7, ...)"
+            parts.append(one(f"{stem}_absent", meaning=meaning, column=False, tagged=True, title=f"{title}, absent"))
+    return (*spreads, *parts)
+
+
+def per_client_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
+    """Return the per-client statistics of a task metric, for the global, the personal and the last-seen models."""
+    return _describe_per_client(metric.name, metric.unit, metric.better, metric.signed, metric.most)
 
 
 def per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:

@@ -17,9 +17,10 @@ from fedsim.task.metrics import brought, known
 METRICS: dict[str, Metric] = {}
 """The registered metrics by name, in the column order of rounds.csv. A task may define further metrics."""
 
-_CLIENTS = ("client_", "personal_")
+_CLIENTS = ("client_", "personal_", "last_seen_")
 _TASK_METRIC_NAME = re.compile(
-    r"test_(.+)|(?:client|personal)_(.+?)_(?:mean|sd|q10|q50|q90|worst_decile|p[0-9]+)|cluster_(?:client_)?(.+)"
+    r"test_(.+)|cluster_(?:client_)?(.+)|(?:client|personal|last_seen)_(.+?)_"
+    r"(?:mean|sd|q10|q50|q90|worst_decile|p[0-9]+|seen|never_seen|held_out|absent)"
 )
 """Matches the names derived from a task metric. The matching group is the task metric's own name."""
 
@@ -119,7 +120,9 @@ def select_task_metrics(names: Iterable[str]) -> list[str]:
     """
     names = {*names}
     task_metrics = {name for name in names if name.startswith("test_")} - {"test_accuracy", "test_loss"}
-    wanted = {name for name in names if name.startswith(_CLIENTS) and name.endswith(("_mean", "_worst_decile"))}
+    wanted = {
+        name for name in names if name.startswith(_CLIENTS) and name.endswith(("_mean", "_worst_decile", "_held_out"))
+    }
     return sorted(task_metrics) + sorted(wanted)
 
 

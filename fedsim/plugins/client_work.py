@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
 from typing import Any
 
-from fedsim.core.client_work import ARGUMENTS, SHARED, ClientWork
+from fedsim.core.client_work import ARGUMENTS, CLIENT, SHARED, ClientWork
 from fedsim.plugins.errors import running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, made, options_of, refuse
 from fedsim.plugins.reference import PluginRef
+
+
+def find_optional_arguments(train: Callable[..., object], *, unbound: bool = False) -> list[str]:
+    """Return the optional arguments that a `train` method asks for. `unbound` means that it still takes `self`."""
+    # The required arguments are passed by position, so they may have any name.
+    names = [*inspect.signature(train).parameters]
+    further = names[len(ARGUMENTS) + unbound :]
+    return [*([SHARED] if SHARED in names else []), *([CLIENT] if CLIENT in further else [])]
 
 
 def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
@@ -17,7 +26,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     if inspect.isroutine(target) or not callable(train):
         raise refuse(extension_point, plugin_ref)
     signature = inspect.signature(train)
-    more = {SHARED: None} if SHARED in signature.parameters else {}
+    more = dict.fromkeys(find_optional_arguments(train, unbound=isinstance(target, type)))
     try:
         # None for self, where the function is not bound yet
         signature.bind(*([None] if isinstance(target, type) else []), *ARGUMENTS, **more)
@@ -32,6 +41,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
             return target(**self.options()) if isinstance(target, type) else target
 
     own = {"build": build, "restores": callable(getattr(target, "restore", None))}
+    own["personalizes"] = callable(getattr(target, "personalize", None))
     return made(extension_point, plugin_ref, "name", ClientWork, options=options, methods=own)
 
 

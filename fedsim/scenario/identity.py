@@ -30,8 +30,8 @@ NOT_HASHED = frozenset(
         *OF_A_STUDY,
     }
 )
-"""The sections that do not affect the result of a round. Two settings are added to the hash separately:
-`engine.nodes`, and `memory.of` if the learning rate changes.
+"""The sections that do not affect the result of a round. Three settings are added to the hash separately:
+`engine.nodes`, `evaluate.held_out`, and `memory.of` if the learning rate changes.
 """
 
 
@@ -91,6 +91,7 @@ def _hashed_settings(scenario: Scenario, inputs: Sequence[Input] | None) -> dict
     clients = scenario.num_clients
     # Sums are added node by node, so the number of nodes affects rounding.
     mapping["nodes"] = scenario.engine.nodes if clients is None else scenario.nodes_for(clients)
+    mapping |= {} if scenario.evaluate.held_out is None else {"held_out": scenario.evaluate.held_out}
     fed_back = scenario.uplink is not None and scenario.uplink.feedback != "none"
     rescaled = (scenario.strategy.remembers or fed_back) and scenario.rescales
     mapping["memory"] = {"dtype": scenario.memory.dtype} | ({"of": "gradient"} if rescaled else {})

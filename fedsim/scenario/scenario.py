@@ -158,6 +158,11 @@ class Scenario:
         return self.personal
 
     @property
+    def personal_epochs(self) -> int:
+        """The epochs of fine-tuning before a personal model is evaluated: the scenario's, or else the method's."""
+        return self.evaluate.personal_epochs or (0 if self.personal is None else self.personal.fine_tune_epochs)
+
+    @property
     def num_clients(self) -> int | None:
         """The number of clients, or None if it is known only after loading the data."""
         count: int | None = self.data.num_clients

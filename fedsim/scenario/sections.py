@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal
 
-from annotated_types import Ge, Gt, MinLen
+from annotated_types import Ge, Gt, Lt, MinLen
 
 from fedsim import strategies
 from fedsim.core.config.plain import LATER
@@ -36,13 +36,22 @@ class Evaluate:
     participation probability, from _p1 (least available) to _p10.
     """
     personal_epochs: Count | None = field(default=None, metadata=LATER)
-    """Also evaluate each client after fine-tuning the global model on its data for this many epochs, reported as
-    personal_<metric>_mean and so on. The fine-tuned models are discarded and do not affect the run.
+    """Fine-tune each client's model on its data for this many epochs before it is evaluated as personal_<metric>_mean
+    and so on. That model is the global one, unless the run is personalized. The fine-tuned models are discarded and do
+    not affect the run.
     """
     batch_size: Count | None = field(default=None, metadata=LATER)
     """The number of examples that are evaluated at once. The default is 512 if their inputs, activations and outputs
     need at most 512 MiB. Otherwise it is as many as fit into 64 MiB on a CPU or 512 MiB on a GPU. It can change the
     last bits of the reported metrics, but not the training.
+    """
+    last_seen: bool = field(default=False, metadata=LATER)
+    """Also evaluate the model with which each client finished its last training, as last_seen_<metric>_mean and so on.
+    Every client that has taken part then stores a copy of the shared parameters.
+    """
+    held_out: Annotated[float, Gt(0), Lt(1)] | None = field(default=None, metadata=LATER)
+    """The fraction of the clients, drawn at random, that never train. They are removed from every cohort, have no
+    weight in the objective, and are reported apart as client_<metric>_held_out and personal_<metric>_held_out.
     """
 
 

@@ -43,6 +43,7 @@ from fedsim.core.sums import DELTA, Vector
 from fedsim.models.lora.factors import Adapters
 from fedsim.participation.buffered.forecast import UpcomingBuffers
 from fedsim.participation.buffered.jobs import ArrivalSchedule
+from fedsim.participation.held_out import draw_held_out
 from fedsim.participation.redraw import independent, redraws
 from fedsim.plugins.extension_point import given_to
 from fedsim.privacy.noise import SumNoise
@@ -297,7 +298,13 @@ class Prober:
         if arrivals is None:
             faults, there = scenario.faults, independent(scenario.participation, world)
             redraw = redraws(scenario.participation, world, faults)
-            self._draw_cohorts = lambda round: [Cohort(round, redraw(round, draw)) for draw in range(self.draws)]
+            held_out = draw_held_out(scenario.evaluate.held_out, world.num_clients, world.seed)
+
+            def draw_cohorts(round: int) -> list[Cohort]:
+                drawn = (redraw(round, draw) for draw in range(self.draws))
+                return [Cohort(round, clients[~held_out[clients]]) for clients in drawn]
+
+            self._draw_cohorts = draw_cohorts
             self.independent = there if there is None or faults is None else there * faults.replying
         else:
             self._draw_cohorts = UpcomingBuffers(arrivals, self.draws).sample

@@ -55,6 +55,6 @@ def test_a_run_fills_every_column_and_has_no_number_without_one(case: str, tmp_p
 
 def test_more_accuracy_is_better_and_less_of_a_spread() -> None:
     better = {name: metric.better for name, metric in METRICS.items() if "accuracy" in name}
-    for name in ("node_accuracy_std", "client_accuracy_sd", "personal_accuracy_sd"):
+    for name in ("node_accuracy_std", "client_accuracy_sd", "personal_accuracy_sd", "last_seen_accuracy_sd"):
         assert better.pop(name) == "lower"
     assert set(better.values()) == {"higher"}

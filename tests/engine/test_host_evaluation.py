@@ -83,7 +83,8 @@ def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, HostEvaluation, l
 
 def evaluate(experiment: Any, run: Any = None) -> dict[str, float]:
     models = [(experiment.trainer.initial(), None)]
-    return evaluate_models(experiment.evaluator, experiment.judge, experiment.population, models, 1, run)
+    found = evaluate_models(experiment.evaluator, experiment.population, models, run)
+    return found if experiment.judge is None else found | experiment.judge.evaluate(models, 1, run)[0]
 
 
 @pytest.mark.parametrize(("hosts", "calls"), [(2, [2, 2, 2]), (8, [5, 4, 3])])

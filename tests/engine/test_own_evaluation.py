@@ -58,7 +58,7 @@ def test_what_is_told_is_what_a_loop_over_clients_finds(world: dict[str, Any]) -
     params, data = params_of(experiment), experiment.data
     held: Any = data if world is WORLD else data.own_test  # type: ignore[attr-defined]
     each = np.array([accuracy(params, experiment, held, client) for client in range(12)])
-    found = experiment.judge.evaluate(((params, None),), 0)
+    found, _ = experiment.judge.evaluate(((params, None),), 0)
     wanted = {"mean": each.mean(), "sd": each.std(), "worst_decile": np.sort(each)[:2].mean()}  # a tenth of 12, up
     wanted |= {f"q{q}": np.quantile(each, q / 100) for q in (10, 50, 90)}
     for key, value in wanted.items():
@@ -82,7 +82,7 @@ def test_a_personal_model_is_the_clients_own_training_judged_alone() -> None:
     for client in range(12):
         (lane,) = trainer.lanes(params, np.array([client]), 3)
         each.append(accuracy(params + lane.deltas[0], experiment, data.own_test, client))  # type: ignore[attr-defined]
-    found = experiment.judge.evaluate(((params, None),), 3)
+    found, _ = experiment.judge.evaluate(((params, None),), 3)
     assert found["personal_accuracy_mean"] == pytest.approx(np.mean(each), abs=1e-12)
     assert found["personal_accuracy_sd"] == pytest.approx(np.std(each), abs=1e-12)
     assert found["personal_accuracy_mean"] > found["client_accuracy_mean"]

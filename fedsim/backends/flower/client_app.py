@@ -28,7 +28,7 @@ NODE = "node"
 TIMING = "timing"
 WHERE = "where"
 NOWHERE = -1
-QUERIES = ("audit", "get_lane_size", "find_personalized_clients", "read_client_tensors")
+QUERIES = ("audit", "get_lane_size", "find_personalized_clients", "read_client_tensors", "evaluate_clients")
 """The methods of a node that the server may call. Each argument and the result is an array or a JSON value."""
 
 

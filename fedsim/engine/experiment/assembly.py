@@ -35,6 +35,7 @@ from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora.factors import Adapters, find_paused_entries
 from fedsim.participation.devices import Devices, environment
 from fedsim.participation.environment import local_steps
+from fedsim.participation.held_out import WithoutHeldOut, draw_held_out
 from fedsim.participation.redraw import is_independent_bernoulli, redraws
 from fedsim.scenario import Scenario, placed, read_inputs
 from fedsim.scenario.checks.probe import probe_obstacle
@@ -176,6 +177,10 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
     if known is not None and scenario.faults is not None:
         known = known * scenario.faults.replying  # p_i is the probability that a client replies.
     weights = objective_weights(strategy.weights, data.num_examples)
+    if scenario.evaluate.held_out is not None:
+        held_out = draw_held_out(scenario.evaluate.held_out, data.num_clients, scenario.seed)
+        process = WithoutHeldOut(process, held_out)
+        weights = np.where(held_out, 0.0, weights / weights[~held_out].sum())
     is_bernoulli = is_independent_bernoulli(scenario.participation) and not by_speed
     # A Flower app decides its own number of local steps.
     steps = None if scenario.client.app is not None else local_steps(scenario.client, data)

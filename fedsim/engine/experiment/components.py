@@ -176,7 +176,7 @@ class Experiment:
         held = self.trainer.layout.buffers
         kept = self.memories or self.trainer.state_size or self.trainer.carries or self.foreign is not None
         kept = kept or self.scenario.buffered is not None  # Hosts keep the updates that they have trained ahead.
-        return bool(kept) or (held.local and held.writable > 0)
+        return bool(kept) or self.scenario.evaluate.last_seen or (held.local and held.writable > 0)
 
     @property
     def separable(self) -> bool:
@@ -248,7 +248,8 @@ class Experiment:
         """The per-client evaluation, or None if the scenario does not request it."""
         if self.scenario.evaluate.clients is None:
             return None
-        return create_client_evaluation(self.scenario, self.data, self.population, self.task, self.evaluator)
+        parts = self.data, self.population, self.task, self.evaluator, self.trainer.segments
+        return create_client_evaluation(self.scenario, *parts)
 
     def environment(self) -> Environment:
         """Create the environment, which decides in each round which clients are available and which reply in time."""
@@ -354,6 +355,7 @@ class Experiment:
             evaluation_batch=None if self.task is None else self.evaluator.batch_size,
             uplink=self.uplink,
             personal=self.scenario.personalization,
+            last_seen=self.scenario.evaluate.last_seen,
             faults=None if faults is None else partial(faults.events, self.scenario.seed),
             buffered=server is not None,
         )

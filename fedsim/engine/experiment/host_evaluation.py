@@ -67,7 +67,7 @@ class HostEvaluation:
         if per_client is None:
             return cost
         epochs = self._experiment.scenario.evaluate.personal_epochs
-        if epochs is None:
+        if epochs is None or per_client.has_own_models:  # The nodes fine-tune the models that they hold.
             return cost + per_client.clients.num_examples
         fine_tuning = TRAINING_COST * epochs * float(data.num_examples[per_client.clients.clients].sum())
         return cost + 2 * per_client.clients.num_examples + fine_tuning

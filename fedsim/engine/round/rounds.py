@@ -20,7 +20,7 @@ from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.suspension import PendingRound, Suspendable
-from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone
+from fedsim.metrics.events import Evaluated, Event, Notice, RoundDone, Vectors
 from fedsim.metrics.metric import Metric, Round
 from fedsim.metrics.rounds_csv import RoundsCsv
 from fedsim.participation import ScheduleHash
@@ -308,8 +308,10 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
         """Report the finished evaluations in the order of their rounds. With `wait`, wait for all of them."""
         return
 
-    def report_evaluation(self, round: int, values: Mapping[str, float], seconds: float) -> None:
-        """Report the results of one evaluation."""
+    def report_evaluation(
+        self, round: int, values: Mapping[str, float], seconds: float, vectors: Vectors | None = None
+    ) -> None:
+        """Report the results of one evaluation. `vectors` hold the scores of the evaluated clients."""
         self.latest["final"] = {"round": round, **values}
         self.callbacks.store_evaluation(round, values)
         # Early stopping ignores an extra evaluation of the last round. Otherwise an extended run could stop in a
@@ -319,7 +321,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
         values = {**values, "evaluate_s": seconds}
         self.add_timings({"evaluate_s": seconds})
         self.csv.evaluated(round, values)
-        self.emit(Evaluated(run=self.run, round=round, values=values))
+        self.emit(Evaluated(run=self.run, round=round, values=values, vectors=vectors or {}))
 
     def cancel_evaluations(self) -> None:
         """Drop the pending evaluations, because the run returns to a checkpoint."""

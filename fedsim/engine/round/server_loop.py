@@ -18,13 +18,18 @@ from fedsim.core.state import SAVED_AS
 from fedsim.core.sums import DELTA
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import HostEvaluation
+from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation
 from fedsim.engine.round.measure import RunTotals, round_metrics, traffic
 from fedsim.engine.round.rounds import CompletedRound, Rounds
+from fedsim.metrics.events import Notice, Vectors
 from fedsim.metrics.metric import Round
 from fedsim.server import privacy
 from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
 from fedsim.server.probe import Prober
 from fedsim.server.strategy import RuleStrategy
+
+Evaluation = tuple[dict[str, float], float, Vectors]
+"""The metrics of an evaluation, the seconds that it took, and the scores of the evaluated clients."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +54,7 @@ class Loop(Rounds[TrainingState, RoundResult]):
     strategy: Coordinator
     overlap: Executor | None = None
     prober: Prober | None = None
-    _evaluations: list[tuple[int, Future[tuple[dict[str, float], float]]]] = field(default_factory=list)
+    _evaluations: list[tuple[int, Future[Evaluation]]] = field(default_factory=list)
 
     def initial_progress(self) -> TrainingState:
         """Return the state before round 1."""
@@ -160,6 +165,10 @@ class Loop(Rounds[TrainingState, RoundResult]):
     def _hosts(self) -> HostEvaluation:
         return HostEvaluation(self.experiment, self.grid)
 
+    @cached_property
+    def _nodes(self) -> PersonalEvaluation:
+        return PersonalEvaluation(self.experiment, self.grid)
+
     def evaluate(self, round: int) -> None:
         """Evaluate the server's models: on the hosts, in the background thread, or here and now."""
         # The models are taken now, because the next round changes the state while the thread evaluates.
@@ -170,16 +179,26 @@ class Loop(Rounds[TrainingState, RoundResult]):
         hidden = self.overlap is not None and 0 < round < scenario.rounds and not awaited
         run = self._hosts.run if self._hosts.is_used(hidden=hidden) else None
 
-        def work() -> tuple[dict[str, float], float]:
-            began = perf_counter()
-            found = evaluate_models(evaluator, per_client, population, models, round, run)
-            return found | privacy.epsilon_spent(scenario, population, round), perf_counter() - began
+        if round == 0 and (text := self._nodes.explain_global_model()):
+            self.emit(Notice(run=self.run, round=0, kind="evaluation", text=text))
+        # The clients' state changes in the next round too, so the nodes evaluate now.
+        asked, last_rounds = perf_counter(), self.progress.totals.last_seen
+        from_nodes = self._nodes.collect(self.strategy.models(self.progress.server), round)
+        waited = perf_counter() - asked
+
+        def work() -> Evaluation:
+            began, vectors = perf_counter(), {}
+            found = evaluate_models(evaluator, population, models, run)
+            if per_client is not None:
+                statistics, scores = per_client.evaluate(models, round, run, last_rounds, from_nodes)
+                found, vectors = found | statistics, scores.to_vectors()
+            return found | privacy.epsilon_spent(scenario, population, round), waited + perf_counter() - began, vectors
 
         if self.overlap is not None and run is None:
             self._evaluations.append((round, self.overlap.submit(work)))
             return
         self.report_evaluations(wait=True)  # The background thread uses the same evaluator.
-        done: Future[tuple[dict[str, float], float]] = Future()
+        done: Future[Evaluation] = Future()
         done.set_result(work())
         self._evaluations.append((round, done))
         self.report_evaluations(wait=True)
@@ -188,7 +207,7 @@ class Loop(Rounds[TrainingState, RoundResult]):
         """Report the finished evaluations in the order of their rounds."""
         while self._evaluations and (wait or self._evaluations[0][1].done()):
             round, future = self._evaluations[0]
-            values, seconds = future.result()  # A signal can interrupt the wait, so the entry is removed afterward.
+            evaluation = future.result()  # A signal can interrupt the wait, so the entry is removed afterward.
             with self.signals.shielded():
                 del self._evaluations[0]
-                self.report_evaluation(round, values, seconds)
+                self.report_evaluation(round, *evaluation)

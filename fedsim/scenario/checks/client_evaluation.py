@@ -11,11 +11,12 @@ from fedsim.scenario.checks.triggers import Found, about
 KEY = ("evaluate", "clients")
 
 
-@about("evaluate.personal_epochs")
+@about("evaluate.personal_epochs", "evaluate.last_seen", "evaluate.held_out")
 def check_personal_epochs(evaluate: Any) -> Found:
-    """Require `evaluate.clients` for personalized evaluation."""
+    """Require `evaluate.clients` for the keys that extend per-client evaluation."""
     if evaluate.clients is None:
-        yield KEY, "is required with personal_epochs; give `all` or a number of clients"
+        key = next(key for key in ("personal_epochs", "last_seen", "held_out") if getattr(evaluate, key))
+        yield KEY, f"is required with {key}; give `all` or a number of clients"
 
 
 @about("evaluate.clients")
@@ -42,14 +43,6 @@ def check_metric_exists(evaluate: Any, task: Any) -> Found:
 
 
 @about("evaluate.clients")
-def check_evaluation_buffers(evaluate: Any, model: Any) -> Found:
-    """Reject local buffers, because the driver then lacks the complete model of each client."""
-    if getattr(model, "buffers", None) == "local":
-        text = "is not available with model.buffers: local, because the buffers stay on the hosts"
-        yield KEY, text
-
-
-@about("evaluate.clients")
 def check_evaluation_custom_training(evaluate: Any, client: Any) -> Found:
     """Reject a Flower app, which loads its own data, and `personal_epochs` with custom training."""
     if client.app is not None:
@@ -59,13 +52,23 @@ def check_evaluation_custom_training(evaluate: Any, client: Any) -> Found:
         yield ("evaluate", "personal_epochs"), text
 
 
+@about("evaluate.held_out")
+def check_held_out_arrivals(server: Any) -> Found:
+    """Reject held-out clients with a fixed list of arrivals, from which they cannot be removed."""
+    if server is not None and (getattr(server, "file", None) or getattr(server, "arrivals", None)) is not None:
+        yield ("evaluate", "held_out"), "cannot change a fixed list of arrivals; leave the clients out of that list"
+
+
 @about("stop.metric")
-def check_stop_client_metric(evaluate: Any, stop: Any) -> Found:
+def check_stop_client_metric(evaluate: Any, stop: Any, personal: Any, model: Any, client: Any) -> Found:
     """Reject a per-client stopping metric unless the evaluation that produces it is enabled."""
     metric = metric_of(stop.metric)
-    for fact, key in (("own", "clients"), ("deciles", "clients"), ("personal", "personal_epochs")):
-        if metric is not None and metric.when == (fact,) and getattr(evaluate, key) is None:
-            yield ("stop", "metric"), f"{stop.metric} is never measured in this run: give `evaluate.{key}`"
+    personalized = personal is not None or model.private_patterns or model.buffer_mode == "local"
+    keys = {"own": "clients", "deciles": "clients", "last_seen": "last_seen", "held_out": "held_out"}
+    keys["personal"] = "clients" if personalized or client.work.personalizes else "personal_epochs"
+    needed = (keys[fact] for fact in (() if metric is None else metric.when) if fact in keys)
+    if missing := next((key for key in needed if not getattr(evaluate, key)), None):
+        yield ("stop", "metric"), f"{stop.metric} is never measured in this run: give `evaluate.{missing}`"
 
 
 @about("validation")

@@ -1,0 +1,81 @@
+"""The result of one per-client evaluation, and how it is stored as the vectors of an event."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.core.contracts import Ids, Vector
+from fedsim.core.rng import Mask
+
+KINDS = ("client", "personal", "last_seen")
+"""The models that a client can be evaluated with: the global one, its personal one, and the one it last trained."""
+PREFIX = "per_client."
+"""The start of the names of the stored vectors."""
+CLIENTS, PROBABILITY, ABSENCE = (f"{PREFIX}{name}" for name in ("id", "probability", "absence"))
+
+Vectors = dict[str, npt.NDArray[np.generic]]
+
+
+@dataclass(frozen=True)
+class ClientScores:
+    """One task metric for each of M evaluated clients.
+
+    Attributes
+    ----------
+    metric : the name of the task metric.
+    clients : (M,) the clients' ids.
+    values : (M,) the metric, for each evaluated kind of model in `KINDS`.
+    counted : (M,) for each kind, the clients that its statistics cover.
+    absence : (M,) the rounds since each client last took part. It is 0 for a participant, and NaN for never.
+    probabilities : (M,) the participation probabilities, or None if they are unknown or all equal.
+    """
+
+    metric: str
+    clients: Ids
+    values: Mapping[str, Vector]
+    counted: Mapping[str, Mask]
+    absence: Vector
+    probabilities: Vector | None
+
+    def get_counted(self, kind: str) -> Vector:
+        """Return the values (M,) of one kind of model, with NaN for the clients that its statistics do not cover."""
+        return np.where(self.counted[kind], self.values[kind], np.nan)
+
+    def to_vectors(self) -> Vectors:
+        """Return the vectors to store, by name. They are float32, because there may be many clients."""
+        found = {f"{PREFIX}{kind}_{self.metric}": self.get_counted(kind) for kind in self.values}
+        found |= {ABSENCE: self.absence} | ({} if self.probabilities is None else {PROBABILITY: self.probabilities})
+        return {CLIENTS: self.clients, **{name: vector.astype(np.float32) for name, vector in found.items()}}
+
+    @classmethod
+    def from_vectors(cls, vectors: Mapping[str, npt.NDArray[np.generic]]) -> ClientScores | None:
+        """Return the scores that `to_vectors` stored, or None if the vectors are not such a set."""
+        if not {CLIENTS, ABSENCE} <= vectors.keys() or len({one.shape for one in vectors.values()}) != 1:
+            return None
+        floats = {name: one.astype(np.float64).reshape(-1) for name, one in vectors.items()}
+        own = f"{PREFIX}{KINDS[0]}_"
+        metric = next((name.removeprefix(own) for name in floats if name.startswith(own)), None)
+        if metric is None:
+            return None
+        values = {kind: floats[name] for kind in KINDS if (name := f"{PREFIX}{kind}_{metric}") in floats}
+        counted = {kind: np.isfinite(one) for kind, one in values.items()}
+        clients = vectors[CLIENTS].astype(np.int64).reshape(-1)
+        return cls(metric, clients, values, counted, floats[ABSENCE], floats.get(PROBABILITY))
+
+
+def group_by_absence(values: Vector, absence: Vector) -> dict[range, float]:
+    """Return the mean of `values` (M,) for absences of 0, 1, 2 to 3, 4 to 7, ... rounds. NaN is ignored.
+
+    >>> group_by_absence(np.array([0.9, 0.5, 0.7, 0.1]), np.array([0, 2, 3, np.nan]))
+    {range(0, 1): 0.9, range(2, 4): 0.6}
+    """
+    known = np.isfinite(values) & np.isfinite(absence)
+    digits = np.frexp(absence[known])[1]  # The number of binary digits.
+    return {
+        range((1 << count) // 2, 1 << count): float(values[known][digits == count].mean())
+        for count in np.unique(digits[digits >= 0]).tolist()
+    }
