@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -232,6 +232,29 @@ class Trainer:
     def work(self) -> LocalWork:
         """The settings of local training."""
         return self._work
+
+    @property
+    def personal_names(self) -> tuple[str, ...]:
+        """The tensors in which `client_models` can differ from the server's model, in the order of the whole layout."""
+        buffers = self.segments.whole.buffers
+        return buffers.writable_names if buffers.local else ()
+
+    def decode_tensors(self, rows: Parameters, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:
+        """Split rows (C, n) with the entries of some tensors into arrays (C, *shape), as `named` returns them.
+
+        A tensor that the module holds under several names is returned under each of them.
+        """
+        layout, first, found = self.segments.whole, 0, {}
+        tensors = dict(self.module.named_parameters(remove_duplicate=False))
+        tensors |= self.module.named_buffers(remove_duplicate=False)
+        for name in names:
+            part = torch.from_numpy(rows[:, first : first + tensors[name].numel()])
+            first += part.shape[1]
+            if name in layout.buffers.names and self._held is not None:
+                part = self._held.decode(layout.buffers.names.index(name), part)
+            values = (part.float() if part.dtype == torch.bfloat16 else part).reshape(-1, *tensors[name].shape)
+            found[id(tensors[name])] = values.numpy()
+        return {name: found[id(tensor)] for name, tensor in tensors.items() if id(tensor) in found}
 
     def named(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
         """Convert a model (d + b,) to the module's `state_dict()`. `model.save` says whether it is complete."""

@@ -109,7 +109,7 @@ class TrainingLane:
             shift = (start - anchor).astype(np.float32, copy=False)
             shift *= proximal_mu
         frozen = self._given.frozen | self._segments.find_indices("frozen")
-        given = Given(shift, pull=proximal_mu, taken=self._given.taken, frozen=frozen)
+        given = Given(shift, pull=proximal_mu, taken=self._given.taken, draws=self._given.draws, frozen=frozen)
         owned = self._own_buffers.shape[1]
         models = _join(_join(start, self._own_buffers), self._start[..., self._size + owned :])
         result = self._phase(models, given, epochs, steps, batches, copy=True)

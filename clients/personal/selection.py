@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
-from itertools import accumulate
 
 from torch import nn
 
@@ -73,9 +72,7 @@ def describe_parts(module: nn.Module, layout: Layout) -> ModelParts:
 
 def _list_names(layout: Layout) -> tuple[str, ...]:
     """Return the tensors that a client can keep: all but the buffers that only the server writes."""
-    buffers = layout.buffers
-    ends = zip(buffers.names, accumulate(buffers.sizes), strict=True)
-    return layout.names + tuple(name for name, end in ends if end <= buffers.writable)
+    return layout.names + layout.buffers.writable_names
 
 
 def _find_head(layout: Layout) -> tuple[str, ...]:

@@ -108,6 +108,16 @@ class PersonalTrainer(Trainer):
         """The forward FLOPs per example of the whole model."""
         return self.whole.example_flops
 
+    @property
+    def personal_names(self) -> tuple[str, ...]:
+        """The tensors in which `client_models` can differ from the server's model."""
+        layout = self.segments.whole
+        names = layout.names + layout.buffers.writable_names
+        if self._states.method_names or type(self.method).model is not PersonalMethod.model:
+            return names
+        own = self.segments.private_names.union(super().personal_names)
+        return tuple(name for name in names if name in own)
+
     def client_models(self, params: Parameters, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
         """Return the whole model that the method evaluates for each client, and whether the client has a state."""
         parts, seen = self._read(clients)

@@ -36,6 +36,12 @@ class Buffers:
         """The number of entries that a client's training may change."""
         return self.size - self.read_only
 
+    @property
+    def writable_names(self) -> tuple[str, ...]:
+        """The names of the tensors that a client's training may change."""
+        ends = zip(self.names, accumulate(self.sizes), strict=True)
+        return tuple(name for name, end in ends if end <= self.writable)
+
     @cached_property
     def sizes(self) -> tuple[int, ...]:
         """Number of entries of each tensor."""

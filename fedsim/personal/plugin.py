@@ -6,8 +6,8 @@ from fedsim.core.personal import PersonalMethod
 from fedsim.plugins.extension_point import ExtensionPoint, derived, made
 from fedsim.plugins.reference import PluginRef
 
-CALLED = ("problems", "select_private", "start", "model")
-"""The methods whose errors are reported with the user's file and line. An error in `train` is a client's failure."""
+CALLED = ("problems", "select_private", "start")
+"""The methods that run while a scenario is read or built. Their errors are reported with the user's file and line."""
 
 
 def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import shutil
 import tempfile
 import zlib
@@ -25,7 +26,7 @@ from fedsim.engine.checkpoint.local import Saved
 from fedsim.engine.checkpoint.place import checkpoints_of
 from fedsim.engine.experiment import build
 from fedsim.engine.run.checksums import checksums_apply, find_damage
-from fedsim.engine.run.folder import NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, RunFolder, read_previous_run
+from fedsim.engine.run.folder import CLIENTS, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, RunFolder, read_previous_run
 from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.session import Session
 from fedsim.metrics.registry import metric_of
@@ -213,6 +214,10 @@ def _compare(first: Known, last: Known, done: Mapping[str, Any], folder: Path, o
         differences += _diff_checkpoints(last.saved, again, is_old=is_old)
     if last.params_sha256 is not None:
         differences += _diff_parameters(folder / PARAMS, out / PARAMS)
+    if last.params_sha256 is not None and (folder / CLIENTS).is_file():
+        compared.append("the clients' models")
+        if not ((out / CLIENTS).is_file() and filecmp.cmp(folder / CLIENTS, out / CLIENTS, shallow=False)):
+            differences.append(f"{CLIENTS}: the clients' models differ")
     lines = list(_diff_rows(folder / ROUNDS, out / ROUNDS, first.round, last.round, is_old=is_old))
     return Verified(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 

@@ -75,10 +75,13 @@ def memory_need(experiment: Experiment, folder: Path) -> MemoryNeed | None:
     if isinstance(scenario.strategy, PeerRule):
         # Each client holds its model, its model at the start of the round, and what it received from its neighbors.
         what, tier, each = "client models", "ram", 3 * 4 * experiment.trainer.layout.total
-    elif experiment.memories:
+    elif experiment.memories or experiment.trainer.state_size:
         what, tier = "client memories", scenario.memory.tier
         each = row_bytes(experiment.trainer.layout.size, scenario.memory.dtype) * len(experiment.memories)
-        if experiment.population.probabilities is not None:
+        each += row_bytes(experiment.trainer.state_size, "float32")
+        offline = scenario.personal is not None and scenario.personal.trains_offline
+        offline = offline or any(half.trains_offline for half in experiment.halves)
+        if experiment.population.probabilities is not None and not offline:
             seen = 1.0 - (1.0 - experiment.population.probabilities) ** scenario.rounds
         elif (server := scenario.buffered) is not None and server.is_simulated:
             seen *= min(1.0, scenario.rounds * (server.buffer or 1) / count)
@@ -103,7 +106,7 @@ def footprint(experiment: Experiment, need: MemoryNeed | None) -> dict[int, int]
     memories = 2 * need.total if need is not None and need.tier == "ram" else 0
     # Counted in float64 vectors: three sums per node, the server's vectors, and two float32 vectors per lane client.
     vectors = 3 * nodes + 8 + min(trainer.group, -(-data.num_clients // nodes))
-    own = memories + 8 * trainer.layout.total * vectors
+    own = memories + 8 * trainer.segments.whole.total * vectors
     return {id(experiment): own, id(data): getattr(data, "nbytes", 0)}  # custom data may lack `nbytes`
 
 
@@ -137,5 +140,6 @@ def check_machines(experiment: Experiment, need: MemoryNeed, machines: Iterable[
 
 def _suggest_remedies(experiment: Experiment, need: MemoryNeed) -> str:
     if not experiment.memories:
-        return "a smaller model"
+        on_disk = "`memory: {tier: disk}`, " if experiment.trainer.state_size and need.tier != "disk" else ""
+        return f"{on_disk}a smaller model"
     return ("" if need.tier == "disk" else "`memory: {tier: disk}`, ") + "`memory: {dtype: bfloat16}`"

@@ -11,6 +11,7 @@ from fedsim.core import ScenarioError
 from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.run.folder import (
     ADAPTER,
+    CLIENTS,
     CODE,
     KEPT,
     LOCK,
@@ -33,7 +34,7 @@ FILES = "files"
 
 def file_checksums(folder: Path) -> dict[str, str]:
     """Return the sha256 of the run's files by relative path. Logs and the summary itself are excluded."""
-    names = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS, PREPROCESSING)
+    names = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS, CLIENTS, PREPROCESSING)
     found = [path for name in names if (path := folder / name).is_file()]
     folders = (CODE, ADAPTER, MERGED, checkpoint.FOLDER)
     found += sorted(path for name in folders for path in (folder / name).rglob("*") if path.is_file())

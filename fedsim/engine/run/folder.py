@@ -36,6 +36,8 @@ from fedsim.system.portable import lock
 
 SCENARIO, ROUNDS, PARAMS, SUMMARY = "scenario.yaml", "rounds.csv", "params.npz", "summary.json"
 LOCK, NOTE, CODE, ERROR_LOG = ".lock", outputs.NOTE, "code", "error.log"
+CLIENTS = "clients.npy"
+"""The tensors that the clients keep for themselves; see `client_models`."""
 PREPROCESSING = "preprocessing.json"
 """The class names of a data table, and how its columns were imputed, encoded and scaled."""
 ADAPTER, MERGED = "adapter", "merged"
@@ -49,6 +51,7 @@ OWN = (
     ROUNDS,
     SCALARS,
     PARAMS,
+    CLIENTS,
     PREPROCESSING,
     ADAPTER,
     MERGED,

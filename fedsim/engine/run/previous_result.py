@@ -11,7 +11,7 @@ from typing import Any
 
 from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.run.checksums import FILES, file_checksums, rows_altered
-from fedsim.engine.run.folder import KEPT, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, Note
+from fedsim.engine.run.folder import CLIENTS, KEPT, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, Note
 from fedsim.metrics import RoundDone, RunEnded, RunStarted
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.summary import altered, read_summary, write_summary
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 FINISHED = ("completed", "stopped", "diverged")
 """The statuses of a run that has nothing left to resume."""
-REWRITTEN = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS)
+REWRITTEN = (SCENARIO, NOTE, ROUNDS, SCALARS, PARAMS, CLIENTS)
 
 
 @dataclass(frozen=True)

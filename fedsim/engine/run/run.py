@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.processes.prestart import prestart_fork_server
-from fedsim.core import FedsimError, NoCheckpointError
+from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
 from fedsim.core.config.accepted import accepted
 from fedsim.core.config.inputs import Input, place_of
 from fedsim.engine.checkpoint.local import list_checkpoints, newest
@@ -20,8 +20,10 @@ from fedsim.engine.experiment import build
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.rounds import no_hook
 from fedsim.engine.run.checksums import rows_altered
+from fedsim.engine.run.client_models import read_client_model
 from fedsim.engine.run.folder import (
     LOCK,
+    PARAMS,
     ROUNDS,
     PreviousRun,
     create,
@@ -47,6 +49,7 @@ from fedsim.system.signals import Signals, listener
 from fedsim.system.versions import versions
 
 if TYPE_CHECKING:
+    import numpy.typing as npt
     import pandas as pd
     from flwr.serverapp import Grid
     from matplotlib.figure import Figure
@@ -95,6 +98,38 @@ class Run:
         from fedsim.analysis.frames import load
 
         return load(self.store, runs=[self.id])
+
+    def client_params(self, client: int) -> dict[str, npt.NDArray[Any]]:
+        """Return a client's whole model after the last round, read from the run folder.
+
+        This is the model that `personal_*` metrics evaluate, before any fine-tuning: the server's shared tensors with
+        the client's private ones, or the personal model of Ditto, APFL or pFedMe. A client that never trained has the
+        initial private values. Without personalization, all clients have the global model.
+
+        Parameters
+        ----------
+        client : the client's id, from 0.
+
+        Returns
+        -------
+        Arrays by the names in the module's `state_dict()`, as in params.npz.
+
+        Raises
+        ------
+        ScenarioError : there is no such client, the run has not finished, or it is a gossip run.
+
+        Examples
+        --------
+        ```py
+        module.load_state_dict({name: torch.from_numpy(value) for name, value in run.client_params(3).items()})
+        ```
+        """
+        if self.summary["strategy"] == "gossip":
+            raise ScenarioError(
+                f"strategy: in gossip, a client's model is its row of `nodes` in {self.folder / PARAMS}"
+            )
+        personalized = "personal_tensors" in self.summary
+        return read_client_model(self.folder, client, self.summary["clients"], personalized=personalized)
 
     def plot(self) -> Figure:
         """Return a Matplotlib figure of the run's main metrics over the rounds."""

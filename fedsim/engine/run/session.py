@@ -33,9 +33,11 @@ from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.rounds import AnyRounds, RunState, no_hook
+from fedsim.engine.round.server_loop import Loop
 from fedsim.engine.round.suspension import Suspendable, run_to_end
 from fedsim.engine.run.bucket import upload_run_files
 from fedsim.engine.run.checksums import FILES, file_checksums
+from fedsim.engine.run.client_models import write_client_models
 from fedsim.engine.run.description import (
     explain_empty_run,
     find_versions,
@@ -45,6 +47,7 @@ from fedsim.engine.run.description import (
     timing,
 )
 from fedsim.engine.run.folder import (
+    CLIENTS,
     PREPROCESSING,
     ROUNDS,
     SCENARIO,
@@ -178,6 +181,7 @@ class Session:
         inputs, frozen = self.experiment.inputs, frozen_weights(self.experiment)
         write_note(self.folder.path, self.run_id, self.scenario, self.hash, inputs, self.bound_for, frozen)
         keep_code(self.folder, self.scenario)
+        (self.folder.path / CLIENTS).unlink(missing_ok=True)  # Only a session that ends in order writes it again.
         data = self.experiment.data
         if isinstance(data, EncodedTable):
             atomic_write(self.folder.path / PREPROCESSING, json.dumps(data.preprocessing(), indent=1).encode())
@@ -295,6 +299,7 @@ class Session:
                 if loop.status == "completed" and self._needs_final_checkpoint(loop.last_round):
                     self._save()
                 self.results = loop.results()
+                self._write_client_models(loop)
                 return
             except HostLostError as error:
                 # Reaching a new round resets the count.
@@ -306,6 +311,12 @@ class Session:
                     self.saved = checkpoint.newest(self.checkpoints, self.run_id, self.hash, self.warn)
                 back = self.saved.round if self.saved else 0
                 self._notice(f"{error}; going back to round {back}", kind="rollback", round=loop.last_round + 1)
+
+    def _write_client_models(self, loop: AnyRounds) -> None:
+        """Write the tensors that the clients keep for themselves, while the hosts still hold them."""
+        if isinstance(loop, Loop) and self.folder.held():
+            models, count = loop.strategy.models(loop.progress.server), self.experiment.population.num_clients
+            write_client_models(self.folder.path, self.experiment.trainer, loop.grid, models, count, loop.last_round)
 
     def _restore(self, loop: AnyRounds, saved: Saved | None, *, discard_later: bool) -> None:
         """Restore the loop and the nodes to a checkpoint, or to the initial state if `saved` is None.
@@ -432,6 +443,7 @@ class Session:
             **({"unhashed": list(bare)} if (bare := unhashed(scenario)) else {}),
             "schedule_hash": loop.schedule.hexdigest() if loop else None,
             "params_sha256": params_sha256(self.results[1]) if self.results else None,
+            **({"personal_tensors": list(names)} if (names := self._list_personal_tensors()) else {}),
             "final": loop.latest["final"] if loop else {},
             **({"judged": dict(per_client.description)} if (per_client := experiment.judge) else {}),
             "probe": loop.latest["probe"] if loop else {},
@@ -443,6 +455,10 @@ class Session:
             "store": self.store,
             "folder": os.path.abspath(self.bound_for or self.folder.path),
         }
+
+    def _list_personal_tensors(self) -> tuple[str, ...]:
+        """Return the tensors in which a client's model can differ from the server's. Gossip has no server model."""
+        return () if self.experiment.peer_plan is not None else self.experiment.trainer.personal_names
 
     def _describe_interruption(self) -> str:
         """Return how far an interrupted run got, and the command that resumes it."""

@@ -134,6 +134,11 @@ class Held:
             parts.append(_encode(now.detach(), first).reshape(-1))
         return torch.cat(parts) if parts else torch.zeros(0)
 
+    def decode(self, place: int, rows: Tensor) -> Tensor:
+        """Return the values (C, *shape) that the entries (C, n) of the model's buffer number `place` represent."""
+        first = self._kept[place][3]
+        return _decode(rows.reshape(-1, *first.shape), first)
+
     def moved(self, before: Tensor) -> list[str]:
         """Return the names of the buffers that differ from `before` (b,), or from their initial values."""
         parts = torch.split(before, [first.numel() for _, _, _, first in self._kept])

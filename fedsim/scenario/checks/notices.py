@@ -55,7 +55,8 @@ def _ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], 
     half = inner is not None and (inner.memories or inner.corrected_by() is not None)
     if not (rule.remembers or half or uplink or probe or scenario.compare):
         for key, usual in defaults(MemoryOptions).items():
-            if getattr(scenario.memory, key) != usual:
+            # The states of a personalization method lie in the same tier, but are always float32.
+            if getattr(scenario.memory, key) != usual and not (key == "tier" and scenario.personalization):
                 yield ("memory", key), f"has no effect, because {rule.name} stores no client updates"
     if stop is not None and stop.worse_than and min(stop.worse_than)[0] > scenario.rounds:
         yield ("stop", "worse_than"), f"has no effect, because the run ends after {scenario.rounds} rounds"

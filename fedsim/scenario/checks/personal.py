@@ -25,3 +25,11 @@ def check_personalization_training(personal: Any, client: Any) -> Found:
     elif client.work.restores:
         text = f"{client.work.name} sends scalars that would reveal the updates of the private parameters too"
         yield ("personal", "method"), f"{text}; remove `personal` or client.work"
+
+
+@about("personal")
+def check_offline_training_has_rounds(personal: Any, server: Any) -> Found:
+    """Reject training in every round under a buffered server, whose clients do not work in rounds."""
+    if personal.trains_offline and server is not None and server.kind == "buffered":
+        text = f"{personal.method} trains every client in every round, but a buffered server has no common rounds"
+        yield ("personal", "method"), f"{text}; use `server: {{kind: rounds}}`, or train only the participants"

@@ -1,0 +1,123 @@
+"""Write the clients' personal tensors to clients.npy at the end of a run, and read one client's model back.
+
+clients.npy is a structured array with one record for each client that has state. The field `client` holds the id, and
+each tensor that can differ from the server's model has a field of its name. A record with the id -1 - k stands for all
+clients without state that use the server's model k; there is only model 0 unless the strategy has clusters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
+from operator import index
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import numpy as np
+import numpy.typing as npt
+
+from fedsim.backends.grid import NodeGrid
+from fedsim.clients.training import Trainer
+from fedsim.core import ScenarioError
+from fedsim.core.contracts import Ids, Parameters
+from fedsim.core.sums import by_node
+from fedsim.engine.run.folder import CLIENTS, PARAMS
+from fedsim.system.files import atomic_write
+
+CLIENT = "client id"
+"""The field with the client's id. No tensor has a space in its name."""
+CHUNK_BYTES = 16 << 20
+"""The size of the whole models that a node assembles in one call."""
+_MAX_HEADER = 1 << 26
+"""The header lists the name of every tensor, which exceeds NumPy's default limit for large models."""
+
+Records = npt.NDArray[np.void]
+
+
+def write_client_models(
+    folder: Path,
+    trainer: Trainer,
+    grid: NodeGrid,
+    models: Sequence[tuple[Parameters, Ids | None]],
+    num_clients: int,
+    round: int,
+) -> None:
+    """Fetch the clients' personal tensors after `round` from the nodes, and write clients.npy. It may have none.
+
+    `models` are the server's models, each with the ids of its clients; None stands for all clients.
+    """
+    names = trainer.personal_names
+    if not names:
+        return
+    stateful = grid.each("find_personalized_clients", dict.fromkeys(range(grid.num_nodes), (round,)))
+    seen = np.sort(np.concatenate([*stateful.values()]))
+    groups = []  # Each has a server model, the clients to fetch, and the ids of their records.
+    for number, (params, members) in enumerate(models):
+        everybody = np.arange(num_clients) if members is None else members
+        known, example = np.intersect1d(everybody, seen), np.setdiff1d(everybody, seen)[:1]
+        groups += [(params, known, known), (params, example, np.full(len(example), -1 - number))]
+    layout = trainer.segments.whole
+    everything = layout.names + layout.buffers.names
+    ends = dict(zip(everything, accumulate(layout.sizes + layout.buffers.sizes), strict=True))
+    sizes = dict(zip(everything, layout.sizes + layout.buffers.sizes, strict=True))
+    ranges = np.array([(ends[name] - sizes[name], ends[name]) for name in names], np.int64)
+    chunk = grid.num_nodes * max(1, CHUNK_BYTES // (4 * layout.total))
+
+    def fetch(params: Parameters, clients: Ids) -> Parameters:
+        places = dict(by_node(clients, grid.num_nodes))
+        calls = {node: (params, clients[here], round, ranges) for node, here in places.items()}
+        rows = np.empty((len(clients), sum(sizes[name] for name in names)), np.float32)
+        for node, found in grid.each("read_client_tensors", calls).items():
+            rows[places[node]] = found
+        return rows
+
+    def list_chunks() -> Iterator[Records]:
+        for params, clients, ids in groups:
+            for first in range(0, len(clients), chunk):
+                tensors = trainer.decode_tensors(fetch(params, clients[first : first + chunk]), names)
+                yield _to_records({CLIENT: ids[first : first + chunk], **tensors})
+
+    def write(file: BinaryIO) -> None:
+        for number, records in enumerate(list_chunks()):  # np.save would need all records in memory.
+            if not number:
+                shape = (sum(len(ids) for _, _, ids in groups),)
+                header = {"descr": np.lib.format.dtype_to_descr(records.dtype), "fortran_order": False, "shape": shape}
+                np.lib.format.write_array_header_2_0(file, header)
+            file.write(records.tobytes())
+
+    atomic_write(folder / CLIENTS, write)
+
+
+def _to_records(columns: dict[str, npt.NDArray[Any]]) -> Records:
+    dtype = [(name, column.dtype, column.shape[1:]) for name, column in columns.items()]
+    records: Records = np.empty(len(columns[CLIENT]), dtype)
+    for name, column in columns.items():
+        records[name] = column
+    return records
+
+
+def read_client_model(
+    folder: Path, client: int, num_clients: int, *, personalized: bool
+) -> dict[str, npt.NDArray[Any]]:
+    """Return a client's model by tensor name from a run folder. `personalized` says that it must have clients.npy.
+
+    Raises
+    ------
+    ScenarioError : there is no such client, or the folder does not hold the models.
+    """
+    if not 0 <= index(client) < num_clients:
+        raise ScenarioError(f"client: must be between 0 and {num_clients - 1}, got {client}")
+    for name in (PARAMS, CLIENTS) if personalized else (PARAMS,):
+        if not (folder / name).is_file():
+            raise ScenarioError(f"{folder / name}: is missing; finish the run with `fedsim resume {folder}`")
+    with np.load(folder / PARAMS, allow_pickle=False) as saved:
+        clustered = "cluster" in saved and any(name.startswith("cluster.0.") for name in saved)
+        number = int(saved["cluster"][client]) if clustered else 0
+        prefix = f"cluster.{number}." if clustered else ""
+        model = {name.removeprefix(prefix): saved[name] for name in saved if name.startswith(prefix)}
+    if not personalized:
+        return model
+    records = np.load(folder / CLIENTS, mmap_mode="r", allow_pickle=False, max_header_size=_MAX_HEADER)
+    ids = np.array(records[CLIENT])
+    place = np.flatnonzero(ids == (client if client in ids else -1 - number))[0]
+    return model | {name: np.array(records[name][place]) for name in records.dtype.names if name != CLIENT}
