@@ -21,6 +21,7 @@ from torch import Tensor
 from fedsim.clients import gpu
 from fedsim.clients.device import ArrayDevice
 from fedsim.clients.evaluation_batch import choose_batch_size, measure_example_bytes
+from fedsim.clients.kernels.convolution import choose_forward
 from fedsim.clients.kernels.feed import fresh, shared
 from fedsim.clients.numerics import pin
 from fedsim.clients.training import Trainer
@@ -71,6 +72,7 @@ class Evaluator:
     device : the device's name, or the host's `ArrayDevice`, so that training and evaluation share the model's upload.
     batch_size : the number of examples in a batch. By default, `choose_batch_size` decides.
     sized_for : the device for which the default batch size is chosen, if the run's hosts use another than `device`.
+    kernel : the name of the kernel that trains the model. Convolutions are evaluated as that kernel computes them.
 
     Raises
     ------
@@ -87,6 +89,7 @@ class Evaluator:
         seed: int = 0,
         batch_size: int | None = None,
         sized_for: str | None = None,
+        kernel: str = "sequential",
     ) -> None:
         self.arrays = ArrayDevice(device) if isinstance(device, str) else device
         self._device = self.arrays.device
@@ -109,6 +112,7 @@ class Evaluator:
         module = build(config, data.input_shape, outputs, seed, tokens=targets.integers, fields=fields)
         share_frozen(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
         self._module, self._name = module.to(self._device), called(config, module)
+        self._forward = choose_forward(self._module, kernel, data.input_shape)
         self._layout = layout(self._module, config.buffer_mode)
         self._custom = config.brought or self._loss.brought  # Only user code can draw random numbers in eval mode.
         self._held = Held.of(self._module, config.buffer_mode) if config.brought else None
@@ -224,7 +228,7 @@ class Evaluator:
         with self._holding(params) as independent:
             for examples, owners in batches:
                 y = fresh(examples.y, self._device)
-                output = self._module(fresh(examples.x, self._device))
+                output = self._forward(fresh(examples.x, self._device))
                 cuts = [0, *(np.flatnonzero(np.diff(owners)) + 1).tolist(), len(owners)]
                 for first, last in pairwise(cuts):
                     read = self._loss.read(output[first:last], y[first:last])
@@ -247,7 +251,7 @@ class Evaluator:
         with self._holding(params) as independent:
             for number in chunks:
                 x, y = self._test_batch(number)
-                output = self._module(x)
+                output = self._forward(x)
                 counted = self._loss.counted(y).double()
                 losses.append(torch.stack([(self._loss.of(output, y).double() * counted).sum(), counted.sum()]))
                 read = self._loss.read(output, y)

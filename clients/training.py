@@ -18,7 +18,8 @@ from fedsim.clients.custom.kernel import Carried, CustomKernel, Opens
 from fedsim.clients.custom.model import Loaded
 from fedsim.clients.device import as_array
 from fedsim.clients.kernels import Kernel, LaneResult
-from fedsim.clients.kernels.choice import KernelChoice, fit, plan
+from fedsim.clients.kernels.choice import KernelChoice, fit, plan, tune
+from fedsim.clients.kernels.convolution import ConvolutionKernel, TunedSequentialKernel
 from fedsim.clients.kernels.feed import Source, fresh, may_draw, source
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.module_check import Found, look
@@ -33,6 +34,7 @@ from fedsim.core import CapacityError, ClientData, Layout, LocalWork, ScenarioEr
 from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.input_fields import find_fields
+from fedsim.core.local_work import TUNED_KERNELS
 from fedsim.core.segments import Segments
 from fedsim.core.sums import Vector
 from fedsim.data import QuadraticData
@@ -144,11 +146,13 @@ class Trainer:
             self.plan = plan(
                 config, work, module, data.input_shape, device, self._loss, tokens=targets.integers, found=found
             )
+            if self._device.type == "cpu" and not targets.integers:
+                self.plan = tune(self.plan, work, module, data.input_shape)
             make = partial(self._make, module, found)
             if sample is not None and self.plan.kernel != "quadratic":
                 self.plan = KernelCheck(module, self._loss, self._held, *sample, seed, make).confirm(self.plan)
             self._kernel = make(self.plan, data, work)
-        alone = self.plan.kernel == "sequential"
+        alone = self.plan.is_sequential
         # The sequential kernel's results do not depend on the group size, so only memory limits it.
         self.group = (
             fit(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only)) if alone else self.plan.lane
@@ -179,8 +183,11 @@ class Trainer:
             return QuadraticKernel(data, work, self._seed)
         common = (self.layout, data, work, self._seed, self._device)
         few, unused = ((), frozenset[int]()) if found is None else (found.resting, found.unused)
-        if choice.kernel == "sequential":
-            return SequentialKernel(
+        if choice.chain is not None:
+            return ConvolutionKernel(choice.chain, module, self._loss, *common, held=self._held, own=found is not None)
+        if choice.is_sequential:
+            kind = SequentialKernel if choice.tuning is None else partial(TunedSequentialKernel, choice.tuning)
+            return kind(
                 module, self._loss, *common, held=self._held, own=found is not None, few=few, backward=choice.backward
             )
         if choice.kernel == "stack":
@@ -319,7 +326,8 @@ class Trainer:
             if self._work.memory_option is not None:  # All examples at once would not fit.
                 size, recompute = self._work.batch_size, self._work.gradient_checkpointing
                 work = replace(work, batch_size=size, accumulate=-(-examples // size), gradient_checkpointing=recompute)
-            work = replace(work, began_in_old_release=self._work.began_in_old_release)
+            untuned = self.plan.kernel not in TUNED_KERNELS
+            work = replace(work, began_in_old_release=self._work.began_in_old_release, untuned_convolutions=untuned)
             if self._device.type == "cuda":  # these lanes must fit into the host's share of the GPU too
                 work = replace(work, lane_bytes=self._work.lane_bytes)
             # The exact objective has no gradient noise.
@@ -456,7 +464,7 @@ class Trainer:
         if isinstance(self._kernel, CustomKernel):
             return self._kernel.train(starts, clients, round, kept, given, foreign)
         # Only the sequential kernel updates buffers. The others are chosen only if the buffers are constant.
-        if self._held is None or self.plan.kernel == "sequential":
+        if self._held is None or self.plan.is_sequential:
             return self._kernel.train(starts, clients, round, kept, given)
         rows = np.broadcast_to(starts[..., self.layout.size :], (len(clients), self._held.size))
         self._held.load(fresh(rows[0], self._device))  # Constant buffers are the same for all clients.

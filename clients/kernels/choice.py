@@ -11,8 +11,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
+from fedsim.clients.kernels.conv_chain import Chain, find_chain
+from fedsim.clients.kernels.convolution import Tuning, find_tuning
 from fedsim.clients.kernels.module_check import Found
 from fedsim.core import LocalWork
+from fedsim.core.local_work import TUNED_KERNELS
 from fedsim.models import Model
 from fedsim.models.modules.activations import measure_forward_bytes
 from fedsim.models.modules.building import trained
@@ -31,13 +34,21 @@ LONGEST = 4096
 class KernelChoice:
     """The kernel's name, the number of clients in a lane, and the reason for the choice.
 
-    `backward` makes the sequential kernel compute gradients with `loss.backward()`.
+    `backward` makes the sequential kernel compute gradients with `loss.backward()`. `chain` belongs to the kernel
+    `convolution`, and `tuning` to `tuned_sequential`.
     """
 
     kernel: str
     lane: int
     reason: str
     backward: bool = False
+    chain: Chain | None = None
+    tuning: Tuning | None = None
+
+    @property
+    def is_sequential(self) -> bool:
+        """Whether the kernel trains one client at a time, and updates the module's buffers."""
+        return self.kernel == "sequential" or self.kernel in TUNED_KERNELS
 
 
 def plan(
@@ -80,13 +91,24 @@ def plan(
     if work.lane != "auto":
         return KernelChoice(name, work.lane, f"client.lane is {work.lane}{note}")
     if kind == "cpu" and (config.convolves or (config.brought and convolves(module))):
-        return KernelChoice("sequential", 1, "convolutions on a CPU are not faster in batches of clients")
+        return KernelChoice("sequential", 1, "convolutions on a CPU train one client at a time")
     activations = work.batch_size * kept_bytes(module, input_shape, tokens=tokens)
     each = 2 * 4 * size + activations if kind == "cpu" else _peak_bytes(work, size, activations)
     if config.brought and not work.began_in_old_release:
         passing = work.batch_size * measure_forward_bytes(module, _make_example(module, input_shape, tokens))
         each = max(each, passing // TRANSIENT_FACTOR if kind == "cpu" else _peak_bytes(work, size, 0) + passing)
     return KernelChoice(name, fit(budget, each), f"{each} bytes a client, {budget} bytes a lane on {kind}{note}")
+
+
+def tune(choice: KernelChoice, work: LocalWork, module: nn.Module, input_shape: tuple[int, ...]) -> KernelChoice:
+    """Replace the sequential kernel with a faster one for convolutions, if the module takes floats on a CPU."""
+    asked = work.lane == 1 or work.memory_option is not None or work.untuned_convolutions
+    if choice.kernel != "sequential" or asked:
+        return choice
+    if (chain := find_chain(module, input_shape)) is not None:
+        return KernelChoice("convolution", 1, "a chain of convolutions and dense layers", chain=chain)
+    tuning = find_tuning(module, input_shape)
+    return KernelChoice("tuned_sequential", 1, tuning.describe(), tuning=tuning) if tuning.describe() else choice
 
 
 def _peak_bytes(work: LocalWork, size: int, activations: int) -> int:

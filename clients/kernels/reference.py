@@ -83,7 +83,7 @@ class KernelCheck:
         """Return how a kernel differs from the reference loop, or None if it agrees."""
         # A batched kernel gets a second client with a padded batch. It also gets a second step, which shows whether
         # the forward pass sees the first step through another view of the weights.
-        batched = choice.kernel != "sequential"
+        batched = not choice.is_sequential
         counts, steps = ([len(self.x), max(1, len(self.x) // 2)], 2) if batched else ([len(self.x)], 1)
         weights = trained(self.module)
         with generators.kept(self.x.device), preserved(self.module):
@@ -148,7 +148,7 @@ class KernelCheck:
         order = np.concatenate([np.arange(count) for count in counts])
         data = Partitioned(self.x.cpu().numpy(), self.y.cpu().numpy(), order, np.cumsum([0, *counts]), 0, None)
         params = _flatten_tensors(trained(self.module))
-        if self.held is not None and choice.kernel == "sequential":
+        if self.held is not None and choice.is_sequential:
             params = torch.cat([params, self.held.read().cpu()])
         with preserved(self.module):
             result = self.make(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)

@@ -172,19 +172,24 @@ class SequentialKernel:
                 if loss is not None:
                     total += loss[0]
                     continue
-            loss, found = self._seeded_gradient(x, y, key)
-            if self._own:
-                # The forward pass may give a parameter new memory: `weight.data = ...`, `flatten_parameters()`.
-                stacked = replace(stacked, weights=self._current_views())
-            with torch.no_grad():
-                total += loss
-                unused = {k for k, gradient in enumerate(found) if gradient is None}
-                gradients = [
-                    torch.zeros_like(weight) if gradient is None else gradient.unsqueeze(0)
-                    for weight, gradient in zip(stacked.weights, found, strict=True)
-                ]
-                stacked.apply(update.at(number), writable(gradients) if self._own else gradients, unused)
+            stacked, loss = self._step(stacked, update.at(number), x, y, key)
+            total += loss
         return total
+
+    def _step(self, stacked: Stacked, update: Update, x: Tensor, y: Tensor, key: int) -> tuple[Stacked, Tensor]:
+        """Take one step on a batch. Return the stack with the parameters' current memory, and the batch's mean loss."""
+        loss, found = self._seeded_gradient(x, y, key)
+        if self._own:
+            # The forward pass may give a parameter new memory: `weight.data = ...`, `flatten_parameters()`.
+            stacked = replace(stacked, weights=self._current_views())
+        with torch.no_grad():
+            unused = {k for k, gradient in enumerate(found) if gradient is None}
+            gradients = [
+                torch.zeros_like(weight) if gradient is None else gradient.unsqueeze(0)
+                for weight, gradient in zip(stacked.weights, found, strict=True)
+            ]
+            stacked.apply(update, writable(gradients) if self._own else gradients, unused)
+        return stacked, loss
 
     def _call_hook(
         self, hook: StepHook, place: int, stacked: Stacked, update: Update, x: Tensor, y: Tensor, key: int

@@ -38,7 +38,16 @@ class PeerHost:
         self.trainer = Trainer(
             plan.model, plan.work, data, plan.seed, plan.device, plan.task.loss if plan.task else None
         )
-        evaluator = Evaluator(plan.model, data, peers.weights, plan.device, plan.task, plan.seed, plan.evaluation_batch)
+        evaluator = Evaluator(
+            plan.model,
+            data,
+            peers.weights,
+            plan.device,
+            plan.task,
+            plan.seed,
+            plan.evaluation_batch,
+            kernel=self.trainer.plan.kernel,
+        )
         limit = plan.work.timeout_s
         self.nodes = {index: PeerNode(index, self.trainer, peers, evaluator, plan.faults, limit) for index in nodes}
 

@@ -100,11 +100,13 @@ class Host:
         self._proximal: dict[float, Trainer] = {}
         self.streams = Streams()
         self.trainer = self._build_trainer(plan.work)
-        device = ArrayDevice(plan.device)
+        device, kernel = ArrayDevice(plan.device), self.trainer.plan.kernel
         # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
-        self.device = CPU if self.trainer.plan.kernel in ("foreign", "quadratic") else device
+        self.device = CPU if kernel in ("foreign", "quadratic") else device
         evaluator = cache(
-            partial(Evaluator, plan.model, data, None, device, plan.task, plan.seed, plan.evaluation_batch)
+            partial(
+                Evaluator, plan.model, data, None, device, plan.task, plan.seed, plan.evaluation_batch, kernel=kernel
+            )
         )
         self.nodes = {
             index: (BufferedNode if plan.buffered else Node)(

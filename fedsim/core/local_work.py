@@ -28,6 +28,8 @@ BATCHES = ("local_steps", "local_epochs", "batch_size", "drop_last", "augment")
 METHOD_OPTIONS = ("samples", "epsilon")
 """Options that only one training method accepts."""
 Beta = Annotated[float, Ge(0), Lt(1)]
+TUNED_KERNELS = ("convolution", "tuned_sequential")
+"""The kernels that replace `sequential` for convolutional networks on a CPU. They round differently."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,6 +118,8 @@ class LocalWork:
     a random crop of the original size. `crop_mean` pads with the mean color of `data.normalise` instead. `flip`
     mirrors horizontally with probability 1/2.
     """
+    untuned_convolutions: bool = field(default=False, compare=False, repr=False, metadata={"internal": True})
+    """Whether `TUNED_KERNELS` are ruled out, because the run began with another kernel."""
     began_in_old_release: bool = field(default=False, repr=False, metadata={"internal": True})
     """Whether release 0.1 or 0.2 began the run. Its lanes and evaluation batches then keep their sizes."""
     precision: Literal["float32", "bfloat16"] = field(default="float32", metadata=LATER)

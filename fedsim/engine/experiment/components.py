@@ -240,8 +240,8 @@ class Experiment:
         """The evaluator of the global model."""
         scenario = self.scenario
         rows = scenario.evaluate.batch_size or (USUAL_ROWS if scenario.client.began_in_old_release else None)
-        weights = self.population.weights
-        return Evaluator(scenario.model, self.data, weights, "cpu", self.task, scenario.seed, rows, self.device)
+        weights, kernel = self.population.weights, self.trainer.plan.kernel
+        return Evaluator(scenario.model, self.data, weights, "cpu", self.task, scenario.seed, rows, self.device, kernel)
 
     @cached_property
     def judge(self) -> ClientEvaluation | None:

@@ -19,7 +19,7 @@ ROUND_S = 0.001
 """The approximate time for one round's messages to and from the hosts."""
 STEP_S = 15e-6
 """The approximate overhead of one local step of one client in a lane."""
-ALONE_S = {"sequential": 2e-4, "foreign": 4e-4}
+ALONE_S = {"sequential": 2e-4, "convolution": 2e-4, "tuned_sequential": 2e-4, "foreign": 4e-4}
 """The same overhead for the kernels that train one client at a time."""
 APP_S = 0.05
 """The minimum time that a ClientApp takes per client, because it loads its own data."""

@@ -22,6 +22,7 @@ from fedsim.core.config.inputs import Input, changes, place_of, renewed
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import KEY, Format
+from fedsim.core.local_work import TUNED_KERNELS
 from fedsim.core.state import save_arrays
 from fedsim.metrics import outputs
 from fedsim.metrics.rounds_csv import count_complete_rounds
@@ -287,10 +288,12 @@ def write_note(
     inputs: Sequence[Input],
     home: Path | None = None,
     frozen: FrozenWeights | None = None,
+    kernel: str | None = None,
 ) -> None:
     """Write the note that `resume` reads: the scenario, where the run began, and the hashes of its input files.
 
-    `home` is the final location of the folder, if the run is on another machine.
+    `home` is the final location of the folder, if the run is on another machine. `kernel` names the kernel that trains
+    the run's model on a CPU.
     """
     first_format = RUN_FORMAT.version
     with suppress(*NOTE_ERRORS):
@@ -303,6 +306,7 @@ def write_note(
         "folder": os.path.abspath(home or folder),
         "scenario": to_mapping(scenario),
         "scenario_hash": hash,
+        "cpu_kernel": kernel,
         **({} if frozen is None else {"frozen_weights": asdict(frozen)}),
         "inputs": [asdict(i) for i in inputs],
     }
@@ -319,6 +323,7 @@ class Note:
     first_format : the format of the folder when the run began. Resuming does not change it.
     folder : where the run folder was when the note was written, if that is known.
     frozen : None if the model has no frozen weights, or if release 0.1 or 0.2 wrote the note.
+    kernel : the kernel that trains the model on a CPU. None if the run began before notes recorded it.
     """
 
     run: str
@@ -328,6 +333,7 @@ class Note:
     first_format: int = RUN_FORMAT.version
     folder: str | None = None
     frozen: FrozenWeights | None = None
+    kernel: str | None = None
 
     @classmethod
     def read(cls, folder: Path) -> Note:
@@ -353,6 +359,7 @@ class Note:
             int(note["first_format"]),
             None if place is None else str(place),
             None if frozen is None else FrozenWeights(str(frozen["sha256"]), str(frozen["built_with"])),
+            note.get("cpu_kernel"),
         )
 
     def corrected_results(self, scenario: Scenario) -> list[str]:
@@ -435,7 +442,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
     stored = note.scenario_hash or earlier[-1]
     return PreviousRun(
         note.run,
-        now,
+        replace(now, client=replace(now.client, untuned_convolutions=note.kernel not in TUNED_KERNELS)),
         stored if stored in earlier else current,
         before.rounds,
         inputs,

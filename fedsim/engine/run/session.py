@@ -179,7 +179,8 @@ class Session:
         text = dump(self.scenario)
         atomic_write(self.folder.path / SCENARIO, (scenario_header(self.experiment, self.hash) + text).encode())
         inputs, frozen = self.experiment.inputs, frozen_weights(self.experiment)
-        write_note(self.folder.path, self.run_id, self.scenario, self.hash, inputs, self.bound_for, frozen)
+        kernel = self.experiment.trainer.plan.kernel
+        write_note(self.folder.path, self.run_id, self.scenario, self.hash, inputs, self.bound_for, frozen, kernel)
         keep_code(self.folder, self.scenario)
         (self.folder.path / CLIENTS).unlink(missing_ok=True)  # Only a session that ends in order writes it again.
         data = self.experiment.data

@@ -10,6 +10,8 @@ import torch
 from torch import Tensor, fx, nn
 from torch.nn import functional
 
+from fedsim.models.modules.tracing import trace
+
 _FLAT: frozenset[Any] = frozenset({"flatten", "view", "reshape", torch.flatten, torch.reshape})
 _RELU: frozenset[Any] = frozenset({"relu", "relu_", torch.relu, torch.relu_, functional.relu, functional.relu_})
 _SHAPE: frozenset[Any] = frozenset({"size", getattr, operator.getitem, len, operator.mul})
@@ -60,7 +62,7 @@ def _steps(module: nn.Module) -> list[nn.Linear | None] | None:
     """Return the linear layers in the order of use, with None for each ReLU. Return None for any other operation."""
     if isinstance(module, nn.Linear):
         return [module] if _plain(module, nn.Linear) else None
-    graph = fx.Tracer().trace(module)
+    graph = trace(module)
     parts = dict(module.named_modules())
     steps: list[nn.Linear | None] = []
     for node in graph.nodes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from torch import Tensor
+from torch import Tensor, fx
 from torch.nn.functional import max_pool2d
 
 
@@ -12,4 +12,12 @@ def halve(x: Tensor) -> Tensor:
     The pooling uses the channels-last memory format, for which PyTorch's CPU kernel is vectorized. The result keeps
     that format, which also speeds up the next convolution.
     """
-    return max_pool2d(x.permute(0, 2, 3, 1).contiguous().permute(0, 3, 1, 2), 2).relu()
+    return max_pool2d(store_channels_last(x), 2).relu()
+
+
+def store_channels_last(x: Tensor) -> Tensor:
+    """Return x (B, channels, H, W) in the channels-last format. Unlike `memory_format=`, this works under `vmap`."""
+    return x.permute(0, 2, 3, 1).contiguous().permute(0, 3, 1, 2)
+
+
+fx.wrap("store_channels_last")  # A traced graph shows one call, which is known to change no value.

@@ -1,0 +1,295 @@
+"""Recognize a module that is a chain of convolutions, pooling, activations and dense layers, and plan how to run it."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor, fx, nn
+from torch.nn import functional
+
+from fedsim.clients.kernels import winograd
+from fedsim.clients.kernels.conv_layers import (
+    Backward,
+    Bias,
+    Convolution,
+    Dense,
+    Dropout,
+    Function,
+    Layer,
+    Pair,
+    Pass,
+    Pool,
+    PooledConvolution,
+    Relu,
+    Reshape,
+    WindowConvolution,
+    WindowPool,
+    WinogradConvolution,
+)
+from fedsim.models.modules import calling, generators
+from fedsim.models.modules.building import trained
+from fedsim.models.modules.pooling import store_channels_last
+from fedsim.models.modules.tracing import trace
+from fedsim.models.modules.trial import preserved
+from fedsim.system.memory_limit import allocation_failed
+
+_KEY = 1
+_EXAMPLES = 3
+
+# Each operation is listed as a layer class, as functions, and as the names of tensor methods.
+_RELU = frozenset({nn.ReLU, torch.relu, torch.relu_, functional.relu, "relu", "relu_"})
+_INCREASING = frozenset({nn.Tanh, torch.tanh, "tanh", nn.Sigmoid, torch.sigmoid, "sigmoid"})
+_ELEMENTWISE = frozenset(
+    {
+        *(nn.LeakyReLU, nn.ELU, nn.SELU, nn.GELU, nn.SiLU, nn.Mish, nn.Softplus, nn.ReLU6, nn.Hardswish),
+        *(functional.leaky_relu, functional.elu, functional.selu, functional.gelu, functional.silu, functional.mish),
+        *(functional.softplus, functional.relu6, functional.hardswish),
+        *(operator.add, operator.sub, operator.mul, operator.truediv),  # with a constant
+    }
+)
+_MAX_POOL = frozenset({nn.MaxPool2d, functional.max_pool2d, torch.max_pool2d})
+_MEAN_POOL = frozenset({nn.AvgPool2d, functional.avg_pool2d})
+_OTHER = frozenset(
+    {
+        *(nn.AdaptiveAvgPool2d, nn.AdaptiveMaxPool2d, functional.adaptive_avg_pool2d, functional.adaptive_max_pool2d),
+        *(nn.LogSoftmax, functional.log_softmax, torch.log_softmax, "log_softmax"),
+        *(nn.Softmax, functional.softmax, torch.softmax, "softmax"),
+    }
+)
+_DROPOUT = frozenset({nn.Dropout, functional.dropout})
+_CHANNEL_DROPOUT = frozenset({nn.Dropout2d, functional.dropout2d})
+_RESHAPE = frozenset(
+    {nn.Flatten, nn.Unflatten, torch.flatten, torch.reshape, "flatten", "view", "reshape", "unsqueeze"}
+)
+_NOTHING = frozenset({nn.Identity, store_channels_last, "contiguous", "float"})
+_SIZE = frozenset({"size", getattr})
+
+
+class _NoChainError(Exception):
+    """The module does something that a chain cannot."""
+
+
+@dataclass(frozen=True)
+class Chain:
+    """A module as a sequence of layers. The backward pass ends at `layers[first]`, the first layer with a parameter."""
+
+    layers: tuple[Layer, ...]
+    first: int
+
+    @property
+    def draws(self) -> bool:
+        """Whether the chain draws random numbers."""
+        return any(isinstance(layer, Dropout) for layer in self.layers)
+
+    def forward(self, x: Tensor, state: Pass) -> tuple[Tensor, list[Backward]]:
+        """Return the output for a batch, and the backward passes in the order in which to call them, from the end."""
+        passes = []
+        for depth, layer in enumerate(self.layers):
+            x, backward = layer(x, state)
+            if state.training and depth >= self.first:
+                passes.append(backward)
+        return x, passes
+
+
+def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
+    """Return the chain that equals a module in its current mode, train or eval, or None if there is none.
+
+    torch.fx traces the forward pass. The chain must then reproduce the module's output and its random draws. That test
+    uses fixed random weights and inputs, so that all processes come to the same conclusion.
+    """
+    owners = {type(part) for part in module.modules() if any(True for _ in part.parameters(recurse=False))}
+    if owners - {nn.Linear} != {nn.Conv2d} or _has_hooks(module):
+        return None
+    with torch.no_grad(), generators.kept(), preserved(module):
+        generators.turn(_KEY)
+        for weight in trained(module):
+            weight.uniform_(-1.0, 1.0).mul_((len(weight) / weight.numel()) ** 0.5)
+        try:
+            return _build_chain(module, torch.rand((_EXAMPLES, *input_shape)))
+        except Exception as error:  # Tracing fails with many types of error. A broken module is reported elsewhere.
+            if allocation_failed(error):
+                raise
+            return None
+
+
+def _build_chain(module: nn.Module, x: Tensor) -> Chain:
+    """Translate a module, and compare the two on the batch `x`."""
+    generators.turn(_KEY)
+    expected, drawn = module(x.clone()), torch.get_rng_state()
+    generators.turn(_KEY)
+    reader = _GraphReader(module, trace(module))
+    if generators.drawn_since(_KEY):  # The graph holds the outcome of a draw as a constant.
+        raise _NoChainError
+    reader.run(x.clone())
+    chain = _arrange(reader.layers, reader.images, trained(module))
+    generators.turn(_KEY)
+    output, _ = chain.forward(x, Pass([weight.detach() for weight in trained(module)], training=False))
+    close = output.shape == expected.shape and (output - expected).norm() <= 1e-4 * expected.norm()
+    if not close or not torch.equal(drawn, torch.get_rng_state()):
+        raise _NoChainError
+    return chain
+
+
+def _has_hooks(module: nn.Module) -> bool:
+    """Return whether a layer or a parameter has a hook, which a chain would not call."""
+    kinds = "_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks"
+    hooks = [hook for part in module.modules() for kind in kinds for hook in getattr(part, kind).values()]
+    # The hooks of `calling` leave a tensor as it is.
+    on_layers = any(getattr(hook, "__module__", None) != calling.__name__ for hook in hooks)
+    return on_layers or any(weight._backward_hooks for weight in module.parameters())
+
+
+class _GraphReader(fx.Interpreter):
+    """Runs a traced module, and translates each operation on the activations into layers.
+
+    `images` gives the input shape (C, H, W) of each convolution, by the index of its weight.
+    """
+
+    def __init__(self, module: nn.Module, graph: fx.Graph) -> None:
+        super().__init__(module, garbage_collect_values=False, graph=graph)
+        self.layers: list[Layer] = []
+        self.images: dict[int, tuple[int, ...]] = {}
+        self._unused = {id(weight): index for index, weight in enumerate(trained(module))}
+        self._last: fx.Node | None = None
+
+    def run_node(self, n: fx.Node) -> Any:
+        """Run one operation of the graph, and record its layers."""
+        result = super().run_node(n)
+        tensors = [node for node in n.all_input_nodes if isinstance(self.env[node], Tensor)]
+        if not isinstance(result, Tensor):  # Arithmetic on sizes is allowed, because only a reshape can use it.
+            if n.op == "output" or (tensors and n.target not in _SIZE):
+                raise _NoChainError
+            return result
+        if self._last is None and n.op == "placeholder":
+            self._last = n
+            return result
+        # Each operation must take the previous result as its first argument, and no other tensor.
+        if tensors != [self._last] or n.args[0] is not self._last or self._last in n.args[1:]:
+            raise _NoChainError
+        if n.op != "output":
+            self.layers += self._translate(n, self.env[tensors[0]], result)
+        elif self._unused:
+            raise _NoChainError
+        self._last = n
+        return result
+
+    def _translate(self, node: fx.Node, x: Tensor, y: Tensor) -> Iterator[Layer]:
+        """Yield the layers for an operation that has mapped `x` to `y`."""
+        part = self.fetch_attr(str(node.target)) if node.op == "call_module" else None
+        kind = node.target if part is None else type(part)
+        if len(x) != len(y) or y.dtype != torch.float32 or "forward" in getattr(part, "__dict__", ()):
+            raise _NoChainError
+        if kind in _RESHAPE:
+            yield Reshape(tuple(y.shape[1:]))
+        elif len(node.all_input_nodes) > 1:  # The operation depends on a size, perhaps that of the batch.
+            raise _NoChainError
+        elif type(part) is nn.Linear and x.ndim == 2:
+            yield Dense(self._use(part.weight), None if part.bias is None else self._use(part.bias))
+        elif type(part) is nn.Conv2d and x.ndim == 4 and part.padding_mode == "zeros":
+            left, right, above, below = part._reversed_padding_repeated_twice
+            if (left, above) != (right, below):
+                raise _NoChainError
+            weight = self._use(part.weight)
+            self.images[weight] = tuple(x.shape[1:])
+            yield Convolution(weight, _as_pair(part.stride), (above, left), _as_pair(part.dilation), part.groups)
+            if part.bias is not None:
+                yield Bias(self._use(part.bias))
+        elif kind in _DROPOUT or (kind in _CHANNEL_DROPOUT and x.ndim == 4):
+            options = _read_options(node, part, p=0.5, training=True)
+            if options["training"]:
+                yield Dropout(options["p"], channels=kind in _CHANNEL_DROPOUT)
+        elif kind in _RELU:
+            yield Relu()
+        elif kind in _MAX_POOL | _MEAN_POOL and x.ndim == 4 and _halves(node, part, mean=kind in _MEAN_POOL):
+            yield Pool(mean=kind in _MEAN_POOL)
+        elif kind in _INCREASING | _ELEMENTWISE:
+            yield Function(part or _bind(node), elementwise=True, increasing=kind in _INCREASING)
+        elif kind in _MAX_POOL | _MEAN_POOL | _OTHER:
+            yield Function(part or _bind(node))
+        elif kind not in _NOTHING:
+            raise _NoChainError
+
+    def _use(self, weight: Tensor) -> int:
+        """Return the index of a parameter, which must be trainable and not used before."""
+        if id(weight) not in self._unused:
+            raise _NoChainError
+        return self._unused.pop(id(weight))
+
+
+def _as_pair(value: int | Sequence[int]) -> Pair:
+    return (value, value) if isinstance(value, int) else (value[0], value[-1])
+
+
+def _read_options(node: fx.Node, part: nn.Module | None, **defaults: Any) -> dict[str, Any]:
+    """Return the options of a layer or of a function call. `defaults` must be in the order of the arguments."""
+    if part is not None:
+        return {name: getattr(part, name) for name in defaults}
+    return {**defaults, **dict(zip(defaults, node.args[1:], strict=False)), **node.kwargs}
+
+
+def _halves(node: fx.Node, part: nn.Module | None, *, mean: bool) -> bool:
+    """Return whether a pooling has disjoint 2x2 windows and no further options."""
+    last: dict[str, Any] = {"ceil_mode": False, "count_include_pad": True, "divisor_override": None}
+    last = last if mean else {"dilation": 1, "ceil_mode": False}
+    options = _read_options(node, part, kernel_size=None, stride=None, padding=0, **last)
+    sizes = options["kernel_size"], options["stride"] or 2, options["padding"], options.get("dilation", 1)
+    usual = not (options["ceil_mode"] or options.get("divisor_override"))
+    return usual and [*map(_as_pair, sizes)] == [(2, 2), (2, 2), (0, 0), (1, 1)]
+
+
+def _bind(node: fx.Node) -> Callable[[Tensor], Tensor]:
+    """Return a function or a tensor method with all its arguments but the first."""
+    function = getattr(Tensor, node.target) if isinstance(node.target, str) else node.target
+    arguments, keywords = node.args[1:], dict(node.kwargs)
+    return lambda x: function(x, *arguments, **keywords)
+
+
+def _arrange(layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]) -> Chain:
+    """Move max pooling forward, and give each convolution its fastest form. The choice depends only on shapes."""
+    if not images:
+        raise _NoChainError
+    for depth in range(len(layers)):
+        # Pooling first leaves a quarter of the entries to the layers that it passes.
+        while layers[depth] == Pool() and depth and _keeps_maximum(layers[depth - 1]):
+            layers[depth - 1], layers[depth] = layers[depth], layers[depth - 1]
+            depth -= 1
+    first, start = next((depth, one) for depth, one in enumerate(layers) if isinstance(one, Dense | Convolution))
+    layers[first] = replace(start, first=True)
+    for depth in reversed(range(len(layers))):
+        if isinstance(layer := layers[depth], Convolution) and layer.is_simple:
+            layers[depth:] = _choose_form(layer, layers[depth + 1 :], images[layer.weight], weights[layer.weight])
+    return Chain(tuple(layers), first)
+
+
+def _keeps_maximum(layer: Layer) -> bool:
+    """Return whether applying a layer before max pooling equals applying it afterward."""
+    if isinstance(layer, Dropout):
+        return layer.channels
+    return isinstance(layer, Bias | Relu) or (isinstance(layer, Function) and layer.increasing)
+
+
+def _is_elementwise(layer: Layer) -> bool:
+    return isinstance(layer, Bias | Relu) or (isinstance(layer, Function) and layer.elementwise)
+
+
+def _choose_form(layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor) -> list[Layer]:
+    """Return the layers that replace a simple convolution and the `rest` of the chain."""
+    if winograd.suits(weight.shape, layer.stride, layer.padding, layer.dilation, 1) and winograd.has_even_sides(image):
+        return [WinogradConvolution(layer.weight), *rest]
+    between = next((depth for depth, other in enumerate(rest) if not _is_elementwise(other)), None)
+    if between is None or not isinstance(pool := rest[between], Pool):
+        return [layer, *rest]
+    filters, channels, height, width = weight.shape
+    # The window form has 1.4 times the operations for 5x5 filters, and 1.8 times for 3x3. It wins where PyTorch's own
+    # passes are weak: with few channels, and most of all for the input gradient, which the first layer does not need.
+    if min(height, width) >= 5 and channels * filters <= (12 if layer.first else 200):
+        windows = WindowConvolution(layer, image, weight.shape)
+        return [windows, *rest[:between], WindowPool(pool.mean), *rest[between + 1 :]]
+    if between == 0 and not pool.mean:
+        # The sparse weight gradient needs rows that fill SIMD vectors, and many windows per sum.
+        return [PooledConvolution(layer, sparse=channels >= 16 and image[1] * image[2] >= 100), *rest[1:]]
+    return [layer, *rest]

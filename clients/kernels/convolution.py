@@ -1,0 +1,171 @@
+"""The two kernels for convolutional networks on a CPU, and the forward passes with which their models are evaluated.
+
+- `convolution` trains a chain of layers with hand-written passes; see `conv_chain`.
+- `tuned_sequential` trains any other module with autograd, but in the channels-last format if that is safe, and with
+  Winograd's form for wide layers.
+
+Both train one client at a time, so a client's result does not depend on the other clients.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from fedsim.clients.kernels import winograd
+from fedsim.clients.kernels.base import AT_ONCE
+from fedsim.clients.kernels.conv_chain import Chain, find_chain
+from fedsim.clients.kernels.conv_layers import Pass, aten, channels_last
+from fedsim.clients.kernels.sequential import SequentialKernel
+from fedsim.clients.kernels.stacked import Stacked
+from fedsim.clients.kernels.update import Update
+from fedsim.models.modules import generators
+from fedsim.models.modules.building import trained
+from fedsim.models.modules.trial import preserved
+from fedsim.system.memory_limit import allocation_failed
+from fedsim.task.losses.cross_entropy import CrossEntropy
+
+EVALUATED_AT_ONCE = 64
+"""The number of examples that a chain evaluates in one pass. Their activations stay in the cache."""
+_SLOWER_WITH_CHANNELS_LAST = (nn.GroupNorm, nn.InstanceNorm2d, nn.LayerNorm)
+_MEAN, _IGNORED = 1, -100
+"""The codes of `reduction="mean"` and of the default `ignore_index` in PyTorch's loss operators."""
+_ONE = torch.ones(())
+_KEY = 1
+
+
+class ConvolutionKernel(SequentialKernel):
+    """Replaces the module's forward pass and autograd with `chain`. The other arguments are `SequentialKernel`'s."""
+
+    name = "convolution"
+
+    def __init__(self, chain: Chain, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._chain = chain
+        self._draws = self._loss.brought or chain.draws
+
+    def _step(self, stacked: Stacked, update: Update, x: Tensor, y: Tensor, key: int) -> tuple[Stacked, Tensor]:
+        if x.shape[0] > AT_ONCE:  # The gradients of the parts must be stored and summed.
+            return super()._step(stacked, update, x, y, key)
+        if self._draws:
+            generators.turn(key)
+        in_place = update.plain and not stacked.shift
+        state = Pass(self._memory, rate=update.rate if in_place else None)
+        with torch.inference_mode():
+            loss = self._propagate(x, y, state)
+            if in_place:
+                weights = [self._memory[index] for index in state.gradients]
+                torch._foreach_add_(weights, [*state.gradients.values()], alpha=-update.rate)
+            else:
+                stacked.apply(update, [state.gradients[index].unsqueeze(0) for index in range(len(self._memory))])
+        return stacked, loss
+
+    def _gradient(self, x: Tensor, y: Tensor, share: Tensor | None = None) -> tuple[Tensor, Sequence[Tensor | None]]:
+        state = Pass([weight.detach() for weight in self._weights])
+        with torch.no_grad():
+            loss = self._propagate(x, y, state, _ONE if share is None else share)
+        return loss if share is None else loss * share, [state.gradients[k] for k in range(len(self._weights))]
+
+    def _propagate(self, x: Tensor, y: Tensor, state: Pass, share: Tensor = _ONE) -> Tensor:
+        """Return the mean loss of a batch, and run the backward pass of that loss times `share`."""
+        output, passes = self._chain.forward(x, state)
+        if type(self._loss) is CrossEntropy:  # These are autograd's operations, without the cost of its engine.
+            logs = output.log_softmax(1)
+            loss, count = aten.nll_loss_forward.default(logs, y, None, _MEAN, _IGNORED)
+            error = aten.nll_loss_backward.default(share.float(), logs, y, None, _MEAN, _IGNORED, count)
+            error = torch._log_softmax_backward_data(error, logs, 1, logs.dtype)
+        else:
+            with torch.inference_mode(mode=False):
+                leaf = output.clone(memory_format=torch.contiguous_format).requires_grad_()
+                loss = self._loss.mean(leaf.clone(), y)  # A custom loss may modify its input.
+                (error,) = torch.autograd.grad(loss * share, leaf)
+        while passes:  # Each pass that is done frees its activations.
+            error = passes.pop()(error)
+        return loss.detach().float()  # type: ignore[no-any-return]
+
+
+@dataclass(frozen=True)
+class Tuning:
+    """The ways in which a module that is no chain is sped up."""
+
+    channels_last: bool
+    winograd: bool
+
+    def describe(self) -> str:
+        """Return the ways that are used; empty if there are none."""
+        return " and ".join(["channels last"] * self.channels_last + ["Winograd convolutions"] * self.winograd)
+
+    def prepare(self, x: Tensor) -> Tensor:
+        """Return a batch in the memory format that the module should get. The activations inherit it."""
+        return channels_last(x) if self.channels_last else x
+
+    def activate(self) -> AbstractContextManager[object]:
+        """Return the context in which to call the module."""
+        return winograd.WinogradMode() if self.winograd else nullcontext()
+
+
+class TunedSequentialKernel(SequentialKernel):
+    """Calls the module as `tuning` says. The other arguments are `SequentialKernel`'s."""
+
+    name = "tuned_sequential"
+
+    def __init__(self, tuning: Tuning, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._tuning = tuning
+
+    def _gradient(self, x: Tensor, y: Tensor, share: Tensor | None = None) -> tuple[Tensor, Sequence[Tensor | None]]:
+        with self._tuning.activate():
+            return super()._gradient(self._tuning.prepare(x), y, share)
+
+
+def find_tuning(module: nn.Module, input_shape: tuple[int, ...]) -> Tuning:
+    """Return how to speed up a module in its current mode, train or eval."""
+    parts = [*module.modules()]
+    images = len(input_shape) == 3 and any(isinstance(part, nn.Conv2d) for part in parts)
+    gains = images and not any(isinstance(part, _SLOWER_WITH_CHANNELS_LAST) for part in parts)
+    return Tuning(gains and _accepts_channels_last(module, input_shape), winograd.has_suitable_layer(module))
+
+
+def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> bool:
+    """Return whether the format leaves the output unchanged. It breaks `view`, and it permutes dropout masks."""
+
+    def compute_output(prepare: Callable[[Tensor], Tensor]) -> Tensor:
+        with torch.no_grad(), generators.kept(), preserved(module):
+            generators.turn(_KEY)
+            output: Tensor = module(prepare(torch.rand((4, *input_shape))))
+            return output
+
+    try:
+        expected, actual = compute_output(torch.clone), compute_output(channels_last)
+        return bool((actual - expected).norm() <= 1e-3 * expected.norm())
+    except Exception as error:
+        if allocation_failed(error):
+            raise
+        return False
+
+
+def choose_forward(module: nn.Module, kernel: str, input_shape: tuple[int, ...]) -> Callable[[Tensor], Tensor]:
+    """Return the forward pass for a module in eval mode, given the name of the kernel that trains its model."""
+    chain = find_chain(module, input_shape) if kernel == ConvolutionKernel.name else None
+    if chain is not None and not chain.draws:  # Dropout that stays on in eval mode draws a mask for the whole batch.
+
+        def run_chain(x: Tensor) -> Tensor:
+            state = Pass([weight.detach() for weight in trained(module)], training=False)
+            return torch.cat([chain.forward(part, state)[0] for part in x.split(EVALUATED_AT_ONCE)])
+
+        return run_chain
+    if kernel == TunedSequentialKernel.name:
+        tuning = find_tuning(module, input_shape)
+
+        def run_tuned(x: Tensor) -> Tensor:
+            with tuning.activate():
+                output: Tensor = module(tuning.prepare(x))
+            return output.contiguous()
+
+        return run_tuned
+    return module

@@ -1,0 +1,140 @@
+"""Winograd's F(2x2, 3x3) convolution (Lavin and Gray 2016), for layers with many channels.
+
+Each 2x2 block of the output depends on a 4x4 tile d of the input. For a filter g it is
+
+    A^T [(G g G^T) * (B^T d B)] A
+
+where * is elementwise, and takes 16 multiplications instead of 36. The sum over the input channels turns these into 16
+matrix products. On flattened tiles, each transform is one product with the Kronecker square of its matrix.
+
+An output reads only the pixels that it depends on, so an empty background stays exactly zero. That is not so with
+larger tiles or with an FFT, where rounding would decide whether a ReLU passes a gradient.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+MANY_CHANNELS = 128
+"""With fewer channels than this, the transforms cost more than the products save."""
+_TILE_BYTES = 1 << 22
+"""The size of the tiles that are transformed at once. It bounds the memory for large batches."""
+
+_B = torch.tensor([[1.0, 0, -1, 0], [0, 1, 1, 0], [0, -1, 1, 0], [0, 1, 0, -1]])
+_G = torch.tensor([[1.0, 0, 0], [0.5, 0.5, 0.5], [0.5, -0.5, 0.5], [0, 0, 1]])
+_A = torch.tensor([[1.0, 1, 1, 0], [0, 1, -1, -1]])
+_INPUT, _FILTER, _OUTPUT = (torch.kron(matrix, matrix) for matrix in (_B, _G, _A))
+
+
+def suits(shape: Sequence[int], stride: object, padding: object, dilation: object, groups: object) -> bool:
+    """Return whether a convolution with a weight of this shape is faster in Winograd's form."""
+    plain = stride == dilation == (1, 1) and padding in ((1, 1), "same") and groups == 1
+    return plain and tuple(shape[2:]) == (3, 3) and min(shape[:2]) >= MANY_CHANNELS
+
+
+def has_suitable_layer(module: nn.Module) -> bool:
+    """Return whether `WinogradMode` would speed up a layer of the module."""
+    layers = (part for part in module.modules() if isinstance(part, nn.Conv2d))
+    shapes = ((one, (one.out_channels, one.in_channels, *one.kernel_size)) for one in layers)
+    return any(suits(shape, one.stride, one.padding, one.dilation, one.groups) for one, shape in shapes)
+
+
+def has_even_sides(shape: Sequence[int]) -> bool:
+    """Return whether 2x2 blocks cover images of the shape (..., H, W)."""
+    return shape[-2] % 2 == shape[-1] % 2 == 0
+
+
+def convolve(x: Tensor, weight: Tensor) -> Tensor:
+    """Return `conv2d(x, weight, padding=1)` for images with even sides, in the memory format of `x`."""
+    y, filters = _allocate_like(x, len(weight)), _transform_filters(weight).mT
+    for part, into in zip(*_split(x, y), strict=True):
+        blocks = _view_blocks(into)
+        blocks.copy_((_OUTPUT @ torch.bmm(_transform_tiles(part), filters).view(16, -1)).view(blocks.shape))
+    return y
+
+
+def differentiate(error: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the gradients of the input and the weight of `convolve`, given the gradient of its output."""
+    (count, channels), (height, width) = weight.shape[:2], x.shape[2:]
+    # The transforms are computed again, because they are four times as large as the images.
+    filters, of_input, of_filters = _transform_filters(weight), _allocate_like(x, channels), None
+    for part, errors, into in zip(*_split(x, error, of_input), strict=True):
+        blocks = _view_blocks(errors.contiguous(memory_format=torch.channels_last)).reshape(4, -1)
+        products, tiles = (_OUTPUT.t() @ blocks).view(16, -1, count), _transform_tiles(part)
+        of_filters = torch.bmm(products.mT, tiles) if of_filters is None else of_filters.baddbmm_(products.mT, tiles)
+        of_tiles = _INPUT.t() @ torch.bmm(products, filters).view(16, -1)
+        # Tiles overlap by half, so each of their four quarters is added separately.
+        quarters = of_tiles.view(2, 2, 2, 2, len(part), height // 2, width // 2, channels)
+        padded = torch.zeros((len(part), height + 2, width + 2, channels)).permute(0, 3, 1, 2)
+        for i, j in ((0, 0), (0, 1), (1, 0), (1, 1)):
+            _view_blocks(padded[:, :, 2 * i : 2 * i + height, 2 * j : 2 * j + width]).add_(quarters[i, :, j])
+        into.copy_(padded[:, :, 1:-1, 1:-1])
+    assert of_filters is not None, "a batch has examples"
+    return of_input, (of_filters.view(16, -1).t() @ _FILTER).view(weight.shape)
+
+
+def _transform_filters(weight: Tensor) -> Tensor:
+    """Return G g G^T as (16, filters, C)."""
+    return (_FILTER @ weight.reshape(-1, 9).t()).view(16, *weight.shape[:2])
+
+
+def _transform_tiles(x: Tensor) -> Tensor:
+    """Return B^T d B as (16, tiles, C)."""
+    padded = functional.pad(x.permute(0, 2, 3, 1), (0, 0, 1, 1, 1, 1)).contiguous()
+    tiles = padded.unfold(1, 4, 2).unfold(2, 4, 2).permute(4, 5, 0, 1, 2, 3).reshape(16, -1)
+    return (_INPUT @ tiles).view(16, -1, x.shape[1])
+
+
+def _view_blocks(images: Tensor) -> Tensor:
+    """View (B, C, H, W) as (2, 2, B, H / 2, W / 2, C)."""
+    return images.unfold(2, 2, 2).unfold(3, 2, 2).permute(4, 5, 0, 2, 3, 1)
+
+
+def _allocate_like(x: Tensor, channels: int) -> Tensor:
+    order = torch.channels_last if x.stride(1) == 1 else torch.contiguous_format
+    return torch.empty((len(x), channels, *x.shape[2:]), memory_format=order)
+
+
+def _split(x: Tensor, *others: Tensor) -> list[tuple[Tensor, ...]]:
+    examples = max(1, _TILE_BYTES // (16 * x[0].numel()))
+    return [one.split(examples) for one in (x, *others)]
+
+
+class _Convolve(torch.autograd.Function):
+    @staticmethod
+    def forward(context: Any, x: Tensor, weight: Tensor) -> Tensor:
+        context.save_for_backward(x, weight)
+        return convolve(x, weight)
+
+    @staticmethod
+    @torch.autograd.function.once_differentiable
+    def backward(context: Any, error: Tensor) -> tuple[Tensor, Tensor]:
+        return differentiate(error, *context.saved_tensors)
+
+
+class WinogradMode(TorchFunctionMode):
+    """Inside this context, each `nn.Conv2d` that `suits` Winograd's form uses it."""
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: Collection[type],
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        """Replace a suitable call of `conv2d`, and pass on all other calls."""
+        if func is torch.conv2d and len(args) == 7 and suits(args[1].shape, *args[3:]):
+            x, weight, bias = args[:3]
+            # A frozen layer needs no weight gradient, which `differentiate` always computes.
+            trains = weight.requires_grad or not (x.requires_grad and torch.is_grad_enabled())
+            usual = x.ndim == 4 and len(x) and x.dtype == torch.float32 and not torch.is_autocast_enabled("cpu")
+            if trains and usual and has_even_sides(x.shape):
+                y = _Convolve.apply(x, weight)  # type: ignore[no-untyped-call]
+                return y if bias is None else y.add_(bias.view(-1, 1, 1))
+        return func(*args, **(kwargs or {}))

@@ -1,0 +1,37 @@
+"""Trace a module with torch.fx without disturbing other threads."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from torch import fx, nn
+
+_TRACING = threading.Lock()
+
+
+def trace(module: nn.Module) -> fx.Graph:
+    """Return the graph of a module's forward pass.
+
+    While it traces, torch.fx intercepts the calls of all modules in the process. Another thread may be evaluating a
+    model at that time, so its calls are passed on.
+    """
+    with _TRACING:
+        return _ThreadTracer().trace(module)
+
+
+class _ThreadTracer(fx.Tracer):
+    """Records only the calls of the thread that created it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._thread = threading.get_ident()
+
+    def call_module(
+        self, m: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        """Record a call of a layer, or run it for another thread."""
+        if threading.get_ident() != self._thread:
+            return forward(*args, **kwargs)
+        return super().call_module(m, forward, args, kwargs)

@@ -1,0 +1,108 @@
+"""Convolutional modules as users write them. All take images (2, 16, 16)."""
+
+import random
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+
+class Tutorial(nn.Module):
+    """Functional calls, a `view`, and parameters that are declared in another order than they are used."""
+
+    def __init__(self, num_classes):
+        super().__init__()
+        self.dense = nn.Linear(28, num_classes)
+        self.second = nn.Conv2d(3, 7, 5, padding=1)
+        self.first = nn.Conv2d(2, 3, 5)
+
+    def forward(self, x):
+        x = functional.max_pool2d(functional.relu(self.first(x)), (2, 2))
+        x = functional.relu(functional.max_pool2d(self.second(x), kernel_size=2, stride=2))
+        return self.dense(x.view(x.size(0), -1))
+
+
+class Dropping(nn.Module):
+    """Dropout of channels, of pixels and of features, and log-probabilities as the output."""
+
+    def __init__(self, num_classes):
+        super().__init__()
+        self.first, self.second, self.channels = nn.Conv2d(2, 4, 5), nn.Conv2d(4, 6, 3), nn.Dropout2d()
+        self.pixels, self.hidden, self.output = nn.Dropout(0.25), nn.Linear(24, 16), nn.Linear(16, num_classes)
+
+    def forward(self, x):
+        x = functional.max_pool2d(self.channels(self.first(x)), 2).relu()
+        x = self.pixels(functional.max_pool2d(self.second(x), 2))
+        x = functional.dropout(self.hidden(torch.flatten(x, 1)).relu(), training=self.training)
+        return functional.log_softmax(self.output(x), dim=1)
+
+
+def classic(num_classes):
+    first = nn.Conv2d(2, 4, 5, padding="same"), nn.Tanh(), nn.AvgPool2d(2)
+    second = nn.Conv2d(4, 5, 3), nn.Sigmoid(), nn.AvgPool2d(2)
+    return nn.Sequential(*first, *second, nn.Flatten(), nn.Linear(45, num_classes))
+
+
+def unusual(num_classes):
+    first = nn.Conv2d(2, 6, (6, 5), padding=(0, 3), bias=False), nn.GELU(), nn.MaxPool2d(2)  # The output has 11 rows.
+    second = nn.Conv2d(6, 8, 3, 2, 2, 2, groups=2), nn.LeakyReLU(inplace=True), nn.MaxPool2d(3, 1, 1)
+    return nn.Sequential(*first, *second, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(8, num_classes, bias=False))
+
+
+def deep(num_classes):
+    first = nn.Conv2d(2, 16, 3), nn.ReLU(inplace=True)
+    second = nn.Conv2d(16, 12, (3, 2), padding=(1, 0)), nn.Tanh(), nn.MaxPool2d(2)  # The output has 13 columns.
+    wide = nn.Conv2d(12, 128, (2, 1), 3), nn.ReLU(), nn.Conv2d(128, 130, 3, padding=1), nn.ReLU()
+    return nn.Sequential(*first, *second, *wide, nn.Flatten(), nn.Linear(520, num_classes))
+
+
+class Residual(nn.Module):
+    def __init__(self, num_classes, width: int = 4):
+        super().__init__()
+        self.first, self.second = nn.Conv2d(2, width, 4, 4), nn.Conv2d(width, width, 3, padding=1)
+        self.norm, self.output = nn.BatchNorm2d(width), nn.Linear(16 * width, num_classes)
+
+    def compute_features(self, x):
+        x = self.norm(self.first(x)).relu()
+        return x + self.second(x)
+
+    def forward(self, x):
+        return self.output(self.compute_features(x).flatten(1))
+
+
+class Viewing(Residual):
+    def forward(self, x):
+        return self.output(self.compute_features(x).view(len(x), -1))
+
+
+class ViewingInEval(Residual):
+    def forward(self, x):
+        features = self.compute_features(x)
+        return self.output(features.flatten(1) if self.training else features.view(len(x), -1))
+
+
+class Masking(Residual):
+    def forward(self, x):
+        return self.output(functional.dropout(self.compute_features(x), training=self.training).flatten(1))
+
+
+class Tossing(Tutorial):
+    def forward(self, x):
+        return super().forward(x / 2 if self.training and random.random() < 0.01 else x)
+
+
+class ScalingByBatch(Tutorial):
+    def forward(self, x):
+        return super().forward(x / x.size(0))
+
+
+def hooked(num_classes):
+    module = Tutorial(num_classes)
+    module.first.weight.register_hook(lambda gradient: 2 * gradient)
+    return module
+
+
+def frozen(num_classes):
+    module = classic(num_classes)
+    module[0].requires_grad_(False)
+    return module

@@ -1,0 +1,179 @@
+"""The kernels for convolutional networks agree with the sequential kernel, which equals a torch.optim loop."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+from fedsim.api import read
+from fedsim.clients.evaluation import Evaluator
+from fedsim.clients.kernels import convolution, sequential, winograd
+from fedsim.clients.training import Trainer
+from fedsim.core import Examples, LocalWork
+from fedsim.core.client_hooks import Given
+from fedsim.models.cnn import Cnn
+from fedsim.models.lenet import LeNet
+from fedsim.models.modules.tracing import trace
+from fedsim.models.resnet18_gn import ResNet18
+from fedsim.task.losses.mse import Mse
+from tests.clients.fakes import answering, collect, ragged
+from tests.clients.test_kernels import assert_close
+
+NETS = Path(__file__).with_name("conv_nets.py")
+SHAPE = (2, 16, 16)
+COUNTS = np.array([5, 0, 1, 8])
+CLIENTS = np.arange(len(COUNTS))
+WORK = LocalWork(batch_size=4, lr=0.02)
+
+
+def load_model(name, **options):
+    scenario = {
+        "name": "nets",
+        "rounds": 1,
+        "data": {"dataset": "digits", "clients": 2},
+        "model": {"name": f"{NETS}:{name}", **options},
+    }
+    return read(scenario | {"participation": {"kind": "full"}, "strategy": {"name": "fedavg"}}, {}).model
+
+
+def compare(model, kernel, work=WORK, data=None, loss=None, **inputs):
+    """Assert that `kernel` is chosen and that it trains as the sequential kernel does. Return its trainer."""
+    data = ragged(SHAPE, COUNTS) if data is None else data
+    tuned, plain = (Trainer(model, one, data, 7, loss=loss) for one in (work, replace(work, lane=1)))
+    assert (tuned.plan.kernel, plain.plan.kernel) == (kernel, "sequential")
+    assert_close(collect(tuned, CLIENTS, **inputs), collect(plain, CLIENTS, **inputs))
+    return tuned
+
+
+def compare_evaluation(model, trainer, data):
+    x, y = data.x[:13], data.y[:13]
+    data = replace(data, test=Examples(x, y))
+    tuned, plain = (Evaluator(model, data, kernel=kernel) for kernel in (trainer.plan.kernel, "sequential"))
+    assert tuned.evaluate(trainer.initial()) == pytest.approx(plain.evaluate(trainer.initial()), rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("model", "shape", "forms"),
+    [
+        (LeNet(), (1, 28, 28), {"WindowConvolution"}),
+        (LeNet(padded=False), (3, 19, 17), {"PooledConvolution", "WindowConvolution"}),
+        (Cnn(dense=(8,)), (3, 20, 20), {"PooledConvolution"}),
+        (Cnn(channels=(32, 64), kernel=5, dense=()), (1, 28, 28), {"PooledConvolution"}),
+    ],
+)
+def test_built_in_chains_agree_with_the_sequential_kernel(model, shape, forms, monkeypatch):
+    data = ragged(shape, COUNTS)
+    trainer = compare(model, "convolution", data=data)
+    assert {name for layer in trainer.plan.chain.layers if "Convolution" in (name := type(layer).__name__)} == forms
+    monkeypatch.setattr(convolution, "EVALUATED_AT_ONCE", 4)
+    compare_evaluation(model, trainer, data)
+
+
+@pytest.mark.parametrize("name", ["Tutorial", "Dropping", "classic", "unusual", "deep"])
+def test_custom_chains_agree_with_the_sequential_kernel(name):
+    model = load_model(name)
+    compare_evaluation(model, compare(model, "convolution"), ragged(SHAPE, COUNTS))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"momentum": 0.9, "weight_decay": 0.01, "proximal_mu": 0.3, "local_epochs": 2},
+        {"optimizer": "adam", "eps": 0.1},
+        {"clip_norm": 1.0, "clip_update": 0.02},
+        {"augment": ("crop", "flip")},
+    ],
+)
+def test_the_options_of_local_training_apply(options):
+    compare(LeNet(), "convolution", replace(WORK, **options))
+
+
+@pytest.mark.parametrize("field", ["shift", "start", "frozen"])
+def test_corrections_and_frozen_tensors_apply(field):
+    start = Trainer(LeNet(), WORK, ragged(SHAPE, COUNTS), 7).initial()
+    rows = np.random.default_rng(0).normal(0, 0.02, (len(CLIENTS), len(start))).astype(np.float32)
+    value = {"shift": rows, "start": start + rows, "frozen": frozenset({0, 4})}[field]
+    compare(LeNet(), "convolution", given=lambda _: Given(**{field: value}))
+
+
+def test_another_loss_and_the_parts_of_a_large_batch(monkeypatch):
+    data = answering(ragged(SHAPE, COUNTS), np.linspace(0, 1, COUNTS.sum(), dtype=np.float32))
+    compare(LeNet(), "convolution", data=data, loss=Mse())
+    for kernel in (sequential, convolution):
+        monkeypatch.setattr(kernel, "AT_ONCE", 3)
+    compare(LeNet(), "convolution", data=data, loss=Mse())
+    compare(LeNet(), "convolution")
+
+
+@pytest.mark.parametrize(
+    ("model", "kernel"), [(LeNet(), "convolution"), (Cnn(channels=(128, 128), dense=()), "convolution")]
+)
+def test_an_empty_background_passes_no_gradient(model, kernel):
+    # With biases of zero, the background lies exactly on the corner of each ReLU, and its pooling windows are tied.
+    data = ragged((1, 16, 16), COUNTS)
+    x = np.zeros_like(data.x)
+    x[..., 3:8, 5:8] = data.x[..., 3:8, 5:8]
+    compare(model, kernel, replace(WORK, local_steps=1), replace(data, x=x))
+
+
+def test_a_result_does_not_depend_on_the_clients_before_it():
+    trainer = Trainer(load_model("Dropping"), WORK, ragged(SHAPE, COUNTS), 7)
+    assert np.array_equal(collect(trainer, CLIENTS).deltas[-1], collect(trainer, CLIENTS[-1:]).deltas[0])
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "tuning"),
+    [
+        ("Residual", {}, (True, False)),
+        ("Residual", {"width": 128}, (True, True)),
+        ("Viewing", {"width": 128}, (False, True)),
+        ("ViewingInEval", {}, (True, False)),
+        ("frozen", {}, (True, False)),
+        *((name, {}, None) for name in ("Viewing", "Masking", "Tossing", "ScalingByBatch", "hooked")),
+    ],
+)
+def test_other_modules_are_tuned_only_where_that_is_safe(name, options, tuning):
+    model = load_model(name, **options)
+    trainer = compare(model, "sequential" if tuning is None else "tuned_sequential", replace(WORK, local_steps=1))
+    assert trainer.plan.tuning == (tuning and convolution.Tuning(*tuning))
+    compare_evaluation(model, trainer, ragged(SHAPE, COUNTS))
+
+
+@pytest.mark.full
+def test_resnet_agrees_with_the_sequential_kernel():
+    data = ragged((3, 16, 16), COUNTS)
+    trainer = compare(ResNet18(), "tuned_sequential", replace(WORK, local_steps=1), data)
+    assert trainer.plan.tuning == convolution.Tuning(channels_last=False, winograd=True)
+    compare_evaluation(ResNet18(), trainer, data)
+
+
+@pytest.mark.parametrize("order", [torch.contiguous_format, torch.channels_last])
+def test_winograd_equals_the_direct_convolution(order, monkeypatch):
+    monkeypatch.setattr(winograd, "_TILE_BYTES", 2 * 16 * 3 * 4 * 6)  # two examples at once
+    stream = torch.Generator().manual_seed(0)
+    x, weight, error = (torch.randn(shape, generator=stream) for shape in ((5, 3, 4, 6), (7, 3, 3, 3), (5, 7, 4, 6)))
+    x = x.to(memory_format=order)
+    y, backward = torch.func.vjp(lambda x, weight: functional.conv2d(x, weight, padding=1), x, weight)
+    torch.testing.assert_close(winograd.convolve(x, weight), y, check_stride=True)
+    torch.testing.assert_close(winograd.differentiate(error, x, weight), backward(error))
+
+
+def test_tracing_lets_other_threads_call_their_modules():
+    other, results = nn.Linear(2, 3), []
+
+    class Waiting(nn.Module):
+        def forward(self, x):
+            thread = threading.Thread(target=lambda: results.append(other(torch.ones(1, 2))))
+            thread.start()
+            thread.join()
+            return x
+
+    trace(Waiting())
+    assert [result.shape for result in results] == [(1, 3)]
