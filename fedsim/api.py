@@ -159,6 +159,7 @@ def compare(
     parallel: int | None = None,
     lanes: bool = True,
     verbose: bool = False,
+    personalization: str | Iterable[str] | None = None,
     **overrides: Any,
 ) -> Comparison:
     """Run several strategies with the same data and client availability, and compare them with tests paired by seed.
@@ -182,6 +183,8 @@ def compare(
     parallel : the number of processes. The default is one per core.
     lanes : whether to train several runs in one batched operation.
     verbose : whether to print a line for each run as it ends.
+    personalization : personalization methods to compare too, as text ("fedper,ditto:proximal_mu=0.1") or a list. The
+        baselines `local` (local training only) and `finetune` (FedAvg with fine-tuning) are always added.
     overrides : scenario values, as in `run`.
 
     Returns
@@ -202,11 +205,15 @@ def compare(
     _reject_call_during_import()
     from fedsim.study.compare import compare as run_all
     from fedsim.study.compare import parse_target
+    from fedsim.study.personal_variants import add_personal_variants
     from fedsim.study.search.tuning import Asked
     from fedsim.study.strategies import read_with_strategies
 
+    lines, changes = strategies, dotted(overrides)
+    if personalization is not None:
+        lines, changes = add_personal_variants(source, lines, personalization, changes)
     return run_all(
-        read_with_strategies(source, strategies, dotted(overrides)),
+        read_with_strategies(source, lines, changes),
         seeds=seeds,
         out=None if out is None else os.fspath(out),
         baseline=baseline,

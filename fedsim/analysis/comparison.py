@@ -36,6 +36,13 @@ from fedsim.analysis.paired import (
     rounds_to_target,
     t_interval,
 )
+from fedsim.analysis.per_client import (
+    build_client_panels,
+    find_stand_in,
+    put_personal_first,
+    read_final_scores,
+    scores_untrained,
+)
 from fedsim.analysis.staleness import build_staleness_panels
 from fedsim.analysis.tables import (
     TextTable,
@@ -182,7 +189,7 @@ class Comparison:
         return frame.assign(label=frame["run"].map({run: e.label for run, e in runs.items()}))[["label", *COLUMNS]]
 
     @cached_property
-    def _series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
+    def _stored(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
         """(metric, label) -> seed -> (rounds, values), for the metrics of the measures."""
         wanted = {*SENT, *SOURCES, *(one.metric for one in self._candidate_measures)} | (
             {self.asked.metric} if self.asked else set()
@@ -193,6 +200,18 @@ class Comparison:
             metric, label, seed = map(str, key)
             found.setdefault((metric, label), {})[int(seed)] = (rows["round"].to_numpy(), rows["value"].to_numpy())
         return found
+
+    @cached_property
+    def _series(self) -> dict[tuple[str, str], dict[int, tuple[Any, Any]]]:
+        """Like `_stored`, but comparable between runs with and without personal models."""
+        found, wanted = dict(self._stored), {metric for metric, _ in self._stored}
+        for metric in wanted:
+            for label in self.labels:
+                # Without personal models, each client's model is the global one.
+                if (metric, label) not in found and (find_stand_in(metric), label) in found:
+                    found[metric, label] = found[find_stand_in(metric), label]
+        untrained = {(m, e.label) for e in self.entries for m in wanted if scores_untrained(m, e.outcome.summary)}
+        return {key: seeds for key, seeds in found.items() if key not in untrained}
 
     def series(self, metric: str, label: str) -> list[tuple[Any, Any]]:
         """Return a strategy's (rounds, values) for each seed. Failed runs are excluded unless all runs failed."""
@@ -214,7 +233,7 @@ class Comparison:
         """The runs that are missing from their store. They lack probes and round 0, which are not in rounds.csv."""
         begun = {
             (label, seed)
-            for (_, label), found in self._series.items()
+            for (_, label), found in self._stored.items()
             for seed, (rounds, _) in found.items()
             if rounds[0] == 0
         }
@@ -233,7 +252,8 @@ class Comparison:
         task_metrics = select_task_metrics(name for entry in self.entries for name in entry.outcome.final)
         more = [name for name in self.also if name not in {*task_metrics, *(m.name for m in MEASURES)}]
         named = [Measure(name, name, name.partition(".")[0] in OVER_ROUNDS) for name in (*task_metrics, *more)]
-        return [*MEASURES[:1], *named, *MEASURES[1:]]
+        measures = {measure.metric: measure for measure in (*MEASURES[:1], *named, *MEASURES[1:])}
+        return [measures[metric] for metric in put_personal_first(measures)]
 
     def values(self, measure: Measure, label: str) -> list[float]:
         """Return the measure of a strategy for each seed, NaN for runs that failed."""
@@ -375,9 +395,11 @@ class Comparison:
 
     @cached_property
     def panels(self) -> list[Panel | Forest]:
-        """The panels of the figure: accuracy, loss, paired differences, variance, and accuracy against bytes sent."""
+        """The panels of the figure: accuracy, loss, paired differences, variance, bytes, and curves over clients."""
         titles = {m.name: m for m in self.measures}
         accuracies = [name for name in titles if higher_is_better(name)]
+        if any(name.startswith("personal_") for name in accuracies):  # The panels over clients show the rest.
+            accuracies = [name for name in accuracies if name.startswith("test_") or name.endswith("_mean")]
         first = accuracies or [name for name in titles if name == "distance"]
         others = [name for name in ("test_loss", "node_loss_mean", "consensus_distance") if name in titles]
         variances = [name for name in ("update_variance", "probe_variance") if name in titles]
@@ -394,7 +416,19 @@ class Comparison:
             panels += [] if bytes_too is None else [bytes_too]
         summaries = {label: [e.outcome.summary for e in self.entries if e.label == label] for label in self.labels}
         staleness = build_staleness_panels(summaries)
-        return [*arrange_panels(panels, self.budgets, self._read_completed, self.labels), *staleness]
+        return [
+            *arrange_panels(panels, self.budgets, self._read_completed, self.labels),
+            *staleness,
+            *self._over_clients(),
+        ]
+
+    def _over_clients(self) -> list[Panel]:
+        ended = {
+            label: [e for e in self.entries if e.label == label and not e.outcome.exit_code] for label in self.labels
+        }
+        return build_client_panels(
+            {label: read_final_scores([e.outcome for e in runs]) for label, runs in ended.items()}
+        )
 
     def plot(self) -> Figure:
         """Return a matplotlib figure with the curves, their confidence bands, and the paired differences."""

@@ -16,7 +16,7 @@ import numpy as np
 
 from fedsim.analysis.bands import Band
 from fedsim.analysis.paired import Difference
-from fedsim.metrics.registry import called, format_unit, reported
+from fedsim.metrics.registry import called, format_unit, metric_of, reported
 from fedsim.system.plot_style import SOFT, STYLE, plain_ticks
 
 if TYPE_CHECKING:
@@ -173,6 +173,9 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
 def _needs_log_x(panel: Panel) -> bool:
     """Return whether the curves end at such different x values that the x axis should be logarithmic."""
     ends = [float(curve.rounds[-1]) for curve in panel.curves.values() if len(curve.rounds)]
+    if metric_of(panel.over) is None:  # The axis is a property of the clients, such as p_i.
+        starts = [float(curve.rounds[0]) for curve in panel.curves.values() if len(curve.rounds)]
+        return max(ends, default=0) > 20 * min(starts, default=0) > 0
     return panel.over != "round" and max(ends, default=0) > 5 * min(ends, default=0) > 0
 
 

@@ -45,4 +45,11 @@ class RunResult:
     @property
     def headlines(self) -> dict[str, float]:
         """The main final metrics, for a one-line summary."""
-        return {name: float(self.final[name]) for name in HEADLINES if name in self.final}
+        names = HEADLINES if self.personal_metric is None else (self.personal_metric,)
+        return {name: float(self.final[name]) for name in names if name in self.final}
+
+    @property
+    def personal_metric(self) -> str | None:
+        """The metric that ranks a run whose clients have models of their own, or None for any other run."""
+        per_client = self.summary.get("judged") or {}
+        return f"personal_{per_client['metric']}_mean" if per_client.get("personal_models") else None

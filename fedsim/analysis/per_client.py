@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -27,6 +27,27 @@ _DECILES = 10
 
 Points = tuple[Rounds, Vector, Vector]
 """A curve of one run: the keys by which seeds are aligned, the x values and the y values."""
+
+
+def find_stand_in(metric: str) -> str:
+    """Return the metric that takes the place of a personal one in a run without personal models.
+
+    >>> find_stand_in("personal_accuracy_mean"), find_stand_in("test_loss")
+    ('client_accuracy_mean', 'test_loss')
+    """
+    return f"client_{metric.removeprefix('personal_')}" if metric.startswith("personal_") else metric
+
+
+def scores_untrained(metric: str, summary: Mapping[str, object]) -> bool:
+    """Return whether a metric of a run scores a global model whose private parameters were never trained."""
+    judged = summary.get("judged")
+    incomplete = isinstance(judged, Mapping) and judged.get("global_model") == "incomplete"
+    return incomplete and metric.startswith(("test_", "client_"))
+
+
+def put_personal_first(metrics: Iterable[str]) -> list[str]:
+    """Move the mean over the personal models to the front, because it is the main result of a personalized run."""
+    return sorted(metrics, key=lambda name: not (name.startswith("personal_") and name.endswith("_mean")))
 
 
 def read_client_scores(store: Store, run: str) -> tuple[int, ClientScores] | None:

@@ -25,6 +25,13 @@ from fedsim.analysis.grouping import NOT_COMPARED, RunGroup, common_name, flat, 
 from fedsim.analysis.page.page import Section, page
 from fedsim.analysis.paired import Difference, holm, paired_difference, t_interval
 from fedsim.analysis.paper_figure import figure
+from fedsim.analysis.per_client import (
+    build_client_panels,
+    find_stand_in,
+    put_personal_first,
+    read_client_scores,
+    scores_untrained,
+)
 from fedsim.analysis.pictures.canvas import DPI, blank, saved
 from fedsim.analysis.pictures.clusters import clusters, memberships
 from fedsim.analysis.pictures.presence import presence
@@ -75,13 +82,21 @@ class Report:
     @cached_property
     def _parts(self) -> dict[Pair, Series]:
         wanted = (*self._candidate_metrics, *SOURCES)
-        return series(self.store, {(row.run, metric): -1 for row in self.rows for metric in wanted})
+        kept = [
+            (row.run, metric) for row in self.rows for metric in wanted if not scores_untrained(metric, row.summary)
+        ]
+        found = series(self.store, dict.fromkeys(kept, -1))
+        # Without personal models, each client's model is the global one.
+        stand_ins = {
+            (run, metric): found[key] for run, metric in kept if (key := (run, find_stand_in(metric))) in found
+        }
+        return stand_ins | found
 
     @cached_property
     def _candidate_metrics(self) -> list[str]:
         """All candidate metrics: accuracy, then the metrics of the runs' tasks, then the other defaults."""
         found_names = select_task_metrics(name for row in self.rows for name in names(self.store, row.run))
-        return [*MEASURES[:1], *found_names, *MEASURES[1:]]
+        return put_personal_first([*MEASURES[:1], *found_names, *MEASURES[1:]])
 
     def _of(self, group: RunGroup, metric: str) -> dict[int, Series]:
         """Return the series of a group's seeds."""
@@ -150,7 +165,13 @@ class Report:
         staleness = build_staleness_panels(
             {g.label: map(summaries.__getitem__, g.by_seed.values()) for g in self.grouped}
         )
-        return [*arrange_panels(made, self.budgets, self._read_counted, labels), *staleness, *self._clustered()]
+        arranged = arrange_panels(made, self.budgets, self._read_counted, labels)
+        return [*arranged, *staleness, *self._clustered(), *self._over_clients()]
+
+    def _over_clients(self) -> list[Panel]:
+        """Return the curves over clients, from each run's latest per-client evaluation."""
+        found = {g.label: [read_client_scores(self.store, run) for run in g.by_seed.values()] for g in self.grouped}
+        return build_client_panels({label: [one[1] for one in seeds if one] for label, seeds in found.items()})
 
     def _clustered(self) -> list[Panel]:
         """Return the per-cluster curves. Only each group's first seed is used, as cluster numbers vary by seed."""

@@ -210,17 +210,18 @@ def task_test_metric(metric: TaskMetric) -> Metric:
 @lru_cache(maxsize=64)
 def _describe_per_client(name: str, unit: str, better: Better | None, signed: bool, most: float) -> tuple[Metric, ...]:
     kinds: tuple[tuple[Fact, str, str, str], ...] = (
-        ("own", "client", "the global model", "of the clients"),
-        ("personal", "personal", "the personal model, after any fine-tuning,", "of the personal models"),
-        ("last_seen", "last_seen", "the model that the client last trained,", "as last seen"),
+        ("own", "client", "the global model", "{} of the clients"),
+        ("personal", "personal", "the personal model, after any fine-tuning,", "personal {}"),
+        ("last_seen", "last_seen", "the model that the client last trained,", "last-seen {}"),
     )
     spreads, parts = [], []
     for fact, prefix, model, called in kinds:
         stem, text = f"{prefix}_{name}", f"{name} of {model} on each client's own examples"
-        title = f"{name.replace('_', ' ')} {called}"
+        title = called.format(name.replace("_", " "))
         one = partial(Metric, unit=unit, better=better, when=(fact,), signed=signed, most=most)
         for key, statistic in SPREAD.items():
-            found = one(f"{stem}_{key}", meaning=f"{text}: {statistic}", title=f"{title}, {SHORT.get(key, key)}")
+            label = title if key == "mean" and fact != "own" else f"{title}, {SHORT.get(key, key)}"
+            found = one(f"{stem}_{key}", meaning=f"{text}: {statistic}", title=label)
             spreads.append(replace(found, better="lower", signed=False) if key == "sd" else found)
         when: Facts = ("deciles",) if fact == "own" else (fact, "deciles")
         parts += [one(f"{stem}_p{k}", meaning=f"{text}: mean over decile {k} of p_i", when=when) for k in range(1, 11)]

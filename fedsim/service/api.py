@@ -11,7 +11,7 @@ from fastapi import APIRouter, Depends, HTTPException, Query, Request, Response
 from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 
-from fedsim.analysis import attendance
+from fedsim.analysis import attendance, per_client
 from fedsim.analysis.grouping import About, differences
 from fedsim.metrics.csv_text import harmless
 from fedsim.metrics.event_json import plain
@@ -217,6 +217,12 @@ def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
     ) -> dict[str, Any]:
         """Return each client's participation count, last round and failure count."""
         return attendance.clients(state.store, run, state.run(run)["num_clients"], offset, limit)
+
+    @router.get("/runs/{run}/client-scores", responses=MISSING)
+    def client_scores(run: str) -> dict[str, Any]:
+        """Return curves of the latest per-client evaluation: over percentiles, against p_i and against absence."""
+        state.run(run)
+        return per_client.describe_client_scores(state.store, run)
 
     @router.get("/runs/{run}/participation", responses=MISSING)
     def participation(

@@ -25,7 +25,7 @@ SHOWN = (
     "staleness_max",
 )  # fmt: skip
 """The metrics on a run's page, in addition to the task metrics and the tagged metrics below."""
-OF_TASKS = ("test_", "client_", "personal_")
+OF_TASKS = ("test_", "client_", "personal_", "last_seen_")
 FAMILIES = (
     "cluster_accuracy",
     "cluster_client_accuracy",

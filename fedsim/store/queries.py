@@ -147,14 +147,12 @@ def averages(store: Store, run: str, metrics: Sequence[str]) -> dict[str, float]
 
 
 def headlines(store: Store, runs: Iterable[str]) -> dict[str, str]:
-    """Return the first of `HEADLINES` that each run reports."""
-    asked = list(runs)
-    there = [
-        exists().where(METRICS.run == RUNS.run, METRICS.metric == name).correlate(schema.runs) for name in HEADLINES
-    ]
+    """Return each run's main metric: the accuracy of its personal models, or else the first of `HEADLINES`."""
+    asked, names = list(runs), ("personal_accuracy_mean", *HEADLINES)
+    there = [exists().where(METRICS.run == RUNS.run, METRICS.metric == name).correlate(schema.runs) for name in names]
     with store.reading() as connection:
         rows = connection.execute(select(RUNS.run, *there).where(RUNS.run.in_(asked))).all()
-    found = {row[0]: next((name for name, has in zip(HEADLINES, row[1:], strict=True) if has), None) for row in rows}
+    found = {row[0]: next((name for name, has in zip(names, row[1:], strict=True) if has), None) for row in rows}
     return {run: name for run, name in found.items() if name is not None}
 
 

@@ -17,7 +17,7 @@ from fedsim.scenario.messages import did_you_mean, show
 
 AXIS_SECTIONS = (
     "data", "model", "task", "client", "participation", "devices", "faults", "uplink", "memory", "on_client_error",
-    "rounds", "server",
+    "rounds", "server", "personal",
 )  # fmt: skip
 """The scenario sections that an axis may vary. They describe the setting in which strategies are compared."""
 LOG_SPAN = 10

@@ -2,14 +2,42 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from fedsim.core import ScenarioError
-from fedsim.scenario import plain_text
-from fedsim.study.strategies import AskedVariant, parse
+from fedsim.scenario import Scenario, plain_text
+from fedsim.study.strategies import AskedVariant, Blocks, parse, read_with_strategies, with_variants
 
 LOCAL, FINETUNE = "local", "finetune"
 """The baselines: local training only, and FedAvg with fine-tuning before each evaluation."""
+
+
+class PersonalVariant(AskedVariant):
+    """An entry of a comparison that was given with `--personal`."""
+
+    option = "--personal"
+
+
+def add_personal_variants(
+    source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
+    strategies: Blocks | None,
+    methods: str | Iterable[str],
+    overrides: Sequence[str | tuple[str, Any]],
+) -> tuple[Blocks | None, list[str | tuple[str, Any]]]:
+    """Return the entries of a comparison with the methods and baselines added, and the overrides to load it with.
+
+    The overrides turn on per-client evaluation if the scenario does not.
+
+    Raises
+    ------
+    ScenarioError : the scenario or the list of methods is invalid.
+    """
+    variants = build_personal_variants(methods)
+    if read_with_strategies(source, None, overrides).evaluate.clients is None:
+        overrides = [*overrides, "evaluate.clients=all"]
+    return with_variants(source, strategies, variants, overrides), [*overrides]
 
 
 def build_personal_variants(methods: str | Iterable[str]) -> list[AskedVariant]:
@@ -33,7 +61,7 @@ def build_personal_variants(methods: str | Iterable[str]) -> list[AskedVariant]:
 
 
 def _build_variant(name: str, options: dict[str, str]) -> AskedVariant:
-    variant = AskedVariant(name=":".join([name, *(f"{key}={value}" for key, value in options.items())]))
+    variant = PersonalVariant(name=":".join([name, *(f"{key}={value}" for key, value in options.items())]))
     values = {key: plain_text(value) for key, value in options.items()}
     if name == FINETUNE:
         if unknown := sorted(values.keys() - {"epochs"}):

@@ -149,7 +149,11 @@ def attribute_problems(
     if not error.problems:
         return error
     listed = (plain_text(lines.partition("=")[2]) if isinstance(lines, str) else lines[1]) or ()
-    asked = [one["name"] for one in strategies if isinstance(one, AskedVariant)] if isinstance(strategies, list) else []
+    asked = (
+        [f"{one.option} {one['name']}" for one in strategies if isinstance(one, AskedVariant)]
+        if isinstance(strategies, list)
+        else []
+    )
     variants = {str(place): name for place, name in enumerate(asked, start=len(listed) - len(asked))}
 
     def relocate(problem: Problem) -> Problem:
@@ -157,7 +161,7 @@ def attribute_problems(
             return problem
         _, place, key = [*problem.key.split(".", 2), "", ""][:3]
         if place in variants:
-            return replace(problem, file=f"--variant {variants[place]}", key=key)
+            return replace(problem, file=variants[place], key=key)
         return replace(problem, file="--strategies", line=1, column=1)
 
     return ScenarioError([relocate(problem) for problem in error.problems])
@@ -165,6 +169,8 @@ def attribute_problems(
 
 class AskedVariant(dict[str, Any]):
     """An entry of a comparison that was given with `--variant`."""
+
+    option = "--variant"
 
 
 def parse_variant(text: str) -> AskedVariant:
@@ -196,7 +202,7 @@ def parse_variant(text: str) -> AskedVariant:
 def with_variants(
     source: str | os.PathLike[str] | Mapping[str, Any] | Scenario,
     strategies: Blocks | None,
-    variants: Sequence[str],
+    variants: Sequence[str | AskedVariant],
     overrides: Sequence[str | tuple[str, Any]],
 ) -> Blocks | None:
     """Append the `--variant` entries to `strategies`. These default to `compare:`, or else to `strategy:`."""
@@ -212,7 +218,7 @@ def with_variants(
             lines.extend(strategies)
         else:
             lines.append(strategies)
-    return [*lines, *map(parse_variant, variants)]
+    return [*lines, *(parse_variant(one) if isinstance(one, str) else one for one in variants)]
 
 
 def read_with_strategies(

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -72,6 +73,13 @@ def compare(
     set_: Annotated[list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a key.")] = None,
     quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only the tables.")] = False,
     device: DeviceOption = None,
+    personal: Annotated[
+        str | None,
+        typer.Option(
+            metavar="LIST",
+            help="Add personalization methods, e.g. fedper,apfl:alpha=0.5, and the baselines local and finetune.",
+        ),
+    ] = None,
 ) -> None:
     """Compare strategies on the same data and client availability. Write paired differences, plots and a report.
 
@@ -84,10 +92,14 @@ def compare(
     from fedsim.study import forking
 
     with forking.ahead(seeds, parallel):
+        from fedsim.study.personal_variants import add_personal_variants
         from fedsim.study.strategies import read_with_strategies, with_variants
 
-        lines = with_variants(scenario, strategies, variant or [], overrides(set_, device))
-        loaded = read_with_strategies(scenario, lines, overrides(set_, device))
+        changes: Sequence[str | tuple[str, Any]] = overrides(set_, device)
+        lines = with_variants(scenario, strategies, variant or [], changes)
+        if personal is not None:
+            lines, changes = add_personal_variants(scenario, lines, personal, changes)
+        loaded = read_with_strategies(scenario, lines, changes)
     if not quiet:
         variants = loaded.origin.variants if loaded.origin is not None else ()
         warn(loaded, ["strategy", *(key for one in variants for key in one.says)] if variants or loaded.compare else ())

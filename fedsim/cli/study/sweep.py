@@ -94,13 +94,15 @@ def _table(found: Sweep) -> TextTable:
     from fedsim.analysis.tables import TextTable, format_axis_value, format_with_interval, number
     from fedsim.metrics.registry import HEADLINES, called
 
+    personal = (point.outcome.personal_metric for point in found.points if point.outcome is not None)
+    main = [*dict.fromkeys(filter(None, personal)), *HEADLINES]
     axes = list(found.points[0].values)
     how = ("ended",) if found.judge is not None else ()
     seeds = len({point.values["seed"] for point in found.points if "seed" in point.values})
     if seeds > 1:
         groups = found.over_seeds()
         others = [axis for axis in axes if axis != "seed"]
-        names = [name for name in HEADLINES if any(name in means for _, _, means in groups)]
+        names = [name for name in main if any(name in means for _, _, means in groups)]
         rows = [
             (
                 *(format_axis_value(values[axis]) for axis in others),
@@ -112,7 +114,7 @@ def _table(found: Sweep) -> TextTable:
         ]
         return TextTable(f"mean ± 95 % over {seeds} seeds", (*others, *how, "runs", *map(called, names)), tuple(rows))
     finals = [point.outcome.headlines if point.outcome is not None else {} for point in found.points]
-    names = [name for name in HEADLINES if any(name in final for final in finals)]
+    names = [name for name in main if any(name in final for final in finals)]
     rows = [
         (
             *(format_axis_value(point.values[axis]) for axis in axes),

@@ -207,4 +207,5 @@ def create_client_evaluation(
     buffers = segments.shared.buffers
     keeps = (buffers.local and buffers.writable > 0) or scenario.client.work.personalizes
     has_own_models = scenario.personalization is not None or keeps
+    description |= {"personal_models": True} if has_own_models else {}
     return ClientEvaluation(clients, likely, description, held_out, has_own_models, scenario.evaluate.last_seen)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,6 +26,9 @@ PRIORITY = (
 """The pieces of the progress line, in the order in which they get space on a narrow terminal."""
 CLIENT_NOTICES = 5
 """How many notices about clients are printed; the store has all of them. Notices about hosts are always printed."""
+
+_DETAIL = re.compile(r"(personal|last_seen)_.+_(p[0-9]+|absent\..+)")
+"""The breakdowns of personal models are too many for a terminal. Reports and the dashboard plot them."""
 
 
 class ConsoleSink(Sink):
@@ -182,7 +186,8 @@ def result(
     """Return the final lines of a run: status, final metrics and output paths. `latest` is the last round's metrics."""
     took = f" in {duration(end.wall_time - start.wall_time)}" if start else ""
     lines = [f"{end.status} after {end.summary.get('rounds', '?')} rounds{took}"]
-    table = {called(name): f"{value:.6g}" for name, value in _numbers(end.summary.get("final", {})).items()}
+    final = _numbers(end.summary.get("final", {}))
+    table = {called(name): f"{value:.6g}" for name, value in final.items() if not _DETAIL.fullmatch(name)}
     totals = _numbers(latest)
     table |= {called(name): f"{totals[name]:,.8g}" for name in ("virtual_s", "client_updates") if name in totals}
     if staleness := end.summary.get("staleness"):

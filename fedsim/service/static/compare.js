@@ -5,7 +5,7 @@ import { metricName, number, titled } from "./format.js";
 import { chosen } from "./list.js";
 
 const AXES = { round: "rounds", virtual: metricName("virtual_s"), updates: metricName("client_updates"), bytes: "bytes exchanged", up: metricName("bytes_up"), wall: "training time (s)" };
-const FIRST = ["test_accuracy", "node_accuracy_mean", "distance", "test_loss", "consensus_distance"];
+const FIRST = ["personal_accuracy_mean", "test_accuracy", "node_accuracy_mean", "distance", "test_loss", "consensus_distance"];
 
 export function showCompare(main, given) {
   document.title = "Compare · fedsim";

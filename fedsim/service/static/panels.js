@@ -2,9 +2,12 @@
 import { Chart, band, colour, faint, line, token } from "./charts.js";
 import { metricName, seconds, titled } from "./format.js";
 
-const ofClients = (metric) => ({ hint: "on each client's data: mean, worst 10 %, after fine-tuning; band: 10th to 90th percentile", metrics: [`client_${metric}_mean`, `client_${metric}_worst_decile`, `personal_${metric}_mean`], band: [`client_${metric}_q10`, `client_${metric}_q90`] });
+const ofClients = (metric) => ({ hint: "global model on each client's data; band: 10th to 90th percentile", metrics: [`client_${metric}_mean`, `client_${metric}_worst_decile`, `client_${metric}_held_out`], band: [`client_${metric}_q10`, `client_${metric}_q90`] });
+const ofPersonal = (metric) => ({ hint: "each client's own model on its data; band: 10th to 90th percentile", metrics: [`personal_${metric}_mean`, `personal_${metric}_worst_decile`, `last_seen_${metric}_mean`, `personal_${metric}_never_seen`, `personal_${metric}_held_out`], band: [`personal_${metric}_q10`, `personal_${metric}_q90`] });
+const PERCENT = { tickformat: ".0%", minallowed: 0, maxallowed: 1 };
 
 const PANELS = [
+  { ...ofPersonal("accuracy"), yaxis: PERCENT },
   { hint: "global model on the test set", metrics: ["test_accuracy"], yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
   { hint: "with minimum and maximum; band: 10th to 90th percentile", metrics: ["node_accuracy_mean", "node_accuracy_min", "node_accuracy_max"], band: ["node_accuracy_q10", "node_accuracy_q90"], yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
   { ...ofClients("accuracy"), yaxis: { tickformat: ".0%", minallowed: 0, maxallowed: 1 } },
@@ -33,10 +36,10 @@ export function linePanels(run, series, view) {
     let added = false;
     // Each task metric gets its own panel, placed before the loss.
     for (const name of series.keys()) {
-      const own = name.match(/^client_(.+)_mean$/);
+      const own = name.match(/^(client|personal|last_seen)_(.+)_mean$/);
       if (!(own || name.startsWith("test_")) || entries.some((one) => one.panel.metrics?.includes(name))) continue;
       const loss = entries.findIndex((one) => one.panel.metrics?.includes("test_loss"));
-      entries.splice(loss, 0, { panel: { log: false, ...(own ? ofClients(own[1]) : { hint: "global model on the test set", metrics: [name] }) }, chart: null });
+      entries.splice(loss, 0, { panel: { log: false, ...(own ? (own[1] === "client" ? ofClients : ofPersonal)(own[2]) : { hint: "global model on the test set", metrics: [name] }) }, chart: null });
     }
     for (const one of entries) {
       const names = there(one.panel, series);
@@ -97,6 +100,30 @@ function linePanel(run, panel, series, view) {
     if (low && high) traces.unshift(band(along(axis, low.round), low.value, high.value, 0));
     return { traces, layout: { xaxis: { title: { text: axis ? metricName(view.x) : "round", standoff: 4 } }, yaxis: panel.yaxis } };
   });
+}
+
+// The charts of the latest per-client evaluation. Returns a function that draws a response of /client-scores.
+export function clientPanels(run) {
+  const charts = new Map();
+  const held = new Map();
+  const order = ["client", "personal", "last_seen"];
+  return (place, { round, metric, views }) => {
+    for (const view of views) {
+      held.set(view.name, view);
+      if (!charts.has(view.name)) {
+        const rows = () => [["model", view.axis, metric], ...held.get(view.name).curves.flatMap(({ model, x, y }) => x.map((at, k) => [model, at, y[k]]))];
+        const title = `${metric[0].toUpperCase()}${metric.slice(1).replaceAll("_", " ")} ${view.title}`;
+        const chart = new Chart({ title, file: `${run}-${metric}-${view.name}`, rows }, () => {
+          const traces = held.get(view.name).curves.map(({ model, label, x, y }) => line(x, y, label, order.indexOf(model), view.name === "distribution" ? {} : { mode: "lines+markers" }));
+          return { traces, layout: { xaxis: { title: { text: view.axis, standoff: 4 } }, yaxis: metric === "accuracy" ? { tickformat: ".0%" } : {} } };
+        });
+        charts.set(view.name, chart);
+        place.insertBefore(chart.node, place.querySelector(".full"));
+      }
+      charts.get(view.name).hint.textContent = `on each client's data, after round ${round}`;
+      charts.get(view.name).refresh();
+    }
+  };
 }
 
 export function heatPanel(run, held) {

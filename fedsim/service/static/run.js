@@ -1,7 +1,7 @@
 // The page of one run. It receives a snapshot and then new rounds as they finish.
 import { announce, ask, failure, h, linkState } from "./dom.js";
 import { ago, headline, metricName, moment, number, progress, seconds, state, titled, whole } from "./format.js";
-import { heatPanel, linePanels, phasePanel, stalenessPanel } from "./panels.js";
+import { clientPanels, heatPanel, linePanels, phasePanel, stalenessPanel } from "./panels.js";
 
 const MOST_POINTS = 2500;
 const AXES = ["virtual_s", "client_updates"];
@@ -38,6 +38,7 @@ export function showRun(main, id) {
     const notices = h("details", { className: "card", hidden: true });
     const view = { x: "round" };
     const draw = linePanels(id, series, view);
+    const drawClients = clientPanels(id);
     let staleness = null;
     const axes = h("select", { onchange: () => { view.x = axes.value; draw(panels); } }, h("option", { value: "round" }, "rounds"));
     const controls = h("div", { className: "bar" }, h("label", { className: "field" }, "X axis", axes));
@@ -119,7 +120,14 @@ export function showRun(main, id) {
     function later(call, delay) { waiting ??= setTimeout(() => { waiting = null; if (!closed) call(); }, delay); }
     closers.push(() => clearTimeout(waiting));
 
+    async function loadClientScores() {
+      if (![...series.keys()].some((name) => name.startsWith("client_"))) return;
+      const scores = await ask(`${address}/client-scores`).catch(() => null);
+      if (!closed && scores) drawClients(panels, scores.content);
+    }
+
     async function loadParticipation() {
+      loadClientScores();
       const [blocks, message] = await Promise.all([ask(`${address}/participation?rows=100&columns=200`), ask(`${address}/notices?limit=200`)]).catch(() => [null, null]);
       if (closed || !blocks) return;
       held.blocks = blocks.content;
@@ -147,7 +155,7 @@ function tilesOf(run, series) {
   const left = speed && run.status === "running" && run.rounds > run.round ? seconds((run.rounds - run.round) / speed) : null;
   const tile = (name, ...content) => h("div", { className: "card tile" }, h("dt", {}, name), h("dd", {}, ...content));
   const found = [tile("Round", h("span", { id: "round" }, whole(run.round)), h("small", {}, ` / ${whole(run.rounds)}`), progress(run.round, run.rounds))];
-  for (const name of ["test_accuracy", "node_accuracy_mean", "test_loss", "distance", "consensus_distance", "update_variance"]) {
+  for (const name of ["personal_accuracy_mean", "test_accuracy", "node_accuracy_mean", "test_loss", "distance", "consensus_distance", "update_variance"]) {
     if (series.has(name)) found.push(tile(titled(name), headline(name, last(name))));
   }
   for (const name of AXES) if (series.has(name)) found.push(tile(titled(name), number(last(name), 6)));

@@ -99,7 +99,7 @@ class TrialScorer:
         if any(run.exit_code for run in runs):
             return TrialScore(None, {})
         if self.metric is None:
-            self.metric = next((name for name in HEADLINES if name in runs[0].final), HEADLINES[0])
+            self.metric = runs[0].personal_metric or next(iter(runs[0].headlines), HEADLINES[0])
         curves = [self._curve(run) for run in runs]
         curve = {
             round: fmean(one[round] for one in curves) for round in curves[0] if all(round in one for one in curves)

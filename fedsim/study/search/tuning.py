@@ -19,6 +19,7 @@ import numpy as np
 from fedsim.analysis.comparison import ComparedRun
 from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
+from fedsim.analysis.per_client import find_stand_in
 from fedsim.analysis.tuned import Tried, Tuning
 from fedsim.core import FedsimError, Problem, ScenarioError
 from fedsim.core.config.spelling import field_name, respell
@@ -331,7 +332,9 @@ class TuningError(FedsimError):
 
 
 def _default_metric(outcomes: Sequence[RunResult]) -> str:
-    """Return the default tuning metric: the first headline metric that the runs report."""
+    """Return the default tuning metric: that of the personal models, or else the first reported headline."""
+    if personal := next(filter(None, (outcome.personal_metric for outcome in outcomes)), None):
+        return personal
     reported = {name for outcome in outcomes for name in outcome.final}
     return next((name for name in HEADLINES if name in reported), HEADLINES[0])
 
@@ -340,6 +343,7 @@ def _final_values(outcome: RunResult, metric: str, last: int) -> list[float]:
     """Return a metric's values at a run's `last` evaluations, or an empty list if the run did not finish."""
     if outcome.exit_code:
         return []
+    metric = metric if metric in outcome.final else find_stand_in(metric)
     if last == 1 and metric in outcome.final:
         return [float(outcome.final[metric])]
     rows = load_run(outcome.folder)
