@@ -22,7 +22,7 @@ from typing import Any
 
 PRELOADED = (
     *("fedsim.cli", "fedsim.study.forking.parent", "fedsim.backends.flower.app_run", "flwr.serverapp.strategy"),
-    *("pandas", "matplotlib.figure", "matplotlib.backends.backend_agg", "scipy.stats"),
+    *("pandas", "matplotlib.figure", "matplotlib.backends.backend_agg", "scipy.stats", "torch._dynamo"),
 )
 
 

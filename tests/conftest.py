@@ -122,7 +122,8 @@ def cluster() -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def shared_fork_server() -> Iterator[SharedForkServer]:
-    server = SharedForkServer(GOSSIP, PRELOAD, "tests.fork_servers")
+    # Every optimizer of `torch.optim` imports `torch._dynamo`, which takes seconds.
+    server = SharedForkServer(GOSSIP, PRELOAD, "torch._dynamo", "tests.fork_servers")
     yield server
     server.close()
 

@@ -125,6 +125,7 @@ def test_a_run_of_an_older_release_or_another_machine_resumes(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("quick_studies")
 def test_a_repeated_study_does_not_reuse_runs_on_another_base(capsys: pytest.CaptureFixture[str]) -> None:
     command = ["compare", "s.yaml", "--strategies", "fedavg,mifa", "--out", "study"]
     assert main(command) == 0

@@ -15,7 +15,8 @@ import pandas as pd
 import fedsim
 from fedsim.backends.host import Host
 from fedsim.clients.training import Trainer
-from fedsim.engine.run.run import Run
+from fedsim.engine.round.callbacks import Callbacks
+from fedsim.engine.run.run import Run, open_existing_run
 from fedsim.store.database import Store
 
 ROUNDS = 12
@@ -82,9 +83,16 @@ def assert_as_undisturbed(run: Run, other: Run) -> None:
 
 def assert_resumes_as_undisturbed(folder: Path, strategy: str) -> None:
     """Resume a killed endless run for a few more rounds, and compare it with a serial run of that length."""
-    rounds = (folder / "rounds.csv").read_text().count("\n") + 5
-    serial = fedsim.run(scene(strategy, rounds=rounds), out=folder.parent / "serial" / "run")
-    assert_as_undisturbed(fedsim.resume(folder, rounds=rounds), serial)
+    last_round = (folder / "rounds.csv").read_text().count("\n") + 5
+
+    def is_last(round: int, metrics: dict[str, float]) -> bool:
+        return round == last_round
+
+    serial = fedsim.run(scene(strategy, rounds=ENDLESS), out=folder.parent / "serial" / "run", callbacks=is_last)
+    with open_existing_run(folder, callbacks=Callbacks.of(is_last)) as session:
+        resumed = Run.of(session, session.run())
+    assert resumed.summary["rounds"] == last_round
+    assert_as_undisturbed(resumed, serial)
 
 
 def notices(run: Run) -> list[dict[str, Any]]:

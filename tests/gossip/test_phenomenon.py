@@ -54,7 +54,8 @@ def test_with_three_layers_plain_gossip_takes_five_times_as_long_and_the_correct
     assert mean(corrected) <= 1.6 * mean(common)
 
 
-@pytest.mark.parametrize("seed", [SEEDS[0], *(pytest.param(seed, marks=pytest.mark.full) for seed in SEEDS[1:])])
+@pytest.mark.full
+@pytest.mark.parametrize("seed", SEEDS)
 def test_with_five_layers_plain_gossip_stays_at_chance_while_the_corrected_learns(seed: int, tmp_path: Path) -> None:
     taken, _ = steps_to_half(tmp_path / "corrected", [64] * 4, seed, 300, correction="variance")
     assert taken < 300
