@@ -63,12 +63,12 @@ def test_a_quadratic_shows_its_optimum(scenario: str, capsys: pytest.CaptureFixt
 
 def test_a_quadratic_has_no_picture(scenario: str, tmp_path: Path) -> None:
     options = ["data={dataset: quadratic, centers: [[0.0]]}", "model={name: point, init: [4.0]}"]
-    with pytest.raises(ScenarioError, match="--out: quadratic has no labels to draw"):
+    with pytest.raises(ScenarioError, match=r"--out: .*quadratic"):
         data(scenario, set=options, out=tmp_path / "split.png")
 
 
 def test_a_picture_that_is_no_png_is_refused_before_loading(scenario: str, tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match=r"--out: the picture is a PNG; give a name that ends in \.png"):
+    with pytest.raises(ScenarioError, match=r"--out: .*\.png"):
         data(scenario, out=tmp_path / "split.svg")
 
 

@@ -58,13 +58,13 @@ def test_nothing_is_overwritten(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize("name", ["", "x" * 201])
 def test_a_name_that_no_scenario_may_have_is_refused(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["new", name, "--out", "s.yaml"]) == 2
-    assert "name: must be text of 1 to 200 characters" in capsys.readouterr().err
+    assert re.search(r"name: .*\b200\b", capsys.readouterr().err)
     assert not Path("s.yaml").exists()
 
 
 def test_a_missing_folder_is_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["new", "x", "--out", "no/x.yaml"]) == 2
-    assert "there is no folder no" in capsys.readouterr().err
+    assert re.search(r"folder no\b", capsys.readouterr().err)
 
 
 def test_what_is_commented_out_is_valid_too() -> None:

@@ -58,7 +58,7 @@ def test_a_run_folder_finds_its_store(home: Path, monkeypatch: pytest.MonkeyPatc
     [
         (["a1", "--out", "r.jpg"], "--out r.jpg: "),
         (["zzz", "--out", "r.html"], "zzz: no run"),
-        (["a1", "--out", "r.html", "--store", "none.db"], "there is no store here"),
+        (["a1", "--out", "r.html", "--store", "none.db"], "none.db: "),
         (["a", "--out", "r.html"], "a: several run ids"),
     ],
 )

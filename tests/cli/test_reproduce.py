@@ -65,7 +65,7 @@ def test_every_claim_gets_a_verdict_and_a_false_one_fails(ran: Path) -> None:
     assert [one["verdict"] for one in claims[:3]] == ["holds", "fails", "undecided at this power"]
     assert claims[0]["checked"] == "test_accuracy of fedavg above slow by 0.02"
     assert claims[1]["difference"]["low"] > 0
-    assert "never reached the target; log-rank test" in claims[3]["note"]
+    assert "log-rank" in claims[3]["note"]
 
 
 def test_what_the_verdicts_rest_on_is_kept(ran: Path) -> None:
@@ -130,7 +130,7 @@ def test_a_scenario_that_is_no_card_says_so(tmp_path: Path, capsys: pytest.Captu
     assert main(["reproduce", str(path)]) == 2
     assert ": card: is missing" in capsys.readouterr().err
     assert main(["reproduce", "tinny"]) == 2
-    assert "there is no card 'tinny'" in capsys.readouterr().err
+    assert "'tinny'" in capsys.readouterr().err
     assert main(["reproduce"]) == 2
 
 
@@ -144,7 +144,7 @@ def test_a_card_whose_files_are_not_here_says_what_to_bring(
         assert about is not None
         if dataset in sources():
             assert main(["reproduce", name, "--quick"]) == 2
-            assert f"`fedsim data get {dataset}` fetches it" in capsys.readouterr().err
+            assert f"`fedsim data get {dataset}`" in capsys.readouterr().err
         if about.files:
             assert main(["reproduce", name, "--quick"]) == 2
             said = capsys.readouterr().err

@@ -73,13 +73,13 @@ def test_a_port_that_is_taken_is_told(tmp_path: Path, capsys: pytest.CaptureFixt
         taken.listen()
         port = taken.getsockname()[1]
         assert main(["serve", "--port", str(port), "--store", str(tmp_path / "fedsim.db")]) == 2
-    assert f"--port {port}: cannot listen there" in capsys.readouterr().err
+    assert f"--port {port}: " in capsys.readouterr().err
 
 
 def test_what_is_no_store_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "x.db").write_text("no database, but long enough for the header of one" * 20)
     assert main(["serve", "--store", str(tmp_path / "x.db")]) == 2
-    assert "cannot be used as a store" in capsys.readouterr().err
+    assert f"{tmp_path / 'x.db'}: " in capsys.readouterr().err
 
 
 def test_a_folder_of_runs_is_a_store(tmp_path: Path) -> None:

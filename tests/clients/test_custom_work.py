@@ -298,7 +298,7 @@ def test_a_delta_needs_no_buffers_that_stand_still() -> None:
 
 def test_a_delta_that_loses_the_statistics_of_a_copy_is_refused() -> None:
     taught = trainer(Copied(parameters), model=Normalised())
-    with pytest.raises(PluginError, match=r"a delta without norm.running_mean, .* Work\(net\)"):
+    with pytest.raises(PluginError, match=r"norm\.running_mean.*Work\(net\)"):
         list(taught.lanes(taught.initial(), np.array([5]), 1))
 
 

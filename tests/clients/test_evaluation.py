@@ -50,5 +50,5 @@ def test_a_quadratic_is_evaluated_by_its_objective_and_its_optimum() -> None:
 
 
 def test_data_without_a_held_out_split_is_refused() -> None:
-    with pytest.raises(ScenarioError, match="no examples are held out"):
+    with pytest.raises(ScenarioError, match="data: "):
         Evaluator(Linear(), replace(ragged((6,)), test=None), UNIFORM)

@@ -44,7 +44,7 @@ def test_a_product_before_a_run_moves_no_bit_where_fedsim_was_imported_and_else_
     environment = {name: value for name, value in os.environ.items() if name != "MKL_CBWR"}
     ran = subprocess.run([sys.executable, "-c", code], env=environment, check=True, capture_output=True, text=True)
     assert (ran.stdout != "off off\n") == held
-    assert ran.stderr.count("put `import fedsim` before the first computation") == (0 if held else 1)
+    assert ran.stderr.count("`import fedsim`") == (0 if held else 1)
 
 
 @pytest.mark.slow

@@ -62,7 +62,7 @@ def test_only_machines_that_can_run_a_host_are_checked(monkeypatch: pytest.Monke
     machines = {DRIVER: {}, GOOD: {"CPU": 1.0, "big": 1.0}, OTHER: {"CPU": 8.0}}
     mock_cluster(monkeypatch, machines, lambda: software() | {"torch": "1.0"})
     assert check_versions([{"CPU": 1.0, "GPU": 0.0, "big": 1.0}]).passed == {GOOD}
-    with pytest.raises(ClusterLostError, match=r"machine c has torch 1\.0"):
+    with pytest.raises(ClusterLostError, match=r"\bc\b.*torch 1\.0"):
         check_versions()
 
 

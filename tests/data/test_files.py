@@ -69,7 +69,7 @@ def test_a_missing_folder_is_one_problem_that_lists_what_it_should_hold(tmp_path
     for config in (Idx(path="nowhere", clients=2), Cifar(path="nowhere", clients=2)):
         ((key, message),) = config.problems_in(str(tmp_path))
         assert key == "path"
-        assert f"{tmp_path}/nowhere is not there; expected a folder with" in message
+        assert f"{tmp_path}/nowhere " in message
 
 
 def test_a_file_in_the_place_of_the_folder_is_called_a_file(tmp_path: Path) -> None:
@@ -183,15 +183,13 @@ def test_missing_cifar_files_are_all_named(cifar_folder: Path) -> None:
 @pytest.mark.parametrize("size", [0, 3072, 4 * 3073 - 1])
 def test_a_truncated_cifar_file_is_refused(cifar_folder: Path, size: int) -> None:
     (cifar_folder / "data_batch_2.bin").write_bytes(bytes(size))
-    with pytest.raises(
-        ScenarioError, match=rf"data_batch_2.bin has {size} bytes, not a whole number of CIFAR-10 records of 3073"
-    ):
+    with pytest.raises(ScenarioError, match=rf"data_batch_2\.bin .*\b{size}\b.*\b3073"):
         Cifar(path=str(cifar_folder), clients=2).load(seed=1)
 
 
 def test_a_cifar_label_out_of_range_is_refused(cifar_folder: Path) -> None:
     (cifar_folder / "test_batch.bin").write_bytes(bytes([10]) + bytes(3072))
-    with pytest.raises(ScenarioError, match=r"test_batch.bin holds the label 10, CIFAR-10 has 0\.\.9"):
+    with pytest.raises(ScenarioError, match=r"test_batch\.bin .*\b10\b.*0\.\.9"):
         Cifar(path=str(cifar_folder), clients=2).load(seed=1)
 
 

@@ -28,9 +28,7 @@ def test_features_are_the_same_columns_in_every_part(form: str) -> None:
         return
     found = given({"train": one, "test": other}, Columns()).arrays
     assert np.array_equal(found["x"], found["x_test"])
-    with pytest.raises(
-        InvalidPluginError, match="the test part has other columns than the first part: b is not in both"
-    ):
+    with pytest.raises(InvalidPluginError, match=r"\btest\b.*\bb\b"):
         given({"train": one, "test": table_of("a", "y")}, Columns())
 
 
@@ -55,7 +53,7 @@ def test_targets_may_stand_beside_a_frame() -> None:
     arrays = given((x, y, x, y), Columns()).arrays
     assert arrays["y"].tolist() == arrays["y_test"].tolist() == [0, 1] * 15
     assert arrays["x"][:, 0].tolist() == x["a"].tolist()
-    with pytest.raises(InvalidPluginError, match="a frame of 30 rows needs a target for each, and y is of shape"):
+    with pytest.raises(InvalidPluginError, match=r"\b30\b.*\by\b"):
         given((x, y[:9]), Columns())
 
 

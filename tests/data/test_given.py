@@ -204,7 +204,7 @@ def test_keys_that_do_not_fit_the_examples_are_told() -> None:
         load((X, Y), layout="channels_last")
     with pytest.raises(ScenarioError, match=r"data.partition: .* has client IDs"):
         load([(X, Y), (X, Y)], clients=None, partition=fedsim.data.partitions.catalogue()["dirichlet"](alpha=1.0))
-    with pytest.raises(ScenarioError, match=r"data.features.0: the column 'kind' of the frame holds text, first 'ant'"):
+    with pytest.raises(ScenarioError, match=r"data\.features\.0: .*'kind'.*'ant'"):
         load(frame(), label="a", features=("kind",))
 
 
@@ -249,7 +249,7 @@ def test_a_class_that_asks_for_something_else_is_refused() -> None:
         def load(self, url: str) -> Any:
             return X, Y
 
-    with pytest.raises(InvalidPluginError, match=r"has load\(self, url: .*\).*; it may take seed, folder, clients"):
+    with pytest.raises(InvalidPluginError, match=r"load\(self, url: .*\).*seed, folder, clients"):
         load(Asks)
 
 

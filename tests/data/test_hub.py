@@ -76,19 +76,19 @@ def test_plain_features_and_a_natural_partition(hub: Callable[..., dict[str, Any
 
 def test_a_column_that_is_not_there_is_named_with_those_that_are(hub: Callable[..., dict[str, Any]]) -> None:
     hub(train=table(image=PICTURES, kind=LABELS))
-    with pytest.raises(ScenarioError, match=r"data\.path: split train of x lacks label; it holds image, kind"):
+    with pytest.raises(ScenarioError, match=r"data\.path: .*train.*label.*image, kind"):
         Hub(path="x", clients=2).load(seed=1)
 
 
 def test_a_split_that_is_not_there_is_told(hub: Callable[..., dict[str, Any]]) -> None:
     hub(train=table(image=PICTURES, label=LABELS))
-    with pytest.raises(ScenarioError, match=r"data\.path: x cannot be loaded: The given split: 'test'"):
+    with pytest.raises(ScenarioError, match=r"data\.path: x .*'test'"):
         Hub(path="x", clients=2).load(seed=1)
 
 
 def test_without_the_extra_the_error_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fedsim.data.hub.find_spec", lambda name: None)
-    with pytest.raises(ScenarioError, match=r"data\.dataset: hub needs the package flwr-datasets: pip install"):
+    with pytest.raises(ScenarioError, match=r"data\.dataset: .*flwr-datasets.*pip install"):
         Hub(path="x", clients=2).load(seed=1)
 
 

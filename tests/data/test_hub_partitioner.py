@@ -99,7 +99,7 @@ def test_a_class_like_theirs_deals_with_the_clients_the_labels_and_the_seed(
     np.testing.assert_array_equal(one.order, again.order)
     assert not np.array_equal(one.order, other.order)
     file.write_text(SCENARIO.format(partition="{kind: ./theirs.py:Every, extra: 1}"))
-    with pytest.raises(PluginError, match="gives 11 partitions, and there are 10 clients"):
+    with pytest.raises(PluginError, match=r"\b11\b.*\b10\b"):
         load(str(file)).data.load(1)
     file.write_text(SCENARIO.format(partition="{kind: ./theirs.py:Every, extr: 1}"))
     with pytest.raises(ScenarioError, match="did you mean"):

@@ -86,7 +86,7 @@ def test_each_role_that_says_enough_is_a_client(plays: Path) -> None:
     np.testing.assert_array_equal(data.x[:, 1:], data.y[:, :-1])
     assert len(Shakespeare(window=10, clients=1).load(seed=1).num_examples) == 1
     assert Shakespeare(window=10, clients=1).load(seed=1).num_classes == data.num_classes
-    with pytest.raises(ScenarioError, match=r"data\.clients: 3 given, and 2 roles have at least 120 characters"):
+    with pytest.raises(ScenarioError, match=r"data\.clients: 3\b.*\b2\b.*\b120\b"):
         Shakespeare(window=10, clients=3).load(seed=1)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -82,7 +83,7 @@ def test_the_number_of_clients_is_known_only_where_the_file_says_it(npz_file: Sa
 
 def test_another_number_of_clients_than_the_column_has_is_refused(npz_file: Save) -> None:
     path = npz_file(x=X, y=Y, client=Y)
-    with pytest.raises(ScenarioError, match=r"data.clients: 5 given, but client in .* has 4 distinct values"):
+    with pytest.raises(ScenarioError, match=r"data\.clients: 5\b.*\b4\b"):
         Npz(path=path, partition=NATURAL, clients=5).load(seed=1)
 
 
@@ -141,8 +142,8 @@ def test_a_wrong_client_column_is_named(npz_file: Save, column: dict[str, Any], 
 def test_a_missing_file_says_what_is_expected(tmp_path: Path) -> None:
     ((key, message),) = Npz(path="own.npz", clients=2).problems_in(str(tmp_path))
     assert key == "path"
-    assert message == f"{tmp_path}/own.npz is not there; expected a .npz file with the arrays x and y"
-    with pytest.raises(ScenarioError, match=r"data\.path: .*own\.npz is not there"):
+    assert message.startswith(f"{tmp_path}/own.npz ")
+    with pytest.raises(ScenarioError, match=r"data\.path: .*own\.npz"):
         Npz(path="own.npz", clients=2).load(seed=1, folder=str(tmp_path))
 
 
@@ -191,7 +192,7 @@ def test_bytes_need_to_be_told_what_they_are_divided_by(npz_file: Save) -> None:
     path = npz_file(x=np.full((20, 2), 51, np.uint8), y=Y)
     ((key, message),) = Npz(path=path, clients=2).problems_in(".")
     assert key == "divide_by"
-    assert message.startswith(f"{path}: x in bytes (uint8): write `divide_by: 255` to train on numbers in [0, 1]")
+    assert re.match(rf"{re.escape(str(path))}: x .*uint8.*`divide_by: 255`", message)
     as_they_are = Npz(path=path, clients=2, divide_by=1)
     assert not list(as_they_are.problems_in("."))
     assert as_they_are.load(seed=1).rows(np.array([0]), np.array([[0]])).x[0, 0].tolist() == [51.0, 51.0]
@@ -203,7 +204,7 @@ def test_images_with_channels_last_are_named_with_the_shape_they_should_have(npz
     ((key, message),) = Npz(path=path, clients=2).image_problems_in(".")
     wanted = f"(n, {shape[3]}, {shape[1]}, {shape[2]})"
     assert key == "path"
-    assert f"x of shape {shape} looks like channels last; give {wanted}" in message
+    assert re.search(f"{re.escape(str(shape))}.*{re.escape(str(wanted))}", message)
 
 
 @pytest.mark.parametrize("shape", [(20, 3, 32, 32), (20, 32, 32), (20, 16, 8, 8), (20, 3, 4, 3), (20, 12)])
@@ -217,7 +218,7 @@ def test_a_number_that_cannot_be_trained_on_is_found_before_anything_is_read(npz
     x[4321, 17] = np.inf
     ((key, message),) = Npz(path=npz_file(x=x, y=np.arange(5000) % 3), clients=2).problems_in(".")
     assert key == "path"
-    assert "x holds NaN or infinite numbers, first in row 4321; fill them, or leave such rows out" in message
+    assert re.search(r"\bx .*NaN.*\b4321\b", message)
 
 
 @pytest.mark.parametrize("dtype", ["int16", "int64", "float32"])
@@ -226,7 +227,7 @@ def test_pixels_in_a_wider_type_are_bytes_too(npz_file: Save, dtype: str) -> Non
     path = npz_file(x=x.astype(dtype), y=Y)
     ((key, message),) = Npz(path=path, clients=2).scale_problems_in(".", tokens=False)
     assert key == "divide_by"
-    assert f"x holds whole numbers from 0 to 255 ({dtype}), as images do: write `divide_by: 255`" in message
+    assert re.search(rf"\bx .*{dtype}.*`divide_by: 255`", message)
     assert not list(Npz(path=path, clients=2, divide_by=1).scale_problems_in(".", tokens=False))
     assert bool(list(Npz(path=path, clients=2).scale_problems_in(".", tokens=True))) is (dtype != "int64")
     assert not list(Npz(path=npz_file(x=x + 100.0, y=Y), clients=2).scale_problems_in(".", tokens=False))

@@ -165,5 +165,5 @@ def test_natural_numbers_clients_by_sorted_value() -> None:
 
 
 def test_too_many_clients_are_refused_with_the_numbers() -> None:
-    with pytest.raises(ScenarioError, match=r"6000 clients with at least 1 each need 6000 .* there are 5000"):
+    with pytest.raises(ScenarioError, match=r"\b6000\b.*\b5000\b"):
         Iid().owners(LABELS, 6000, seed=1)

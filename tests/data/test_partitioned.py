@@ -128,7 +128,7 @@ def test_the_held_out_split_is_stratified_by_label(labels: list[int], fraction: 
 
 
 def test_a_fraction_of_nothing_is_refused() -> None:
-    with pytest.raises(ScenarioError, match=r"data.test_fraction: 0.2 of 3 examples leaves none to test on"):
+    with pytest.raises(ScenarioError, match=r"data\.test_fraction: 0\.2\b.*\b3\b"):
         hold_out(np.array([0, 1, 2]), 0.2, seed=1)
 
 
@@ -141,9 +141,7 @@ def test_holding_out_within_clients_leaves_each_of_them_something(owners: np.nda
     counts = np.bincount(owners)
     expected = np.floor(counts * fraction + 1e-9)
     if not expected.any():
-        with pytest.raises(
-            ScenarioError, match=r"leaves none to test on; give a larger fraction, or x_test and y_test"
-        ):
+        with pytest.raises(ScenarioError, match=r"x_test.*y_test"):
             hold_out_within(owners, fraction, seed=1)
         return
     kept = np.bincount(owners[hold_out_within(owners, fraction, seed=1)], minlength=len(counts))

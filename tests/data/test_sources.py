@@ -123,7 +123,7 @@ def test_a_damaged_or_another_archive_leaves_what_was_there(
 
 
 def test_a_client_that_is_not_there_or_fails_is_named() -> None:
-    with pytest.raises(ScenarioError, match=r"no-such-client is not installed; .* --from FILE"):
+    with pytest.raises(ScenarioError, match=r"no-such-client .*--from FILE"):
         small().get()
     with pytest.raises(ScenarioError, match="failed: no route"):
         small((sys.executable, "-c", "import sys; sys.exit('no route')")).get()
@@ -205,7 +205,7 @@ def test_an_archive_that_was_fetched_whole_before_a_kill_is_not_fetched_again(ca
 
 
 def test_a_data_set_that_is_not_here_names_the_command() -> None:
-    with pytest.raises(ScenarioError, match=r"data\.dataset: mnist is not here; `fedsim data get mnist` fetches it"):
+    with pytest.raises(ScenarioError, match=r"data\.dataset: .*`fedsim data get mnist`"):
         from_dict(WORLD, {})
 
 

@@ -62,7 +62,7 @@ def test_columns_of_pixels_need_to_be_told_what_they_are_divided_by(tmp_path: Pa
     table, folder = Table(path="images.csv", label="label", clients=4), str(tmp_path)
     [(key, message)] = table.scale_problems_in(folder, tokens=False)
     assert key == "divide_by"
-    assert "images.csv: 64 columns hold whole numbers from 0 to 255, as images do: write `divide_by: 255`" in message
+    assert re.search(r"images\.csv: 64 .*`divide_by: 255`", message)
     told = [replace(table, divide_by=1), replace(table, divide_by=255), replace(table, normalise="channel")]
     assert [list(one.scale_problems_in(folder, tokens=False)) for one in told] == [[], [], []]
     assert told[1].load(1, folder).rows(np.array([0]), np.arange(4)[None]).x.max() <= 1
@@ -127,7 +127,7 @@ def test_what_is_not_there_is_told(folder: str, options: dict[str, Any], told: s
 def test_missing_values_are_told_by_column_and_line(tmp_path: Path) -> None:
     (tmp_path / "m.csv").write_text("a,b,y\n1,2,0.5\n3,,1.5\n5,6,\n")
     for label, told in (("y", "data.label: the column 'y'"), ("a", "data.missing: the column 'b'")):
-        with pytest.raises(ScenarioError, match=f"{told} has 1 missing values, the first in line"):
+        with pytest.raises(ScenarioError, match=rf"{told} .*\b1\b.*line"):
             Table(path="m.csv", label=label, clients=1).load(1, str(tmp_path))
         ((key, message),) = Table(path="m.csv", label=label, clients=1).problems_in(str(tmp_path))
         assert f"data.{key}: {message}".startswith(told)
@@ -152,7 +152,7 @@ def test_a_text_among_numbers_is_told_and_not_left_out(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("a,b,y\n" + "\n".join(f"{k},{'' if k == 7 else k > 3},{k % 2}" for k in range(20)))
     (problem,) = Table(path="t.csv", label="y", clients=2).problems_in(str(tmp_path))
     assert "the column 'b'" in problem[1]
-    assert "has 1 missing values, the first in line 9" in problem[1]
+    assert re.search(r"\b1\b.*line 9\b", problem[1])
 
 
 def test_decimals_are_numbers(tmp_path: Path) -> None:

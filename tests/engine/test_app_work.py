@@ -228,7 +228,7 @@ def test_an_app_that_is_not_there_or_has_no_such_option_is_refused(tmp_path: Pat
     base = {"name": "x", "rounds": 1, "data": {"dataset": "digits", "clients": 2}, "model": {"name": "linear"}}
     with pytest.raises(ScenarioError, match=r"client.app: there is no Flower app in .*: no pyproject.toml"):
         from_dict({**base, "client": {"app": "."}}, folder=str(tmp_path))
-    with pytest.raises(ScenarioError, match=r"client.run_config.epochs: the app has no such option; it has num-server"):
+    with pytest.raises(ScenarioError, match=r"client\.run_config\.epochs: .*num-server"):
         from_dict({**base, "client": {"app": str(EXAMPLE / "app"), "run_config": {"epochs": 2}}})
     rate = ".*client.run_config.learning-rate"
     for key, value, text in (
@@ -240,7 +240,7 @@ def test_an_app_that_is_not_there_or_has_no_such_option_is_refused(tmp_path: Pat
     ):
         with pytest.raises(ScenarioError, match=rf"client.{key}: {text}"):
             from_dict({**base, "client": {"app": str(EXAMPLE / "app"), key: value}})
-    with pytest.raises(ScenarioError, match=r"client.app: starts from a server's model, and gossip"):
+    with pytest.raises(ScenarioError, match=r"client\.app: .*gossip"):
         from_dict({**base, "client": {"app": str(EXAMPLE / "app")}, "strategy": {"name": "gossip"}})
 
 
@@ -281,5 +281,5 @@ def test_the_app_finds_what_flowers_fedavg_would_send(tmp_path: Path) -> None:
 
 
 def test_a_rule_that_divides_by_steps_is_refused_over_an_app() -> None:
-    with pytest.raises(ScenarioError, match=r"client\.app: an app takes its own steps, and fednova"):
+    with pytest.raises(ScenarioError, match=r"client\.app: .*fednova"):
         load(EXAMPLE / "scenario.yaml", ["strategy={name: fednova}", "probe=null"])

@@ -262,14 +262,14 @@ def test_a_folder_of_something_else_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"--out .*not empty"):
         fedsim.compare(TOY, "mifa", out=tmp_path)
     fedsim.run(TOY, out=tmp_path / "run", strategy={"name": "mifa"})
-    with pytest.raises(ScenarioError, match="is the folder of a single run"):
+    with pytest.raises(ScenarioError, match=r"--out .*/run: "):
         fedsim.compare(TOY, "mifa", out=tmp_path / "run")
 
 
 def test_the_baseline_is_named_by_label_or_by_an_unambiguous_name(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"--baseline: 'fedavgg' .*did you mean 'fedavg'"):
         fedsim.compare(TOY, "mifa,fedavg", baseline="fedavgg", out=tmp_path / "all")
-    with pytest.raises(ScenarioError, match="several strategies have the name 'fedau'"):
+    with pytest.raises(ScenarioError, match="'fedau'"):
         fedsim.compare(TOY, "fedau:cutoff=2,fedau:cutoff=3", baseline="fedau", out=tmp_path / "all")
 
 

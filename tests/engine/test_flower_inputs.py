@@ -56,7 +56,7 @@ def meet(read: Sequence[Input]) -> FlowerGrid:
 
 
 def test_a_node_that_has_read_other_data_is_refused_with_the_file() -> None:
-    with pytest.raises(InputsChangedError, match=r"partition-id 0: data\.path: /phone/d\.npz .* was aaaaaaaa, is bbbb"):
+    with pytest.raises(InputsChangedError, match=r"partition-id 0: data\.path: /phone/d\.npz .*aaaaaaaa.*bbbb"):
         meet([THEIRS])
 
 

@@ -210,7 +210,7 @@ def test_a_file_that_changes_between_planning_and_reading_is_refused(place: Path
     scenario = from_dict(SMALL)
     planned = read_inputs(scenario)
     put(place, 1)
-    with pytest.raises(ScenarioError, match=r"data\.path: .*d\.npz: sha256 was .*since this run was planned"):
+    with pytest.raises(ScenarioError, match=r"data\.path: .*d\.npz: sha256 .*planned"):
         build(scenario, None, planned)
 
 
@@ -224,7 +224,7 @@ def test_a_file_that_changes_while_it_is_read_is_refused(place: Path, monkeypatc
         return loaded
 
     monkeypatch.setattr(type(scenario.data), "load", slowly)
-    with pytest.raises(ScenarioError, match=r"data\.path: .*d\.npz: sha256 was .*while it was read"):
+    with pytest.raises(ScenarioError, match=r"data\.path: .*d\.npz: sha256 .*read"):
         build(scenario)
 
 

@@ -150,7 +150,7 @@ def test_a_taken_folder_is_refused_unless_overwrite_is_said(tmp_path: Path) -> N
 
 def test_overwrite_replaces_runs_and_nothing_else(tmp_path: Path) -> None:
     (tmp_path / "precious.txt").write_text("thesis")
-    with pytest.raises(ScenarioError, match="no run is in this folder"):
+    with pytest.raises(ScenarioError, match=r"--out .*--overwrite"):
         fedsim.run(SMALL, out=tmp_path, overwrite=True)
     assert [path.name for path in tmp_path.iterdir()] == ["precious.txt"]
 
@@ -183,7 +183,7 @@ def test_a_folder_let_go_of_while_the_next_one_asks_for_it_is_the_next_one_s(
 
 def test_a_file_in_the_place_of_the_folder_is_refused(tmp_path: Path) -> None:
     (tmp_path / "run").write_text("")
-    with pytest.raises(ScenarioError, match="is a file, not a folder"):
+    with pytest.raises(ScenarioError, match=r"--out .*/run: "):
         fedsim.run(SMALL, out=tmp_path / "run")
 
 

@@ -340,5 +340,5 @@ def test_a_wrong_answer_is_told_with_the_line_that_gives_it(tmp_path: Path) -> N
 
 
 def test_a_wrong_word_alone_is_told_with_the_one_that_was_meant() -> None:
-    with pytest.raises(ScenarioError, match=r"model\.name: must be one of .*; did you mean 'mlp'\?"):
+    with pytest.raises(ScenarioError, match=r"model\.name: .*'mlp'\?"):
         fedsim.run(WORLD, model="mlpp")

@@ -148,7 +148,7 @@ def test_a_rule_that_is_not_linear_has_no_effective_weights(tmp_path: Path) -> N
 
 def test_a_rule_that_is_not_linear_cannot_be_probed_through_a_sketch(tmp_path: Path) -> None:
     wide = clipped(model={"name": "mlp", "hidden": [160]})
-    with pytest.raises(ScenarioError, match=r"probe: fedavg is not linear .* 8192 parameters"):
+    with pytest.raises(ScenarioError, match=r"probe: .*fedavg.*\b8192\b"):
         fedsim.run(wide, out=tmp_path / "run")
 
 

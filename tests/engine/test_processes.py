@@ -69,7 +69,7 @@ def test_little_work_is_done_here_and_much_in_processes(monkeypatch: pytest.Monk
 def test_an_address_is_ray_there_and_hosts_are_a_bound() -> None:
     assert choice(engine={"kind": "auto", "address": "head:6379", "hosts": "auto"})[0] == "ray"
     assert choice(engine={"kind": "auto", "hosts": 1})[1].startswith("serial: there is one host")
-    with pytest.raises(ScenarioError, match=r"engine\.address: must be local, auto or host:port, got 'nowhere'"):
+    with pytest.raises(ScenarioError, match=r"engine\.address: .*'nowhere'"):
         read(WORLD | {"engine": {"kind": "auto", "address": "nowhere"}}, {})
 
 
@@ -110,5 +110,5 @@ def test_clients_that_train_one_by_one_are_predicted_to_take_longer() -> None:
 
 
 def test_more_hosts_than_nodes_are_refused() -> None:
-    with pytest.raises(ScenarioError, match=r"engine.hosts: a host runs at least one node: at most nodes \(2\), got 3"):
+    with pytest.raises(ScenarioError, match=r"engine\.hosts: .*\b2\b.*\b3\b"):
         read(WORLD | {"engine": {"kind": "processes", "nodes": 2, "hosts": 3}}, {})

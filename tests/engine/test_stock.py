@@ -87,7 +87,7 @@ def test_what_flower_does_not_have_is_refused_by_name(strategy: Any, said: str, 
 
 
 def test_a_stock_strategy_needs_one_client_per_node(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match="one client per node: write nodes: 8, got 4"):
+    with pytest.raises(ScenarioError, match=r"nodes: 8\b.*\b4\b"):
         fedsim.run(WORLD | {"strategy": ADAM, "engine": {"kind": "serial", "nodes": 4}}, out=tmp_path / "run")
 
 

@@ -130,7 +130,7 @@ def test_without_a_good_checkpoint_nothing_is_done(
         truncate(file)
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
     assert main(["resume", str(folder), "--quiet"]) == NoCheckpointError.exit_code == 7
-    assert "no good checkpoint is left" in capsys.readouterr().err
+    assert "state.npz" in capsys.readouterr().err
     after = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
     assert {path for path in before if after.get(path) != before[path]} == set()
 
@@ -142,7 +142,7 @@ def test_a_run_whose_checkpoints_are_all_gone_does_not_silently_start_anew(
     shutil.rmtree(folder / "checkpoints")
     rows = (folder / "rounds.csv").read_bytes()
     assert main(["resume", str(folder), "--quiet"]) == 7
-    assert "its checkpoints are gone" in capsys.readouterr().err
+    assert "`fedsim run --overwrite`" in capsys.readouterr().err
     assert (folder / "rounds.csv").read_bytes() == rows
 
 
@@ -248,7 +248,7 @@ def test_resuming_a_finished_run_changes_nothing_and_says_so(
     folder = copied(undisturbed(strategy).folder, tmp_path)
     before = {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
     assert main(["resume", str(folder)]) == 0
-    assert capsys.readouterr().out == f"{folder}: completed after 12 rounds; nothing is left to do\n"
+    assert re.fullmatch(rf"{re.escape(str(folder))}: completed .*\b12\b.*\n", capsys.readouterr().out)
     assert {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()} == before
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import random
+import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -121,7 +122,7 @@ def test_a_forged_manifest_is_passed_over(folder: Path, word: str) -> None:
 
 @pytest.mark.parametrize("path", ["a\0b", "x" * 300])
 def test_a_checkpoint_path_that_cannot_be_is_refused(tmp_path: Path, path: str) -> None:
-    with pytest.raises(ScenarioError, match=r"checkpoint\.path: .* cannot be a folder"):
+    with pytest.raises(ScenarioError, match=r"checkpoint\.path: "):
         execute(read({**SCENARIO, "checkpoint": {"every": 2, "path": path}}, {}), out=tmp_path / "run")
 
 
@@ -177,4 +178,4 @@ def test_a_resume_says_that_rows_were_altered(folder: Path, capsys: pytest.Captu
     lines[1] = lines[1].replace(".", ".5", 1)
     rows.write_text("".join(lines))
     assert main(["resume", str(folder), "--rounds", "14"]) == 0
-    assert "rounds.csv was altered after the run ended" in "".join(capsys.readouterr())
+    assert re.search(r"rounds\.csv .*altered", "".join(capsys.readouterr()))

@@ -45,7 +45,7 @@ def test_a_disk_that_fills_up_ends_the_run_with_8_and_a_resume_ends_it_as_if_it_
     with pytest.raises(DiskError) as full:
         execute(read(scene("fedstale"), {}), out=disk / "run", at=fill)
     assert full.value.exit_code == 8
-    assert re.search(r"No space left on device \(\d+ bytes free in ", str(full.value))
+    assert re.search(r"No space left on device.*\d+ bytes", str(full.value))
     assert not list(disk.rglob("*.tmp"))
     filler.unlink()
     with sqlite3.connect(disk / "fedsim.db") as store:

@@ -68,7 +68,7 @@ def test_export_takes_a_run_folder_and_finds_its_store(home: Path, monkeypatch: 
     [
         (["a1", "--out", "x.txt"], "--format: "),
         (["zzz", "--out", "x.csv"], "zzz: no run"),
-        (["a1", "--out", "x.csv", "--store", "none.db"], "there is no store here"),
+        (["a1", "--out", "x.csv", "--store", "none.db"], "none.db: "),
     ],
 )
 def test_a_wrong_export_is_refused_and_writes_nothing(

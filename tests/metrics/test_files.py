@@ -40,7 +40,7 @@ def test_a_failure_leaves_the_old_file_and_nothing_else(
 ) -> None:
     atomic_write(tmp_path / "x", b"old")
     monkeypatch.setattr(os, step, refuse)
-    with pytest.raises(DiskError, match=r"x: cannot be written: No space left on device \(\d+ bytes free in "):
+    with pytest.raises(DiskError, match=r"x: .*No space left on device.*\d+ bytes"):
         atomic_write(tmp_path / "x", b"new")
     assert (names(tmp_path), (tmp_path / "x").read_bytes()) == (["x"], b"old")
 

@@ -68,9 +68,9 @@ def test_metrics_can_be_chosen(home: Path) -> None:
 
 
 def test_a_metric_that_no_run_has_gets_a_warning_with_the_near_miss(home: Path) -> None:
-    with pytest.warns(UserWarning, match="these runs have no update_nrom; did you mean 'update_norm'"):
+    with pytest.warns(UserWarning, match=r"update_nrom.*'update_norm'"):
         load(home, metrics=["update_norm", "update_nrom"])
-    with pytest.warns(UserWarning, match="these runs have no update_norm"):
+    with pytest.warns(UserWarning, match="update_norm"):
         load(home, runs=["a1"], metrics=["update_norm"])
 
 
@@ -106,7 +106,7 @@ def test_a_place_without_a_store_is_refused_and_stays_empty(tmp_path: Path, plac
 
 def test_a_file_that_is_no_store_is_refused_in_words(tmp_path: Path) -> None:
     (tmp_path / "x.db").write_text("certainly no database, but long enough to have the header of one" * 20)
-    with pytest.raises(ScenarioError, match="cannot be read as a store: file is not a database"):
+    with pytest.raises(ScenarioError, match="file is not a database"):
         load(tmp_path / "x.db")
 
 

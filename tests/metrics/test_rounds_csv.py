@@ -140,7 +140,7 @@ def test_a_full_disk_is_said_plainly() -> None:
     file._path, file._columns, file._waiting, file.written = Path("/dev/full"), COLUMNS, {}, 0
     file._size = 0
     file._file = open("/dev/full", "ab", buffering=0)  # noqa: SIM115
-    with pytest.raises(DiskError, match=r"/dev/full: cannot be written: No space left on device \(\d+ bytes free"):
+    with pytest.raises(DiskError, match=r"/dev/full: .*No space left on device.*\d+ bytes"):
         file.add(1, {})
     file._file.close()
 

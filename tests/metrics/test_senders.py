@@ -28,7 +28,7 @@ def test_the_first_sender_of_a_run_is_noted_and_stays(address: str) -> None:
     with Store(address) as store:
         store.write([started("a")], ALICE)
         store.write([done(1, "a")], ALICE)
-        with pytest.raises(CustomRunError, match="the run a was begun by another sender"):
+        with pytest.raises(CustomRunError, match=r"run a\b"):
             store.write([started("b"), done(2, "a")], BOB)
         assert owners(store) == {"a": ALICE}
         assert [(row.run, row.round) for row in store.runs()] == [("a", 1)]

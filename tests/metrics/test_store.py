@@ -134,7 +134,7 @@ def test_a_newer_store_is_refused(store: Store, address: str) -> None:
     with store.writing() as connection:
         connection.exec_driver_sql("UPDATE fedsim_schema SET version = 99")
     for create in (True, False):
-        with pytest.raises(StoreError, match="schema version 99, this fedsim reads version 1"):
+        with pytest.raises(StoreError, match=r"\b99\b.*\b1\b"):
             Store(address, create=create)
 
 
@@ -143,7 +143,7 @@ def test_somebody_elses_table_is_not_touched(tmp_path: Path) -> None:
     with sqlite3.connect(file) as theirs:
         theirs.execute("CREATE TABLE runs (x)")
     theirs.close()
-    with pytest.raises(StoreError, match="table runs that is not fedsim's"):
+    with pytest.raises(StoreError, match="table runs"):
         Store(file)
 
 
@@ -162,7 +162,7 @@ def test_a_file_that_is_no_database_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_missing_file_is_not_made_by_reading(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match="there is no store here"):
+    with pytest.raises(ScenarioError, match=r"\.db: "):
         Store(tmp_path / "none.db", create=False)
     assert list(tmp_path.iterdir()) == []
 

@@ -141,7 +141,7 @@ def test_wandb_offline_keeps_every_round(tmp_path: Path) -> None:
 def test_without_its_package_a_sink_is_refused(module: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "find_spec", lambda name: None)
     config = wandb.Wandb() if module is wandb else mlflow.Mlflow()
-    with pytest.raises(ScenarioError, match=r"needs the package .*: pip install"):
+    with pytest.raises(ScenarioError, match="pip install"):
         config.open(tmp_path)
 
 

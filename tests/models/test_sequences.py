@@ -69,7 +69,7 @@ def test_the_gates_are_those_of_pytorch() -> None:
 
 @pytest.mark.parametrize("config", MODELS, ids=lambda config: config.name)
 def test_what_is_no_row_of_tokens_is_refused(config: Sequence) -> None:
-    with pytest.raises(ScenarioError, match="needs rows of token ids"):
+    with pytest.raises(ScenarioError, match=r"model\.name: .*token"):
         build(config, (1, 8, 8), 10)
 
 

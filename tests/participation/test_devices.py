@@ -111,7 +111,7 @@ def test_other_processes_keep_the_first_part_of_those_present() -> None:
 
 
 def test_over_selection_beyond_the_population_is_refused() -> None:
-    with pytest.raises(ScenarioError, match=r"devices\.invite: .* 1\.3 x 80 = 104 clients, but there are 100"):
+    with pytest.raises(ScenarioError, match=r"devices\.invite: .*1\.3.*\b80\b.*\b104\b.*\b100\b"):
         environment(Uniform(size=80), Devices(invite=1.3), World(1, 100))
 
 

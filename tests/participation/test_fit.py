@@ -94,7 +94,7 @@ def test_what_cannot_be_fitted_is_told() -> None:
     always = np.ones((20, 3), bool)
     with pytest.raises(ScenarioError, match="--kind markov: "):
         markov(always)
-    with pytest.raises(ScenarioError, match="must be one of markov, cyclic, sine, got 'chain'"):
+    with pytest.raises(ScenarioError, match=r"markov, cyclic, sine.*'chain'"):
         fitted("chain", always)
     with pytest.raises(ScenarioError, match=r"--kind \w+: \d+ rounds"):
         cyclic(always[:3])

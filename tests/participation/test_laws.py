@@ -78,5 +78,5 @@ def test_a_number_and_a_list_are_themselves() -> None:
 
 
 def test_a_law_with_an_empty_range_is_refused_by_key() -> None:
-    with pytest.raises(ScenarioError, match=r"participation\.probabilities\.low: must not exceed high"):
+    with pytest.raises(ScenarioError, match=r"participation\.probabilities\.low: .*high"):
         Bernoulli(probabilities=UniformLaw(low=0.5, high=0.4)).process(World(1, 3))

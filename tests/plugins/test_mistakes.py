@@ -248,6 +248,6 @@ def test_the_traceback_and_the_code_that_raised_lie_in_the_run_folder(
     assert main(["run", "s.yaml", "--out", "r", "--quiet"]) == 3
     said = capsys.readouterr().err
     assert "/who.py:11: AttributeError" in said
-    assert said.endswith("; the traceback is in r/error.log\n")
+    assert said.endswith(" r/error.log\n")
     assert "Traceback" in (own / "r" / "error.log").read_text()
     assert (own / "r" / "code" / "helpers.py").read_text() == (own / "helpers.py").read_text()

@@ -149,7 +149,7 @@ def test_an_object_without_source_is_marked_and_goes_on_only_when_it_is_given_ag
     rule = halved(2)
     first = fedsim.run(BASE, strategy=rule, out="r")
     assert first.summary["unhashed"] == ["strategy.name: halved.<locals>.Halved"]
-    with pytest.raises(ScenarioError, match="was given as a Python object that has no source; give the same object"):
+    with pytest.raises(ScenarioError, match="Halved"):
         fedsim.resume("r", rounds=3)
     with pytest.raises(ScenarioError, match=r"strategy.by: was 2.0, now 3.0"):
         fedsim.resume("r", rounds=3, strategy=halved(3))

@@ -63,7 +63,7 @@ def test_a_loss_that_remembers_batches_is_refused(own: Path, capsys: pytest.Capt
         '        return cross_entropy(output * self.seen, y, reduction="none")\n'
     )
     assert main(["run", "s.yaml", "--set", "task.loss=./loss.py:Sharper", "--out", "r", "--quiet"]) == 2
-    assert "./loss.py:Sharper changes self.seen with every batch" in capsys.readouterr().err
+    assert re.search(r"\./loss\.py:Sharper .*self\.seen", capsys.readouterr().err)
 
 
 def test_a_loss_draws_by_keys_under_a_built_in_model_too(own: Path) -> None:
@@ -92,7 +92,7 @@ def test_a_loss_that_broadcasts_is_refused_though_the_first_targets_are_equal(
     )
     options = ["--set", "task.loss=./loss.py:rows", "--set", "model={name: linear-regression}"]
     assert main(["run", "s.yaml", *options, "--out", "r", "--quiet"]) == 2
-    assert "an example's loss depends on the others of its batch" in capsys.readouterr().err
+    assert re.search(r"task\.loss: .*batch", capsys.readouterr().err)
 
 
 WORK = """

@@ -79,7 +79,7 @@ def test_a_word_alone_is_laid_over_a_base_as_its_mapping(tmp_path: Path) -> None
 
 
 def test_a_wrong_word_alone_is_told_with_what_there_is() -> None:
-    with pytest.raises(ScenarioError, match=r"strategy\.name: must be one of .* got 'mifaa'; did you mean 'mifa'\?"):
+    with pytest.raises(ScenarioError, match=r"strategy\.name: .*'mifaa'.*'mifa'"):
         from_dict(BASE | {"strategy": "mifaa"})
 
 

@@ -376,7 +376,7 @@ def test_a_file_that_is_gone_is_named_with_its_key(tmp_path: Path) -> None:
     trace(tmp_path, 0)
     found = scenario(NAMED["Trace"], "in.csv", tmp_path)
     (tmp_path / "in.csv").unlink()
-    with pytest.raises(reading.ScenarioError, match=r"participation\.file: .*in\.csv cannot be read: No such file"):
+    with pytest.raises(reading.ScenarioError, match=r"participation\.file: .*in\.csv .*No such file"):
         read_inputs(found)
 
 

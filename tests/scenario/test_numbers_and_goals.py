@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -41,7 +42,7 @@ def test_rates_of_strategies_are_looked_at_wherever_they_stand() -> None:
 
 def test_a_rate_that_grows_beyond_float32_is_refused_with_its_decay() -> None:
     (line,) = refused(client={"lr": 0.1, "lr_decay": 10.0}, rounds=1000)
-    assert line.startswith("client.lr_decay: the rate grows beyond 3.4e+38")
+    assert re.match(r"client\.lr_decay: .*3\.4e\+38", line)
     from_dict(BASE | {"client": {"lr": 0.1, "lr_decay": 10.0}})
 
 

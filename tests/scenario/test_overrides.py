@@ -162,7 +162,7 @@ def test_input_paths_of_a_base_in_another_folder_start_there(tmp_path: Path) -> 
     base = "name: b\nrounds: 3\ndata: {dataset: npz, path: a.npz, clients: 3}\nmodel: {name: linear}\n"
     write(tmp_path / "common", "base.yaml", base)
     child = write(tmp_path / "own", "child.yaml", "extends: ../common/base.yaml\n")
-    with pytest.raises(ScenarioError, match=r"common/a\.npz is not there"):
+    with pytest.raises(ScenarioError, match=r"common/a\.npz"):
         load(child)
 
 

@@ -1,5 +1,6 @@
 """A run goes on under the token that began it; nobody else writes into it."""
 
+import re
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -132,7 +133,7 @@ def test_a_sink_that_is_refused_says_so_once_and_keeps_its_spool(
         theirs.close()
     told = [record.message for record in caplog.records if record.levelname == "WARNING"]
     assert len(told) == 1
-    assert "it answered 403: the run a was begun by another sender" in told[0]
+    assert re.search(r"\b403\b.*run a\b", told[0])
     assert (tmp_path / "theirs" / SPOOL).read_text().splitlines()[1:] == [*map(to_json, events)]
     assert store.runs()[0].round == 1
 

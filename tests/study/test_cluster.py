@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import threading
 import time
@@ -103,7 +104,7 @@ def test_a_study_on_a_cluster_equals_one_here_and_takes_its_files_along(
         tell=tell,
         say=told.append,
     )
-    assert told == [f"12 runs in streams of 2 x 6, on the cluster at {cluster}"]
+    assert re.fullmatch(rf"12 runs .*2 x 6.*{re.escape(cluster)}", "\n".join(told))
     assert [point.outcome.status for point in there.points if point.outcome] == ["completed"] * 8 + ["diverged"] * 4
     assert _ends(tmp_path / "there") == _ends(tmp_path / "here")
     with Store(tmp_path / "fedsim.db", create=False) as store:

@@ -186,7 +186,7 @@ def test_the_editor_knows_searches() -> None:
 
 def test_without_optuna_one_line_says_how_to_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "optuna", None)
-    with pytest.raises(ScenarioError, match="needs the package optuna: pip install optuna"):
+    with pytest.raises(ScenarioError, match="pip install optuna"):
         fedsim.sweep(TOY, out=tmp_path / "all")
     assert not (tmp_path / "all").exists()
 

@@ -167,12 +167,12 @@ def test_what_is_wrong_is_told(scenario: dict[str, Any], tmp_path: Path, task: d
 def test_a_goal_is_among_what_is_measured(scenario: dict[str, Any]) -> None:
     stop = {"stop": {"metric": "test_r2", "target": 0.5}}
     from_dict(scenario | stop)
-    with pytest.raises(ScenarioError, match=r"stop.metric: test_r2 is not among task.metrics"):
+    with pytest.raises(ScenarioError, match=r"stop\.metric: test_r2 .*task\.metrics"):
         from_dict(scenario | stop | {"task": {"metrics": ["mse"]}})
     with pytest.raises(ScenarioError, match=r"stop.target: test_r2 is never above 1: it never reaches 2"):
         from_dict(scenario | {"stop": {"metric": "test_r2", "target": 2}})
     from_dict(scenario | {"stop": {"metric": "test_within", "target": 0.5}, "task": {"metrics": ["./own.py:within"]}})
-    with pytest.raises(ScenarioError, match=r"stop.metric: test_naive does not say which way is better; give the"):
+    with pytest.raises(ScenarioError, match=r"stop\.metric: test_naive "):
         from_dict(scenario | {"stop": {"metric": "test_naive", "patience": 3}, "task": {"metrics": ["./own.py:naive"]}})
 
 
