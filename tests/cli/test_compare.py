@@ -1,4 +1,4 @@
-"""`fedsim compare`: what it prints, and what it refuses."""
+"""`fedsim compare`: its output and its errors."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_the_exit_code_is_that_of_the_worst_run(
         (["--set", "rounds=0"], "--set rounds=0: rounds: must be"),
     ],
 )
-def test_what_cannot_be_compared_is_refused_in_plain_words(
+def test_what_cannot_be_compared_is_rejected_in_plain_words(
     scenario: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], options: list[str], said: str
 ) -> None:
     assert main(["compare", scenario, "--out", str(tmp_path / "all"), *options]) == 2

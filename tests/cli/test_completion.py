@@ -1,4 +1,4 @@
-"""Completion in shells: the options, and the words that a shell is answered."""
+"""Shell completion: installing it, and the words that it offers."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def test_the_script_of_a_shell_is_shown(shell: str, capsys: pytest.CaptureFixtur
     assert "_FEDSIM_COMPLETE" in capsys.readouterr().out
 
 
-def test_a_shell_that_is_not_known_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_shell_that_is_not_known_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--show-completion", "csh"]) == 2
     assert "'bash'" in capsys.readouterr().err
 
 
-def test_where_no_shell_can_be_told_its_name_is_asked_for(
+def test_where_no_shell_can_be_reported_its_name_is_asked_for(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     from shellingham import ShellDetectionFailure
@@ -70,7 +70,7 @@ def test_installed_completion_completes_in_bash(tmp_path: Path, monkeypatch: pyt
     assert told.stdout.split() == ["verify"], told.stderr
 
 
-def test_a_home_that_cannot_be_written_is_told_in_one_line(
+def test_a_home_that_cannot_be_written_is_reported_in_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "home").write_text("a file")

@@ -1,4 +1,4 @@
-"""`fedsim data`: the table, the picture, and what it refuses."""
+"""`fedsim data`: the table, the figure and the errors."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_a_quadratic_has_no_picture(scenario: str, tmp_path: Path) -> None:
         data(scenario, set=options, out=tmp_path / "split.png")
 
 
-def test_a_picture_that_is_no_png_is_refused_before_loading(scenario: str, tmp_path: Path) -> None:
+def test_a_picture_that_is_no_png_is_rejected_before_loading(scenario: str, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"--out: .*\.png"):
         data(scenario, out=tmp_path / "split.svg")
 

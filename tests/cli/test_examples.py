@@ -1,4 +1,4 @@
-"""Every example that a command's `--help` shows runs, in a folder that has nothing but the repository's examples."""
+"""Every example in a command's `--help` runs in a folder that holds only the repository's examples."""
 
 from __future__ import annotations
 

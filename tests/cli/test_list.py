@@ -58,7 +58,7 @@ def test_on_a_terminal_of_80_columns_no_line_is_longer() -> None:
         assert " ".join(" ".join(lines).split()) == " ".join(" ".join(_table(members, None, {})).split())
 
 
-def test_an_unknown_word_is_refused_with_the_known_ones(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unknown_word_is_rejected_with_the_known_ones(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["list", "strategy"]) == 2
     err = capsys.readouterr().err
     assert "datasets" in err

@@ -111,7 +111,7 @@ def test_a_reader_that_goes_away_is_no_error() -> None:
         "serve --store LONG",
     ],
 )
-def test_a_name_that_is_too_long_is_refused_before_anything_happens(
+def test_a_name_that_is_too_long_is_rejected_before_anything_happens(
     words: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -123,7 +123,7 @@ def test_a_name_that_is_too_long_is_refused_before_anything_happens(
     assert [*tmp_path.iterdir()] == before
 
 
-def test_a_refusal_of_the_system_is_told_with_its_file(
+def test_an_error_of_the_system_is_reported_with_its_file(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def refuse(*_: object) -> None:

@@ -1,4 +1,4 @@
-"""The names under which fedsim is installed: a user's own folders do not get in its way, and no old name lingers."""
+"""The installed package names do not collide with a user's own folders."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_a_users_own_folders_break_no_host_on_ray(folder: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_other_missing_modules_are_told_as_ever(tmp_path: Path) -> None:
+def test_other_missing_modules_are_reported_as_ever(tmp_path: Path) -> None:
     done = python(tmp_path, "-c", "import fedsim, no_such_module")
     assert done.stderr.splitlines()[-1] == "ModuleNotFoundError: No module named 'no_such_module'"
 

@@ -56,7 +56,7 @@ def test_nothing_is_overwritten(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * 201])
-def test_a_name_that_no_scenario_may_have_is_refused(name: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_name_that_no_scenario_may_have_is_rejected(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["new", name, "--out", "s.yaml"]) == 2
     assert re.search(r"name: .*\b200\b", capsys.readouterr().err)
     assert not Path("s.yaml").exists()

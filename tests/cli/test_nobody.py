@@ -1,4 +1,4 @@
-"""Worlds in which nobody takes part, figures of odd names, terminals of few letters: told, drawn, replaced."""
+"""Warnings about runs without participants and options without effect; unusual names and terminal encodings."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def write(folder: Path, **sections: Any) -> str:
 
 
 @pytest.mark.parametrize("case", EMPTY)
-def test_a_world_without_anybody_is_told_before_and_after(
+def test_a_world_without_anybody_is_reported_before_and_after(
     case: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     sections, why = EMPTY[case]
@@ -93,7 +93,7 @@ def test_a_world_without_anybody_is_told_before_and_after(
         ],
     ],
 )
-def test_a_study_without_anybody_is_told_before_and_after(
+def test_a_study_without_anybody_is_reported_before_and_after(
     command: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     name, *options = command
@@ -104,7 +104,7 @@ def test_a_study_without_anybody_is_told_before_and_after(
     assert "nobody took part in any of 6 rounds" in told
 
 
-def test_a_deadline_that_only_the_run_shows_is_told_with_how_many_missed_it(tmp_path: Path) -> None:
+def test_a_deadline_that_only_the_run_shows_is_reported_with_how_many_missed_it(tmp_path: Path) -> None:
     scenario = write(tmp_path, devices={"up_bytes_per_s": 0.001, "deadline_s": 1})
     assert main(["run", scenario, "-q", "--out", str(tmp_path / "run")]) == 0
     told = json.loads((tmp_path / "run" / "summary.json").read_text())["empty"]
@@ -133,7 +133,7 @@ def test_a_world_with_somebody_is_told_nothing(tmp_path: Path, capsys: pytest.Ca
         ({"stop": STOP | {"patience": 3}, "evaluate": {"every": 2}}, "stop.patience: warning: "),
     ],
 )
-def test_an_option_without_effect_is_told(
+def test_an_option_without_effect_is_reported(
     sections: dict[str, Any], why: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["validate", write(tmp_path, **sections)]) == 0

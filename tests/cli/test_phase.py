@@ -1,4 +1,4 @@
-"""`fedsim phase`: which strategy errs least in which world, and what real runs say of the borders."""
+"""`fedsim phase`: the strategy with the smallest error in each setting, and the runs that check the borders."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def test_bias_counts_the_more_the_more_updates_are_added_up() -> None:
     assert [Cell(0, 0, 0, 0, errors, updates).winner for updates in (1, 100)] == ["biased", "noisy"]
 
 
-def test_borders_are_where_neighbours_have_other_winners_and_pass_over_what_is_open() -> None:
+def test_borders_are_where_neighbors_have_other_winners_and_pass_over_what_is_open() -> None:
     a, b, none = ({"a": [x, x, x], "b": [y, y, y]} for x, y in ((1.0, 2.0), (2.0, 1.0), (1.0, 1.0)))
     row = [cell(0, 0, **a), cell(1, 0, **none), cell(2, 0, **b), cell(3, 0, **b)]
     assert [(one.column, winner, other) for one, winner, other in borders(row)] == [(0, "a", "b"), (2, "b", "a")]

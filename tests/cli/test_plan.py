@@ -1,4 +1,4 @@
-"""fedsim plan: sources of values, cohorts, memory, time, and a refusal with numbers."""
+"""`fedsim plan`: the origin of each value, the estimates of cohorts, memory and time, and capacity errors."""
 
 from pathlib import Path
 
@@ -68,7 +68,7 @@ def test_a_schedule_that_knows_no_probability_is_counted(scenario: Path) -> None
     assert (found.expected, found.empty, found.exact) == (1.0, 0.5, False)
 
 
-def test_memory_is_told_by_what_takes_it(scenario: Path) -> None:
+def test_memory_is_reported_by_what_takes_it(scenario: Path) -> None:
     found = plan(load(scenario, ["checkpoint={every: 5, keep: 2}"]), probe_rounds=0)
     needs = {need.name: need for need in found.needs}
     assert needs["server state"].count == 2 * 8 + 4  # H in float64, and who has been seen
@@ -93,7 +93,7 @@ def test_a_probe_estimates_the_whole(scenario: Path) -> None:
     assert found.total_s >= found.speed.startup_s + 200 * found.speed.round_s
 
 
-def test_what_cannot_fit_is_refused_with_numbers_and_not_probed(
+def test_what_cannot_fit_is_rejected_with_numbers_and_not_probed(
     scenario: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(planning, "free_ram", lambda: 100)
@@ -106,6 +106,6 @@ def test_what_cannot_fit_is_refused_with_numbers_and_not_probed(
     assert "`memory: {tier: disk}`" in captured.err
 
 
-def test_a_wrong_scenario_is_refused_as_a_run_would(scenario: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_wrong_scenario_is_rejected_as_a_run_would(scenario: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", str(scenario), "--set", "strategy.name=fedstall"]) == 2
     assert "did you mean 'fedstale'" in capsys.readouterr().err.lower().replace("fedstale?", "'fedstale'?")

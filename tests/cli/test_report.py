@@ -1,4 +1,4 @@
-"""fedsim report: from runs to a file."""
+"""`fedsim report` writes runs to a file."""
 
 from pathlib import Path
 from typing import Any
@@ -62,7 +62,7 @@ def test_a_run_folder_finds_its_store(home: Path, monkeypatch: pytest.MonkeyPatc
         (["a", "--out", "r.html"], "a: several run ids"),
     ],
 )
-def test_a_wrong_report_is_refused_and_writes_nothing(
+def test_a_wrong_report_is_rejected_and_writes_nothing(
     home: Path, capsys: pytest.CaptureFixture[str], args: list[str], words: str
 ) -> None:
     assert main(["report", *args]) == 2

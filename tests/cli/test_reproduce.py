@@ -1,4 +1,4 @@
-"""`fedsim reproduce`: a verdict on every claim, and what a card may not say."""
+"""`fedsim reproduce`: the verdict on each claim, and errors in cards."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def test_the_same_command_again_trains_nothing_and_finds_the_same(ran: Path) -> 
         ("card:\n", "cart:\n", "12:1: cart: unknown key; did you mean 'card'?"),
     ],
 )
-def test_a_mistake_in_a_card_is_told_with_its_place(
+def test_a_mistake_in_a_card_is_reported_with_its_place(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], old: str, new: str, said: str
 ) -> None:
     path = tmp_path / "card.yaml"

@@ -1,4 +1,4 @@
-"""Names that strangers gave neither steer a terminal nor become formulas."""
+"""Untrusted names cannot inject terminal escape codes or spreadsheet formulas."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""`fedsim run`: what a newcomer sees, and what he is told when something is wrong."""
+"""`fedsim run`: its output and its error messages."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_values_are_set_on_the_command_line(scenario: Scenario) -> None:
     assert "lr: 0.1" in Path("x/scenario.yaml").read_text()
 
 
-def test_the_same_folder_twice_is_refused_with_2_unless_overwrite_is_said(
+def test_the_same_folder_twice_is_rejected_with_2_unless_overwrite_is_said(
     scenario: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = ["run", str(scenario()), "--out", "x", "-q"]
@@ -93,7 +93,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("case", WRONG)
-def test_a_wrong_scenario_is_refused_with_2_in_plain_lines_and_leaves_no_folder(
+def test_a_wrong_scenario_is_rejected_with_2_in_plain_lines_and_leaves_no_folder(
     case: str, scenario: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
     text, told = WRONG[case]
@@ -106,14 +106,14 @@ def test_a_wrong_scenario_is_refused_with_2_in_plain_lines_and_leaves_no_folder(
     assert not Path("runs").exists()
 
 
-def test_all_problems_are_told_at_once(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_problems_are_reported_at_once(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     text = TOY.replace("rounds: 3", "rounds: 0").replace("lr: 0.5", "lr: fast") + "sead: 1\n"
     assert main(["run", str(scenario(text))]) == 2
     assert len(capsys.readouterr().err.splitlines()) == 3
 
 
 @pytest.mark.parametrize("path", ["missing.yaml", "."])
-def test_a_missing_file_and_a_folder_are_refused_with_2(
+def test_a_missing_file_and_a_folder_are_rejected_with_2(
     path: str, scenario: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
     scenario()

@@ -66,7 +66,7 @@ def test_the_grid_is_run_whole_and_the_exit_code_is_the_worst(swept: tuple[Path,
     assert table["error"].notna().tolist() == [False, False, True, True] * 2
 
 
-def test_a_run_of_a_sweep_has_the_bits_of_the_run_alone(swept: tuple[Path, int], tmp_path: Path) -> None:
+def test_a_run_of_a_sweep_has_the_results_of_the_run_alone(swept: tuple[Path, int], tmp_path: Path) -> None:
     table = pd.read_csv(swept[0] / "sweep.csv")
     alone = fedsim.run({**NOISY, "seed": 2}, out=tmp_path / "alone", strategy={"name": "mifa", "server_lr": 0.5})
     assert table.loc[5, "params_sha256"] == alone.summary["params_sha256"]
@@ -168,7 +168,7 @@ def test_who_holds_signals_back_holds_them_back_from_a_sweep(tmp_path: Path) -> 
     assert pd.read_csv(tmp_path / "all" / "sweep.csv")["status"].tolist() == ["completed", "completed"]
 
 
-def test_every_wrong_combination_is_refused_before_anything_runs(tmp_path: Path) -> None:
+def test_every_wrong_combination_is_rejected_before_anything_runs(tmp_path: Path) -> None:
     whole = {**NOISY, "sweep": {"strategy.name": ["fedavg", "fedvrap"], "client.lr": [0.1, -1]}}
     with pytest.raises(ScenarioError) as refused:
         sweep(whole, out=tmp_path / "all")

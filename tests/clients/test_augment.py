@@ -1,4 +1,4 @@
-"""Crop and flip: their laws, and that nothing but (seed, round, client, step, position) decides."""
+"""Random crops and flips: their distributions, and that they depend only on (seed, round, client, step, position)."""
 
 from __future__ import annotations
 
@@ -108,6 +108,6 @@ def test_a_step_gathered_in_another_chunk_is_augmented_the_same(monkeypatch: pyt
         assert np.array_equal(whole.deltas, train(Linear(), replace(work, lane=lane), data, EVERYONE).deltas)
 
 
-def test_what_is_no_image_is_refused() -> None:
+def test_what_is_no_image_is_rejected() -> None:
     with pytest.raises(ScenarioError, match="needs images"):
         collect(Trainer(Linear(), LocalWork(augment=("flip",)), ragged((6,)), seed=1), EVERYONE)

@@ -1,4 +1,4 @@
-"""The draw of local batches: who sees which examples when, as a function of (seed, round, client)."""
+"""Local batches are a function of (seed, round, client)."""
 
 from __future__ import annotations
 

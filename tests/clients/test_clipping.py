@@ -1,4 +1,4 @@
-"""What one client can do to a sum is bounded, and nothing else changes."""
+"""Update clipping bounds each client's contribution and changes nothing else."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_no_row_is_longer_than_the_bound_and_short_ones_keep_their_bits() -> Non
     np.testing.assert_allclose(rows, before * np.minimum(1, 0.7 / was)[:, None], rtol=1e-6)
 
 
-def test_what_is_not_finite_stays_to_be_told() -> None:
+def test_what_is_not_finite_stays_to_be_reported() -> None:
     rows = np.array([[np.nan, 9.0], [np.inf, 1.0], [6.0, 8.0]], np.float32)
     shorten(rows, 1.0)
     np.testing.assert_array_equal(rows[:2], np.array([[np.nan, 9.0], [np.inf, 1.0]], np.float32))
@@ -77,7 +77,7 @@ def test_one_client_moves_the_sum_by_no_more_than_the_bound() -> None:
         assert np.linalg.norm(moved) <= 1.0 + 1e-12
 
 
-def test_a_bound_that_nobody_reaches_changes_no_bit_and_a_tight_one_does(tmp_path: Path) -> None:
+def test_a_bound_that_nobody_reaches_changes_no_result_and_a_tight_one_does(tmp_path: Path) -> None:
     loose = {**WORLD, "client": {**WORLD["client"], "clip_update": 1e6}}
     free, wide, tight = (
         fedsim.run(one, out=tmp_path / name) for name, one in (("free", WORLD), ("wide", loose), ("tight", CLIPPED))
@@ -91,7 +91,7 @@ def test_nodes_that_share_a_stream_clip_as_if_alone(tmp_path: Path, monkeypatch:
     assert sha(fedsim.run(CLIPPED, out=tmp_path / "alone")) == sha(shared)
 
 
-def test_a_resumed_run_ends_with_the_bits_of_the_whole(tmp_path: Path) -> None:
+def test_a_resumed_run_ends_with_the_results_of_the_whole(tmp_path: Path) -> None:
     fedsim.run(CLIPPED, out=tmp_path / "parts", rounds=2)
     whole = fedsim.run(CLIPPED, out=tmp_path / "whole")
     assert sha(resume(tmp_path / "parts", rounds=4)) == sha(whole)
@@ -99,7 +99,7 @@ def test_a_resumed_run_ends_with_the_bits_of_the_whole(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
-def test_processes_end_with_the_bits_of_the_serial_run(tmp_path: Path) -> None:
+def test_processes_end_with_the_results_of_the_serial_run(tmp_path: Path) -> None:
     hosts = {**CLIPPED, "engine": {"kind": "processes", "hosts": 2}}
     assert sha(fedsim.run(hosts, out=tmp_path / "hosts")) == sha(fedsim.run(CLIPPED, out=tmp_path / "serial"))
 
@@ -108,14 +108,14 @@ def test_a_personal_model_is_not_sent_and_not_clipped() -> None:
     assert personal_work(LocalWork(clip_update=1.0), 2).clip_update is None
 
 
-def test_gossip_is_refused_and_the_default_is_no_part_of_a_run() -> None:
+def test_gossip_is_rejected_and_the_default_is_no_part_of_a_run() -> None:
     with pytest.raises(ScenarioError, match=r"client\.clip_update: .*gossip"):
         from_dict({**CLIPPED, "strategy": {"name": "gossip", "topology": {"kind": "ring"}}})
     null = {**WORLD, "client": {**WORLD["client"], "clip_update": None}}
     assert scenario_hash(from_dict(null)) == scenario_hash(from_dict(WORLD)) != scenario_hash(from_dict(CLIPPED))
 
 
-def test_buffers_that_travel_are_refused_and_others_are_not() -> None:
+def test_buffers_that_travel_are_rejected_and_others_are_not() -> None:
     def trainer(buffers: Any) -> Trainer:
         return Trainer(Normalised(buffers=buffers), LocalWork(clip_update=1.0), ragged((4, 4)), seed=1)
 

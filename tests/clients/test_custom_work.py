@@ -1,4 +1,4 @@
-"""Local work by a user's class: what it is given, what is kept for it, and how its mistakes are told."""
+"""Custom local training: its arguments, its persistent state and its errors."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize(("made", "text"), MISTAKES.items(), ids=[made.__name__ for made in MISTAKES])
-def test_a_mistake_is_told_in_one_line_with_the_users_file_and_line(made: type[Any], text: str) -> None:
+def test_a_mistake_is_reported_in_one_line_with_the_users_file_and_line(made: type[Any], text: str) -> None:
     before = os.getcwd()
     lanes, done = deliver(made(), np.array([0, 1]))
     assert not lanes
@@ -296,7 +296,7 @@ def test_a_delta_needs_no_buffers_that_stand_still() -> None:
     assert lane.buffers.tolist() == [[1, 1, 1]]
 
 
-def test_a_delta_that_loses_the_statistics_of_a_copy_is_refused() -> None:
+def test_a_delta_that_loses_the_statistics_of_a_copy_is_rejected() -> None:
     taught = trainer(Copied(parameters), model=Normalised())
     with pytest.raises(PluginError, match=r"norm\.running_mean.*Work\(net\)"):
         list(taught.lanes(taught.initial(), np.array([5]), 1))

@@ -32,7 +32,7 @@ def test_loss_and_accuracy_are_those_of_the_definition() -> None:
     assert found["accuracy"] == (logits.argmax(1) == test.y).mean()
 
 
-def test_evaluating_twice_gives_the_same_bits_and_draws_nothing() -> None:
+def test_evaluating_twice_gives_identical_results_and_draws_nothing() -> None:
     evaluator = Evaluator(Cnn(), ragged((1, 8, 8)), UNIFORM)
     params = np.random.default_rng(0).standard_normal(59_300).astype(np.float32)
     state = torch.get_rng_state()
@@ -49,6 +49,6 @@ def test_a_quadratic_is_evaluated_by_its_objective_and_its_optimum() -> None:
     assert found == {"loss": 5.5, "distance": 2.0}
 
 
-def test_data_without_a_held_out_split_is_refused() -> None:
+def test_data_without_a_held_out_split_is_rejected() -> None:
     with pytest.raises(ScenarioError, match="data: "):
         Evaluator(Linear(), replace(ragged((6,)), test=None), UNIFORM)

@@ -1,4 +1,4 @@
-"""The kernels carry out the same local work: the plain loop is held to torch.optim.SGD, the lanes to the loop."""
+"""The sequential kernel matches `torch.optim.SGD`, and the batched kernels match the sequential one."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_the_stack_equals_torch_func(name: str) -> None:
     ids=["plain", "momentum"],
 )
 @pytest.mark.parametrize("name", MODELS)
-def test_the_plain_loop_is_torchs_sgd_bit_for_bit(name: str, options: dict[str, Any]) -> None:
+def test_the_plain_loop_is_torchs_sgd_exactly(name: str, options: dict[str, Any]) -> None:
     model, shape = MODELS[name]
     data = ragged(shape, np.array([5, 3]))
     work = LocalWork(batch_size=2, lr=0.05, lr_decay=0.5, lane=1, local_steps=3, **options)
@@ -156,7 +156,7 @@ def test_losses_are_means_over_the_points_visited() -> None:
 
 
 @pytest.mark.parametrize("name", KERNELS)
-def test_the_same_call_gives_the_same_bits_wherever_the_parameters_lie(name: str) -> None:
+def test_the_same_call_gives_identical_results_wherever_the_parameters_lie(name: str) -> None:
     model, lane = KERNELS[name]
     trainer = Trainer(model, LocalWork(batch_size=4, lr=0.1, lane=lane), ragged((2, 4, 4)), seed=7)
     params = trainer.initial()

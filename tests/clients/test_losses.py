@@ -1,4 +1,4 @@
-"""Whatever the loss: the lanes carry out the plain loop, and the stack's derivatives written by hand are autograd's."""
+"""For every loss, the batched kernels match the sequential one, and the hand-written gradients match autograd."""
 
 from __future__ import annotations
 

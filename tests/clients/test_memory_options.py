@@ -120,7 +120,7 @@ def count_saved_bytes(trainer):
 
 
 @pytest.mark.slow
-def test_checkpointing_saves_activations_and_changes_no_bit():
+def test_checkpointing_saves_activations_and_changes_no_result():
     model = custom("Blocks", norm=True, dropout=0.2)
     plain, lean = trainer_of(model, local_steps=3), trainer_of(model, local_steps=3, gradient_checkpointing=True)
     expected, found = train(plain), train(lean)

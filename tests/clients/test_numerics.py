@@ -1,4 +1,4 @@
-"""The ground that bits stand on."""
+"""The numerical settings that make results bitwise reproducible."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ def test_pinning_holds_one_thread_and_one_branch_and_says_what_the_machine_is() 
         ("import torch; torch.ones(64, 64) @ torch.ones(64, 64); import fedsim", False),
     ],
 )
-def test_a_product_before_a_run_moves_no_bit_where_fedsim_was_imported_and_else_is_told(lines: str, held: bool) -> None:
+def test_a_product_before_a_run_moves_no_result_where_fedsim_was_imported_and_else_is_reported(
+    lines: str, held: bool
+) -> None:
     code = f"{lines}\nfrom fedsim.clients.numerics import pin\nprint(pin()['mkl_cbwr'], pin()['mkl_cbwr'])"
     environment = {name: value for name, value in os.environ.items() if name != "MKL_CBWR"}
     ran = subprocess.run([sys.executable, "-c", code], env=environment, check=True, capture_output=True, text=True)
@@ -70,7 +72,7 @@ def test_memory_that_a_step_frees_is_there_for_the_next() -> None:
 
 
 @pytest.mark.slow
-def test_the_number_of_cores_moves_no_bit_of_a_long_product() -> None:
+def test_the_number_of_cores_moves_no_result_of_a_long_product() -> None:
     code = """
 import hashlib, numpy as np
 from fedsim.clients.numerics import pin

@@ -1,4 +1,4 @@
-"""Optimisers and clipping of the local work: the plain loop against torch.optim, the lanes against the loop."""
+"""Client optimizers and gradient clipping match `torch.optim` in every kernel."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def torchs(
 @pytest.mark.slow
 @pytest.mark.parametrize("clip", [pytest.param(None, marks=pytest.mark.full), 0.7])
 @pytest.mark.parametrize(("name", "given"), CASES, ids=str)
-def test_the_plain_loop_is_torchs_optimiser_bit_for_bit(name: str, given: dict[str, Any], clip: float | None) -> None:
+def test_the_plain_loop_is_torchs_optimizer_exactly(name: str, given: dict[str, Any], clip: float | None) -> None:
     model, shape = Mlp(hidden=(5,)), (2, 3)
     work = LocalWork(optimizer=name, batch_size=4, lr=0.05, lane=1, local_epochs=3, clip_norm=clip, **given)
     trainer = Trainer(model, work, ragged(shape), seed=7)
@@ -110,7 +110,7 @@ def test_a_lane_equals_the_plain_loop(name: str, given: dict[str, Any], kernel: 
 
 @pytest.mark.parametrize("kernel", MODELS)
 @pytest.mark.parametrize("name", optimizers.catalogue())
-def test_what_an_optimiser_kept_goes_on(name: str, kernel: str) -> None:
+def test_what_an_optimizer_kept_goes_on(name: str, kernel: str) -> None:
     model, shape, lane = MODELS[kernel]
     data, clients = ragged(shape, np.array([3, 4, 2])), np.arange(3)
     work = LocalWork(optimizer=name, batch_size=4, lr=0.05, lane=lane, local_steps=1, **OPTIONS[name][0])

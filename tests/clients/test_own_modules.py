@@ -1,4 +1,4 @@
-"""Modules of somebody's own: how they train, what is found by trying them, and what is refused in plain words."""
+"""Custom modules: how they train, which properties a trial detects, and which modules are rejected."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ def test_a_ragged_lane_of_an_own_module_equals_the_plain_loop(model: OwnModule) 
 
 
 @pytest.mark.parametrize("work", [WORK, replace(WORK, momentum=0.9)], ids=["plain", "momentum"])
-def test_layers_by_hand_train_as_the_shipped_mlp_bit_for_bit(work: LocalWork) -> None:
+def test_layers_by_hand_train_as_the_shipped_mlp_exactly(work: LocalWork) -> None:
     own, shipped = trainer(Written(make=ByHand), work), trainer(Mlp(hidden=(64, 64)), work)
     start = own.initial()
     assert own.plan.kernel == shipped.plan.kernel == "stack"
@@ -349,7 +349,7 @@ def misbuilt(features: int, classes: int) -> nn.Module:
     ],
     ids=lambda value: None if isinstance(value, str) else getattr(value, "__name__", None),
 )
-def test_a_module_that_cannot_be_trained_is_refused_in_one_line(make: Any, message: str) -> None:
+def test_a_module_that_cannot_be_trained_is_rejected_in_one_line(make: Any, message: str) -> None:
     with pytest.raises(ScenarioError, match=message) as caught:
         trainer(Written(make=make))
     assert all(line.startswith("model: written") for line in str(caught.value).splitlines())

@@ -1,4 +1,4 @@
-"""Kernel and lane are chosen by a formula of model, batch size and device type."""
+"""The kernel and the lane size depend only on the model, the batch size and the device type."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_a_lane_holds_at_least_one_and_at_most_the_longest() -> None:
     assert (fit(10, 100), fit(100, 30), fit(1 << 60, 1)) == (1, 3, LONGEST)
 
 
-def test_the_choice_is_told_in_one_line() -> None:
+def test_the_choice_is_reported_in_one_line() -> None:
     text = Trainer(Linear(), LocalWork(lane=3), ragged((6,)), seed=1).describe()
     assert text == "stack, 3 clients a lane on cpu (client.lane is 3)"
 

@@ -1,4 +1,4 @@
-"""Local work on quadratics, where everything can be written down."""
+"""Local training on quadratic objectives, against closed forms."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_noise_depends_on_seed_round_client_and_step_alone() -> None:
     assert not np.isin(two, noise).any()
 
 
-def test_a_lane_of_any_length_gives_the_same_bits() -> None:
+def test_a_lane_of_any_length_gives_identical_results() -> None:
     data = quadratic(np.random.default_rng(0).standard_normal((20, 3)), noise=0.3)
     wanted = train(data, [1.0, 2.0, 3.0], np.arange(20), lr=0.1, local_steps=4, momentum=0.5)
     got = train(data, [1.0, 2.0, 3.0], np.arange(20), lr=0.1, local_steps=4, momentum=0.5, lane=3)

@@ -1,4 +1,4 @@
-"""What goes into every gradient beside the loss: the same in every kernel, and nothing where it is nothing."""
+"""The terms that corrections add to each gradient are the same in every kernel, and a zero term has no effect."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def shifted(one: Trainer, scale: float = 0.5, pull: float = 0.0, rate: float = 1
 
 @each_kernel
 @pytest.mark.parametrize("work", WORKS)
-def test_a_shift_of_zero_changes_no_bit(kernel: str, work: str) -> None:
+def test_a_shift_of_zero_changes_no_result(kernel: str, work: str) -> None:
     one = trainer(kernel, **WORKS[work])
     plain, zero = collect(one, EVERYONE), collect(one, EVERYONE, given=shifted(one, 0.0))
     assert zero.deltas.tobytes() == plain.deltas.tobytes()
@@ -64,7 +64,7 @@ def test_lanes_shift_as_the_plain_loop_does(kernel: str, work: str) -> None:
 
 
 @each_kernel
-def test_a_pull_is_fedprox_bit_for_bit(kernel: str) -> None:
+def test_a_pull_is_fedprox_exactly(kernel: str) -> None:
     pulled, proximal = trainer(kernel), trainer(kernel, proximal_mu=0.3)
     one = collect(pulled, EVERYONE, given=lambda clients: Given(pull=0.3))
     assert one.deltas.tobytes() == collect(proximal, EVERYONE).deltas.tobytes()

@@ -1,4 +1,4 @@
-"""A client's bits do not depend on the company that it trains in: lanes in one stream equal lanes alone."""
+"""A client's result does not depend on which other clients train in the same batch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients that send differences of the loss along drawn directions: their mathematics, their bytes, their replay."""
+"""Zeroth-order training: the gradient estimates, the message sizes and their replay."""
 
 from __future__ import annotations
 
@@ -153,13 +153,13 @@ def test_other_engines_have_the_same_scalars(kind: str, tmp_path: Path) -> None:
         ({"strategy": {"name": "gossip"}}, "client.work: starts from a server's model"),
     ],
 )
-def test_what_does_not_go_with_scalars_is_refused(changes: dict[str, Any], text: str) -> None:
+def test_what_does_not_go_with_scalars_is_rejected(changes: dict[str, Any], text: str) -> None:
     with pytest.raises(ScenarioError) as told:
         from_dict({**WORLD, **changes})
     assert text in str(told.value)
 
 
-def test_buffers_that_would_travel_beside_the_numbers_are_refused_before_the_run() -> None:
+def test_buffers_that_would_travel_beside_the_numbers_are_rejected_before_the_run() -> None:
     scenario = from_dict(WORLD)
     with pytest.raises(ScenarioError, match=r"client\.work: .* write model\.buffers: frozen"):
         build(replace(scenario, model=Normalised()))

@@ -1,4 +1,4 @@
-"""Run a scenario on a cluster as soon as its machines are there; hold in a round until a line comes in.
+"""Run a scenario as soon as the cluster's machines have joined. Pause in one round until a line arrives on stdin.
 
 python driver.py SCENARIO.json OUT ADDRESS MACHINES ROUND
 """

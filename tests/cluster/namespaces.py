@@ -1,4 +1,4 @@
-"""Machines on one machine: network namespaces around a bridge, which has a namespace of its own. Needs root."""
+"""Simulate several machines with network namespaces that are connected by a bridge. Needs root."""
 
 from __future__ import annotations
 

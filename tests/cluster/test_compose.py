@@ -1,4 +1,4 @@
-"""The compose file, as Debian's docker-compose reads it: without secrets it is refused, and nothing is open outside."""
+"""The compose file, as docker-compose reads it: it requires secrets and opens ports only on the loopback interface."""
 
 from __future__ import annotations
 

@@ -96,7 +96,7 @@ def _summary(run: subprocess.Popen[str], folder: Path, net: Network) -> Any:
     return json.loads(summary.read_text())
 
 
-def test_flwr_run_in_flowers_simulation_gives_the_bits_of_one_process(machine: Machine, tmp_path: Path) -> None:
+def test_flwr_run_in_flowers_simulation_gives_the_serial_results(machine: Machine, tmp_path: Path) -> None:
     serial = fedsim.run(WORLD, engine__kind="serial", out=tmp_path / "serial").summary
     (Path(machine.net.environment["FLWR_HOME"]) / "config.toml").unlink()  # Flower writes its own, with two SuperNodes
     _superlink(machine, "--simulation")
@@ -106,7 +106,7 @@ def test_flwr_run_in_flowers_simulation_gives_the_bits_of_one_process(machine: M
 
 
 @pytest.mark.full
-def test_supernodes_give_the_bits_of_one_process_one_of_them_killed_and_one_joining_late(
+def test_supernodes_give_the_serial_results_one_of_them_killed_and_one_joining_late(
     machine: Machine, tmp_path: Path
 ) -> None:
     serial = fedsim.run(WORLD, out=tmp_path / "serial").summary

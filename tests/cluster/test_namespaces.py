@@ -1,4 +1,4 @@
-"""Runs over several machines, each a network namespace: the bits of one process, also when a machine is cut off."""
+"""A run on several machines equals the serial run, also when a machine is disconnected."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def _summary(driver: Any, net: Network) -> Any:
 
 
 @pytest.mark.parametrize("name", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale"])
-def test_a_machine_cut_off_in_the_middle_and_one_that_joins_late_change_no_bit(
+def test_a_machine_cut_off_in_the_middle_and_one_that_joins_late_change_no_result(
     name: str, net: Network, tmp_path: Path
 ) -> None:
     scenario = WORLD | {"strategy": {"name": name}}

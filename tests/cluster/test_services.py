@@ -1,4 +1,4 @@
-"""The compose file's own commands, each on a machine of its own: a run, its page, and Prometheus reading it."""
+"""Run the compose file's commands, each in its own network namespace: a run, the dashboard and Prometheus."""
 
 from __future__ import annotations
 

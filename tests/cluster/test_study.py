@@ -1,4 +1,4 @@
-"""A study over three machines ends complete, each run once, though its driver is killed, and one of the machines."""
+"""A study on three machines completes each run exactly once, although its driver and one machine are killed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`fedsim check`: what keeps the laws passes, and each seeded fault breaks the law that it is about, by name."""
+"""`fedsim check`: correct components pass, and each seeded fault fails the check that it violates."""
 
 from __future__ import annotations
 

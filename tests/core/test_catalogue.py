@@ -1,4 +1,4 @@
-"""A new strategy, process, dataset, partition, model, metric or sink is one file: no list is edited."""
+"""Adding a strategy, process, dataset, partition, model, metric or sink takes one file and no registration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is published: a source distribution with all that belongs to it, from which a wheel comes that works."""
+"""The source distribution is complete, and a wheel built from it works."""
 
 from __future__ import annotations
 

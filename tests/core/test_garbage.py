@@ -1,4 +1,4 @@
-"""A process that ends without its last collections leaves no open file unwritten."""
+"""Skipping the final garbage collections does not lose unflushed files."""
 
 import subprocess
 import sys

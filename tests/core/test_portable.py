@@ -1,4 +1,4 @@
-"""Other systems: what Linux alone has is missed by nothing that a serial run needs, and psutil answers for /proc."""
+"""A serial run needs no Linux-only feature, and psutil replaces /proc on other systems."""
 
 import os
 import re

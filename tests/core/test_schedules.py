@@ -1,4 +1,4 @@
-"""Schedules of a rate against their closed forms, and against torch's own where torch has them."""
+"""Learning rate schedules match their closed forms and PyTorch's schedulers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A state comes back from a checkpoint's arrays as the value that it was."""
+"""A state survives the round trip through a checkpoint's arrays."""
 
 from __future__ import annotations
 

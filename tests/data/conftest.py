@@ -1,4 +1,4 @@
-"""Writers of tiny files in the formats that datasets come in."""
+"""Functions that write tiny dataset files in the published formats."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Examples of one's own reach their clients, and keys beside them are heeded or refused."""
+"""Custom datasets reach their clients, and the other `data` keys are either applied or rejected."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_every_client_has_something_to_train_on(given: dict[str, Any], keys: dic
     ("key", "value"),
     [("partition", Natural()), ("divide_by", 255.0), ("test_per_client", 0.5), ("layout", "channels_last")],
 )
-def test_keys_that_client_data_do_not_heed_are_refused(key: str, value: Any) -> None:
+def test_keys_that_client_data_do_not_heed_are_rejected(key: str, value: Any) -> None:
     with pytest.raises(ScenarioError, match=f"^data.{key}: .* returns ClientData"):
         load(load((X, Y), clients=4), **{key: value})
 
@@ -63,7 +63,7 @@ TIMES = 1.7e9 + np.arange(30.0)
         ((X.astype(np.uint8), Y, X, Y), "x is in uint8, x_test in float32"),
     ],
 )
-def test_numbers_that_would_be_others_in_training_are_refused(found: Any, told: str) -> None:
+def test_numbers_that_would_be_others_in_training_are_rejected(found: Any, told: str) -> None:
     with pytest.raises(ScenarioError, match=told):
         load(found, clients=4, divide_by=255.0)
 

@@ -1,4 +1,4 @@
-"""IDX and CIFAR folders: what they hold arrives as it is, and what is wrong with them is named."""
+"""IDX and CIFAR folders: the data is read unchanged, and errors name the file and the cause."""
 
 from __future__ import annotations
 
@@ -181,13 +181,13 @@ def test_missing_cifar_files_are_all_named(cifar_folder: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 3072, 4 * 3073 - 1])
-def test_a_truncated_cifar_file_is_refused(cifar_folder: Path, size: int) -> None:
+def test_a_truncated_cifar_file_is_rejected(cifar_folder: Path, size: int) -> None:
     (cifar_folder / "data_batch_2.bin").write_bytes(bytes(size))
     with pytest.raises(ScenarioError, match=rf"data_batch_2\.bin .*\b{size}\b.*\b3073"):
         Cifar(path=str(cifar_folder), clients=2).load(seed=1)
 
 
-def test_a_cifar_label_out_of_range_is_refused(cifar_folder: Path) -> None:
+def test_a_cifar_label_out_of_range_is_rejected(cifar_folder: Path) -> None:
     (cifar_folder / "test_batch.bin").write_bytes(bytes([10]) + bytes(3072))
     with pytest.raises(ScenarioError, match=r"test_batch\.bin .*\b10\b.*0\.\.9"):
         Cifar(path=str(cifar_folder), clients=2).load(seed=1)
@@ -218,7 +218,7 @@ def damaged_femnist(folder: Path) -> Femnist:
         (damaged_femnist, "LEAF file"),
     ],
 )
-def test_damaged_files_are_told_before_a_run(
+def test_damaged_files_are_reported_before_a_run(
     kind: Callable[[Path], Any], told: str, idx_folder: Path, cifar_folder: Path, tmp_path: Path
 ) -> None:
     folder = {damaged_idx: idx_folder, damaged_cifar: cifar_folder}.get(kind, tmp_path / "leaf")

@@ -1,4 +1,4 @@
-"""Frames give the columns that are named, whatever the names are, and wherever the frame stands."""
+"""Data frames: the named columns are selected, for any column names and any position of the frame."""
 
 from __future__ import annotations
 

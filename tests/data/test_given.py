@@ -1,4 +1,4 @@
-"""Every kind of examples that foreign code may give is the same client data; what it may not give is told in a line."""
+"""All supported return types of a custom dataset give the same client data, and the others give a one-line error."""
 
 from __future__ import annotations
 
@@ -187,7 +187,7 @@ WRONG: dict[str, tuple[Callable[[], Any], dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-def test_what_is_no_data_is_told_with_its_line(wrong: str) -> None:
+def test_what_is_no_data_is_reported_with_its_line(wrong: str) -> None:
     code, keys, expected = WRONG[wrong]
     with pytest.raises(ScenarioError, match=f"^data.dataset: .*test_given.py:[0-9]+.*{expected}") as told:
         load(code, **keys)
@@ -199,7 +199,7 @@ def test_a_frame_with_a_column_called_label_needs_not_name_it() -> None:
     np.testing.assert_array_equal(named.y, found.y)
 
 
-def test_keys_that_do_not_fit_the_examples_are_told() -> None:
+def test_keys_that_do_not_fit_the_examples_are_reported() -> None:
     with pytest.raises(ScenarioError, match=r"data.layout: .* \(30, 3\)"):
         load((X, Y), layout="channels_last")
     with pytest.raises(ScenarioError, match=r"data.partition: .* has client IDs"):
@@ -244,7 +244,7 @@ def test_a_class_is_asked_for_its_examples_with_what_it_names(found: Any) -> Non
     np.testing.assert_array_equal(load(found).x, X)
 
 
-def test_a_class_that_asks_for_something_else_is_refused() -> None:
+def test_a_class_that_asks_for_something_else_is_rejected() -> None:
     class Asks:
         def load(self, url: str) -> Any:
             return X, Y
@@ -369,7 +369,7 @@ def test_items_of_a_derived_dataset_are_its_own() -> None:
         ({"x": np.ma.masked_less(X, 0)}, "x has masked"),
     ],
 )
-def test_arrays_that_would_be_passed_over_are_told(more: dict[str, Any], told: str) -> None:
+def test_arrays_that_would_be_passed_over_are_reported(more: dict[str, Any], told: str) -> None:
     found = {"x": X, "y": Y, **more}
     for given in (found, [found]):
         with pytest.raises(InvalidPluginError, match=told):

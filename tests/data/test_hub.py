@@ -80,7 +80,7 @@ def test_a_column_that_is_not_there_is_named_with_those_that_are(hub: Callable[.
         Hub(path="x", clients=2).load(seed=1)
 
 
-def test_a_split_that_is_not_there_is_told(hub: Callable[..., dict[str, Any]]) -> None:
+def test_a_split_that_is_not_there_is_reported(hub: Callable[..., dict[str, Any]]) -> None:
     hub(train=table(image=PICTURES, label=LABELS))
     with pytest.raises(ScenarioError, match=r"data\.path: x .*'test'"):
         Hub(path="x", clients=2).load(seed=1)

@@ -1,4 +1,4 @@
-"""Partitioners of flwr-datasets by reference; the package, whose bounds are not ours, from a folder of its own."""
+"""Partitioners of flwr-datasets, which is installed separately because its version bounds conflict with ours."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Data sets of the literature in the forms in which they are distributed, over files made here."""
+"""Datasets from the literature in their published formats, with generated files."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_each_role_that_says_enough_is_a_client(plays: Path) -> None:
         Shakespeare(window=10, clients=3).load(seed=1)
 
 
-def test_a_window_that_the_shortest_role_cannot_fill_is_told() -> None:
+def test_a_window_that_the_shortest_role_cannot_fill_is_reported() -> None:
     assert not [*Shakespeare(window=95).problems()]
     (key, message), *_ = Shakespeare(window=96).problems()
     assert key == "window"
@@ -175,13 +175,13 @@ def test_the_test_folder_is_the_test_split(tmp_path: Path) -> None:
         ({"users": ["f1", "f1"]}, "user f1 is there twice"),
     ],
 )
-def test_a_file_that_is_not_femnist_is_told(changed: dict[str, Any], message: str, tmp_path: Path) -> None:
+def test_a_file_that_is_not_femnist_is_reported(changed: dict[str, Any], message: str, tmp_path: Path) -> None:
     leaf(tmp_path / "a.json", {"f1": 2}, changed)
     with pytest.raises(ScenarioError, match=message):
         Femnist(path=str(tmp_path)).load(seed=1)
 
 
-def test_a_folder_without_json_is_told(tmp_path: Path) -> None:
+def test_a_folder_without_json_is_reported(tmp_path: Path) -> None:
     ((_, absent),) = Femnist(path="x").problems_in(str(tmp_path))
     assert absent.endswith("is not there; expected a folder with LEAF's .json files, or with train and test")
     ((_, empty),) = Femnist(path=".").problems_in(str(tmp_path))
@@ -262,7 +262,7 @@ class Evil:
         (b"no pickle", "cannot be read as a python batch of CIFAR"),
     ],
 )
-def test_a_pickle_that_is_none_of_cifar_is_refused(
+def test_a_pickle_that_is_none_of_cifar_is_rejected(
     content: bytes, message: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

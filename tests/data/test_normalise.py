@@ -1,4 +1,4 @@
-"""`data.normalise`: what is subtracted and divided by, from where, in training and in the test."""
+"""`data.normalize`: which statistics are used, and that they apply to training and test data."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_given_statistics_are_taken_as_they_are() -> None:
     np.testing.assert_array_equal(given.order, plain.order)
 
 
-def test_the_pool_on_the_device_and_the_host_give_the_same_bits() -> None:
+def test_the_pool_on_the_device_and_the_host_give_identical_results() -> None:
     data = Digits(clients=5, partition=Iid(), normalise="channel").load(1)
     clients, positions = np.array([0, 3]), np.array([[0, 4, 9], [3, 2, 0]])
     device = torch.device("cpu")
@@ -73,7 +73,7 @@ def test_the_pool_on_the_device_and_the_host_give_the_same_bits() -> None:
         (Statistics(mean=(0.1, 0.2), std=(1.0, 1.0)), "data.normalise.mean: give one number per channel: expected 1"),
     ],
 )
-def test_other_channels_are_refused(how: Statistics, message: str) -> None:
+def test_other_channels_are_rejected(how: Statistics, message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         normalised(Digits(clients=5).load(1), how)
 
@@ -109,7 +109,7 @@ def test_a_channel_of_one_value_is_left_at_zero() -> None:
     [{"data.normalise": "channel"}, {"client.augment": ["flip"]}, {"model": {"name": "cnn"}}],
     ids=["normalise", "augment", "cnn"],
 )
-def test_images_with_channels_last_are_refused_wherever_channels_count(
+def test_images_with_channels_last_are_rejected_wherever_channels_count(
     kind: str, change: dict[str, Any], tmp_path: Path
 ) -> None:
     arrays = {"x": np.random.default_rng(1).random((20, 16, 16, 3)), "y": np.arange(20) % 2}

@@ -1,4 +1,4 @@
-"""A user's own arrays: accepted forms, the natural partition, and each way in which they can be wrong."""
+"""The dataset `npz`: accepted layouts, the natural partition and errors."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_the_number_of_clients_is_known_only_where_the_file_says_it(npz_file: Sa
     assert not list(Npz(path="x", partition=NATURAL).problems())
 
 
-def test_another_number_of_clients_than_the_column_has_is_refused(npz_file: Save) -> None:
+def test_another_number_of_clients_than_the_column_has_is_rejected(npz_file: Save) -> None:
     path = npz_file(x=X, y=Y, client=Y)
     with pytest.raises(ScenarioError, match=r"data\.clients: 5\b.*\b4\b"):
         Npz(path=path, partition=NATURAL, clients=5).load(seed=1)
@@ -148,13 +148,13 @@ def test_a_missing_file_says_what_is_expected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"text", b"\x93NUMPY\x01\x00"], ids=["empty", "text", "npy"])
-def test_what_is_no_npz_file_is_refused(tmp_path: Path, content: bytes) -> None:
+def test_what_is_no_npz_file_is_rejected(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "own.npz").write_bytes(content)
     with pytest.raises(ScenarioError, match=r"is not an \.npz file"):
         Npz(path="own.npz", clients=2).load(seed=1, folder=str(tmp_path))
 
 
-def test_a_truncated_file_is_refused(npz_file: Save) -> None:
+def test_a_truncated_file_is_rejected(npz_file: Save) -> None:
     path = Path(npz_file(x=X, y=Y))
     path.write_bytes(path.read_bytes()[:-30])
     with pytest.raises(ScenarioError, match="it is truncated"):
@@ -178,7 +178,7 @@ def test_whole_numbers_in_floats_are_labels_and_clients_as_integers_are(npz_file
     np.testing.assert_array_equal(given.order, whole.order)
 
 
-def test_everything_that_headers_tell_is_told_before_the_arrays_are_read(npz_file: Save) -> None:
+def test_everything_that_headers_tell_is_reported_before_the_arrays_are_read(npz_file: Save) -> None:
     ward = np.array(["a"] * 20, object)
     path = npz_file(x=X.astype(object), y=Y[:3], client=ward)
     assert list(Npz(path=path, partition=NATURAL).problems_in(".")) == [

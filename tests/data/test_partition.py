@@ -1,4 +1,4 @@
-"""Laws of the partitions: every example once, keyed by the seed, nobody below the least."""
+"""Every partition assigns each example once, depends on the seed, and respects the minimum client size."""
 
 from __future__ import annotations
 
@@ -164,6 +164,6 @@ def test_natural_numbers_clients_by_sorted_value() -> None:
     assert Natural().number(np.array(["b", "a", "c"])).tolist() == [1, 0, 2]
 
 
-def test_too_many_clients_are_refused_with_the_numbers() -> None:
+def test_too_many_clients_are_rejected_with_the_numbers() -> None:
     with pytest.raises(ScenarioError, match=r"\b6000\b.*\b5000\b"):
         Iid().owners(LABELS, 6000, seed=1)

@@ -1,4 +1,4 @@
-"""Pooled data: rows by client and position, held-out splits, what a dataset of images keeps."""
+"""Pooled datasets: rows by client and position, held-out splits, and the storage of images."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_the_held_out_split_is_stratified_by_label(labels: list[int], fraction: 
     assert (np.abs(held - fraction * np.bincount(y, minlength=6)) <= 1 + 1e-6).all()
 
 
-def test_a_fraction_of_nothing_is_refused() -> None:
+def test_a_fraction_of_nothing_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"data\.test_fraction: 0\.2\b.*\b3\b"):
         hold_out(np.array([0, 1, 2]), 0.2, seed=1)
 

@@ -1,4 +1,4 @@
-"""The quadratic: what the file says is what clients hold."""
+"""The dataset `quadratic`: clients hold the objectives that the scenario gives."""
 
 from __future__ import annotations
 

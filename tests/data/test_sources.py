@@ -223,7 +223,7 @@ def test_what_was_fetched_is_read_and_belongs_to_the_run(idx_folder: Path, cache
     assert scenario_hash(scenario, read_inputs(scenario)) != before
 
 
-def test_the_command_lists_and_refuses(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_the_command_lists_and_rejects(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert main(["data", "list"]) == 0
     told = capsys.readouterr().out
     assert all(source.name in told and source.origin in told for source in catalogue().values())

@@ -1,4 +1,4 @@
-"""A table is a column to learn and columns to learn from; what it lacks is told by key, with the columns it has."""
+"""The dataset `table`: target and feature columns, and errors that list the available columns."""
 
 from __future__ import annotations
 
@@ -117,14 +117,14 @@ def test_the_test_part_is_drawn_by_the_seed(folder: str) -> None:
         ({"path": "no.csv"}, "path: {folder}/no.csv is not there"),
     ],
 )
-def test_what_is_not_there_is_told(folder: str, options: dict[str, Any], told: str) -> None:
+def test_what_is_not_there_is_reported(folder: str, options: dict[str, Any], told: str) -> None:
     given = {"path": "t.csv", "label": "price", "clients": 4} | options
     with pytest.raises(ScenarioError) as error:
         Table(**given).load(1, folder)
     assert told.format(path=f"{folder}/t.csv", folder=folder) in str(error.value)
 
 
-def test_missing_values_are_told_by_column_and_line(tmp_path: Path) -> None:
+def test_missing_values_are_reported_by_column_and_line(tmp_path: Path) -> None:
     (tmp_path / "m.csv").write_text("a,b,y\n1,2,0.5\n3,,1.5\n5,6,\n")
     for label, told in (("y", "data.label: the column 'y'"), ("a", "data.missing: the column 'b'")):
         with pytest.raises(ScenarioError, match=rf"{told} .*\b1\b.*line"):
@@ -133,7 +133,7 @@ def test_missing_values_are_told_by_column_and_line(tmp_path: Path) -> None:
         assert f"data.{key}: {message}".startswith(told)
 
 
-def test_options_that_exclude_each_other_are_told() -> None:
+def test_options_that_exclude_each_other_are_reported() -> None:
     from fedsim.data.partitions.shards import Shards
 
     wrong = Table(path="t", label="y", features=("a", "a", "y"), client="c", partition=Shards())
@@ -141,7 +141,7 @@ def test_options_that_exclude_each_other_are_told() -> None:
     assert {key for key, _ in Table(path="t", label="y").problems()} == {"clients"}
 
 
-def test_a_text_among_numbers_is_told_and_not_left_out(tmp_path: Path) -> None:
+def test_a_text_among_numbers_is_reported_and_not_left_out(tmp_path: Path) -> None:
     rows = "\n".join(f"{k},{'oops' if k == 7 else 2 * k},red,{k % 2}" for k in range(20))
     (tmp_path / "t.csv").write_text(f"a,b,colour,y\n{rows}\n")
     (problem,) = Table(path="t.csv", label="y", clients=2).problems_in(str(tmp_path))
@@ -185,7 +185,7 @@ def test_a_column_may_be_the_index_of_a_parquet_file(tmp_path: Path) -> None:
     ],
     ids=["thousands", "percent", "two of a name", "blank lines", "broken lines", "empty"],
 )
-def test_what_would_be_misread_is_told_with_its_line_in_the_file(text: str, told: str, tmp_path: Path) -> None:
+def test_what_would_be_misread_is_reported_with_its_line_in_the_file(text: str, told: str, tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text(text)
     ((key, message),) = Table(path="t.csv", label="y", clients=1).problems_in(str(tmp_path))
     assert re.match(told, f"{key}: {message}"), message

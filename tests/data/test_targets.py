@@ -1,4 +1,4 @@
-"""Whole numbers are labels, all others numbers to learn; rows of either keep their shape through the pipeline."""
+"""Integer targets are class labels and other targets are regression values; both keep their shape."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def dealt(y: Any, partition: Any = None, **arrays: Any) -> Partitioned:
         (NUMBERS.reshape(30, 1, 1) * np.ones((2, 3)), Targets((2, 3), 0)),
     ],
 )
-def test_what_targets_are_is_told_from_their_values(y: Any, targets: Targets) -> None:
+def test_what_targets_are_is_reported_from_their_values(y: Any, targets: Targets) -> None:
     data = dealt(y)
     assert Targets.of(data) == targets
     assert data.y.dtype == (np.float32 if targets.numbers else np.int64)
@@ -86,7 +86,7 @@ def test_numbers_beyond_0_and_1_answer_no_question() -> None:
 
 
 @pytest.mark.parametrize("kind", sorted(catalogue()))
-def test_partitions_by_label_are_refused_where_there_are_none(kind: str) -> None:
+def test_partitions_by_label_are_rejected_where_there_are_none(kind: str) -> None:
     if kind == "natural":  # goes by a column
         return
     keys = {"dirichlet": {"alpha": 1.0}, "label_shares": {"alpha": 1.0}, "two_tier": {"alpha": 1.0}}

@@ -1,4 +1,4 @@
-"""A text is cut into windows whose targets are the same tokens one later; clients hold parts that follow each other."""
+"""The dataset `text`: windows with next-token targets, and consecutive parts for the clients."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_token_ids_come_from_npy(tmp_path: Path) -> None:
         (np.array([3, -1]), {"clients": 1, "path": "ids.npy"}, "data.path: .* is -1"),
     ],
 )
-def test_what_cannot_be_cut_is_told(tmp_path: Path, content: Any, options: dict[str, Any], told: str) -> None:
+def test_what_cannot_be_cut_is_reported(tmp_path: Path, content: Any, options: dict[str, Any], told: str) -> None:
     path = tmp_path / options.get("path", "t.txt")
     if isinstance(content, np.ndarray):
         np.save(path, content)
@@ -76,6 +76,6 @@ def test_what_cannot_be_cut_is_told(tmp_path: Path, content: Any, options: dict[
         Text(**({"path": "t.txt", "window": 8} | options)).load(0, str(tmp_path))
 
 
-def test_options_that_exclude_each_other_are_told() -> None:
+def test_options_that_exclude_each_other_are_reported() -> None:
     assert {key for key, _ in Text(path="a.txt").problems()} == {"clients"}
     assert {key for key, _ in Text(path="a.npy", client="x").problems()} == {"client"}

@@ -1,4 +1,4 @@
-"""`validation`: training examples held out in the place of the test set."""
+"""`data.validation` holds out training examples and uses them instead of the test set."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_examples_made_on_demand_are_held_out_like_those_in_memory() -> None:
     assert (found.x[found.order] == wanted.x[wanted.order]).all()
 
 
-def test_a_share_that_holds_out_nothing_is_refused() -> None:
+def test_a_share_that_holds_out_nothing_is_rejected() -> None:
     with pytest.raises(ScenarioError, match="leaves none to choose by"):
         validated(Digits(clients=30).load(seed=1), 0.01, seed=1)
 

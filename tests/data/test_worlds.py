@@ -1,4 +1,4 @@
-"""Laws of the papers' partitions: the authors' sizes and probabilities, blocks, exchanged labels, a share dealt."""
+"""The partitions of the papers: client sizes, probabilities, blocks, swapped labels and shared examples."""
 
 from __future__ import annotations
 
@@ -200,7 +200,7 @@ def written(folder: Path, partition: str) -> str:
         ("{kind: fraction, share: 0.5, of: {kind: dirichlet}}", "data.partition.of.alpha"),
     ],
 )
-def test_wrong_partitions_are_told_at_their_key(tmp_path: Path, partition: str, told: str) -> None:
+def test_wrong_partitions_are_reported_at_their_key(tmp_path: Path, partition: str, told: str) -> None:
     with pytest.raises(ScenarioError, match=told):
         load(written(tmp_path, partition))
 

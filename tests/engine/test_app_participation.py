@@ -1,4 +1,4 @@
-"""A Flower app in a world where nodes come and go: who is seen, what is written down, the same twice and on hosts."""
+"""A Flower app with intermittently available nodes: which nodes it sees, what is recorded, and reproducibility."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_a_server_that_waits_for_more_nodes_lets_time_pass(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_participation_that_is_none_is_refused_in_the_words_of_a_scenario(app: Path) -> None:
+def test_participation_that_is_none_is_rejected_in_the_words_of_a_scenario(app: Path) -> None:
     done = ours(app, "--participation", "{kind: bernouli, probabilities: 0.5}")
     assert done.returncode == 2
     assert "did you mean 'bernoulli'?" in done.stderr

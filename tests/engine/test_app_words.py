@@ -1,4 +1,4 @@
-"""What `fedsim flower-app` says: what clients print, why they fail, which option is wrong, what is waited for."""
+"""The output of `fedsim flower-app`: client logs, client failures, invalid options and missing nodes."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_lines_of_two_hosts_do_not_cut_each_other(monkeypatch: pytest.MonkeyPatc
     assert sorted(out.getvalue().splitlines()) == ["printed by 0"] * 3 + ["printed by 1"] * 3
 
 
-def test_a_failure_is_told_with_the_frames_of_the_app(said: subprocess.CompletedProcess[str]) -> None:
+def test_a_failure_is_reported_with_the_frames_of_the_app(said: subprocess.CompletedProcess[str]) -> None:
     fine, raised, left, returned = results(said)
     assert fine == "fine"
     assert "in query" in raised
@@ -156,7 +156,7 @@ def test_a_package_may_have_any_name(package: str, hosts: str, tmp_path: Path) -
         ("no.toml", ["no.toml: cannot be read: "]),
     ],
 )
-def test_a_wrong_option_of_the_app_is_told_as_such(given: str, said: list[str], tmp_path: Path) -> None:
+def test_a_wrong_option_of_the_app_is_reported_as_such(given: str, said: list[str], tmp_path: Path) -> None:
     done = ours(write(tmp_path, NEEDY), "--run-config", given)
     assert done.returncode == 2
     assert all(f"--run-config: {text}" in done.stderr for text in said)
@@ -181,7 +181,7 @@ def test_seeding_gives_the_draws_of_a_plain_seed_at_a_fraction_of_its_cost() -> 
     assert min(repeat(lambda: seed_generators(3, 1, 4), number=20, repeat=10)) / 20 < 0.001
 
 
-def test_an_app_of_the_older_kind_is_refused_in_a_world(tmp_path: Path) -> None:
+def test_an_app_of_the_older_kind_is_rejected_in_a_world(tmp_path: Path) -> None:
     done = ours(write(tmp_path, LEGACY), "--participation", "{kind: bernoulli, probabilities: 0.5}")
     assert done.returncode == 2
     assert re.search(r"--participation: .*server_fn", done.stderr)

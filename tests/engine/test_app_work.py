@@ -1,4 +1,4 @@
-"""An unmodified Flower ClientApp as the local work: any rule, any participation, probe, checkpoints, hosts."""
+"""An unmodified Flower ClientApp as local training, with strategies, participation, probe, checkpoints and hosts."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def seen(done: Run) -> tuple[str, list[float]]:
     return done.summary["params_sha256"], rounds[rounds["metric"] == "probe_variance.this"]["value"].tolist()
 
 
-def test_it_trains_under_fedstale_and_markov_and_a_resumed_run_has_the_same_bits(folder: Path) -> None:
+def test_it_trains_under_fedstale_and_markov_and_a_resumed_run_has_identical_results(folder: Path) -> None:
     whole = run(folder, folder / "whole")
     assert whole.final["test_accuracy"] > 0.6
     assert len(seen(whole)[1]) == 2
@@ -48,7 +48,7 @@ def test_it_trains_under_fedstale_and_markov_and_a_resumed_run_has_the_same_bits
     assert without_probe.summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-def test_on_two_hosts_it_has_the_bits_of_one_process(folder: Path, two_hosts: dict[str, Any]) -> None:
+def test_on_two_hosts_it_has_the_serial_results(folder: Path, two_hosts: dict[str, Any]) -> None:
     here = run(folder, folder / "here")
     assert seen(run(folder, folder / "hosts", engine=two_hosts)) == seen(here)
 
@@ -216,7 +216,9 @@ FAILS = {
 
 
 @pytest.mark.parametrize(("name", "before", "after", "text"), FAILS.values(), ids=FAILS)
-def test_what_fails_in_the_app_is_told_in_one_line(folder: Path, name: str, before: str, after: str, text: str) -> None:
+def test_what_fails_in_the_app_is_reported_in_one_line(
+    folder: Path, name: str, before: str, after: str, text: str
+) -> None:
     edited(folder, name, before, after)
     with pytest.raises(NonFiniteError if "not finite" in text else ClientError) as caught:
         run(folder, folder / "run", rounds=1, probe=None)
@@ -224,7 +226,7 @@ def test_what_fails_in_the_app_is_told_in_one_line(folder: Path, name: str, befo
     assert text in line
 
 
-def test_an_app_that_is_not_there_or_has_no_such_option_is_refused(tmp_path: Path) -> None:
+def test_an_app_that_is_not_there_or_has_no_such_option_is_rejected(tmp_path: Path) -> None:
     base = {"name": "x", "rounds": 1, "data": {"dataset": "digits", "clients": 2}, "model": {"name": "linear"}}
     with pytest.raises(ScenarioError, match=r"client.app: there is no Flower app in .*: no pyproject.toml"):
         from_dict({**base, "client": {"app": "."}}, folder=str(tmp_path))
@@ -280,6 +282,6 @@ def test_the_app_finds_what_flowers_fedavg_would_send(tmp_path: Path) -> None:
     assert not np.any(rounds[rounds["metric"] == "update_norm"]["value"])
 
 
-def test_a_rule_that_divides_by_steps_is_refused_over_an_app() -> None:
+def test_a_rule_that_divides_by_steps_is_rejected_over_an_app() -> None:
     with pytest.raises(ScenarioError, match=r"client\.app: .*fednova"):
         load(EXAMPLE / "scenario.yaml", ["strategy={name: fednova}", "probe=null"])

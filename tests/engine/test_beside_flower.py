@@ -1,4 +1,4 @@
-"""What a Flower app can see is the same here, in one process and on hosts, as under Flower's own simulation."""
+"""A Flower app behaves the same under `fedsim flower-app` as under Flower's own simulation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The same scenario gives the same bits in one process and on one, two or three hosts, under every rule."""
+"""Every strategy gives bitwise identical results in one process and on one, two or three hosts."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def serial(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], tuple[An
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("case", CASES)
-def test_any_number_of_hosts_gives_the_bits_of_one_process(case: str, serial: Any, tmp_path: Path) -> None:
+def test_any_number_of_hosts_gives_the_serial_results(case: str, serial: Any, tmp_path: Path) -> None:
     for hosts in HOSTS.get(case, (3,)):
         engine = {"kind": "processes", "hosts": hosts}
         run = fedsim.run(WORLD | CASES[case] | {"engine": engine}, out=tmp_path / f"{hosts}")
@@ -98,7 +98,7 @@ def test_so_does_any_number_of_hosts_on_ray(case: str, serial: Any, cluster: str
         assert _bits(run.summary) == serial(case)
 
 
-def test_a_second_run_and_another_rhythm_of_evaluation_change_no_bit(tmp_path: Path) -> None:
+def test_a_second_run_and_another_rhythm_of_evaluation_change_no_result(tmp_path: Path) -> None:
     scenario = WORLD | {"strategy": {"name": "fedstale"}}
     first, second, rarely = (
         fedsim.run(scenario, out=tmp_path / f"{number}", evaluate__every=every)

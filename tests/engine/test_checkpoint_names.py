@@ -1,4 +1,4 @@
-"""What a checkpoint calls its arrays: names stay, whatever becomes of the fields, so that earlier ones still load."""
+"""The names of a checkpoint's arrays are stable, so that older checkpoints still load."""
 
 from __future__ import annotations
 

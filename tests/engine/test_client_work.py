@@ -51,7 +51,7 @@ def test_it_reaches_the_optimum_under_chance_where_fedavg_does_not(folder: Path)
     assert fedavg.final["distance"] > 0.05
 
 
-def test_a_resumed_run_has_the_same_bits_and_a_changed_file_is_named(folder: Path) -> None:
+def test_a_resumed_run_has_identical_results_and_a_changed_file_is_named(folder: Path) -> None:
     whole = run(folder, "whole")
     run(folder, "half", rounds=2, checkpoint={"every": 2})
     half = resume(folder / "half", rounds=5)
@@ -61,7 +61,7 @@ def test_a_resumed_run_has_the_same_bits_and_a_changed_file_is_named(folder: Pat
         resume(folder / "half", rounds=6)
 
 
-def test_on_two_hosts_it_has_the_bits_of_one_process(folder: Path, two_hosts: dict[str, Any]) -> None:
+def test_on_two_hosts_it_has_the_serial_results(folder: Path, two_hosts: dict[str, Any]) -> None:
     hosts = run(folder, "hosts", engine=two_hosts)
     assert hosts.summary["params_sha256"] == run(folder, "here").summary["params_sha256"]
 
@@ -99,7 +99,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize(("word", "text"), WRONG.values(), ids=WRONG)
-def test_a_wrong_reference_is_refused_with_its_place(tmp_path: Path, word: str, text: str) -> None:
+def test_a_wrong_reference_is_rejected_with_its_place(tmp_path: Path, word: str, text: str) -> None:
     (tmp_path / "work.py").write_text(
         "class Nothing: ...\n"
         "class Fixed:\n    def train(self, module, batches, start, round, rng, state): ...\n"
@@ -146,7 +146,7 @@ def test_what_is_not_finite_ends_a_run_as_under_our_own_sgd(folder: Path, before
         run(folder, "run")
 
 
-def test_a_last_batch_of_one_that_cannot_be_normalised_is_told_with_its_cure(tmp_path: Path) -> None:
+def test_a_last_batch_of_one_that_cannot_be_normalised_is_reported_with_its_cure(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(
         "from torch import nn\nfrom fedsim import Work\n"
         "def net(input_shape, num_classes):\n"
@@ -173,7 +173,7 @@ def test_a_last_batch_of_one_that_cannot_be_normalised_is_told_with_its_cure(tmp
     fedsim.run(scenario, out=tmp_path / "again", client__drop_last=True)
 
 
-def test_a_correction_of_gradients_and_gossip_are_refused(folder: Path) -> None:
+def test_a_correction_of_gradients_and_gossip_are_rejected(folder: Path) -> None:
     with pytest.raises(ScenarioError, match=r"strategy: .* client\.work "):
         run(folder, "run", strategy={"name": "scaffold"})
     with pytest.raises(ScenarioError, match=r"client.momentum: .*client.work"):

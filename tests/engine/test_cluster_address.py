@@ -46,26 +46,26 @@ def test_an_address_at_which_nothing_answers_is_in_the_message(tmp_path: Path) -
     assert error.value.exit_code == 5
 
 
-def test_an_address_at_which_something_else_answers_is_refused(stranger: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_address_at_which_something_else_answers_is_rejected(stranger: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ray_cluster, "CONNECT_S", 0.2)
     with pytest.raises(ClusterLostError, match=stranger):
         ray_cluster.check_reachable(stranger)
 
 
 @pytest.mark.parametrize("address", ["ray://head:10001", "head", "head:port"])
-def test_an_address_of_another_form_is_refused_with_the_reason(address: str, tmp_path: Path) -> None:
+def test_an_address_of_another_form_is_rejected_with_the_reason(address: str, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"engine\.address: .*(ray://|host:port)"):
         fedsim.run(WORLD, out=tmp_path / "run", engine={"kind": "ray", "address": address})
 
 
-def test_the_names_of_resources_that_ray_counts_itself_are_refused(tmp_path: Path) -> None:
+def test_the_names_of_resources_that_ray_counts_itself_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"engine\.resources: "):
         fedsim.run(WORLD, out=tmp_path / "run", engine={"kind": "ray", "resources": {"GPU": 1}})
 
 
 @pytest.mark.ray
 @pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale"])
-def test_classes_of_clients_have_hosts_of_their_own_and_change_no_bit(
+def test_classes_of_clients_have_hosts_of_their_own_and_change_no_result(
     strategy: str, cluster: str, tmp_path: Path
 ) -> None:
     phones = {"nodes": [0, 1], "resources": {"phones": 1}, "hosts": 2}
@@ -87,7 +87,7 @@ def test_a_class_for_which_no_machine_is_there_is_named(cluster: str, tmp_path: 
         fedsim.run(WORLD, out=tmp_path / "run", engine=engine)
 
 
-def test_classes_that_do_not_fit_are_all_refused(tmp_path: Path) -> None:
+def test_classes_that_do_not_fit_are_all_rejected(tmp_path: Path) -> None:
     one = {"nodes": [0, 1, 9], "resources": {"big": 1}, "hosts": 4}
     engine = {"kind": "ray", "nodes": 4, "classes": [one, {"nodes": [1], "resources": {"CPU": 1}}]}
     with pytest.raises(ScenarioError) as told:

@@ -1,4 +1,4 @@
-"""What the registry says a run reports is what a run reports: columns are filled, and no number is without a place."""
+"""A run reports exactly the metrics that are registered for it."""
 
 from __future__ import annotations
 

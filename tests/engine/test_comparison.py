@@ -1,4 +1,4 @@
-"""Comparisons: the same world for every strategy, numbers that can be checked by hand, nothing done twice."""
+"""Comparisons: all strategies see the same clients, the statistics are correct, and no run is repeated."""
 
 from __future__ import annotations
 
@@ -226,7 +226,7 @@ def test_a_run_that_diverges_is_listed_and_the_others_go_on(tmp_path: Path) -> N
     assert found.table.loc["mifa", "distance"] == pytest.approx(13 / 108, abs=1e-6)
 
 
-def test_runs_that_are_gone_from_their_store_are_told_and_make_up_no_target(tmp_path: Path) -> None:
+def test_runs_that_are_gone_from_their_store_are_reported_and_make_up_no_target(tmp_path: Path) -> None:
     first = fedsim.compare(TOY, "fedavg,mifa", seeds=1, out=tmp_path / "all")
     (tmp_path / "fedsim.db").unlink()
     again = fedsim.compare(TOY, "fedavg,mifa", seeds=1, out=tmp_path / "all")
@@ -236,7 +236,7 @@ def test_runs_that_are_gone_from_their_store_are_told_and_make_up_no_target(tmp_
     assert "missing from its store" in (tmp_path / "all" / "comparison.html").read_text()
 
 
-def test_strategies_that_do_not_fit_are_refused_all_at_once_and_nothing_runs(tmp_path: Path) -> None:
+def test_strategies_that_do_not_fit_are_rejected_all_at_once_and_nothing_runs(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError) as refused:
         fedsim.compare(
             TOY, "fedavg,fedstale:beta=-1,fedvrap,fedvarp:normalise=inverse_probability", out=tmp_path / "all"
@@ -247,17 +247,17 @@ def test_strategies_that_do_not_fit_are_refused_all_at_once_and_nothing_runs(tmp
     assert not (tmp_path / "all").exists()
 
 
-def test_what_only_the_process_can_tell_is_refused_too(tmp_path: Path) -> None:
+def test_what_only_the_process_can_tell_is_rejected_too(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"compare\.1\.probabilities: .* participation of kind "):
         fedsim.compare(TOY, "fedavg,fedstale", out=tmp_path / "all")
 
 
-def test_the_same_strategy_twice_is_refused(tmp_path: Path) -> None:
+def test_the_same_strategy_twice_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"compare: mifa .*twice"):
         fedsim.compare(TOY, "mifa,fedavg,mifa", out=tmp_path / "all")
 
 
-def test_a_folder_of_something_else_is_refused(tmp_path: Path) -> None:
+def test_a_folder_of_something_else_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "letter.txt").write_text("dear all")
     with pytest.raises(ScenarioError, match=r"--out .*not empty"):
         fedsim.compare(TOY, "mifa", out=tmp_path)
@@ -297,7 +297,7 @@ def test_a_list_that_cannot_be_read_says_how_to_write_it(text: str) -> None:
 
 
 @pytest.mark.ray
-def test_all_runs_share_one_ray_session_and_have_the_serial_bits(
+def test_all_runs_share_one_ray_session_and_have_the_serial_results(
     noisy: Comparison, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     opened, session = [], ray_session.session

@@ -1,4 +1,4 @@
-"""What a strategy tells of itself, and that nothing is guessed from the names of its options or of its state."""
+"""Strategies declare their diagnostics; nothing is inferred from the names of their options or state."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_an_estimate_is_compared_with_the_probabilities_of_the_process(tmp_path:
     np.testing.assert_allclose(told, 0.7 * 2.0 - 1.0)
 
 
-def test_a_vector_of_the_rules_own_is_told_in_rounds_that_are_evaluated(tmp_path: Path) -> None:
+def test_a_vector_of_the_rules_own_is_reported_in_rounds_that_are_evaluated(tmp_path: Path) -> None:
     run = run_with(Talkative(), tmp_path / "run")
     with Store(run.summary["store"]) as store:
         found = store.vectors(run.id, "trust")

@@ -1,4 +1,4 @@
-"""The same scenario under Flower's own simulation: the same bits, memories in `Context.state`."""
+"""`engine: flower` equals the serial engine, and keeps stored updates in `Context.state`."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def _fedsim(*words: Any) -> Any:
 @pytest.mark.ray
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["fedavg", "fedvarp", "fedstale", "fedau", "mifa"])
-def test_flowers_own_engine_gives_the_bits_of_one_process(name: str, tmp_path: Path) -> None:
+def test_flowers_own_engine_gives_the_serial_results(name: str, tmp_path: Path) -> None:
     scenario = WORLD | {"strategy": {"name": name}}
     serial = fedsim.run(scenario, out=tmp_path / "serial").summary
     flower = _run(scenario | {"engine": FLOWER}, tmp_path / "flower")
@@ -60,7 +60,7 @@ def test_flowers_own_engine_gives_the_bits_of_one_process(name: str, tmp_path: P
 
 @pytest.mark.ray
 @pytest.mark.slow
-def test_a_run_under_flower_goes_on_from_its_checkpoint_with_the_memories_and_the_bits_of_one_process(
+def test_a_run_under_flower_goes_on_from_its_checkpoint_with_the_memories_and_the_serial_results(
     tmp_path: Path,
 ) -> None:
     coded = {"codec": "qsgd", "feedback": "ef21"}  # of which clients remember something, too
@@ -82,7 +82,7 @@ def test_a_run_under_flower_goes_on_from_its_checkpoint_with_the_memories_and_th
         ({"memory": {"tier": "disk"}}, "memory.tier: "),
     ],
 )
-def test_what_flowers_engine_cannot_do_is_refused(extra: Any, said: str, tmp_path: Path) -> None:
+def test_what_flowers_engine_cannot_do_is_rejected(extra: Any, said: str, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=said):
         fedsim.run({**WORLD, "strategy": {"name": "fedstale"}, "engine": FLOWER, **extra}, out=tmp_path / "run")
 

@@ -1,4 +1,4 @@
-"""SuperNodes read and write files of their own: one that has read something else than the server is refused."""
+"""A SuperNode whose input files differ from the server's is rejected."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def meet(read: Sequence[Input]) -> FlowerGrid:
     return FlowerGrid(cast("Grid", Link(read)), 1, stateful=False, inputs=[OURS])
 
 
-def test_a_node_that_has_read_other_data_is_refused_with_the_file() -> None:
+def test_a_node_that_has_read_other_data_is_rejected_with_the_file() -> None:
     with pytest.raises(InputsChangedError, match=r"partition-id 0: data\.path: /phone/d\.npz .*aaaaaaaa.*bbbb"):
         meet([THEIRS])
 

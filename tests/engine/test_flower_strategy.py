@@ -1,4 +1,4 @@
-"""A rule as a strategy for a user's own ServerApp: what fedsim's own run comes to, and what FedAvg does."""
+"""A fedsim strategy inside a user's ServerApp matches fedsim's own run and Flower's FedAvg."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def test_options_count_beside_a_word_and_beside_a_rule(rule: Any) -> None:
     assert (made.population.seed, made.population.coins) == (4, True)
 
 
-def test_options_that_do_not_fit_are_refused_in_the_words_of_a_scenario() -> None:
+def test_options_that_do_not_fit_are_rejected_in_the_words_of_a_scenario() -> None:
     with pytest.raises(ScenarioError, match=r"strategy.bta: unknown key; did you mean 'beta'"):
         fedsim.flower.strategy("fedstale", bta=0.5, probabilities=0.5, num_clients=3)  # type: ignore[attr-defined]
     with pytest.raises(ScenarioError, match=r"did you mean 'fedstale'"):

@@ -1,4 +1,4 @@
-"""Gossip on Ray hosts: the bits of one process, models that never come to the driver, a host that is lost."""
+"""Gossip on Ray: it equals the serial run, sends no model through the driver, and survives a lost host."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def hosts(count: int, cluster: str) -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ticks", [pytest.param(None, marks=pytest.mark.full), TICKS], ids=["rounds", "ticks"])
-def test_hosts_on_ray_give_the_bits_of_one_process(ticks: Any, cluster: str, tmp_path: Path) -> None:
+def test_hosts_on_ray_give_the_serial_results(ticks: Any, cluster: str, tmp_path: Path) -> None:
     scenario = {**SCENARIO, "strategy": {**SCENARIO["strategy"], "asynchronous": ticks}}
     serial = fedsim.run({**scenario, "engine": ONE_PROCESS}, out=tmp_path / "serial")
     run = fedsim.run({**scenario, "engine": hosts(2, cluster)}, out=tmp_path / "ray")
@@ -86,7 +86,7 @@ def test_no_model_comes_to_the_driver(cluster: str, tmp_path: Path, monkeypatch:
 
 @pytest.mark.full
 @pytest.mark.parametrize(("victim", "phase"), [(0, "train.merge"), (1, "train.merge"), (1, "train")])
-def test_a_lost_host_rolls_the_run_back_to_the_same_bits(
+def test_a_lost_host_rolls_the_run_back_to_identical_results(
     victim: int, phase: str, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     scenario = {**SCENARIO, "checkpoint": {"every": 2}}

@@ -1,4 +1,4 @@
-"""Hosts load what they train with, and not what only the driver needs: each would pay for it in time and memory."""
+"""Hosts do not import the libraries that only the driver needs, which would cost each host time and memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a run reads belongs to what it is: resume, verify, compare and sweep look at the content of input files."""
+"""`resume`, `verify`, `compare` and `sweep` detect changes in the content of input files."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ def test_a_file_that_changes_while_many_runs_are_made_fails_the_later_runs(place
     assert "since this run was planned" in found.entries[1].outcome.error
 
 
-def test_a_file_that_changes_between_planning_and_reading_is_refused(place: Path) -> None:
+def test_a_file_that_changes_between_planning_and_reading_is_rejected(place: Path) -> None:
     scenario = from_dict(SMALL)
     planned = read_inputs(scenario)
     put(place, 1)
@@ -214,7 +214,7 @@ def test_a_file_that_changes_between_planning_and_reading_is_refused(place: Path
         build(scenario, None, planned)
 
 
-def test_a_file_that_changes_while_it_is_read_is_refused(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_that_changes_while_it_is_read_is_rejected(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = from_dict(SMALL)
     load = type(scenario.data).load
 
@@ -228,7 +228,7 @@ def test_a_file_that_changes_while_it_is_read_is_refused(place: Path, monkeypatc
         build(scenario)
 
 
-def test_a_file_that_changes_during_a_run_is_told_and_changes_nothing(place: Path) -> None:
+def test_a_file_that_changes_during_a_run_is_reported_and_changes_nothing(place: Path) -> None:
     calm = fedsim.run("traced.yaml", out="calm")
     told = Told()
 

@@ -1,4 +1,4 @@
-"""Local training by name through whole runs: hosts, resume and gossip give the bits of the plain run."""
+"""Local training options give identical results on hosts, after a resume and in gossip."""
 
 from __future__ import annotations
 
@@ -43,21 +43,21 @@ def sha(run: Any) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("world", [WORLD, GOSSIP], ids=["server", "gossip"])
-def test_a_resumed_run_ends_with_the_bits_of_the_whole(world: dict[str, Any], tmp_path: Path) -> None:
+def test_a_resumed_run_ends_with_the_results_of_the_whole(world: dict[str, Any], tmp_path: Path) -> None:
     fedsim.run(world, out=tmp_path / "parts", rounds=3)
     whole = fedsim.run(world, out=tmp_path / "whole")
     assert sha(resume(tmp_path / "parts", rounds=6)) == sha(whole)
 
 
 @pytest.mark.parametrize("world", [WORLD, GOSSIP], ids=["server", "gossip"])
-def test_hosts_end_with_the_bits_of_the_serial_run(
+def test_hosts_end_with_the_results_of_the_serial_run(
     world: dict[str, Any], two_hosts: dict[str, Any], tmp_path: Path
 ) -> None:
     serial = fedsim.run(world, out=tmp_path / "serial")
     assert sha(fedsim.run({**world, "engine": two_hosts}, out=tmp_path / "hosts")) == sha(serial)
 
 
-def test_in_gossip_the_optimiser_stays_with_the_client(tmp_path: Path) -> None:
+def test_in_gossip_the_optimizer_stays_with_the_client(tmp_path: Path) -> None:
     fedsim.run(GOSSIP, out=tmp_path / "run", rounds=3)
     (folder,) = (tmp_path / "run" / "checkpoints").glob("*3")
     for node in range(4):

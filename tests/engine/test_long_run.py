@@ -1,4 +1,4 @@
-"""Where the methods settle on heterogeneous quadratics: at the optimum, or at the biased point that theory predicts."""
+"""On heterogeneous quadratics, each method converges to the optimum or to the biased point that theory predicts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Client memories: where they are, what they cost, and that neither changes a bit."""
+"""Stored client updates: where they are kept, how much memory they take, and that neither changes the results."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def in_a_process(scenario: dict[str, Any], out: Path) -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.full
-def test_memories_on_disk_take_no_memory_and_change_no_bit(tmp_path: Path) -> None:
+def test_memories_on_disk_take_no_memory_and_change_no_result(tmp_path: Path) -> None:
     ram = in_a_process(LARGE, tmp_path / "ram")
     disk = in_a_process({**LARGE, "memory": {"tier": "disk"}}, tmp_path / "disk")
     assert disk["sha"] == ram["sha"]
@@ -96,7 +96,7 @@ def test_memories_on_disk_take_no_memory_and_change_no_bit(tmp_path: Path) -> No
     assert disk["anonymous"] < ram["anonymous"]
 
 
-def test_disk_and_ram_give_the_same_bits(tmp_path: Path) -> None:
+def test_disk_and_ram_give_identical_results(tmp_path: Path) -> None:
     ram = fedsim.run(SMALL, out=tmp_path / "ram")
     disk = fedsim.run(SMALL, out=tmp_path / "disk", memory__tier="disk")
     assert ram.summary["params_sha256"] == disk.summary["params_sha256"]
@@ -123,7 +123,7 @@ def test_rounded_memories_are_not_the_exact_ones(tmp_path: Path) -> None:
     assert exact.summary["scenario_hash"] != rounded.summary["scenario_hash"]
 
 
-def test_what_cannot_fit_is_refused_with_numbers_before_the_first_round(tmp_path: Path) -> None:
+def test_what_cannot_fit_is_rejected_with_numbers_before_the_first_round(tmp_path: Path) -> None:
     huge = {
         **LARGE,
         "data": {"dataset": "synthetic", "clients": 1_000_000, "examples": 4},

@@ -1,4 +1,4 @@
-"""`memory.of` through a scenario file: what the papers remember when the learning rate changes, and what was sent."""
+"""`memory.of`: how stored updates are scaled when the learning rate changes."""
 
 from __future__ import annotations
 
@@ -107,12 +107,12 @@ def test_a_resumed_run_uses_memories_at_the_same_rates(tmp_path: Path) -> None:
     assert sha(resume(tmp_path / "parts", rounds=8)) == sha(whole)
 
 
-def test_tiers_change_no_bit_while_the_rate_falls(tmp_path: Path) -> None:
+def test_tiers_change_no_result_while_the_rate_falls(tmp_path: Path) -> None:
     ram, disk = (fedsim.run(WORLD, out=tmp_path / tier, memory__tier=tier) for tier in ("ram", "disk"))
     assert sha(ram) == sha(disk)
 
 
-def test_hosts_change_no_bit_while_the_rate_falls(two_hosts: dict[str, Any], tmp_path: Path) -> None:
+def test_hosts_change_no_result_while_the_rate_falls(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     serial = fedsim.run(WORLD, out=tmp_path / "serial")
     assert sha(fedsim.run({**WORLD, "engine": two_hosts}, out=tmp_path / "hosts")) == sha(serial)
 

@@ -1,4 +1,4 @@
-"""What clients keep for a rule or a correction is kept as h_i is: by any node, in any format, over a break."""
+"""Per-client state of rules and corrections is stored like h_i: on any node, in any format, and in checkpoints."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ STRATEGIES: dict[str, dict[str, Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
-def test_a_resumed_run_has_the_bits_of_one_without_a_break(strategy: str, tmp_path: Path) -> None:
+def test_a_resumed_run_has_the_results_of_one_without_a_break(strategy: str, tmp_path: Path) -> None:
     coarse = {"dtype": "int8", "tier": "disk"} if strategy == "fedstale-feddyn" else {}
     scenario = WORLD | {"strategy": STRATEGIES[strategy], "memory": coarse}
     whole = fedsim.run(scenario, out=tmp_path / "whole")
@@ -64,7 +64,7 @@ def test_lanes_and_nodes_move_only_rounding(nodes: int, tmp_path: Path) -> None:
     np.testing.assert_allclose(ends[0], ends[1], atol=1e-5)
 
 
-def test_hosts_give_the_bits_of_one_process(two_hosts: dict[str, Any], tmp_path: Path) -> None:
+def test_hosts_give_the_serial_results(two_hosts: dict[str, Any], tmp_path: Path) -> None:
     scenario = WORLD | {"strategy": STRATEGIES["fedstale-feddyn"], "memory": {"dtype": "int8"}}
     serial = fedsim.run(scenario, out=tmp_path / "serial")
     spread = fedsim.run(scenario | {"engine": two_hosts}, out=tmp_path / "hosts")
@@ -102,7 +102,7 @@ def test_rounded_messages_add_up_to_the_model(tmp_path: Path) -> None:
         assert params["point"].tolist() == pytest.approx([3.0, 1.5, 5.5], abs=0.03)
 
 
-def test_int8_keeps_a_row_on_average_and_the_same_bits_wherever_it_is_asked() -> None:
+def test_int8_keeps_a_row_on_average_and_identical_results_wherever_it_is_asked() -> None:
     row = np.random.default_rng(0).standard_normal(500).astype(np.float32)
     rows, clients = np.tile(row, (400, 1)), np.arange(400)
     memory, other = (Memory(500, "int8", seed=3, name="control") for _ in range(2))

@@ -1,4 +1,4 @@
-"""What a notebook has of a run: callbacks, progress, tables and figures."""
+"""Notebook support: callbacks, progress, tables and figures."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TOY: dict[str, Any] = {
 }
 
 
-def test_a_callback_hears_every_round_with_the_last_evaluation_and_moves_no_bit(tmp_path: Path) -> None:
+def test_a_callback_hears_every_round_with_the_last_evaluation_and_moves_no_result(tmp_path: Path) -> None:
     heard: list[tuple[int, dict[str, float]]] = []
 
     def look(round: int, metrics: dict[str, float]) -> None:
@@ -76,7 +76,7 @@ def test_hosts_that_train_ahead_stop_after_the_same_round(end: int, tmp_path: Pa
 
 
 @pytest.mark.parametrize("last", [3, 4])
-def test_a_callback_that_raises_is_told_with_its_line_and_the_run_goes_on_later(last: int, tmp_path: Path) -> None:
+def test_a_callback_that_raises_is_reported_with_its_line_and_the_run_goes_on_later(last: int, tmp_path: Path) -> None:
     def wrong(round: int, metrics: dict[str, float]) -> None:
         if round == last:
             raise ValueError("no such thing")
@@ -91,7 +91,7 @@ def test_a_callback_that_raises_is_told_with_its_line_and_the_run_goes_on_later(
     assert fedsim.resume(tmp_path / "run").summary["params_sha256"] == whole.summary["params_sha256"]
 
 
-def test_what_cannot_be_called_is_refused(tmp_path: Path) -> None:
+def test_what_cannot_be_called_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match="callbacks: give functions"):
         fedsim.run(TOY, out=tmp_path / "run", callbacks=["print"])  # type: ignore[list-item]
     assert not (tmp_path / "run").exists()

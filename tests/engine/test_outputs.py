@@ -1,4 +1,4 @@
-"""What a run leaves behind, and what it refuses to overwrite."""
+"""The files that a run writes, and the folders that it does not overwrite."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_the_schedule_hash_is_of_the_packed_schedule(run: fedsim.Run) -> None:
     "change",
     [{"name": "another"}, {"evaluate__every": 5}, {"rounds": 6}, {"engine__kind": "ray"}, {"checkpoint__every": 2}],
 )
-def test_what_changes_no_bit_does_not_change_the_scenario_hash(run: fedsim.Run, change: dict[str, Any]) -> None:
+def test_what_changes_no_result_does_not_change_the_scenario_hash(run: fedsim.Run, change: dict[str, Any]) -> None:
     from fedsim.api import read
 
     assert scenario_hash(read(SMALL, change)) == run.summary["scenario_hash"]
@@ -138,7 +138,7 @@ def test_what_can_change_a_bit_changes_the_scenario_hash(run: fedsim.Run, change
     assert scenario_hash(read(SMALL, change)) != run.summary["scenario_hash"]
 
 
-def test_a_taken_folder_is_refused_unless_overwrite_is_said(tmp_path: Path) -> None:
+def test_a_taken_folder_is_rejected_unless_overwrite_is_said(tmp_path: Path) -> None:
     first = fedsim.run(SMALL, out=tmp_path / "run")
     before = {path.name: path.read_bytes() for path in first.folder.iterdir() if path.is_file()}
     with pytest.raises(ScenarioError, match=r"is not empty; .* --overwrite"):
@@ -181,7 +181,7 @@ def test_a_folder_let_go_of_while_the_next_one_asks_for_it_is_the_next_one_s(
     assert not list(tmp_path.iterdir())
 
 
-def test_a_file_in_the_place_of_the_folder_is_refused(tmp_path: Path) -> None:
+def test_a_file_in_the_place_of_the_folder_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "run").write_text("")
     with pytest.raises(ScenarioError, match=r"--out .*/run: "):
         fedsim.run(SMALL, out=tmp_path / "run")

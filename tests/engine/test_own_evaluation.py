@@ -1,4 +1,4 @@
-"""The global model judged on each client's own examples: hand-made statistics, keyed draws, and no bit of training."""
+"""Per-client evaluation of the global model: its statistics, its sampling, and that training is unaffected."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def accuracy(params: npt.NDArray[np.float32], experiment: Experiment, data: Any,
 
 
 @pytest.mark.parametrize("world", [WORLD, APART], ids=["training examples", "own test part"])
-def test_what_is_told_is_what_a_loop_over_clients_finds(world: dict[str, Any]) -> None:
+def test_what_is_reported_is_what_a_loop_over_clients_finds(world: dict[str, Any]) -> None:
     experiment = made(world)
     assert experiment.judge is not None
     params, data = params_of(experiment), experiment.data
@@ -124,7 +124,7 @@ def test_the_first_metric_of_the_task_gives_the_names(tmp_path: Path) -> None:
     assert not any(name.startswith("client_accuracy") for name in final)
 
 
-def test_it_moves_no_bit_and_a_resumed_run_tells_the_same(tmp_path: Path) -> None:
+def test_it_moves_no_result_and_a_resumed_run_tells_the_same(tmp_path: Path) -> None:
     plain = fedsim.run(WORLD, out=tmp_path / "plain").summary
     judged = fedsim.run(WORLD, out=tmp_path / "judged", evaluate=ASKED).summary
     for key in ("params_sha256", "scenario_hash", "schedule_hash"):
@@ -206,12 +206,12 @@ def test_data_of_ones_own_mark_what_clients_hold_out(tmp_path: Path) -> None:
     ],
     ids=["gossip", "too many", "who", "stop", "no metric", "quadratic"],
 )
-def test_what_has_no_meaning_is_refused_with_the_reason(changes: dict[str, Any], message: str) -> None:
+def test_what_has_no_meaning_is_rejected_with_the_reason(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         read(WORLD | {"evaluate": {"clients": "all"}} | changes, {})
 
 
-def test_an_own_part_that_would_be_empty_is_refused() -> None:
+def test_an_own_part_that_would_be_empty_is_rejected() -> None:
     data = WORLD["data"] | {"test_per_client": 0.001}
     with pytest.raises(ScenarioError, match=r"data.test_per_client: 0.001 of each client's examples"):
         build(read(WORLD | {"data": data}, {}))

@@ -1,4 +1,4 @@
-"""Runs of modules of one's own: against a plain PyTorch loop that averages state_dicts by hand, and bit for bit."""
+"""Runs with custom modules match a plain PyTorch loop that averages state dicts, and are reproducible."""
 
 from __future__ import annotations
 
@@ -266,7 +266,7 @@ def test_layers_by_reference_are_the_shipped_mlp(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["average", "local"])
-def test_hosts_give_the_same_bits_to_batch_normalisation_and_dropout(
+def test_hosts_give_identical_results_to_batch_normalization_and_dropout(
     mode: str, tmp_path: Path, two_hosts: dict[str, Any]
 ) -> None:
     found = [
@@ -296,7 +296,7 @@ class Net(nn.Module):
 
 
 @pytest.mark.parametrize("mode", ["average", "local"])
-def test_a_resumed_run_of_a_file_has_the_bits_of_an_undisturbed_one(mode: str, tmp_path: Path) -> None:
+def test_a_resumed_run_of_a_file_has_the_results_of_an_undisturbed_one(mode: str, tmp_path: Path) -> None:
     (tmp_path / "net.py").write_text(NET)
     model = {"name": "./net.py:Net", "hidden": 12, "buffers": mode}
     text = json.dumps({**WORLD, "model": model, "rounds": 6, "checkpoint": {"every": 2}})
@@ -333,12 +333,12 @@ def test_the_module_of_the_page_runs_and_is_got_back(tmp_path: Path, monkeypatch
     assert found["module"].norm.num_batches_tracked > 0
 
 
-def test_a_wrong_answer_is_told_with_the_line_that_gives_it(tmp_path: Path) -> None:
+def test_a_wrong_answer_is_reported_with_the_line_that_gives_it(tmp_path: Path) -> None:
     (tmp_path / "net.py").write_text(NET.replace("self.out(self.drop", "(self.drop"))
     with pytest.raises(ScenarioError, match=r"net.py:14\) returns shape \(4, 8\) for 4 examples; it must be"):
         fedsim.run({**WORLD, "model": {"name": str(tmp_path / "net.py:Net")}}, out=tmp_path / "run")
 
 
-def test_a_wrong_word_alone_is_told_with_the_one_that_was_meant() -> None:
+def test_a_wrong_word_alone_is_reported_with_the_one_that_was_meant() -> None:
     with pytest.raises(ScenarioError, match=r"model\.name: .*'mlp'\?"):
         fedsim.run(WORLD, model="mlpp")

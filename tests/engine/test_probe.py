@@ -1,4 +1,4 @@
-"""The probe against formulas: Monte Carlo within its error, closed forms exact, and nothing of the run disturbed."""
+"""The probe matches closed forms within its Monte Carlo error, and does not affect the run."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_a_strategy_equals_its_own_shadow(probed: dict[str, dict[str, float]]) -
     assert probed["fedstale_0"]["variance"] == pytest.approx(probed["fedavg_inverse_probability"]["variance"])
 
 
-def test_a_probe_changes_no_bit_of_the_run(tmp_path: Path) -> None:
+def test_a_probe_changes_no_result_of_the_run(tmp_path: Path) -> None:
     plain = {**SCENARIO, "probe": None}
     with_probe = fedsim.run(SCENARIO, out=tmp_path / "a", probe__draws=2)
     without = fedsim.run(plain, out=tmp_path / "b")
@@ -105,7 +105,7 @@ def test_a_single_history_cannot_be_probed(participation: Any, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("strategy", [{"name": "fisher"}, {"name": "fedavg", "correction": {"name": "fedadmm"}}])
-def test_what_is_made_of_other_vectors_is_refused_with_the_scenario(strategy: dict[str, Any]) -> None:
+def test_what_is_made_of_other_vectors_is_rejected_with_the_scenario(strategy: dict[str, Any]) -> None:
     with pytest.raises(ScenarioError, match=r"probe: .* vectors "):
         from_dict({**SCENARIO, "strategy": strategy})
 

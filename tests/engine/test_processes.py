@@ -1,4 +1,4 @@
-"""Plain processes give the bits of one process, and `auto` takes what ends sooner."""
+"""`engine: processes` equals the serial engine, and `auto` chooses the faster of the two."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ WORLD: dict[str, Any] = {
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
 @pytest.mark.parametrize("name", ["fedstale", "gossip"])
-def test_any_number_of_hosts_gives_the_bits_of_one_process_whole_and_resumed(name: str, tmp_path: Path) -> None:
+def test_any_number_of_hosts_gives_the_serial_results_whole_and_resumed(name: str, tmp_path: Path) -> None:
     world = WORLD | ({} if name == "fedstale" else {"strategy": {"name": name}, "probe": None, "memory": {}})
     alone = fedsim.run(world, out=tmp_path / "alone", engine={"kind": "serial"})
     for hosts in (1, 3):
@@ -109,6 +109,6 @@ def test_clients_that_train_one_by_one_are_predicted_to_take_longer() -> None:
     assert alone > 2 * lanes
 
 
-def test_more_hosts_than_nodes_are_refused() -> None:
+def test_more_hosts_than_nodes_are_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"engine\.hosts: .*\b2\b.*\b3\b"):
         read(WORLD | {"engine": {"kind": "processes", "nodes": 2, "hosts": 3}}, {})

@@ -1,4 +1,4 @@
-"""A profile accounts for all of a round's time, of every actor, and draws it."""
+"""A profile accounts for the whole time of each round in every process, and can be plotted."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Python face, as a notebook uses it."""
+"""The Python API."""
 
 from __future__ import annotations
 
@@ -105,13 +105,13 @@ def test_a_scenario_that_was_read_before_is_swept(tmp_path: Path) -> None:
     assert [(point.values["client.lr"], point.scenario.rounds) for point in found.points] == [(0.1, 2), (0.2, 2)]
 
 
-def test_wrong_overrides_of_a_scenario_are_told_as_of_a_file() -> None:
+def test_wrong_overrides_of_a_scenario_are_reported_as_of_a_file() -> None:
     with pytest.raises(ScenarioError, match="rounds: "):
         fedsim.run(from_dict(TOY), rounds=-4)
 
 
 @pytest.mark.parametrize("value", [{1, 2}, b"fedavg", object(), dict])
-def test_what_is_no_strategy_is_refused_by_its_type(value: Any) -> None:
+def test_what_is_no_strategy_is_rejected_by_its_type(value: Any) -> None:
     with pytest.raises(ScenarioError, match=r"strategy\.name: "):
         fedsim.run(TOY, strategy=value)
     with pytest.raises(ScenarioError, match=r"must be a strategy: .* is not"):
@@ -125,12 +125,12 @@ def test_one_strategy_is_compared_as_a_list_of_one_is(tmp_path: Path, strategies
 
 
 @pytest.mark.parametrize("seeds", [1.5, "1,2", [0.5], None])
-def test_seeds_that_are_no_whole_numbers_are_refused(seeds: Any) -> None:
+def test_seeds_that_are_no_whole_numbers_are_rejected(seeds: Any) -> None:
     with pytest.raises(ScenarioError, match="--seeds: "):
         fedsim.compare(TOY, seeds=seeds)
 
 
-def test_a_time_limit_outside_the_main_thread_is_refused_and_no_client_is_blamed() -> None:
+def test_a_time_limit_outside_the_main_thread_is_rejected_and_no_client_is_blamed() -> None:
     with ThreadPoolExecutor(1) as pool:
         run = pool.submit(fedsim.run, TOY, client__timeout_s=5.0, engine__kind="serial")
         with pytest.raises(ScenarioError, match=r"client\.timeout_s: .*thread"):
@@ -153,7 +153,7 @@ def test_the_same_numbers_are_loaded_from_the_store(tmp_path: Path) -> None:
     assert mine.equals(runs[0].rounds.reset_index(drop=True))
 
 
-def test_every_problem_of_a_mapping_is_told_at_once() -> None:
+def test_every_problem_of_a_mapping_is_reported_at_once() -> None:
     with pytest.raises(ScenarioError) as caught:
         fedsim.run(TOY | {"rounds": 0, "sead": 1}, strategy__name="fedavrg")
     told = str(caught.value)

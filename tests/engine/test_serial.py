@@ -1,4 +1,4 @@
-"""The serial grid, which is the specification: fixed nodes, answers in the order asked, repetitions without effect."""
+"""The serial grid: fixed nodes, replies in request order, and idempotent retries."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_replies_come_in_the_order_of_the_ids_asked_for(server: Server) -> None:
     assert [reply.metadata.reply_to_message_id for reply in replies] == ids[::-1]
 
 
-def test_the_order_in_which_replies_arrive_changes_no_bit(experiment: Experiment, tmp_path: Path) -> None:
+def test_the_order_in_which_replies_arrive_changes_no_result(experiment: Experiment, tmp_path: Path) -> None:
     ends = []
     for turn in (1, -1):
         with open_grid(experiment, tmp_path) as grid:

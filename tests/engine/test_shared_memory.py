@@ -1,4 +1,4 @@
-"""Shared memory: what one process writes another one reads, through growth and wiping; runs do not notice it."""
+"""Shared memory between processes, including growing and clearing it. Using it does not change a run's results."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_shared_memory_leaves_no_file_open_and_cannot_be_read_after_its_end() ->
     ("strategy", "hosts"),
     [("fedstale", 1), *(pytest.param(name, 2, marks=pytest.mark.full) for name in ("fedavg", "fedstale"))],
 )
-def test_a_model_in_shared_memory_gives_the_bits_of_one_in_the_object_store_and_of_one_process(
+def test_a_model_in_shared_memory_gives_the_results_of_one_in_the_object_store_and_of_one_process(
     strategy: str, hosts: int, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     posts: list[int] = []

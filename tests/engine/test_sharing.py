@@ -1,4 +1,4 @@
-"""Hosts that take over clients of each other's nodes end sooner, with the bits and rows of one process."""
+"""Work stealing between hosts balances the load and gives the serial engine's results."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM at any moment: one line, the right code, no process left, no part of a file."""
+"""After Ctrl-C or SIGTERM: one line of output, the right exit code, no surviving process and no partial file."""
 
 from __future__ import annotations
 

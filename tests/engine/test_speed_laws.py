@@ -80,7 +80,7 @@ def test_the_chosen_path_is_in_the_log_and_in_the_summary(tmp_path: Path, caplog
 
 
 @pytest.mark.slow
-def test_lanes_that_split_a_node_change_no_bit_with_the_number_of_hosts(
+def test_lanes_that_split_a_node_change_no_result_with_the_number_of_hosts(
     two_hosts: dict[str, Any], tmp_path: Path
 ) -> None:
     work = {"local_steps": 3, "batch_size": 8, "lr": 0.05, "lane": 2}

@@ -30,7 +30,7 @@ KRUM = {"name": "stock", "flower": "Krum", "options": {"num_malicious_nodes": 1}
 @pytest.mark.ray
 @pytest.mark.full
 @pytest.mark.parametrize("strategy", [ADAM, KRUM], ids=["fedadam", "krum"])
-def test_a_stock_strategy_gives_the_same_bits_on_ray(strategy: Any, cluster: str, tmp_path: Path) -> None:
+def test_a_stock_strategy_gives_identical_results_on_ray(strategy: Any, cluster: str, tmp_path: Path) -> None:
     scenario = WORLD | {"strategy": strategy}
     serial = fedsim.run(scenario, out=tmp_path / "serial")
     engine = {"kind": "ray", "nodes": N, "hosts": 2, "address": cluster}
@@ -80,7 +80,7 @@ def test_a_round_with_too_few_clients_for_a_stock_strategy_is_empty(tmp_path: Pa
         ({"name": "stock", "flower": "FedAdam", "options": {"etta": 1.0}}, r"strategy\.options: .*etta"),
     ],
 )
-def test_what_flower_does_not_have_is_refused_by_name(strategy: Any, said: str, tmp_path: Path) -> None:
+def test_what_flower_does_not_have_is_rejected_by_name(strategy: Any, said: str, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=said):
         fedsim.run(WORLD | {"strategy": strategy}, out=tmp_path / "run")
     assert not (tmp_path / "run").exists()

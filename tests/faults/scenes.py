@@ -1,4 +1,4 @@
-"""The scenario that faults are injected into, and what it means that a run ended as the undisturbed one did."""
+"""The scenario of the fault tests, and assertions that a run ended like the undisturbed run."""
 
 from __future__ import annotations
 

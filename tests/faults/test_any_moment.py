@@ -120,7 +120,9 @@ def test_a_signal_behind_the_last_round_lets_the_run_complete(
     assert isinstance(raised.value, Stopped)
 
 
-def test_a_signal_before_a_loop_stands_anywhere_is_told_as_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_signal_before_a_loop_stands_anywhere_is_reported_as_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Loop, "initial_progress", lambda _: signal.raise_signal(signal.SIGINT))
     with pytest.raises(Stopped, match="interrupted before the first round was done"):
         execute(from_dict(SCENARIO), out=tmp_path / "cut")

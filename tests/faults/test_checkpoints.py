@@ -203,13 +203,13 @@ def test_a_damaged_checkpoint_at_a_url_is_passed_over(tmp_path: Path) -> None:
     assert_as_undisturbed(resume(folder), undisturbed("fedstale"))
 
 
-def test_a_url_of_an_unknown_kind_is_refused_before_anything_starts(tmp_path: Path) -> None:
+def test_a_url_of_an_unknown_kind_is_rejected_before_anything_starts(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"checkpoint\.path: ghost:// "):
         fedsim.run(scene("fedavg", checkpoint={"every": 3, "path": "ghost://a"}), out=tmp_path / "run")
     assert not (tmp_path / "run").exists()
 
 
-def test_an_edited_scenario_is_refused_with_what_differs(dead: Path, tmp_path: Path) -> None:
+def test_an_edited_scenario_is_rejected_with_what_differs(dead: Path, tmp_path: Path) -> None:
     folder = copied(dead, tmp_path)
     file = folder / "scenario.yaml"
     file.write_text(file.read_text().replace("beta: 0.5", "beta: 0.25").replace("seed: 4", "seed: 5"))
@@ -228,7 +228,7 @@ def test_rounds_may_be_added_and_never_taken_away(tmp_path: Path) -> None:
     assert_as_undisturbed(resume(short.folder, rounds=12), undisturbed("fedstale"))
 
 
-def test_other_software_is_told_of_and_refused_when_asked(dead: Path, tmp_path: Path) -> None:
+def test_other_software_is_told_of_and_rejected_when_asked(dead: Path, tmp_path: Path) -> None:
     folder = copied(dead, tmp_path)
     for manifest in folder.glob("checkpoints/*/manifest.json"):
         content = json.loads(manifest.read_text())

@@ -104,7 +104,7 @@ def misbehave(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[LaneResult
 
 @pytest.mark.parametrize("strategy", ["fedavg", "fedstale", "gossip"])
 @pytest.mark.parametrize("deed", EVERY)
-def test_a_dropped_client_leaves_the_bits_of_a_run_in_which_it_was_absent(
+def test_a_dropped_client_leaves_the_results_of_a_run_in_which_it_was_absent(
     deed: str, strategy: str, misbehave: Callable[[Any], None], tmp_path: Path
 ) -> None:
     do, kind, _, text = MISDEEDS[deed]

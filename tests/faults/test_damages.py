@@ -87,7 +87,7 @@ def test_a_verification_names_the_file_that_is_gone(
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"\xff\xfe", b"[]", b'{"rounds": "x"}', b"[" * 100_000])
-def test_a_resume_refuses_a_damaged_summary_in_plain_words(
+def test_a_resume_rejects_a_damaged_summary_in_plain_words(
     folder: Path, content: bytes, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (folder / "summary.json").write_bytes(content)
@@ -121,7 +121,7 @@ def test_a_forged_manifest_is_passed_over(folder: Path, word: str) -> None:
 
 
 @pytest.mark.parametrize("path", ["a\0b", "x" * 300])
-def test_a_checkpoint_path_that_cannot_be_is_refused(tmp_path: Path, path: str) -> None:
+def test_a_checkpoint_path_that_cannot_be_is_rejected(tmp_path: Path, path: str) -> None:
     with pytest.raises(ScenarioError, match=r"checkpoint\.path: "):
         execute(read({**SCENARIO, "checkpoint": {"every": 2, "path": path}}, {}), out=tmp_path / "run")
 

@@ -55,7 +55,7 @@ def test_a_disk_that_fills_up_ends_the_run_with_8_and_a_resume_ends_it_as_if_it_
 
 
 @needs_root
-def test_a_folder_that_cannot_be_written_is_refused_before_anything_starts(
+def test_a_folder_that_cannot_be_written_is_rejected_before_anything_starts(
     disk: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = disk.parent / "s.yaml"

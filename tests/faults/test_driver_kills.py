@@ -1,4 +1,4 @@
-"""SIGKILL of the driver at every boundary of a round and within a checkpoint; again while it recovers."""
+"""A run survives SIGKILL in every phase of a round and of a checkpoint, and again during its recovery."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def killed() -> Iterator[Killed]:
         *(("gossip", point) for point in ("collect", "record", "checkpoint.nodes", "checkpoint.rename")),
     ],
 )
-def test_a_run_killed_at_a_boundary_and_again_while_it_recovers_ends_with_the_same_bits_and_rows(
+def test_a_run_killed_at_a_boundary_and_again_while_it_recovers_ends_with_identical_results_and_rows(
     strategy: str, point: str, killed: Killed, tmp_path: Path
 ) -> None:
     kills = [(point, 6), (point, 6 if point in PHASES else 9)]

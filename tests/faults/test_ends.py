@@ -1,4 +1,4 @@
-"""Whatever ends a run on Ray: nothing of it stays on the machine, and a resume ends it as if nothing had happened."""
+"""However a run on Ray ends, it leaves no process or file behind and can be resumed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hosts that die, freeze or are brought down by a client: replaced, and no bit of the result changes."""
+"""Ray hosts that die or freeze are replaced without changing the results."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ class Killer:
         *(pytest.param(name, MANY_FAULTS, id=f"{name}, many faults", marks=pytest.mark.full) for name in STRATEGIES),
     ],
 )
-def test_dead_and_frozen_hosts_are_replaced_and_change_no_bit(
+def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
     strategy: str, plan: Any, ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hosted_grid, "HUNG_S", 5.0)
@@ -101,7 +101,7 @@ def test_dead_and_frozen_hosts_are_replaced_and_change_no_bit(
 
 @pytest.mark.full
 @pytest.mark.parametrize("strategy", ["fedavg", "fedstale"])
-def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_bit(
+def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_result(
     strategy: str, ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # its sums are large, and stay with the host until they are read
@@ -191,7 +191,7 @@ def test_hosts_that_find_no_place_end_the_run_with_4_and_the_numbers(ray: RaySes
 
 
 @pytest.mark.full
-def test_a_host_killed_for_memory_is_told_apart_with_the_numbers_to_change(
+def test_a_host_killed_for_memory_is_distinguished_with_the_numbers_to_change(
     ray: RaySession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kills = iter(range(1000))

@@ -1,4 +1,4 @@
-"""Host processes that die, freeze or are brought down by a client: replaced, as on Ray, and no bit changes."""
+"""Host processes that die or freeze are replaced without changing the results."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def gone(process: int) -> bool:
 
 
 @pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale", "gossip"])
-def test_dead_and_frozen_hosts_are_replaced_and_change_no_bit(
+def test_dead_and_frozen_hosts_are_replaced_and_change_no_result(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hosted_grid, "HUNG_S", 5.0)
@@ -123,7 +123,7 @@ def test_where_python_cannot_fork_hosts_are_fresh_processes_and_are_replaced_ali
 
 @pytest.mark.parametrize("strategy", [pytest.param("fedavg", marks=pytest.mark.full), "fedstale"])
 @pytest.mark.usefixtures("quick_hosts")
-def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_bit(
+def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_result(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # its sums are large, and stay with the host until they are read
@@ -194,7 +194,7 @@ def test_by_default_a_client_that_brings_its_host_down_stops_the_run_with_3(
 
 
 @pytest.mark.usefixtures("quick_hosts")
-def test_a_host_killed_for_memory_is_told_apart_with_the_numbers_to_change(
+def test_a_host_killed_for_memory_is_distinguished_with_the_numbers_to_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kills = iter(range(1000))

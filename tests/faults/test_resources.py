@@ -1,4 +1,4 @@
-"""Long runs need no more than short ones: memory of driver and hosts is flat, and the object store is given back."""
+"""In a long run, the memory of the driver, the hosts and Ray's object store does not grow."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Conditions that end a run end it in the same round on every path to it."""
+"""A stop condition ends a run in the same round, however the run got there."""
 
 from __future__ import annotations
 

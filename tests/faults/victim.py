@@ -1,4 +1,4 @@
-"""A process that runs a scenario in children of its own and kills them where it is told: one import for many kills.
+"""Run a scenario in forked children and kill them at given points, so that many kills need only one import.
 
 Reads from standard input {"scenario", "folder", "kills": [[point, round], ...]} and runs the scenario until it ends
 by itself: the first child dies at the first point, the next one, which resumes, at the second, and so on. Prints how

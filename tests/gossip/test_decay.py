@@ -1,4 +1,4 @@
-"""What averaging does to variance without training: the closed forms, and how the correction undoes it."""
+"""Averaging without training shrinks the variance as the closed forms predict, and the correction restores it."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_a_self_weight_of_one_changes_nothing(correct: bool) -> None:
         assert merged(models, mixed, correct=correct).tobytes() == models.tobytes()
 
 
-def test_a_single_neighbour_with_the_whole_weight_is_copied() -> None:
+def test_a_single_neighbor_with_the_whole_weight_is_copied() -> None:
     models = independent(2)
     mixed = mixing(kinds.Path_().graph(World(1, 2), 1), self_weight=0.0)
     assert merged(models, mixed, correct=True).tobytes() == models[::-1].tobytes()

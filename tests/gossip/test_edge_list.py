@@ -1,4 +1,4 @@
-"""Graph files of other tools: every line is an edge, or refused with its number."""
+"""Edge list files: each line is an edge, or is rejected with its line number."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def test_the_forms_of_other_tools_are_understood(tmp_path: Path, text: str) -> N
         ("2 2", "an edge joins two different clients, got '2 2'"),
     ],
 )
-def test_every_other_line_is_refused_with_its_number(tmp_path: Path, line: str, message: str) -> None:
+def test_every_other_line_is_rejected_with_its_number(tmp_path: Path, line: str, message: str) -> None:
     path = write(tmp_path, f"0 1\n{line}\n")
     with pytest.raises(ScenarioError) as error:
         read_edges(path, 3)
     assert str(error.value).replace('"', "'").startswith(f"{path}:2:1: {message}")
 
 
-def test_all_wrong_lines_are_told_at_once_at_validation(tmp_path: Path) -> None:
+def test_all_wrong_lines_are_reported_at_once_at_validation(tmp_path: Path) -> None:
     write(tmp_path, "0 1\nx y\n1 2 3\n")
     found = list(Edges(path="graph.txt").problems_in(World(0, 3, folder=str(tmp_path))))
     assert [(key, message.split(": ")[0]) for key, message in found] == [

@@ -131,7 +131,7 @@ def test_the_order_of_models_moves_only_rounding(models: list[list[float]], shuf
 
 @given(models_of, st.sampled_from([0.25, 2.0, 1024.0]))
 @settings(max_examples=60, deadline=None)
-def test_scaling_all_models_by_a_power_of_two_scales_the_result_bit_for_bit(
+def test_scaling_all_models_by_a_power_of_two_scales_the_result_exactly(
     models: list[list[float]], scale: float
 ) -> None:
     scaled = np.asarray(models, np.float32) * np.float32(scale)
@@ -160,7 +160,7 @@ def test_shifting_one_tensor_shifts_its_result_and_no_other(models: list[list[fl
     st.lists(st.floats(0.015625, 1.0), min_size=1, max_size=9),
 )
 @settings(max_examples=100, deadline=None)
-def test_identical_models_come_out_bit_for_bit(model: list[float], weights: list[float]) -> None:
+def test_identical_models_come_out_exactly(model: list[float], weights: list[float]) -> None:
     one = np.asarray(model, np.float32) + np.float32(0)  # no negative zeros: -0.0 + 0.0 is 0.0
     shares = np.asarray(weights) / np.sum(weights)
     out, told = merged(np.tile(one, (len(weights), 1)), shares)
@@ -186,7 +186,7 @@ def test_the_factor_follows_the_closed_form_of_correlated_models() -> None:
 
 
 @pytest.mark.parametrize("size", [3, 5000, 70_000])
-def test_a_row_has_the_same_bits_alone_and_in_company(size: int) -> None:
+def test_a_row_has_identical_results_alone_and_in_company(size: int) -> None:
     rng = np.random.default_rng(4)
     tensors = Tensors.of(Layout(("a", "b"), ((1, size), (size, 1))), "all")
     models = rng.normal(size=(12, 2 * size)).astype(np.float32)

@@ -1,4 +1,4 @@
-"""Graphs, mixing weights and how fast they agree."""
+"""Graphs, mixing weights and consensus rates."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def test_the_gap_of_many_clients_comes_from_power_iteration() -> None:
     assert spectral_gap([mixed], 400) == pytest.approx(exact, rel=0.02)
 
 
-def test_a_graph_that_falls_apart_is_refused_unless_allowed() -> None:
+def test_a_graph_that_falls_apart_is_rejected_unless_allowed() -> None:
     split = kinds.Edges(pairs=((0, 1), (2, 3)))
     with pytest.raises(ScenarioError, match="2 parts"):
         Gossip(topology=split).start(World(1, 4))

@@ -1,4 +1,4 @@
-"""The paper's argument on real images: plain gossip from independent starts sits on a plateau, corrected does not."""
+"""On real images, plain gossip from independent initializations stalls, and variance-corrected gossip does not."""
 
 from __future__ import annotations
 

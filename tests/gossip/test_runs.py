@@ -1,4 +1,4 @@
-"""Whole runs of gossip, in one process: exact numbers, absences, failures, clocks, and going on after a stop."""
+"""Serial gossip runs: exact values, absent clients, failures, clocks and resuming."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def test_evaluations_say_what_the_models_are(tmp_path: Path) -> None:
     assert 0 < final["spectral_gap"] < 1
 
 
-def test_variances_are_told_per_layer_and_biases_have_none(tmp_path: Path) -> None:
+def test_variances_are_reported_per_layer_and_biases_have_none(tmp_path: Path) -> None:
     scenario = {**DIGITS, "client": {"lr": 0}, "participation": {"kind": "full"}, "rounds": 1}
     run = fedsim.run(gossip(scenario, correction="none"), out=tmp_path / "run")
     experiment, told = build(read(scenario, {})), run.rounds["metric"]
@@ -272,7 +272,7 @@ class StopError(BaseException):
 
 @pytest.mark.parametrize("ticks", [None, TICKS], ids=["rounds", "ticks"])
 @pytest.mark.parametrize("saved", [2, None], ids=["saved", "never saved"])
-def test_a_run_that_goes_on_has_the_bits_of_one_that_never_stopped(ticks: Any, saved: Any, tmp_path: Path) -> None:
+def test_a_run_that_goes_on_has_the_results_of_one_that_never_stopped(ticks: Any, saved: Any, tmp_path: Path) -> None:
     scenario = {**DIGITS, "rounds": 9, "participation": {"kind": "full"}}
     base = gossip(scenario, asynchronous=ticks, edge_drop_fraction=0.1)
     if saved:
@@ -305,13 +305,13 @@ def test_a_run_that_goes_on_has_the_bits_of_one_that_never_stopped(ticks: Any, s
         ({"server_lr": 0.5}, "strategy.server_lr"),
     ],
 )
-def test_wrong_options_are_refused_by_name(change: dict[str, Any], key: str) -> None:
+def test_wrong_options_are_rejected_by_name(change: dict[str, Any], key: str) -> None:
     with pytest.raises(ScenarioError) as error:
         read(gossip(DIGITS, **change), {})
     assert key in {problem.key for problem in error.value.problems}
 
 
-def test_what_needs_a_server_model_is_refused() -> None:
+def test_what_needs_a_server_model_is_rejected() -> None:
     for section, key in (({"engine": {"kind": "flower"}}, "engine.kind"), ({"probe": {"every": 1}}, "probe")):
         with pytest.raises(ScenarioError) as error:
             read({**DIGITS, **section}, {})

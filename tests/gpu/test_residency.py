@@ -115,7 +115,7 @@ def test_custom_hooks_receive_numpy_arrays(uplink):
 
 
 @pytest.mark.parametrize("tier", ["ram", "disk"])
-def test_spilling_stored_updates_changes_no_bit(tier, monkeypatch):
+def test_spilling_stored_updates_changes_no_result(tier, monkeypatch):
     source = scenario(strategy={"name": "fedstale", "correction": {"name": "scaffold"}}, memory={"tier": tier})
     resident = run(source)
     monkeypatch.setattr("fedsim.clients.memory.BLOCK_ROWS", 2)

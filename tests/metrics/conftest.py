@@ -1,4 +1,4 @@
-"""Events to tell, and stores to tell them to: SQLite always, PostgreSQL where a server or its binaries are at hand."""
+"""Sample events and stores: always SQLite, and PostgreSQL if a server or its programs are available."""
 
 import os
 import pwd

@@ -1,4 +1,4 @@
-"""A claim is judged by its paired interval: wholly on one side, wholly on the other, or neither."""
+"""A claim's verdict depends on whether its paired confidence interval lies on one side of the threshold."""
 
 from __future__ import annotations
 
@@ -88,5 +88,5 @@ def test_runs_that_never_got_there_are_judged_by_the_log_rank_test() -> None:
         ({"metric": "accuracy", "above": "b"}, "metric"),
     ],
 )
-def test_a_claim_that_says_nothing_is_refused_at_its_key(given: dict[str, Any], key: str) -> None:
+def test_a_claim_that_says_nothing_is_rejected_at_its_key(given: dict[str, Any], key: str) -> None:
     assert [found for found, _ in claim(**given).problems()] == [key]

@@ -39,7 +39,7 @@ def test_runs_can_be_limited(home: Path, capsys: pytest.CaptureFixture[str]) -> 
     assert capsys.readouterr().out.splitlines()[-1] == "1 more; --limit shows them"
 
 
-def test_runs_without_a_store_is_refused_in_one_line(
+def test_runs_without_a_store_is_rejected_in_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -71,7 +71,7 @@ def test_export_takes_a_run_folder_and_finds_its_store(home: Path, monkeypatch: 
         (["a1", "--out", "x.csv", "--store", "none.db"], "none.db: "),
     ],
 )
-def test_a_wrong_export_is_refused_and_writes_nothing(
+def test_a_wrong_export_is_rejected_and_writes_nothing(
     home: Path, capsys: pytest.CaptureFixture[str], args: list[str], words: str
 ) -> None:
     assert main(["export", *args]) == 2

@@ -1,4 +1,4 @@
-"""The console on a terminal (one line that moves, never wraps) and in a file (plain lines, not too many)."""
+"""Console output: one progress line on a terminal, and a limited number of plain lines in a file."""
 
 import io
 import re
@@ -71,7 +71,7 @@ def test_a_file_holds_no_control_codes_and_lines_are_not_wrapped_at_its_width() 
     assert text.splitlines()[0] == "toy-digits: fedavg, 3 clients, 100 rounds, seed 1"
 
 
-def test_rate_and_remaining_time_are_told() -> None:
+def test_rate_and_remaining_time_are_reported() -> None:
     text = shown([START, *(done(r, r / 2) for r in range(1, 11))])
     assert "2 rounds/s  ETA 45.5 s" in text
 

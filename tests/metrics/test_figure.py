@@ -1,4 +1,4 @@
-"""A figure of the user's choice: over rounds, time or bytes, by the values of a key, from section or options."""
+"""`fedsim figure`: curves over rounds, time or bytes, configured in the scenario or by options."""
 
 from pathlib import Path
 

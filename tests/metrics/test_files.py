@@ -1,4 +1,4 @@
-"""A file is whole or not there, whatever goes wrong while it is written."""
+"""Files are written atomically."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Runs as frames: tidy from a store, wide from rounds.csv, the same numbers to the bit."""
+"""Data frames from the store and from rounds.csv hold identical values."""
 
 import json
 from pathlib import Path
@@ -85,12 +85,12 @@ def test_of_many_runs_only_those_that_the_store_lacks_are_read_from_their_folder
     assert len(whole) == 5
 
 
-def test_an_unknown_run_is_refused_with_those_that_exist(home: Path) -> None:
+def test_an_unknown_run_is_rejected_with_those_that_exist(home: Path) -> None:
     with pytest.raises(ScenarioError, match=r"zzz: .* b2 \(two\), a1"):
         load(home, runs=["zzz"])
 
 
-def test_an_ambiguous_beginning_is_refused(home: Path) -> None:
+def test_an_ambiguous_beginning_is_rejected(home: Path) -> None:
     with Store(home / "fedsim.db") as store:
         store.write([started("a2")])
     with pytest.raises(ScenarioError, match="several run ids"):
@@ -98,13 +98,13 @@ def test_an_ambiguous_beginning_is_refused(home: Path) -> None:
 
 
 @pytest.mark.parametrize("place", ["nothing.db", "."])
-def test_a_place_without_a_store_is_refused_and_stays_empty(tmp_path: Path, place: str) -> None:
+def test_a_place_without_a_store_is_rejected_and_stays_empty(tmp_path: Path, place: str) -> None:
     with pytest.raises(ScenarioError, match=r"no store here|contains no store"):
         load(tmp_path / place)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_file_that_is_no_store_is_refused_in_words(tmp_path: Path) -> None:
+def test_a_file_that_is_no_store_is_rejected_in_words(tmp_path: Path) -> None:
     (tmp_path / "x.db").write_text("certainly no database, but long enough to have the header of one" * 20)
     with pytest.raises(ScenarioError, match="file is not a database"):
         load(tmp_path / "x.db")
@@ -116,14 +116,14 @@ def test_an_empty_store_loads_as_an_empty_frame(tmp_path: Path) -> None:
     assert (tuple(frame.columns), len(frame)) == (COLUMNS, 0)
 
 
-def test_rounds_is_the_csv_as_a_wide_frame_to_the_bit(home: Path) -> None:
+def test_rounds_is_the_csv_as_a_wide_frame_exactly(home: Path) -> None:
     frame = rounds(home / "one")
     assert frame["round"].tolist() == [1, 2, 3]
     assert frame["train_loss"].tolist() == [1.0, 0.5, 1 / 3]
     assert frame["test_loss"].isna().all()
 
 
-def test_rounds_of_no_run_folder_is_refused(tmp_path: Path) -> None:
+def test_rounds_of_no_run_folder_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"is .* a run folder"):
         rounds(tmp_path)
 

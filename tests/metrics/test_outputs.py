@@ -1,4 +1,4 @@
-"""Relative output paths mean the folder in which the run began, wherever one stands later."""
+"""Relative output paths refer to the folder in which the run started, also after the working directory changes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Curves over bytes, where the lines of a comparison send unlike many."""
+"""Curves over bytes, for strategies that send different amounts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a paper takes: the table in LaTeX, Markdown and CSV, and figures in PDF and SVG."""
+"""Output for papers: tables in LaTeX, Markdown and CSV, and figures in PDF and SVG."""
 
 from __future__ import annotations
 

@@ -249,7 +249,7 @@ def test_a_spool_in_a_study_or_away_from_its_store_comes_home_too(file: Path, ru
     assert table(file) == expected(1)
 
 
-def test_a_neighbour_does_not_take_a_spool_that_waits_for_another_store(file: Path, spool: Path) -> None:
+def test_a_neighbor_does_not_take_a_spool_that_waits_for_another_store(file: Path, spool: Path) -> None:
     elsewhere = Spool(spool, "postgresql://db/fedsim")
     elsewhere.append([started(), done(1)])
     elsewhere.close()
@@ -358,7 +358,7 @@ def held_open(file: Path) -> int:
     return sum(path == str(file) for path in map(os.path.realpath, Path("/proc/self/fd").iterdir()))
 
 
-def test_when_store_and_spool_both_refuse_events_stay_in_memory(file: Path, tmp_path: Path) -> None:
+def test_when_store_and_spool_both_reject_events_stay_in_memory(file: Path, tmp_path: Path) -> None:
     file.mkdir(parents=True)
     sink = Database(file, tmp_path / "nowhere" / "spool.jsonl")
     sink.write([started(), done(1)])
@@ -368,7 +368,7 @@ def test_when_store_and_spool_both_refuse_events_stay_in_memory(file: Path, tmp_
     assert table(file) == expected(2)
 
 
-def test_an_address_that_is_none_is_refused_before_the_run(tmp_path: Path) -> None:
+def test_an_address_that_is_none_is_rejected_before_the_run(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match="mysql"):
         Database("mysql://x/y", tmp_path / "spool.jsonl")
 

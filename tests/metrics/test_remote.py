@@ -1,4 +1,4 @@
-"""The sink of a service: exactly once, whatever happens to the service, with the spool's guarantees."""
+"""The remote sink delivers each event exactly once, whatever happens to the service."""
 
 import http.server
 import json
@@ -184,7 +184,7 @@ def test_what_is_never_taken_is_set_aside_and_the_rest_arrives(
     ["", "lab:8080", "ftp://lab", "http://", "http://lab:port", "http://me:pw@lab", "http://lab?x=1", "http://lab/#a",
      "http://a b", "http://[::1", "http://lab\n"],
 )  # fmt: skip
-def test_an_address_that_is_none_is_refused(address: str) -> None:
+def test_an_address_that_is_none_is_rejected(address: str) -> None:
     with pytest.raises(ScenarioError, match=r"^metrics\.service: "):
         split(address)
 
@@ -203,7 +203,7 @@ def test_the_token_comes_from_the_environment(service: Service, spool: Path, mon
 
 
 @pytest.mark.parametrize("content", [None, "", "  ", "é", "a\nb"])
-def test_a_token_that_cannot_be_sent_is_refused(monkeypatch: pytest.MonkeyPatch, content: str | None) -> None:
+def test_a_token_that_cannot_be_sent_is_rejected(monkeypatch: pytest.MonkeyPatch, content: str | None) -> None:
     monkeypatch.delenv("LAB_TOKEN", raising=False)
     if content is not None:
         monkeypatch.setenv("LAB_TOKEN", content)
@@ -211,6 +211,6 @@ def test_a_token_that_cannot_be_sent_is_refused(monkeypatch: pytest.MonkeyPatch,
         MetricsConfig(service="http://lab", token_env="LAB_TOKEN").open(Path())
 
 
-def test_problems_are_told_by_key() -> None:
+def test_problems_are_reported_by_key() -> None:
     assert [key for key, _ in MetricsConfig(service="lab").problems()] == ["service"]
     assert [key for key, _ in MetricsConfig(token_env="X").problems()] == ["token_env"]

@@ -1,4 +1,4 @@
-"""The report: grouped, paired, self-contained, and safe against what runs are called."""
+"""The report is grouped, paired and self-contained, and escapes the names of runs."""
 
 import re
 from dataclasses import replace
@@ -177,7 +177,7 @@ def test_participation_is_drawn_once_where_all_saw_the_same(made: Report) -> Non
     assert heights[1] == 2 * heights[0]
 
 
-def test_a_figure_of_runs_that_measured_nothing_is_refused(tmp_path: Path) -> None:
+def test_a_figure_of_runs_that_measured_nothing_is_rejected(tmp_path: Path) -> None:
     with Store(tmp_path / "fedsim.db") as store:
         store.write([started("a")])
         with pytest.raises(ScenarioError, match="no metrics"):

@@ -1,4 +1,4 @@
-"""Whose run it is, in a store of each kind: new ones, old ones, and two senders at once."""
+"""Ownership of runs in each kind of store: new runs, old runs and two concurrent senders."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -64,7 +64,7 @@ def test_an_old_store_is_read_as_it_is(address: str) -> None:
         assert [row.run for row in store.runs()] == ["a"]
 
 
-def test_of_two_who_begin_a_run_at_once_one_is_refused(address: str) -> None:
+def test_of_two_who_begin_a_run_at_once_one_is_rejected(address: str) -> None:
     with Store(address, busy_s=10.0) as one, Store(address, busy_s=10.0) as other, ThreadPoolExecutor(2) as pool:
         both = [pool.submit(store.write, [started("a")], sender) for store, sender in ((one, ALICE), (other, BOB))]
         refused = [begun.exception(60) for begun in both]

@@ -1,4 +1,4 @@
-"""Events that wait in a spool: durable, in order, whole, delivered once."""
+"""The spool keeps events durably and in order, and delivers each once."""
 
 import sqlite3
 import subprocess
@@ -175,6 +175,6 @@ def test_vectors_survive_json() -> None:
         '{"event":"RoundDone","run":"a","round":1,"values":{},"vectors":{"v":{"dtype":"<f8","shape":[0],"data":"%"}}}',
     ],
 )
-def test_what_is_no_event_is_refused(line: str) -> None:
+def test_what_is_no_event_is_rejected(line: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         from_json(line)

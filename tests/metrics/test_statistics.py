@@ -35,7 +35,7 @@ def test_addition_changes_no_operand(a: dict[str, float], b: dict[str, float]) -
 
 
 @given(st.lists(any_floats), st.randoms(use_true_random=False))
-def test_the_bits_of_a_total_do_not_depend_on_the_order(parts: list[dict[str, float]], random: object) -> None:
+def test_the_results_of_a_total_do_not_depend_on_the_order(parts: list[dict[str, float]], random: object) -> None:
     shuffled = list(parts)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
     assert total(shuffled) == total(parts)

@@ -17,7 +17,7 @@ from fedsim.store.schema import StoreError
 from tests.metrics.conftest import done, started
 
 
-def test_values_come_back_bit_for_bit(store: Store) -> None:
+def test_values_come_back_exactly(store: Store) -> None:
     given = {"train_loss": 0.1 + 0.2, "update_norm": math.inf, "update_variance": 5e-324, "cohort_size": 3.0}
     store.write([started(), RoundDone(run="a", round=1, values=given)])
     assert {metric: value for _, _, metric, value in store.values()} == given
@@ -130,7 +130,7 @@ def test_opening_again_finds_the_rows(address: str) -> None:
         assert len(store.values()) == 1
 
 
-def test_a_newer_store_is_refused(store: Store, address: str) -> None:
+def test_a_newer_store_is_rejected(store: Store, address: str) -> None:
     with store.writing() as connection:
         connection.exec_driver_sql("UPDATE fedsim_schema SET version = 99")
     for create in (True, False):
@@ -147,13 +147,13 @@ def test_somebody_elses_table_is_not_touched(tmp_path: Path) -> None:
         Store(file)
 
 
-def test_a_database_without_runs_is_refused_for_reading(tmp_path: Path) -> None:
+def test_a_database_without_runs_is_rejected_for_reading(tmp_path: Path) -> None:
     sqlite3.connect(tmp_path / "empty.db").close()
     with pytest.raises(StoreError, match=r"empty\.db"):
         Store(tmp_path / "empty.db", create=False)
 
 
-def test_a_file_that_is_no_database_is_refused(tmp_path: Path) -> None:
+def test_a_file_that_is_no_database_is_rejected(tmp_path: Path) -> None:
     file = tmp_path / "garbage.db"
     file.write_bytes(b"this is not a database, and it is long enough to have a header" * 20)
     with pytest.raises(DatabaseError, match="not a database"):
@@ -187,7 +187,7 @@ def test_a_full_database_keeps_what_it_had(tmp_path: Path) -> None:
         ("://", "not a URL"),
     ],
 )
-def test_an_address_that_is_none_is_refused_in_words(given: str, words: str) -> None:
+def test_an_address_that_is_none_is_rejected_in_words(given: str, words: str) -> None:
     with pytest.raises(ScenarioError, match=words):
         parse(given)
 

@@ -1,4 +1,4 @@
-"""summary.json is whole or absent; memory is counted over the family of processes."""
+"""summary.json is written atomically, and its peak memory includes child processes."""
 
 import json
 import math

@@ -117,7 +117,7 @@ def test_an_archived_run_is_hidden_until_it_is_asked_for(home: Path, capsys: pyt
         (["tag", "", "best"], "argument is empty"),
     ],
 )
-def test_a_mistake_is_told_and_changes_nothing(
+def test_a_mistake_is_reported_and_changes_nothing(
     home: Path, capsys: pytest.CaptureFixture[str], args: list[str], words: str
 ) -> None:
     assert main(args) == 2

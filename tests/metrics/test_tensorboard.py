@@ -64,7 +64,7 @@ def test_rounds_of_an_earlier_end_are_purged_when_they_come_again(tmp_path: Path
     assert [e.step for e in records(tmp_path / "tensorboard") if e.session_log.status == 1] == [7, 3]
 
 
-def test_without_the_package_the_scenario_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_the_package_the_scenario_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tensorboard, "find_spec", lambda name: None)
     with pytest.raises(ScenarioError, match=r"pip install tensorboardX"):
         TensorBoard().open(tmp_path)

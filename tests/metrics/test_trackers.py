@@ -1,4 +1,4 @@
-"""Weights & Biases and MLflow without a network: what they keep is read back by their own readers."""
+"""The Weights & Biases and MLflow sinks, offline, read back with those libraries."""
 
 import json
 import shutil
@@ -138,7 +138,9 @@ def test_wandb_offline_keeps_every_round(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("module", [wandb, mlflow])
-def test_without_its_package_a_sink_is_refused(module: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_its_package_a_sink_is_rejected(
+    module: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "find_spec", lambda name: None)
     config = wandb.Wandb() if module is wandb else mlflow.Mlflow()
     with pytest.raises(ScenarioError, match="pip install"):

@@ -1,4 +1,4 @@
-"""One word for one measure: terminal, reports, figures, the live page and the docs take it from its registration."""
+"""Terminal, reports, figures, dashboard and docs all take a metric's label from its registration."""
 
 import io
 import json

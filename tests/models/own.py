@@ -1,4 +1,4 @@
-"""Modules of somebody's own, as configs."""
+"""Custom modules for tests, as config classes."""
 
 from __future__ import annotations
 

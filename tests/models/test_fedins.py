@@ -1,4 +1,4 @@
-"""The example of FedIns: what it is at its start and with one pool, what an image picks, and what travels."""
+"""The FedIns example: its initial state, prompt selection and the parameters that are sent."""
 
 from __future__ import annotations
 

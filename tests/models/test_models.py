@@ -1,4 +1,4 @@
-"""Models build for the shapes they take, refuse the others in plain words, and touch no global state."""
+"""Built-in models accept their input shapes, reject other shapes, and change no global state."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_built_model_is_zero_until_parameters_are_loaded() -> None:
     ],
     ids=["lenet", "cnn", "flat", "no channels", "point"],
 )
-def test_a_shape_that_a_model_cannot_take_is_refused(config: Model, shape: tuple[int, ...], message: str) -> None:
+def test_a_shape_that_a_model_cannot_take_is_rejected(config: Model, shape: tuple[int, ...], message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         build(config, shape, 10)
 

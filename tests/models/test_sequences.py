@@ -1,4 +1,4 @@
-"""Models of tokens: no output depends on a later token, and lanes train as one client after the other."""
+"""Sequence models are causal, and batched training matches sequential training."""
 
 from __future__ import annotations
 
@@ -68,12 +68,12 @@ def test_the_gates_are_those_of_pytorch() -> None:
 
 
 @pytest.mark.parametrize("config", MODELS, ids=lambda config: config.name)
-def test_what_is_no_row_of_tokens_is_refused(config: Sequence) -> None:
+def test_what_is_no_row_of_tokens_is_rejected(config: Sequence) -> None:
     with pytest.raises(ScenarioError, match=r"model\.name: .*token"):
         build(config, (1, 8, 8), 10)
 
 
-def test_a_token_that_the_model_does_not_know_is_refused_before_a_round() -> None:
+def test_a_token_that_the_model_does_not_know_is_rejected_before_a_round() -> None:
     model = {"name": "embedding-gru", "vocabulary": 6}
     scenario = from_dict({"name": "rare", "rounds": 1, "data": {"dataset": "digits", "clients": 3}, "model": model})
     with pytest.raises(ScenarioError, match=r"model.vocabulary: .* 6, .* 6; .* 7$"):

@@ -1,4 +1,4 @@
-"""The parameters of round 0 follow their law and depend on the seed alone."""
+"""Initial parameters follow their distribution and depend only on the seed."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_glorot_is_also_called_xavier() -> None:
     assert np.array_equal(Linear(init="xavier").start(made, 1), Linear().start(made, 1))
 
 
-def test_normalisation_starts_as_the_identity() -> None:
+def test_normalization_starts_as_the_identity() -> None:
     for law in ("glorot", "torch", "kaiming", "caffe_xavier"):
         found = tensors(ResNet18(init=law), (1, 4, 4))
         assert (found["norm.weight"] == 1).all()
@@ -120,7 +120,7 @@ def test_starting_parameters_are_a_function_of_seed_and_node() -> None:
         assert not np.array_equal(first, other)
 
 
-def test_a_point_starts_where_it_is_told() -> None:
+def test_a_point_starts_where_it_is_reported() -> None:
     made = Layout(("point",), ((2,),))
     assert Point(init=(4.0, -0.5)).start(made, 1).tolist() == [4.0, -0.5]
     assert Point(init=((1.0, 2.0), (3.0, 4.0))).start(made, 1, 1).tolist() == [3.0, 4.0]

@@ -1,4 +1,4 @@
-"""Coins are exact: the limits of 32 bits, the numbers between them, and nobody's coin moves for a newcomer."""
+"""Bernoulli draws are exact to 32 bits, and adding a client changes no other client's draws."""
 
 import numpy as np
 import pytest

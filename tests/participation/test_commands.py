@@ -52,7 +52,7 @@ def test_the_number_of_rounds_can_be_given(scenario: Path) -> None:
     assert "30 rounds x 20 clients" in call("schedule", scenario, "--out", out, "--rounds", 30).output
 
 
-def test_a_corrupted_schedule_is_refused_when_the_scenario_is_read(scenario: Path) -> None:
+def test_a_corrupted_schedule_is_rejected_when_the_scenario_is_read(scenario: Path) -> None:
     (scenario.parent / "a.npz").write_bytes(b"PK")
     with pytest.raises(ScenarioError, match=r"participation\.file: .*a\.npz: "):
         call("schedule", scenario, "--out", "b.npz", "--set", "participation={kind: schedule, file: a.npz}")

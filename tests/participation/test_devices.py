@@ -110,7 +110,7 @@ def test_other_processes_keep_the_first_part_of_those_present() -> None:
     assert clock.realise(1, process.cohort(1), 5, 0, 0).kept.size == 5
 
 
-def test_over_selection_beyond_the_population_is_refused() -> None:
+def test_over_selection_beyond_the_population_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"devices\.invite: .*1\.3.*\b80\b.*\b104\b.*\b100\b"):
         environment(Uniform(size=80), Devices(invite=1.3), World(1, 100))
 
@@ -173,7 +173,7 @@ def test_speeds_come_from_a_file_in_any_order(tmp_path: Path) -> None:
         ("0,1,2,3\n1,nan,2,3\n", "d.csv:3:3: steps_per_s: must be a finite number, got 'nan'"),
     ],
 )
-def test_a_wrong_file_of_speeds_is_refused_by_line(tmp_path: Path, rows: str, said: str) -> None:
+def test_a_wrong_file_of_speeds_is_rejected_by_line(tmp_path: Path, rows: str, said: str) -> None:
     (tmp_path / "d.csv").write_text(HEADER + rows)
     world = World(1, 2, folder=str(tmp_path))
     problems = list(Devices(file="d.csv").problems_in(world))
@@ -193,7 +193,7 @@ def test_a_wrong_file_of_speeds_is_refused_by_line(tmp_path: Path, rows: str, sa
         (Devices(file="d.csv", steps_per_s=100.0), "devices.steps_per_s: comes from the file"),
     ],
 )
-def test_wrong_options_are_refused_by_key(devices: Devices, said: str) -> None:
+def test_wrong_options_are_rejected_by_key(devices: Devices, said: str) -> None:
     with pytest.raises(ScenarioError) as error:
         devices.clock(WORLD)
     assert said in str(error.value)

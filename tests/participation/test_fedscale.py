@@ -1,4 +1,4 @@
-"""FedScale's device files, self-made in their format: windows, each device's own cycle, capacities, and refusals."""
+"""FedScale's device traces, with generated files: windows, per-device cycles, capacities and errors."""
 
 import pickle
 from pathlib import Path
@@ -63,7 +63,7 @@ def test_such_a_trace_can_be_fitted(tmp_path: Path) -> None:
         ({7: {"active": [], "inactive": [], "finish_time": 4}}, "no device is ever available"),
     ],
 )
-def test_other_files_are_refused_by_what_they_lack(tmp_path: Path, content: Any, said: str) -> None:
+def test_other_files_are_rejected_by_what_they_lack(tmp_path: Path, content: Any, said: str) -> None:
     with pytest.raises(ScenarioError, match=said):
         there(tmp_path, content)
 

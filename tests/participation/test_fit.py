@@ -1,4 +1,4 @@
-"""Processes fitted to traces give back the numbers that made them; the command prints their block."""
+"""Fitting a process to a trace recovers the parameters that generated the trace."""
 
 from __future__ import annotations
 
@@ -85,12 +85,12 @@ def test_the_command_prints_a_block_and_draws(tmp_path: Path) -> None:
         (["fit", "t.npz", "--kind", "sine", "--round-s", "60"], "--round-s: "),
     ],
 )
-def test_wrong_words_are_told(words: list[str], told: str) -> None:
+def test_wrong_words_are_reported(words: list[str], told: str) -> None:
     with pytest.raises(ScenarioError, match=told):
         CliRunner().invoke(app, words, catch_exceptions=False)
 
 
-def test_what_cannot_be_fitted_is_told() -> None:
+def test_what_cannot_be_fitted_is_reported() -> None:
     always = np.ones((20, 3), bool)
     with pytest.raises(ScenarioError, match="--kind markov: "):
         markov(always)

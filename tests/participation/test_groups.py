@@ -1,4 +1,4 @@
-"""Groups: who belongs where, joining and leaving, nesting, refusals."""
+"""Client groups: membership, joining and leaving, nesting and errors."""
 
 import numpy as np
 import pytest
@@ -82,7 +82,7 @@ F = Full()
         (AllOf(processes=()), "processes: needs at least one process"),
     ],
 )
-def test_what_does_not_fit_is_refused_by_its_key(config: Groups | AllOf, said: str) -> None:
+def test_what_does_not_fit_is_rejected_by_its_key(config: Groups | AllOf, said: str) -> None:
     with pytest.raises(ScenarioError) as error:
         config.process(World(1, 10))
     assert "participation." in str(error.value)

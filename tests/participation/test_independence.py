@@ -1,4 +1,4 @@
-"""A process is a function of (seed, round): of nothing else, in any order, and its parts draw apart."""
+"""A participation process depends only on (seed, round), and its components draw independently."""
 
 from dataclasses import replace
 from typing import Any

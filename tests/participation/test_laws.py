@@ -1,4 +1,4 @@
-"""Probability laws: exact forms, ranges, and their place in a config."""
+"""Distributions of participation probabilities: exact forms, ranges and configuration."""
 
 import numpy as np
 import pytest
@@ -34,7 +34,7 @@ def test_label_dirichlet_correlates_participation_with_labels() -> None:
 
 
 @pytest.mark.parametrize("counts", [None, np.zeros((4, 0), np.int64)])
-def test_label_dirichlet_without_labels_is_refused(counts: np.ndarray | None) -> None:
+def test_label_dirichlet_without_labels_is_rejected(counts: np.ndarray | None) -> None:
     world = World(7, 4, None if counts is None else lambda: counts)
     with pytest.raises(ScenarioError, match="dataset with labels"):
         Bernoulli(probabilities=LabelDirichlet()).process(world)
@@ -77,6 +77,6 @@ def test_a_number_and_a_list_are_themselves() -> None:
     assert resolve((0.1, 0.2, 0.3), World(1, 3)).tolist() == [0.1, 0.2, 0.3]
 
 
-def test_a_law_with_an_empty_range_is_refused_by_key() -> None:
+def test_a_law_with_an_empty_range_is_rejected_by_key() -> None:
     with pytest.raises(ScenarioError, match=r"participation\.probabilities\.low: .*high"):
         Bernoulli(probabilities=UniformLaw(low=0.5, high=0.4)).process(World(1, 3))

@@ -1,4 +1,4 @@
-"""Presence that is modulated and selected from, and separation: closed forms, exact enumeration, refusals."""
+"""Modulation, selection and separation of available clients: closed forms, exact enumeration and errors."""
 
 from __future__ import annotations
 
@@ -344,7 +344,7 @@ WORLD = {
         ({"kind": "all_of", "processes": [{"kind": "full", "select": {"size": 11}}]}, "processes.0.select.size"),
     ],
 )
-def test_wrong_modifiers_are_told_at_their_key(participation: dict[str, object], told: str, tmp_path: Path) -> None:
+def test_wrong_modifiers_are_reported_at_their_key(participation: dict[str, object], told: str, tmp_path: Path) -> None:
     (tmp_path / "m.yaml").write_text(json.dumps(WORLD | {"participation": participation}))
     with pytest.raises(ScenarioError, match=told):
         load(str(tmp_path / "m.yaml"))

@@ -1,4 +1,4 @@
-"""Whole runs: a schedule replayed gives the same bits, and strategies of one comparison meet the same absences."""
+"""Replaying a schedule gives identical results, and the strategies of a comparison see the same clients."""
 
 from pathlib import Path
 from typing import Any

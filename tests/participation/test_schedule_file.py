@@ -1,4 +1,4 @@
-"""The schedule as an artefact: written, hashed, read back, and refused by name when it is not what it says."""
+"""Schedule files: writing, hashing, reading and errors."""
 
 import tracemalloc
 import zipfile
@@ -115,7 +115,7 @@ def test_a_place_that_cannot_be_written_is_named(tmp_path: Path) -> None:
         write_schedule(tmp_path / "file" / "s.npz", PROCESS, 8)
 
 
-def test_a_file_cut_off_anywhere_is_refused_by_name(tmp_path: Path) -> None:
+def test_a_file_cut_off_anywhere_is_rejected_by_name(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
     content = (tmp_path / "s.npz").read_bytes()
     for length in range(0, len(content), 37):
@@ -124,7 +124,7 @@ def test_a_file_cut_off_anywhere_is_refused_by_name(tmp_path: Path) -> None:
             Schedule(file="s.npz").process(World(1, 21, folder=str(tmp_path)))
 
 
-def test_a_flipped_bit_in_the_rows_is_refused_by_name(tmp_path: Path) -> None:
+def test_a_flipped_bit_in_the_rows_is_rejected_by_name(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
     content = bytearray((tmp_path / "s.npz").read_bytes())
     place = bytes(content).index(PACKED.tobytes())
@@ -166,7 +166,7 @@ def test_no_flipped_byte_anywhere_is_read_as_another_schedule(tmp_path: Path) ->
         ),
     ],
 )
-def test_a_file_that_contradicts_itself_is_refused_by_name(tmp_path: Path, changes: dict[str, Any], said: str) -> None:
+def test_a_file_that_contradicts_itself_is_rejected_by_name(tmp_path: Path, changes: dict[str, Any], said: str) -> None:
     np.savez(tmp_path / "s.npz", **parts(**changes))
     with pytest.raises(ScenarioError) as error:
         read_schedule(tmp_path / "s.npz")
@@ -174,19 +174,19 @@ def test_a_file_that_contradicts_itself_is_refused_by_name(tmp_path: Path, chang
     assert said in str(error.value)
 
 
-def test_a_file_that_lacks_an_array_is_refused(tmp_path: Path) -> None:
+def test_a_file_that_lacks_an_array_is_rejected(tmp_path: Path) -> None:
     np.savez(tmp_path / "s.npz", matrix=PACKED, rounds=8)
     with pytest.raises(ScenarioError, match="lacks clients, hash"):
         read_schedule(tmp_path / "s.npz")
 
 
-def test_a_file_with_pickled_objects_is_refused_unread(tmp_path: Path) -> None:
+def test_a_file_with_pickled_objects_is_rejected_unread(tmp_path: Path) -> None:
     np.savez(tmp_path / "s.npz", **parts(hash=np.array([{"a": 1}], dtype=object)))
     with pytest.raises(ScenarioError, match=r"s\.npz: "):
         read_schedule(tmp_path / "s.npz")
 
 
-def test_a_zip_of_something_else_is_refused(tmp_path: Path) -> None:
+def test_a_zip_of_something_else_is_rejected(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "s.npz", "w") as archive:
         for name in parts():
             archive.writestr(f"{name}.npy", "hello")
@@ -195,12 +195,12 @@ def test_a_zip_of_something_else_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("name", "said"), [("missing.npz", "cannot be read: No such file"), (".", "is a folder")])
-def test_a_missing_file_or_a_folder_is_refused(tmp_path: Path, name: str, said: str) -> None:
+def test_a_missing_file_or_a_folder_is_rejected(tmp_path: Path, name: str, said: str) -> None:
     with pytest.raises(ScenarioError, match=said):
         Schedule(file=name).process(World(1, 21, folder=str(tmp_path)))
 
 
-def test_a_schedule_of_another_population_is_refused(tmp_path: Path) -> None:
+def test_a_schedule_of_another_population_is_rejected(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
     problems = list(Schedule(file="s.npz").problems_in(World(1, 22, folder=str(tmp_path))))
     assert problems == [("file", f"{tmp_path / 's.npz'}: is for 21 clients, but there are 22")]

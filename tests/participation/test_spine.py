@@ -71,7 +71,7 @@ def test_every_kind_leaves_it_to_the_whole_to_modulate_and_to_select(kind: type[
         (Schedule(cohorts=()), "cohorts", "at least one cohort"),
     ],
 )
-def test_options_that_do_not_fit_the_world_are_refused_by_key(config: Bernoulli, key: str, said: str) -> None:
+def test_options_that_do_not_fit_the_world_are_rejected_by_key(config: Bernoulli, key: str, said: str) -> None:
     with pytest.raises(ScenarioError) as error:
         config.process(World(seed=1, num_clients=3))
     assert f"participation.{key}: " in str(error.value)

@@ -155,7 +155,7 @@ def test_a_file_full_of_errors_names_the_first_and_counts_the_rest(tmp_path: Pat
     assert "... and 480 more" in str(error.value)
 
 
-def test_a_window_beyond_the_given_length_is_refused(tmp_path: Path) -> None:
+def test_a_window_beyond_the_given_length_is_rejected(tmp_path: Path) -> None:
     world = write(tmp_path, "0,0,10\n0,20,40\n")
     with pytest.raises(ScenarioError, match=r"trace\.csv:3:1: end_s: lies beyond length_s \(30\), got 40"):
         Trace(file="trace.csv", round_s=1, length_s=30).process(world)
@@ -171,7 +171,7 @@ def test_a_window_beyond_the_given_length_is_refused(tmp_path: Path) -> None:
         (b"\x89PNG\x00\x01", "is not a text file"),
     ],
 )
-def test_a_file_that_is_no_trace_is_refused(tmp_path: Path, content: bytes, said: str) -> None:
+def test_a_file_that_is_no_trace_is_rejected(tmp_path: Path, content: bytes, said: str) -> None:
     (tmp_path / "trace.csv").write_bytes(content)
     with pytest.raises(ScenarioError) as error:
         Trace(file="trace.csv", round_s=1).process(World(1, 4, folder=str(tmp_path)))
@@ -179,7 +179,7 @@ def test_a_file_that_is_no_trace_is_refused(tmp_path: Path, content: bytes, said
 
 
 @pytest.mark.parametrize("file", ["missing.csv", "."])
-def test_a_missing_file_or_a_folder_is_refused(tmp_path: Path, file: str) -> None:
+def test_a_missing_file_or_a_folder_is_rejected(tmp_path: Path, file: str) -> None:
     problems = list(Trace(file=file, round_s=1).problems_in(World(1, 4, folder=str(tmp_path))))
     assert [key for key, _ in problems] == ["file"]
     assert "cannot be read" in problems[0][1]

@@ -1,4 +1,4 @@
-"""The walk of one token: its chances, its law at rest, how evenly it visits, and its place in a run."""
+"""Random-walk participation: transition probabilities, stationary distribution, visit counts and whole runs."""
 
 from __future__ import annotations
 
@@ -180,12 +180,12 @@ def test_hosts_play_blocks_of_steps_and_each_step_is_as_if_alone(
         ({"gamma": 0.5}, "participation.gamma"),
     ],
 )
-def test_what_cannot_be_walked_is_refused(changes: dict[str, Any], text: str) -> None:
+def test_what_cannot_be_walked_is_rejected(changes: dict[str, Any], text: str) -> None:
     with pytest.raises(ScenarioError, match=text):
         from_dict(WORLD | {"participation": {"kind": "walk", **changes}})
 
 
-def test_a_rule_that_needs_probabilities_is_refused() -> None:
+def test_a_rule_that_needs_probabilities_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"strategy\.probabilities: .* kind walk"):
         from_dict(
             WORLD | {"strategy": {"name": "fedavg", "normalise": "inverse_probability", "probabilities": "known"}}

@@ -1,4 +1,4 @@
-"""A folder as a user has it: a scenario, and beside it files of their own."""
+"""A user's project folder, with a scenario and plugin files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Chance in foreign code: a seed makes it repeat, without one it is refused with its line."""
+"""Randomness in plugins: seeded draws are reproducible, and unseeded draws are rejected with their line."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_global_generators_are_keyed_and_put_back(world: dict[str, Any], tmp_pat
         ({"participation": {"kind": "./mine.py:Anybody"}}, 31),
     ],
 )
-def test_what_asks_the_system_is_refused_with_its_line(
+def test_what_asks_the_system_is_rejected_with_its_line(
     changes: dict[str, Any], line: int, world: dict[str, Any], tmp_path: Path
 ) -> None:
     with pytest.raises(FedsimError, match=rf"mine\.py:{line}: UnseededError: .*seed"):
@@ -130,7 +130,7 @@ UNSEEDED: tuple[Callable[[], Any], ...] = (
 
 
 @pytest.mark.parametrize("ask", UNSEEDED)
-def test_every_way_to_ask_the_system_is_refused_inside_alone(ask: Callable[[], Any]) -> None:
+def test_every_way_to_ask_the_system_is_rejected_inside_alone(ask: Callable[[], Any]) -> None:
     with keyed(1):  # which puts the global generators back
         with no_unseeded(), pytest.raises(UnseededError):
             ask()

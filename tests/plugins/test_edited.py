@@ -1,4 +1,4 @@
-"""A Python process that lives on while files are edited, as a notebook's does."""
+"""Plugin files that are edited while the Python process keeps running, as in a notebook."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def built(module: ModuleType) -> None:
 @pytest.mark.parametrize(
     ("file", "before", "after"), [("edited_net.py", "depth: int = 1", "depth: int = 12"), ("edited_wide.py", "4", "40")]
 )
-def test_a_file_that_was_edited_after_its_import_is_refused_until_it_is_imported_anew(
+def test_a_file_that_was_edited_after_its_import_is_rejected_until_it_is_imported_anew(
     notebook: ModuleType, first: bool, file: str, before: str, after: str
 ) -> None:
     if not first:

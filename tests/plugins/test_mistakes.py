@@ -1,4 +1,4 @@
-"""Mistakes in foreign code: each is one line that names the key, or the user's own file and line."""
+"""An error in a plugin gives one line that names the key, or the user's file and line."""
 
 from __future__ import annotations
 

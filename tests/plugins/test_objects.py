@@ -84,7 +84,7 @@ def test_objects_go_when_no_scenario_has_them_and_others_come() -> None:
     assert [one() for one in held] == [None, None]
 
 
-def test_an_object_that_cannot_be_copied_is_refused() -> None:
+def test_an_object_that_cannot_be_copied_is_rejected() -> None:
     who = Sticky()
     who.clients = (number for number in (4,))  # type: ignore[assignment]
     with pytest.raises(PluginError, match=r"copied .TypeError: .*generator.*its class"):
@@ -101,7 +101,7 @@ class Keyed:
         return np.random.Generator(np.random.Philox(key=[self.seed, round])).permutation(4)[:2]
 
 
-def test_a_process_of_ones_own_has_a_scenarios_seed_as_a_part_too() -> None:
+def test_a_custom_process_has_a_scenarios_seed_as_a_part_too() -> None:
     scenario = read(BASE, {"participation": {"kind": "all_of", "processes": [{"kind": Keyed}]}})
     assert len(scenario.participation.process(World(1, 4)).cohort(1)) == 2
 
@@ -135,7 +135,7 @@ class Striped(Tossed):
 @pytest.mark.parametrize(
     ("process", "known"), [(Steady, [0.3125] * 4), (Striped, [0.375, 0.25, 0.3125, 0.3125]), (Silent, None)]
 )
-def test_a_process_of_ones_own_says_what_it_does_in_which_round(process: type, known: list[float] | None) -> None:
+def test_a_custom_process_says_what_it_does_in_which_round(process: type, known: list[float] | None) -> None:
     stairs = {"kind": "staircase", "period": 6, "low": 0.25}
     scenario = read(BASE, {"participation": {"kind": process, "modulate": stairs}})
     found = scenario.participation.process(World(1, 4)).probabilities

@@ -1,4 +1,4 @@
-"""The page and the example of one's own data run as they stand."""
+"""The guide and the example for custom data run unchanged."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_the_example_runs_in_its_three_ways(tmp_path: Path) -> None:
     assert third.final["test_accuracy"] > 0.6
 
 
-def test_two_hosts_come_to_the_bits_of_one_process_with_a_list_given_as_an_object(
+def test_two_hosts_come_to_the_serial_results_with_a_list_given_as_an_object(
     two_hosts: dict[str, Any], tmp_path: Path
 ) -> None:
     draw = np.random.default_rng(0)

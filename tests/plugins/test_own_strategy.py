@@ -1,4 +1,4 @@
-"""The example of a strategy of one's own: from its file, as an object, and under the laws."""
+"""The example of a custom strategy: from its file, as an object, and under the conformance checks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FOLDER = Path(__file__).parents[2] / "examples" / "my_strategy"
 pytestmark = pytest.mark.slow
 
 
-def test_the_file_and_the_object_end_at_the_same_bits(tmp_path: Path) -> None:
+def test_the_file_and_the_object_end_at_identical_results(tmp_path: Path) -> None:
     named = fedsim.run(FOLDER / "scenario.yaml", out=tmp_path / "file")
     rule = find("./rule.py:Fading", str(FOLDER), "fedsim.strategies").target(fade=0.05)
     given = fedsim.run(FOLDER / "scenario.yaml", strategy=rule, out=tmp_path / "object")
@@ -38,7 +38,7 @@ def test_a_flower_strategy_is_checked_by_its_name() -> None:
         check("FedMedia")
 
 
-def test_a_flower_strategy_of_ones_own_is_told_where_it_runs(tmp_path: Path) -> None:
+def test_a_flower_strategy_of_ones_own_is_reported_where_it_runs(tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text("from flwr.serverapp.strategy import FedAvg\n\n\nclass Mine(FedAvg):\n    pass\n")
     with pytest.raises(ScenarioError, match=r"own\.py:4: the class Mine .*`fedsim flower-app"):
         read(FOLDER / "scenario.yaml", {"strategy": f"{tmp_path}/own.py:Mine"})
@@ -87,7 +87,7 @@ class Heavy(Transform):
 '''
 
 
-def test_a_state_that_changes_its_types_resumes_to_the_same_bits(own: Path) -> None:
+def test_a_state_that_changes_its_types_resumes_to_identical_results(own: Path) -> None:
     (own / "growing.py").write_text(GROWING)
     strategy = {"name": "./growing.py:Mean", "server_optimizer": {"kind": "./growing.py:Heavy"}}
     whole = fedsim.run("s.yaml", strategy=strategy, rounds=6, out="whole")

@@ -1,4 +1,4 @@
-"""Folders with `__init__.py`: how what stands in them imports its neighbours."""
+"""Plugins in packages can import the modules beside them."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def proj(tmp_path: Path) -> Path:
     return write(tmp_path, files)
 
 
-def test_a_file_of_a_package_finds_its_neighbours_as_a_script_does(proj: Path) -> None:
+def test_a_file_of_a_package_finds_its_neighbors_as_a_script_does(proj: Path) -> None:
     near = find("./proj/net.py:net", str(proj), "")
     assert near.target() == (8, 8, "1")
     assert sorted(near.files) == ["proj/__init__.py", "proj/net.py:net", "proj/parts.py"]
@@ -80,7 +80,7 @@ def test_a_module_of_a_package_finds_what_stands_beside_the_package(proj: Path) 
 
 
 @pytest.mark.slow
-def test_neighbours_are_found_on_another_machine_too(proj: Path) -> None:
+def test_neighbors_are_found_on_another_machine_too(proj: Path) -> None:
     assert elsewhere(find("./proj/net.py:net", str(proj), ""), "thing.target()", proj) == "(8, 8, '1')"
 
 
@@ -134,7 +134,7 @@ def f(kind):
 
 
 @pytest.mark.slow
-def test_import_module_finds_a_scripts_neighbours_as_import_does(tmp_path: Path) -> None:
+def test_import_module_finds_a_scripts_neighbors_as_import_does(tmp_path: Path) -> None:
     write(tmp_path, {"make.py": MAKE, "nets/small.py": "WIDTH = 4", "nets/large.py": "WIDTH = 9"})
     plugin_ref = find("./make.py:f", str(tmp_path), "")
     assert plugin_ref.target("small") == (4, '"small"')

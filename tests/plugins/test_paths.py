@@ -1,4 +1,4 @@
-"""Paths among the options of foreign code start at the scenario's folder, whatever the code is for."""
+"""Paths in the options of any plugin are relative to the scenario's folder."""
 
 from __future__ import annotations
 

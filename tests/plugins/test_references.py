@@ -59,7 +59,7 @@ def test_a_run_of_files_beside_the_scenario_equals_the_run_of_the_same_objects(
     assert run.summary["scenario_hash"] == before["scenario_hash"]
 
 
-def test_resume_and_verify_refuse_by_the_name_of_a_file_that_changed(
+def test_resume_and_verify_reject_by_the_name_of_a_file_that_changed(
     own: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = scenario_hash(load("s.yaml"))
@@ -174,7 +174,7 @@ def test_another_machine_needs_no_file_of_the_driver(own: Path, tmp_path_factory
     assert done.stdout.decode().split()[:2] == ["12", "0.05"]
 
 
-def test_two_hosts_come_to_the_bits_of_one_process(own: Path, two_hosts: dict[str, Any]) -> None:
+def test_two_hosts_come_to_the_serial_results(own: Path, two_hosts: dict[str, Any]) -> None:
     assert main(["run", "s.yaml", "--out", "one", "--quiet"]) == 0
     assert main(["run", "s.yaml", "--out", "two", "--quiet", "--set", f"engine={json.dumps(two_hosts)}"]) == 0
     assert read_summary("one")["params_sha256"] == read_summary("two")["params_sha256"]

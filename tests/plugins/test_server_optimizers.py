@@ -1,4 +1,4 @@
-"""A server optimiser and a sink of one's own, by reference."""
+"""Custom server optimizers and sinks."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def world(tmp_path: Path) -> dict[str, Any]:
     }
 
 
-def test_a_part_of_the_update_is_a_smaller_rate_and_a_sink_of_ones_own_hears_it(
+def test_a_part_of_the_update_is_a_smaller_rate_and_a_custom_sink_hears_it(
     world: dict[str, Any], tmp_path: Path
 ) -> None:
     server = {"name": "fedavg", "server_optimizer": {"kind": "./mine.py:Part", "by": 0.25}}
@@ -128,6 +128,6 @@ def test_an_object_inside_of_an_object_is_what_its_references_say(world: dict[st
         ({"kind": "./mine.py:Parts"}, r"did you mean 'Part'\?"),
     ],
 )
-def test_mistakes_are_told(given: dict[str, Any], told: str, world: dict[str, Any]) -> None:
+def test_mistakes_are_reported(given: dict[str, Any], told: str, world: dict[str, Any]) -> None:
     with pytest.raises(ScenarioError, match=told):
         fedsim.run(world | {"strategy": {"name": "fedavg", "server_optimizer": given}})

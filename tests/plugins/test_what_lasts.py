@@ -1,4 +1,4 @@
-"""Foreign code that keeps something from one batch or client to the next where fedsim cannot see it."""
+"""Plugins that keep hidden state between batches or clients."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def forward(own: Path, text: str) -> None:
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_a_model_that_remembers_batches_is_refused(own: Path, capsys: pytest.CaptureFixture[str], model: str) -> None:
+def test_a_model_that_remembers_batches_is_rejected(own: Path, capsys: pytest.CaptureFixture[str], model: str) -> None:
     text, said = MODELS[model]
     forward(own, text)
     assert main(["run", "s.yaml", "--out", "r", "--quiet"]) == 2
@@ -54,7 +54,7 @@ def test_a_model_may_keep_what_the_last_batch_gave(own: Path) -> None:
     assert fedsim.run("s.yaml", out="r").status == "completed"
 
 
-def test_a_loss_that_remembers_batches_is_refused(own: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_loss_that_remembers_batches_is_rejected(own: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (own / "loss.py").write_text(
         "from torch.nn.functional import cross_entropy\n\n\n"
         "class Sharper:\n"
@@ -81,7 +81,7 @@ def test_a_loss_draws_by_keys_under_a_built_in_model_too(own: Path) -> None:
     assert runs[0].final["test_loss"] == runs[1].final["test_loss"]
 
 
-def test_a_loss_that_broadcasts_is_refused_though_the_first_targets_are_equal(
+def test_a_loss_that_broadcasts_is_rejected_though_the_first_targets_are_equal(
     own: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (own / "loss.py").write_text("def rows(output, y):\n    return ((output - y) ** 2).mean(dim=1)\n")
@@ -156,7 +156,7 @@ def test_what_work_leaves_on_the_module_is_gone_for_the_next_client(own: Path, w
 
 
 @pytest.mark.parametrize(("work", "said"), [("Tensors", "TABLE in work.py"), ("Elsewhere", "SEEN in helpers.py")])
-def test_work_that_changes_a_file_s_variables_is_refused(
+def test_work_that_changes_a_file_s_variables_is_rejected(
     own: Path, capsys: pytest.CaptureFixture[str], work: str, said: str
 ) -> None:
     (own / "work.py").write_text(WORK)

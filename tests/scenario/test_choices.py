@@ -1,4 +1,4 @@
-"""Where one of several kinds stands: its word alone, and options without the word."""
+"""Sections with several kinds: giving only the name, or only the options."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_a_word_alone_is_laid_over_a_base_as_its_mapping(tmp_path: Path) -> None
     }
 
 
-def test_a_wrong_word_alone_is_told_with_what_there_is() -> None:
+def test_a_wrong_word_alone_is_reported_with_what_there_is() -> None:
     with pytest.raises(ScenarioError, match=r"strategy\.name: .*'mifaa'.*'mifa'"):
         from_dict(BASE | {"strategy": "mifaa"})
 

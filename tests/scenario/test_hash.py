@@ -45,7 +45,7 @@ def digest(*options: str) -> str:
         "folder=elsewhere",
     ],
 )
-def test_what_changes_no_bit_is_not_hashed(option: str) -> None:
+def test_what_changes_no_result_is_not_hashed(option: str) -> None:
     assert digest(option) == digest()
 
 

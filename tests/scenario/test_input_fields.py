@@ -1,4 +1,4 @@
-"""Fields of configs that name input files: all are marked, their content is hashed, and paths mean the same in each."""
+"""Config fields that name input files are marked, hashed by content, and resolve paths in the same way."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ def test_numpy_numbers_tuples_and_paths_are_understood() -> None:
     assert scenario.metrics.store == "a.db"
 
 
-def test_values_that_no_file_can_hold_are_refused() -> None:
+def test_values_that_no_file_can_hold_are_rejected() -> None:
     with pytest.raises(ScenarioError) as error:
         from_dict({**DIGITS, "seed": {1, 2}, 3: 4, "client": {"lr": lambda: 1}})
     assert len(error.value.problems) == 3

@@ -1,4 +1,4 @@
-"""Whatever a file holds, it is a valid scenario or a ScenarioError with places: never another exception."""
+"""Any file gives either a valid scenario or a ScenarioError with positions, never another exception."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ def outcome(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> int:
 
 @settings(SETTINGS, max_examples=300)
 @given(tree=mutated())
-def test_mutated_scenarios_are_valid_or_refused(
+def test_mutated_scenarios_are_valid_or_rejected(
     tree: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "s.yaml"
@@ -186,7 +186,7 @@ def test_mutated_scenarios_are_valid_or_refused(
 
 @settings(SETTINGS, max_examples=150)
 @given(data=st.data())
-def test_damaged_text_is_valid_or_refused(
+def test_damaged_text_is_valid_or_rejected(
     data: st.DataObject, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     style = data.draw(st.sampled_from([None, False]))
@@ -202,7 +202,7 @@ def test_damaged_text_is_valid_or_refused(
 
 @settings(SETTINGS, max_examples=100)
 @given(data=st.binary(max_size=60))
-def test_binary_garbage_is_refused(data: bytes, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_binary_garbage_is_rejected(data: bytes, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "s.yaml"
     path.write_bytes(data)
     assert outcome([str(path)], capsys) == 2
@@ -210,7 +210,7 @@ def test_binary_garbage_is_refused(data: bytes, tmp_path: Path, capsys: pytest.C
 
 @settings(SETTINGS, max_examples=100)
 @given(options=st.lists(st.text(max_size=8) | st.sampled_from(OPTIONS), max_size=4))
-def test_odd_options_are_applied_or_refused(
+def test_odd_options_are_applied_or_rejected(
     options: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "s.yaml"

@@ -1,4 +1,4 @@
-"""Numbers that training cannot hold, goals that nothing reaches, values that are there twice: refused by name."""
+"""Overflowing numbers, unreachable targets and duplicate values are rejected with their key."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def refused(**sections: Any) -> list[str]:
 
 @pytest.mark.parametrize("value", [1e-50, 1e39])
 @pytest.mark.parametrize("key", ["lr", "weight_decay", "proximal_mu"])
-def test_rates_that_float32_cannot_hold_are_refused(key: str, value: float) -> None:
+def test_rates_that_float32_cannot_hold_are_rejected(key: str, value: float) -> None:
     (line,) = refused(client={key: value})
     assert line == f"client.{key}: float32 holds numbers from 1.4e-45 to 3.4e+38, got {value:g}"
 
@@ -40,7 +40,7 @@ def test_rates_of_strategies_are_looked_at_wherever_they_stand() -> None:
     )
 
 
-def test_a_rate_that_grows_beyond_float32_is_refused_with_its_decay() -> None:
+def test_a_rate_that_grows_beyond_float32_is_rejected_with_its_decay() -> None:
     (line,) = refused(client={"lr": 0.1, "lr_decay": 10.0}, rounds=1000)
     assert re.match(r"client\.lr_decay: .*3\.4e\+38", line)
     from_dict(BASE | {"client": {"lr": 0.1, "lr_decay": 10.0}})
@@ -71,7 +71,7 @@ def test_as_many_may_be_invited_as_there_are() -> None:
         ({"max_virtual_s": 10}, "stop.max_virtual_s: needs `devices:`"),
     ],
 )
-def test_goals_that_cannot_be_reached_are_refused(stop: dict[str, Any], message: str) -> None:
+def test_goals_that_cannot_be_reached_are_rejected(stop: dict[str, Any], message: str) -> None:
     (line,) = refused(stop=stop)
     assert line.startswith(message)
 
@@ -98,7 +98,7 @@ def test_what_only_a_whole_run_can_tell_is_no_goal_where_it_never_will(metric: s
 
 
 @pytest.mark.parametrize("values", [[1, 1, 2], [2, 1, 1.0], [[1], [1]], [{"a": 1}, {"a": 1}], ["x", "x"]])
-def test_equal_values_on_an_axis_are_refused(values: list[Any]) -> None:
+def test_equal_values_on_an_axis_are_rejected(values: list[Any]) -> None:
     lines = refused(sweep={"seed": values})
     assert len(lines) == 1
     assert lines[0].endswith("is there twice; each value is run once")
@@ -108,7 +108,7 @@ def test_one_and_true_are_two_values_of_an_axis() -> None:
     assert from_dict(BASE | {"sweep": {"seed": [1, True]}}).sweep == {"seed": (1, True)}
 
 
-def test_a_section_of_a_sweep_that_says_the_same_in_other_words_is_refused() -> None:
+def test_a_section_of_a_sweep_that_says_the_same_in_other_words_is_rejected() -> None:
     averages = [{"name": "fedavg"}, {"name": "mifa"}, {"name": "fedavg", "server_lr": 1.0}]
     with pytest.raises(ScenarioError, match=r"sweep\.strategy\.2: .* is there twice"):
         expand({**BASE, "sweep": {"seed": [1, 2], "strategy": averages, "client.lr": [0.1, 0.2, 0.3]}})

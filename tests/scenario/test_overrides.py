@@ -221,7 +221,7 @@ def test_a_wrong_sweep_value_is_reported_once_at_its_place(tmp_path: Path) -> No
     assert [(p.line, p.column, p.key) for p in error.value.problems] == [(6, 20, "client.lr")]
 
 
-def test_a_sweep_of_too_many_runs_is_refused() -> None:
+def test_a_sweep_of_too_many_runs_is_rejected() -> None:
     with pytest.raises(ScenarioError, match="makes 1,000,000 runs"):
         expand(from_dict({**BASE, "sweep": {"seed": list(range(1000)), "rounds": list(range(1, 1001))}}))
 

@@ -50,7 +50,7 @@ def test_a_file_that_extends_another_may_leave_out_what_the_other_has() -> None:
     assert not schema.is_valid({"extends": "base.yaml", "seed": "x"})
 
 
-def test_every_key_has_a_text_and_unknown_keys_are_refused() -> None:
+def test_every_key_has_a_text_and_unknown_keys_are_rejected() -> None:
     schema = json_schema()
     for definition in schema["definitions"].values():
         assert definition["additionalProperties"] is False
@@ -69,7 +69,7 @@ def test_tags_are_constants_and_required() -> None:
 @pytest.mark.parametrize(
     "name", ["unknown_key", "unknown_strategy", "missing_rounds", "negative_rate", "quoted_number"]
 )
-def test_the_schema_refuses_mistakes_of_structure(name: str) -> None:
+def test_the_schema_rejects_mistakes_of_structure(name: str) -> None:
     assert not Draft7Validator(json_schema()).is_valid(yaml.safe_load((CORPUS / f"{name}.yaml").read_text()))
     with pytest.raises(ScenarioError):
         load(CORPUS / f"{name}.yaml")

@@ -63,7 +63,7 @@ def test_a_strategy_may_have_keys_of_the_scenario_beside_its_options(line: dict[
     assert (alone.scenario.strategy, alone.scenario.client) == (found.strategy, found.client)
 
 
-def test_lines_of_one_strategy_are_told_apart_by_what_else_they_say() -> None:
+def test_lines_of_one_strategy_are_distinguished_by_what_else_they_say() -> None:
     rule = {"name": "fedstale", "beta": 0.3}
     listed = [rule, rule | {"client": {"lr": 0.05}}, rule | {"client": {"lr": 0.01}}]
     lines = lineup(from_dict(WORLD | {"compare": listed}))
@@ -101,7 +101,7 @@ def test_overrides_reach_variants_and_a_written_scenario_is_without_them() -> No
         ({"name": "./gone.py:Rule", "rounds": 4}, "gone.py does not exist"),
     ],
 )
-def test_a_wrong_variant_is_told_by_its_key(line: dict[str, Any], told: str) -> None:
+def test_a_wrong_variant_is_reported_by_its_key(line: dict[str, Any], told: str) -> None:
     with pytest.raises(ScenarioError) as refused:
         from_dict(WORLD | {"compare": [*WORLD["compare"], line]})
     assert told in str(refused.value)
@@ -176,7 +176,7 @@ def test_a_line_is_marked_by_what_its_runs_had_of_their_own(
     assert found.marks == ({} if mark is None else {"own": mark})
 
 
-def test_what_is_wrong_with_a_variant_of_the_command_line_is_told_by_its_name() -> None:
+def test_what_is_wrong_with_a_variant_of_the_command_line_is_reported_by_its_name() -> None:
     lines = with_variants(WORLD, "fedavg", ["half:client.lrx=0.1"], [])
     with pytest.raises(ScenarioError) as error:
         read_with_strategies(WORLD, lines, [])

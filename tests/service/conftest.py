@@ -1,4 +1,4 @@
-"""A service to ask: in this process for plain requests, listening on loopback for streams and browsers."""
+"""The service under test: in this process for plain requests, and on a local port for streams and browsers."""
 
 import asyncio
 import socket

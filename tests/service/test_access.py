@@ -1,4 +1,4 @@
-"""Who may come in, with how much, and what a browser may do with the answer."""
+"""Authentication, request limits and browser security headers."""
 
 import http.client
 from urllib.parse import urlsplit
@@ -39,7 +39,7 @@ def raw(address: str, path: str, **headers: str) -> int:
         {"cookie": "fedsim_session=; ;;=\x7f"},
     ],
 )
-def test_without_the_token_nothing_is_told(stranger: Client, path: str, headers: dict[str, str]) -> None:
+def test_without_the_token_nothing_is_reported(stranger: Client, path: str, headers: dict[str, str]) -> None:
     answer = stranger.get(path, headers=headers)
     assert answer.status_code == 401
     assert answer.headers["www-authenticate"] == "Bearer"

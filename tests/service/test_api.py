@@ -217,7 +217,7 @@ def test_events_told_twice_change_nothing(client: Client, store: Store) -> None:
     assert (store.values(), store.runs()) == before
 
 
-def test_values_survive_the_wire_bit_for_bit(client: Client, store: Store) -> None:
+def test_values_survive_the_wire_exactly(client: Client, store: Store) -> None:
     values = {"train_loss": 0.1 + 0.2, "update_norm": float("inf"), "update_variance": 5e-324}
     post(client, begun("a", seed=2**100), RoundDone(run="a", round=1, values=values))
     assert {metric: value for _, _, metric, value in store.values()} == values
@@ -248,7 +248,7 @@ ARRAY = {"dtype": "<i8", "shape": [1], "data": "AAAAAAAAAAA="}
         ({"unknown": 1}, 422),
     ],
 )
-def test_an_event_that_is_none_is_refused_and_nothing_is_kept(
+def test_an_event_that_is_none_is_rejected_and_nothing_is_kept(
     client: Client, store: Store, changes: dict[str, object], status: int
 ) -> None:
     bad = json.loads(to_json(round_done("a", 1))) | changes
@@ -268,7 +268,7 @@ def test_json_that_is_no_list_of_events_is_4xx(visitor: Client, body: str) -> No
     assert 400 <= visitor.post("/api/events", content=body, headers=JSON).status_code < 500
 
 
-def test_a_deep_summary_is_refused(client: Client) -> None:
+def test_a_deep_summary_is_rejected(client: Client) -> None:
     event = f'"event": "RunEnded", "run": "a", "status": "failed", "wall_time": 1, "summary": {{"x": {DEEP}}}'
     assert client.post("/api/events", content=f"[{{{event}}}]", headers=JSON).status_code in (400, 422)
 

@@ -24,7 +24,7 @@ ROUND: dict[str, Any] = {"event": "RoundDone", "run": "a", "round": 1, "wall_tim
 
 @pytest.mark.parametrize("item", [b"[],", b"{},", b'"",', b'{"":[]},', b"1,"])
 @pytest.mark.parametrize("size", [2_400_000, pytest.param(30_000_000, marks=pytest.mark.full)])
-def test_many_small_values_are_refused_at_once_and_take_no_memory(client: Client, item: bytes, size: int) -> None:
+def test_many_small_values_are_rejected_at_once_and_take_no_memory(client: Client, item: bytes, size: int) -> None:
     async def pieces():  # type: ignore[no-untyped-def]  # as a server reads them
         yield b"["
         for _ in range(size // 60_000):
@@ -57,7 +57,7 @@ def test_as_many_events_as_are_allowed_are_taken(client: Client) -> None:
     assert client.post("/api/events", json=[*told, ROUND]).status_code == 413
 
 
-def test_json_in_another_encoding_is_refused(client: Client) -> None:
+def test_json_in_another_encoding_is_rejected(client: Client) -> None:
     assert client.post("/api/events", content="[]".encode("utf-16"), headers=JSON).status_code == 400
 
 
@@ -68,7 +68,7 @@ def test_a_shape_that_overflows_is_422(client: Client, shape: list[int]) -> None
 
 
 @pytest.mark.parametrize("time", ["1e300", "-1", "Infinity", "-Infinity", "NaN", "253402300800"])
-def test_a_time_that_no_calendar_has_is_refused(client: Client, time: str) -> None:
+def test_a_time_that_no_calendar_has_is_rejected(client: Client, time: str) -> None:
     text = json.dumps([ROUND]).replace('"wall_time": 1.0', f'"wall_time": {time}')
     assert client.post("/api/events", content=text, headers=JSON).status_code == 422
 

@@ -1,4 +1,4 @@
-"""Schemathesis over the OpenAPI document: whatever is sent, no answer is a 5xx, and each is one that stands there."""
+"""Fuzz the API with Schemathesis: no response is a server error, and each matches the OpenAPI document."""
 
 import pytest
 import schemathesis

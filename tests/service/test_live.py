@@ -1,4 +1,4 @@
-"""Server-sent events: a snapshot, then what is new, each thing once."""
+"""Server-sent events: a snapshot, and then each change once."""
 
 import json
 import re
@@ -41,7 +41,7 @@ def test_a_snapshot_comes_first(watched: Iterator[tuple[str, Any]]) -> None:
     assert content["series"]["train_loss"] == {"round": [1], "value": [1.0]}
 
 
-def test_a_new_round_is_told_without_what_was_told_before(watched: Iterator[tuple[str, Any]], store: Store) -> None:
+def test_a_new_round_is_reported_without_what_was_told_before(watched: Iterator[tuple[str, Any]], store: Store) -> None:
     next(watched)
     store.write([round_done("a", 2)])
     kind, content = next(watched)
@@ -50,7 +50,7 @@ def test_a_new_round_is_told_without_what_was_told_before(watched: Iterator[tupl
     assert "test_accuracy" not in content["series"]
 
 
-def test_an_evaluation_that_comes_late_is_told(watched: Iterator[tuple[str, Any]], store: Store) -> None:
+def test_an_evaluation_that_comes_late_is_reported(watched: Iterator[tuple[str, Any]], store: Store) -> None:
     next(watched)
     store.write([round_done("a", 2), round_done("a", 3)])
     next(watched)
@@ -58,7 +58,7 @@ def test_an_evaluation_that_comes_late_is_told(watched: Iterator[tuple[str, Any]
     assert next(watched)[1]["series"] == {"test_accuracy": {"round": [2], "value": [0.4]}}
 
 
-def test_a_metric_that_begins_late_is_told_from_its_start(watched: Iterator[tuple[str, Any]], store: Store) -> None:
+def test_a_metric_that_begins_late_is_reported_from_its_start(watched: Iterator[tuple[str, Any]], store: Store) -> None:
     next(watched)
     store.write([round_done("a", 2, **{"probe_variance.mifa": 0.3})])
     assert next(watched)[1]["series"]["probe_variance.mifa"] == {"round": [2], "value": [0.3]}
@@ -82,7 +82,7 @@ def test_a_run_that_went_back_is_shown_anew(watched: Iterator[tuple[str, Any]], 
     assert (kind, content["series"]["train_loss"]["round"]) == ("snapshot", [1])
 
 
-def test_the_end_is_told_and_ends_the_stream(watched: Iterator[tuple[str, Any]], store: Store) -> None:
+def test_the_end_is_reported_and_ends_the_stream(watched: Iterator[tuple[str, Any]], store: Store) -> None:
     next(watched)
     store.write([round_done("a", 2), RunEnded(run="a", status="completed", wall_time=9.0)])
     assert [(kind, content["status"]) for kind, content in watched][-1] == ("end", "completed")

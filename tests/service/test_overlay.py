@@ -1,4 +1,4 @@
-"""Runs over each other: thinning, axes, bands over seeds, and paired differences."""
+"""Overlaid runs: downsampling, axes, bands over seeds and paired differences."""
 
 from math import inf, nan
 from typing import Any
@@ -152,7 +152,7 @@ def test_names_that_differ_are_the_labels() -> None:
     assert [group.label for group in groups(made)] == ["first", "second"]
 
 
-def test_labels_are_told_apart_even_when_nothing_else_tells() -> None:
+def test_labels_are_distinguished_even_when_nothing_else_tells() -> None:
     made = [About("a", "x", "mifa", 1, "data: {p: [1, 2]}"), About("b", "x", "mifa", 1, "data: {p: [1, 2, null]}")]
     assert len({group.label for group in groups(made)}) == 2
 

@@ -1,4 +1,4 @@
-"""The page in a browser: live, compared, dark, on a phone, by keyboard, without a word in the console."""
+"""The dashboard in a browser: live updates, comparisons, dark mode, phones and keyboards, with no console errors."""
 
 import os
 import re
@@ -304,7 +304,7 @@ def test_a_token_is_asked_for_once(browser: Browser, filled: Store) -> None:
         page.close()
 
 
-def test_an_unknown_run_is_told_in_words(browser: Browser, address: str, filled: Store) -> None:
+def test_an_unknown_run_is_reported_in_words(browser: Browser, address: str, filled: Store) -> None:
     page = browser.new_page()  # the browser itself notes the 404
     page.goto(f"{address}/#/runs/0000000000000000")
     expect(page.get_by_role("alert")).to_contain_text("There is no such run in this store.")

@@ -1,4 +1,4 @@
-"""Every refusal is answered as the OpenAPI document says: its status, its headers, its shape."""
+"""Error responses have the status, headers and body that the OpenAPI document declares."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -77,7 +77,7 @@ def document(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("asked", REFUSED, ids=lambda one: f"{one.status} {one.method} {one.about}")
-def test_a_refusal_is_what_the_document_says(store: Store, asked: Asked, document: dict[str, Any]) -> None:
+def test_an_error_is_what_the_document_says(store: Store, asked: Asked, document: dict[str, Any]) -> None:
     store.write([begun("a")])
     method, path = asked.about.split()
     headers = {**OURS, **(JSON if asked.content else {}), **asked.headers}

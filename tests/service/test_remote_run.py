@@ -1,4 +1,4 @@
-"""A run on another machine: what it measures is in the service's store as it is in its own."""
+"""A run on another machine writes the same metrics to the service's store as to its own."""
 
 from pathlib import Path
 

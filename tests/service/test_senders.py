@@ -1,4 +1,4 @@
-"""A run goes on under the token that began it; nobody else writes into it."""
+"""Only the token that started a run can write to it."""
 
 import re
 import sqlite3
@@ -83,7 +83,7 @@ def test_a_run_that_a_process_of_this_machine_wrote_is_nobodys_to_send(store: St
     assert store.values() == []
 
 
-def test_one_foreign_run_refuses_all_that_came_with_it(store: Store) -> None:
+def test_one_foreign_run_rejects_all_that_came_with_it(store: Store) -> None:
     client = _client(store, BOTH)
     _send(client, ALICE, begun("a"))
     assert _send(client, BOB, begun("b"), round_done("a", 1)).status_code == 403
@@ -115,7 +115,7 @@ def test_an_old_store_gains_the_table_and_keeps_what_it_holds(tmp_path: Path) ->
         assert _owners(opened) == {"b": named(ALICE)}
 
 
-def test_a_sink_that_is_refused_says_so_once_and_keeps_its_spool(
+def test_a_sink_that_is_rejected_says_so_once_and_keeps_its_spool(
     store: Store, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     events: list[Event] = [begun("a"), round_done("a", 1), round_done("a", 2)]
@@ -138,7 +138,7 @@ def test_a_sink_that_is_refused_says_so_once_and_keeps_its_spool(
     assert store.runs()[0].round == 1
 
 
-def test_a_refusal_is_told_even_after_the_service_was_away(
+def test_an_error_is_reported_even_after_the_service_was_away(
     store: Store, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     store.write([begun("a")])

@@ -141,7 +141,7 @@ def test_a_beta_that_is_given_has_no_curve(tmp_path: Path) -> None:
 CHAIN = {"kind": "markov", "probabilities": 0.5, "activation": 0.2}
 
 
-def test_dependent_clients_are_refused_unless_their_chances_are_listed(tmp_path: Path) -> None:
+def test_dependent_clients_are_rejected_unless_their_chances_are_listed(tmp_path: Path) -> None:
     for more in ({}, {"probabilities": "estimated"}):
         for where in ({"strategy": WORLD["strategy"] | more}, {"compare": [WORLD["strategy"] | more]}):
             with pytest.raises(ScenarioError, match=r"beta: auto .* independent"):
@@ -169,7 +169,7 @@ def test_groups_of_coins_are_coins(tmp_path: Path) -> None:
     assert "heuristics" not in run.summary
 
 
-def test_a_bound_without_auto_is_refused() -> None:
+def test_a_bound_without_auto_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"strategy\.beta_max: "):
         from_dict({**WORLD, "strategy": {"name": "fedstale", "beta": 0.5, "beta_max": 2}})
 

@@ -1,4 +1,4 @@
-"""Several server models: who is put together, that each is moved as if alone, and that one is no cluster at all."""
+"""Clustered strategies: client assignment, independent updates of each model, and the case of one cluster."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_controls_of_other_clusters_are_left_behind(inner: dict[str, Any], tmp_p
     assert (low, high) == pytest.approx((0.0, 8.0), abs=0.02)
 
 
-def test_a_cluster_is_fedavg_over_its_clients_bit_for_bit(tmp_path: Path) -> None:
+def test_a_cluster_is_fedavg_over_its_clients_exactly(tmp_path: Path) -> None:
     everybody = {"participation": {"kind": "full"}, "rounds": 8}
     held = models(DIGITS | everybody | {"strategy": SPLIT | {"after": 4}}, tmp_path / "clusters")
     theirs = np.flatnonzero(held["cluster"] == 0).tolist()
@@ -205,6 +205,6 @@ def test_hosts_and_a_break_leave_the_bits(strategy: Any, tmp_path: Path) -> None
         ),
     ],
 )
-def test_what_cannot_be_clustered_is_refused(strategy: Any, others: dict[str, Any], message: str) -> None:
+def test_what_cannot_be_clustered_is_rejected(strategy: Any, others: dict[str, Any], message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         from_dict(DIGITS | others | {"strategy": strategy})

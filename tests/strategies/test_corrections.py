@@ -1,4 +1,4 @@
-"""Corrections of drift: the recurrences of the papers, where they end, and that wrong ones are found."""
+"""Client drift corrections: the papers' recurrences, their fixed points, and the detection of wrong variants."""
 
 from __future__ import annotations
 
@@ -313,7 +313,7 @@ PARTLY: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("key", PARTLY)
-def test_scaffnew_refuses_what_keeps_its_controls_from_summing_to_zero(key: str) -> None:
+def test_scaffnew_rejects_what_keeps_its_controls_from_summing_to_zero(key: str) -> None:
     (line,) = refused(**{**ALL, "strategy": {"name": "scaffnew"}, **PARTLY[key]})
     assert f" {key}: " in line
 
@@ -323,7 +323,7 @@ def test_scaffnew_stands_under_rules_that_average_where_all_come(rule: str) -> N
     from_dict(from_text(TWO, 3) | ALL | {"strategy": {"name": rule, "correction": {"name": "scaffnew"}}})
 
 
-def test_a_slip_in_a_correction_is_told_with_what_was_meant() -> None:
+def test_a_slip_in_a_correction_is_reported_with_what_was_meant() -> None:
     (line,) = refused(strategy={"name": "fedavg", "correction": {"name": "scafold"}})
     assert "strategy.correction.name" in line
     assert "did you mean 'scaffold'?" in line
@@ -385,7 +385,7 @@ def test_a_correction_of_ones_own_stands_by_reference(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["scaffold", "mime-lite"])
-def test_what_is_made_for_the_steps_of_sgd_refuses_others(name: str) -> None:
+def test_what_is_made_for_the_steps_of_sgd_rejects_others(name: str) -> None:
     strategy = {"name": "fedavg", "correction": {"name": name}}
     (line,) = refused(strategy=strategy, client={"local_steps": 2, "lr": 0.1, "optimizer": "adam"})
     assert f"client.optimizer: {name}" in line

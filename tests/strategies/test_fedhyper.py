@@ -1,4 +1,4 @@
-"""FedHyper's starting rate of clients: what it is after updates, who receives it, where it has no meaning."""
+"""FedHyper's client learning rate: its updates, its recipients and unsupported combinations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fisher-weighted averages: by hand, where they are FedAvg, where they are exact, and what information is."""
+"""Fisher-weighted averaging: examples by hand, special cases, and the Fisher information itself."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def test_hosts_and_a_break_leave_the_bits(tmp_path: Path) -> None:
     assert resumed.summary[told] == hosts.summary[told] == whole.summary[told]
 
 
-def test_a_loss_that_is_no_likelihood_is_refused() -> None:
+def test_a_loss_that_is_no_likelihood_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"task\.loss: fisher "):
         from_dict(DIGITS | {"task": {"loss": "huber"}, "data": {"dataset": "table", "path": "x.csv", "target": "y"}})
 

@@ -1,4 +1,4 @@
-"""One table of rules, one list of laws: every strategy in the catalogue must meet all of them."""
+"""The properties that every built-in strategy must have."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def people(weights: Any = None) -> Population:
 
 
 @each_form
-def test_same_inputs_give_the_same_bits_and_inputs_stay_untouched(rule: Rule) -> None:
+def test_same_inputs_give_identical_results_and_inputs_stay_untouched(rule: Rule) -> None:
     state = rule.start(np.ones(D, np.float32), people())
     cohort = Cohort(1, np.array([0, 2]))
     asked = rule.ask(state, cohort)
@@ -161,13 +161,13 @@ def test_everybody_present_with_certainty_is_fedavg(rule: Rule) -> None:
     np.testing.assert_allclose(params, reference, rtol=0, atol=1e-6)
 
 
-def test_fedstale_without_memory_is_fedavg_bit_for_bit() -> None:
+def test_fedstale_without_memory_is_fedavg_exactly() -> None:
     one, _, _ = play(FedStale(beta=0.0), people(A), COHORTS, noise, size=D)
     other, _, _ = play(FedAvg(normalise="inverse_probability"), people(A), COHORTS, noise, size=D)
     assert [p.tobytes() for p in one] == [p.tobytes() for p in other]
 
 
-def test_fedstale_with_all_memory_is_fedvarp_bit_for_bit() -> None:
+def test_fedstale_with_all_memory_is_fedvarp_exactly() -> None:
     one, _, _ = play(FedStale(beta=1.0), people(A), COHORTS, noise, size=D)
     other, _, _ = play(FedVARP(normalise="inverse_probability"), people(A), COHORTS, noise, size=D)
     assert [p.tobytes() for p in one] == [p.tobytes() for p in other]
@@ -181,7 +181,7 @@ def test_the_two_forms_of_fedvarp_agree_at_a_fixed_cohort_size_and_equal_probabi
     np.testing.assert_allclose(one, other, rtol=0, atol=1e-6)
 
 
-def test_fedau_cut_off_at_one_is_fedavg_over_the_population_bit_for_bit() -> None:
+def test_fedau_cut_off_at_one_is_fedavg_over_the_population_exactly() -> None:
     one, _, _ = play(FedAU(cutoff=1), people(), COHORTS, noise, size=D)
     other, _, _ = play(FedAvg(normalise="population"), people(), COHORTS, noise, size=D)
     assert [p.tobytes() for p in one] == [p.tobytes() for p in other]

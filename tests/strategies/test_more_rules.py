@@ -70,7 +70,7 @@ def steps(*counts: int) -> Population:
     return Population(known.num_examples, known.weights, None, np.array(counts))
 
 
-def test_equal_steps_make_fednova_fedavg_bit_for_bit() -> None:
+def test_equal_steps_make_fednova_fedavg_exactly() -> None:
     one, other = moved(FedNova(), steps(3, 3, 3, 3, 3)), moved(FedAvg(), steps(3, 3, 3, 3, 3))
     assert [p.tobytes() for p in one] == [p.tobytes() for p in other]
 
@@ -151,7 +151,7 @@ def test_nodes_change_no_more_than_the_order_of_float64_sums(rule: Any) -> None:
 
 
 @pytest.mark.parametrize("strategy", ["fedar", "fednova", "fedexp", "mimic"])
-def test_a_run_that_is_taken_up_again_ends_with_the_same_bits(strategy: str, tmp_path: Path) -> None:
+def test_a_run_that_is_taken_up_again_ends_with_identical_results(strategy: str, tmp_path: Path) -> None:
     scenario = {
         "name": "resumed",
         "rounds": 6,

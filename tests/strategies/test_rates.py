@@ -1,4 +1,4 @@
-"""Memories under a changing learning rate: used at the rate of the round, while H stays the sum of what is used."""
+"""Stored updates are rescaled to the current learning rate, and H stays their sum."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_the_running_mean_is_that_of_the_memories_at_the_rate_of_the_round(rule:
 
 
 @each_rule
-def test_a_constant_rate_changes_no_bit(rule: Rule) -> None:
+def test_a_constant_rate_changes_no_result(rule: Rule) -> None:
     ends = []
     for rates in (None, lambda round: 0.1):
         strategy, grid = begun(rule, rates)
@@ -80,7 +80,7 @@ def test_a_rate_of_zero_moves_the_model_by_no_memory(rule: Rule) -> None:
     assert np.isfinite(params).all()
 
 
-def test_fedstale_with_all_memory_is_fedvarp_bit_for_bit_under_one_law_of_memory() -> None:
+def test_fedstale_with_all_memory_is_fedvarp_exactly_under_one_law_of_memory() -> None:
     ends = []
     for rule in (FedStale(beta=1.0), FedVARP(normalise="inverse_probability")):
         strategy, grid = begun(rule, falling)

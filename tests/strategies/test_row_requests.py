@@ -72,7 +72,7 @@ def test_rows_of_a_node_that_was_split_over_hosts_are_all_kept():
     assert reduce([whole.sums, other], {"rows": ClientRows()}, 1)["rows"].tolist() == [[0.0], [10.0], [20.0]]
 
 
-def test_hosts_give_the_serial_bits_with_crashes_and_compression(tmp_path, two_hosts):
+def test_hosts_give_the_serial_results_with_crashes_and_compression(tmp_path, two_hosts):
     serial = run(DIGITS, "Ranked", tmp_path / "serial")
     hosts = run(DIGITS, "Ranked", tmp_path / "hosts", engine=two_hosts | {"nodes": 3})
     assert serial.tobytes() == hosts.tobytes()

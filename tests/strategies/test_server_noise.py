@@ -1,4 +1,4 @@
-"""Gaussian noise on the sum of clipped deltas: how much it is, that it repeats, and where it has no meaning."""
+"""Gaussian noise on the sum of clipped updates: its scale, its reproducibility and unsupported combinations."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def test_a_round_without_anybody_has_the_noise_too_unless_it_divides_by_who_came
     assert not noise(tmp_path / "participants", {"normalise": "participants"}, **EMPTY).any()
 
 
-def test_a_resumed_run_ends_with_the_bits_of_the_whole(tmp_path: Path) -> None:
+def test_a_resumed_run_ends_with_the_results_of_the_whole(tmp_path: Path) -> None:
     fedsim.run(WORLD, out=tmp_path / "parts", rounds=2)
     whole = fedsim.run(WORLD, out=tmp_path / "whole")
     assert sha(resume(tmp_path / "parts", rounds=4)) == sha(whole)
@@ -143,7 +143,7 @@ def test_a_resumed_run_ends_with_the_bits_of_the_whole(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_hosts")
-def test_processes_end_with_the_bits_of_the_serial_run(tmp_path: Path) -> None:
+def test_processes_end_with_the_results_of_the_serial_run(tmp_path: Path) -> None:
     hosts = {**WORLD, "engine": {"kind": "processes", "hosts": 2}}
     assert sha(fedsim.run(hosts, out=tmp_path / "hosts")) == sha(fedsim.run(WORLD, out=tmp_path / "serial"))
 
@@ -190,7 +190,7 @@ def test_no_noise_is_no_part_of_a_run() -> None:
         ),
     ],
 )
-def test_what_has_no_meaning_is_refused(changes: dict[str, Any], message: str) -> None:
+def test_what_has_no_meaning_is_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
         from_dict({**WORLD, **changes})
 
@@ -234,7 +234,7 @@ def test_a_plain_gaussian_is_bounded_by_its_exact_epsilon() -> None:
 
 
 @pytest.mark.parametrize(("participation", "sampling", "ratio"), [(COINS, "poisson", 4.0), (FIXED, "fixed size", 2.0)])
-def test_epsilon_is_told_at_each_evaluation(
+def test_epsilon_is_reported_at_each_evaluation(
     participation: dict[str, Any], sampling: Any, ratio: float, tmp_path: Path
 ) -> None:
     told = {**WORLD, "participation": participation, "strategy": PRIVATE, "evaluate": {"every": 2}}

@@ -1,4 +1,4 @@
-"""The 18 strategies that ship with Flower: each runs with its own meaning, or is refused by name with the reason."""
+"""Each of Flower's 18 built-in strategies either runs with its own semantics or is rejected with the reason."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def refused(strategy: dict[str, Any], **changes: Any) -> list[str]:
 
 
 @pytest.mark.parametrize("name", sorted(REFUSED))
-def test_strategies_for_trees_are_refused_by_name_before_anything_starts(name: str) -> None:
+def test_strategies_for_trees_are_rejected_by_name_before_anything_starts(name: str) -> None:
     (said,) = refused({"name": "stock", "flower": name})
     assert said.startswith(f"strategy.flower: {name} ")
 
@@ -189,7 +189,7 @@ def test_invalid_options_are_rejected_at_validation(strategy: dict[str, Any], ke
     assert named in message
 
 
-def test_two_different_proximal_terms_are_refused() -> None:
+def test_two_different_proximal_terms_are_rejected() -> None:
     (told,) = refused(stock("FedProx"), client={**WORLD["client"], "proximal_mu": 0.5})
     assert told.startswith("client.proximal_mu: ")
     assert "strategy.options.proximal_mu" in told

@@ -82,7 +82,7 @@ def test_fedhyper_has_the_rates_computed_elsewhere() -> None:
 
 
 @pytest.mark.parametrize("transform", [FedHyper(bound=1.0), Amplify(period=2, factor=1.0)], ids=["fedhyper", "amplify"])
-def test_a_transform_of_strength_one_is_fedavg_bit_for_bit(transform: Transform) -> None:
+def test_a_transform_of_strength_one_is_fedavg_exactly(transform: Transform) -> None:
     plain, other = moved(FedAvg()), moved(FedAvg(server_optimizer=transform))
     assert [p.tobytes() for p in plain] == [p.tobytes() for p in other]
 
@@ -240,7 +240,7 @@ def test_a_transform_sees_the_rate_of_its_round() -> None:
         ("{kind: step, every: 1, factor: 1.0e+9}", "rate grows"),
     ],
 )
-def test_a_schedule_that_the_server_cannot_follow_is_refused(schedule: str, key: str, tmp_path: Path) -> None:
+def test_a_schedule_that_the_server_cannot_follow_is_rejected(schedule: str, key: str, tmp_path: Path) -> None:
     for where in (
         f"strategy: {{name: mifa, server_schedule: {schedule}}}",
         f"compare: [{{name: mifa, server_schedule: {schedule}}}]",

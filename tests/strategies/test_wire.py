@@ -1,4 +1,4 @@
-"""What goes through a message comes out as it was: float64 to the bit, also through a pickle."""
+"""Values survive a message unchanged, including float64 values and pickling."""
 
 from __future__ import annotations
 

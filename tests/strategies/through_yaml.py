@@ -1,4 +1,4 @@
-"""Two clients pull a number, the whole program moves it: traces from the text of a scenario."""
+"""Run a scenario with two clients and a scalar model, and return the model's trajectory."""
 
 from __future__ import annotations
 

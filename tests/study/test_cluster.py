@@ -1,4 +1,4 @@
-"""A study on a Ray cluster has the bits, the folders and the rows that it has on this machine, whatever is lost."""
+"""A study on a Ray cluster gives the same results, folders and rows as a local study, also after failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`sweep: {search: ...}`: trials that learn from trials, found again when the search is repeated."""
+"""`sweep: {search: ...}`: adaptive trials, which are reused when the search is repeated."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_trials_keep_the_limits_of_the_scenario_and_go_beyond_its_target(tmp_pat
     assert limits[4] == limits[5] < 1.9  # the median of the finished ones
 
 
-def test_a_metric_that_no_trial_has_is_refused_before_any_runs() -> None:
+def test_a_metric_that_no_trial_has_is_rejected_before_any_runs() -> None:
     told = "sweep.metric: test_f1 is never measured in this run"
     with pytest.raises(ScenarioError, match=told):
         next(searched(metric="test_f1")[1])
@@ -171,7 +171,7 @@ def test_a_round_that_is_judged_is_evaluated(tmp_path: Path) -> None:
         ({"search": "tpe", "metric": "acc", "client.lr": LR}, "sweep.metric: 'acc'"),
     ],
 )
-def test_a_search_that_makes_no_sense_is_refused(swept: dict[str, Any], message: str) -> None:
+def test_a_search_that_makes_no_sense_is_rejected(swept: dict[str, Any], message: str) -> None:
     with pytest.raises(ScenarioError) as error:
         from_dict(TOY | {"sweep": swept})
     assert message in str(error.value)

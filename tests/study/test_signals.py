@@ -1,4 +1,4 @@
-"""What a whole group of processes is sent, by `timeout`, a scheduler or a closed terminal, costs a study no round."""
+"""A study loses no round when its whole process group receives a signal."""
 
 from __future__ import annotations
 

@@ -138,7 +138,7 @@ def test_values_are_not_judged_by_how_far_they_overshoot_a_target() -> None:
     assert (cell.tried.stop, cell.compared.stop) == (Stop(max_bytes=99), scenario.stop)
 
 
-def test_a_metric_that_no_run_of_the_grid_has_is_refused_before_any_runs(tmp_path: Path) -> None:
+def test_a_metric_that_no_run_of_the_grid_has_is_rejected_before_any_runs(tmp_path: Path) -> None:
     told = "--tune-metric: test_accuracy is never measured"
     with pytest.raises(ScenarioError, match=told):
         fedsim.compare(TOY, ["fedavg"], tune={"client.lr": [1]}, tune_metric="test_accuracy", out=tmp_path / "all")
@@ -155,14 +155,14 @@ def test_a_metric_that_no_run_of_the_grid_has_is_refused_before_any_runs(tmp_pat
         ({"client.lr": [1, 1]}, "--tune client.lr: 1 "),
     ],
 )
-def test_what_cannot_be_tuned_is_refused_with_the_option(tune: dict[str, Any], message: str, tmp_path: Path) -> None:
+def test_what_cannot_be_tuned_is_rejected_with_the_option(tune: dict[str, Any], message: str, tmp_path: Path) -> None:
     with pytest.raises(ScenarioError) as error:
         fedsim.compare(TOY, ["fedavg"], tune=tune, out=tmp_path / "all")
     assert str(error.value).startswith(message)
     assert not (tmp_path / "all").exists()
 
 
-def test_what_tuning_would_pass_over_is_refused(tmp_path: Path) -> None:
+def test_what_tuning_would_pass_over_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"--tune-metric: .*--tune"):
         Asked.of(None, metric="test_loss")
     lines = ["fedavg", {"name": "half", "validation": 0.5}]

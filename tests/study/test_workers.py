@@ -1,4 +1,4 @@
-"""A comparison on workers leaves torch to them, and still tells what is wrong before anything runs."""
+"""A comparison loads PyTorch only in its workers, and still reports errors before any run starts."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ sys.stderr.write(f"{code} {sorted({'torch', 'flwr'} & sys.modules.keys())}")
 
 
 @pytest.mark.slow
-def test_what_only_the_data_can_tell_is_told_as_without_workers(
+def test_what_only_the_data_can_tell_is_reported_as_without_workers(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "s.yaml").write_text(WORLD + "  - {name: deep, model: {name: cnn, channels: [2, 2, 2, 2]}}\n")
@@ -68,7 +68,7 @@ def test_the_parent_starts_before_the_scenario_is_read_for_many_seeds_alone(
 
 
 @pytest.mark.slow
-def test_the_parent_hears_no_signal_of_the_terminal_and_ends_with_a_scenario_that_is_refused(tmp_path: Path) -> None:
+def test_the_parent_hears_no_signal_of_the_terminal_and_ends_with_a_scenario_that_is_rejected(tmp_path: Path) -> None:
     script = """
 import os
 from contextlib import suppress

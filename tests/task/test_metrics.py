@@ -156,7 +156,7 @@ def test_the_usual_metrics_of_a_loss_have_a_meaning_under_it(kind: str) -> None:
     assert task.names == loss.usual != ()
 
 
-def test_targets_that_are_none_for_the_loss_are_refused() -> None:
+def test_targets_that_are_none_for_the_loss_are_rejected() -> None:
     for kind, targets, told in (
         ("cross_entropy", Targets((), 0), "cross_entropy .*use mse"),
         ("cross_entropy", Targets((8,), 9), "use token_cross_entropy"),

@@ -1,4 +1,4 @@
-"""Losses and metrics of the user's own: by reference, with options; what is wrong with them is told at their place."""
+"""Custom losses and metrics: references, options and errors."""
 
 from __future__ import annotations
 
@@ -159,7 +159,7 @@ def test_metrics_are_no_part_of_what_a_run_is_and_a_loss_is(scenario: dict[str, 
         ({"metrics": ["accuracy"]}, "task.metrics.0: accuracy .*classification.* mse .*regression"),
     ],
 )
-def test_what_is_wrong_is_told(scenario: dict[str, Any], tmp_path: Path, task: dict[str, Any], told: str) -> None:
+def test_what_is_wrong_is_reported(scenario: dict[str, Any], tmp_path: Path, task: dict[str, Any], told: str) -> None:
     with pytest.raises(FedsimError, match=told):
         fedsim.run(scenario | {"task": task}, out=tmp_path / "run")
 

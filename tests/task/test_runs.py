@@ -57,7 +57,7 @@ def test_a_regression_on_a_table_ends_with_what_sklearn_says_of_its_parameters(
     assert float(told["test_mse"]) < 1.1 * mean_squared_error(data.test.y, best.predict(data.test.x))
 
 
-def test_a_regression_resumes_with_the_same_bits(regression: dict[str, Any], tmp_path: Path) -> None:
+def test_a_regression_resumes_with_identical_results(regression: dict[str, Any], tmp_path: Path) -> None:
     whole = fedsim.run(regression | {"rounds": 4}, out=tmp_path / "whole")
     half = fedsim.run(regression | {"rounds": 2, "checkpoint": {"every": 2}}, out=tmp_path / "half")
     assert half.summary["params_sha256"] != whole.summary["params_sha256"]
@@ -118,7 +118,7 @@ def test_the_next_character_of_a_text_is_learnt(model: dict[str, Any], tmp_path:
     assert again.final["test_perplexity"] == pytest.approx(run.final["test_perplexity"], rel=1e-3)
 
 
-def test_hosts_learn_the_same_bits_of_a_regression(
+def test_hosts_learn_identical_results_of_a_regression(
     regression: dict[str, Any], two_hosts: dict[str, Any], tmp_path: Path
 ) -> None:
     short = regression | {"rounds": 3}

@@ -1,4 +1,4 @@
-"""What a correction has clients remember is sent as a change, so that a codec costs time and no exactness."""
+"""Correction state is sent as a difference, so that compression slows convergence but does not bias it."""
 
 from __future__ import annotations
 

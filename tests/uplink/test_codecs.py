@@ -1,4 +1,4 @@
-"""Codecs: the laws of each, hand cases, and that wrong ones are found."""
+"""Codecs: their properties, examples by hand, and the detection of wrong codecs."""
 
 from __future__ import annotations
 
@@ -184,7 +184,7 @@ WORLD = {
         ({"codec": "sign"}, {"probe": {"every": 1}}, " probe: "),
     ],
 )
-def test_what_has_no_meaning_is_refused_with_the_reason(
+def test_what_has_no_meaning_is_rejected_with_the_reason(
     uplink: dict[str, object], more: dict[str, object], message: str
 ) -> None:
     with pytest.raises(ScenarioError) as error:

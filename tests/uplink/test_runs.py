@@ -1,4 +1,4 @@
-"""Coded runs through YAML: the recurrences of the papers, the same bits everywhere, and every byte counted."""
+"""Runs with compression: the papers' recurrences, identical results on all engines, and byte counts."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_ef21_is_the_papers_recurrence(tmp_path: Path) -> None:
     np.testing.assert_allclose(found, expected, atol=1e-7)
 
 
-def test_a_share_of_one_is_gradient_descent_bit_for_bit(tmp_path: Path) -> None:
+def test_a_share_of_one_is_gradient_descent_exactly(tmp_path: Path) -> None:
     plain, _ = way(tmp_path / "a", "null")
     for number, uplink in enumerate(("{codec: topk, k: 2, feedback: ef21}", "{codec: topk, k: 1.0}", "{codec: none}")):
         found, run = way(tmp_path / f"{number}", uplink)
@@ -183,7 +183,7 @@ ONE = "randk-ef14"
     [pytest.param(case, id=name, marks=[] if name == ONE else pytest.mark.slow) for name, case in CASES.items()],
 )
 @pytest.mark.usefixtures("quick_hosts")
-def test_a_resumed_run_and_other_processes_have_the_same_bits(case: dict[str, Any], tmp_path: Path) -> None:
+def test_a_resumed_run_and_other_processes_have_identical_results(case: dict[str, Any], tmp_path: Path) -> None:
     scenario = {**DIGITS, **case}
     whole = bits(fedsim.run(scenario, out=tmp_path / "whole"))
     fedsim.run({**scenario, "rounds": 3}, out=tmp_path / "half")
@@ -205,7 +205,7 @@ def test_what_a_client_sends_does_not_depend_on_its_lane(tmp_path: Path) -> None
 
 @pytest.mark.ray
 @pytest.mark.full
-def test_ray_has_the_same_bits(cluster: str, tmp_path: Path) -> None:
+def test_ray_has_identical_results(cluster: str, tmp_path: Path) -> None:
     scenario = {**DIGITS, **CASES["qsgd-ef21-mifa"]}
     hosts = {"kind": "ray", "nodes": 3, "hosts": 2, "address": cluster}
     ray = fedsim.run({**scenario, "engine": hosts}, out=tmp_path / "ray")
@@ -214,7 +214,7 @@ def test_ray_has_the_same_bits(cluster: str, tmp_path: Path) -> None:
 
 @pytest.mark.ray
 @pytest.mark.full
-def test_flowers_engine_has_the_same_bits(tmp_path: Path) -> None:
+def test_flowers_engine_has_identical_results(tmp_path: Path) -> None:
     scenario = {**DIGITS, **CASES["scaffold"], "rounds": 3}
     flower = fedsim.run({**scenario, "engine": {"kind": "flower", "nodes": 3}}, out=tmp_path / "flower")
     assert bits(flower) == bits(fedsim.run(scenario, out=tmp_path / "serial"))
@@ -232,6 +232,6 @@ def test_a_corrections_vectors_are_coded_and_counted_and_its_mean_stays_true(tmp
     assert drift["value"].max() < 1e-6
 
 
-def test_a_codec_that_does_not_fit_the_model_is_refused(tmp_path: Path) -> None:
+def test_a_codec_that_does_not_fit_the_model_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"uplink\.k: .*100000"):
         fedsim.run({**DIGITS, "uplink": {"codec": "topk", "k": 100_000}}, out=tmp_path / "run")

@@ -1,4 +1,4 @@
-"""The weights of EF21-W: how much a client's gradient can change."""
+"""The smoothness constants that EF21-W uses as weights."""
 
 from __future__ import annotations
 
