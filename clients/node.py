@@ -35,7 +35,7 @@ from fedsim.clients.sketch import Sketch
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
 from fedsim.core import ClientHalf, Failure, Reply, Task
-from fedsim.core.client_hooks import NOTHING, OWN_MODEL, PLAIN, Given, Order
+from fedsim.core.client_hooks import AHEAD, NOTHING, OWN_MODEL, PLAIN, Given, Order
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import CARRY, PAYLOAD
 from fedsim.core.sums import BUFFERS, DELTA, LOST, LinearSum, Over, Terms, Total, Vector
@@ -353,8 +353,10 @@ class Node:
         """Open the memories for the task's round, and return the task with the server's vectors on the device."""
         self._open_memories(task.round)
         if task.receivers is not None:  # A repeated task writes the same rows again.
-            own = self.memories[OWN_MODEL]
-            own.overwrite(task.receivers, self.device.cached("model", task.params)[: own.size])
+            model, ahead = task.params[: self.memories[OWN_MODEL].size], task.order.shared.get(AHEAD)
+            self.memories[OWN_MODEL].overwrite(
+                task.receivers, self.device.put(model if ahead is None else model + ahead)
+            )
         if not self.device.is_gpu:
             return task
         shared = {name: self.device.cached(f"shared {name}", vector) for name, vector in task.order.shared.items()}

@@ -8,24 +8,30 @@ participation, at first 0. In round t a participant trains from x_i, which gives
     then, on S only:  x_i <- x,   tau_i <- t
 
 The factors t - tau_i of a client add up to the number of rounds, however rarely it participates. The method therefore
-needs no p_i, and the p_i may change over time. The run's model is the server's average x.
+needs no p_i, and the p_i may change over time.
+
+The run's model, which is evaluated and saved, is the server's average x. It is noisy, because a client that returns
+after a long absence takes a long step. With `output: mean` it is the mean of all clients' models, as in the authors'
+experiments. The clients train in the same way in both cases.
 
 State: tau_i, O(N). The hosts store the clients' models (N x d). Empty round: nothing changes.
 
-Departures from the paper: with `weights: examples` the means are weighted. To match the authors' code, set `clip: 0.5`
-and `client.schedule: {kind: inverse_sqrt, offset: 9}`. That code evaluates the mean of all x_i instead of x.
+Departures from the paper: with `weights: examples` the means are weighted. To match the authors' code, set `clip: 0.5`,
+`output: mean` and `client.schedule: {kind: inverse_sqrt, offset: 9}`.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 from math import sqrt
 from typing import Annotated, Literal
 
 import numpy as np
 from annotated_types import Gt
 
-from fedsim.core.contracts import Cohort, LinearSum, Sums, Vector
+from fedsim.core.client_hooks import AHEAD, NOTHING, Order
+from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Sums, Vector
 from fedsim.strategies.own_models import OFFSET, LastRounds, OwnModelRule
 
 
@@ -41,6 +47,25 @@ class FedAWE(OwnModelRule):
     name: Literal["fedawe"] = "fedawe"
     clip: Annotated[float, Gt(0)] | None = None
     """The largest Euclidean norm of mean_S (t - tau_i) delta_i. The default is no limit; the authors' code uses 0.5."""
+    output: Literal["average", "mean"] = "average"
+    """The run's model: the server's average over the participants, or the mean of all clients' models."""
+
+    def problems(self) -> Iterator[tuple[str, str]]:
+        """Reject server options that would move the run's model away from the clients' mean."""
+        yield from super().problems()
+        for key in ("server_optimizer", "server_weight_decay") if self.output == "mean" else ():
+            if getattr(self, key):
+                yield key, "acts on the run's model, but with `output: mean` the server does not hold it; remove one"
+
+    def start(self, params: Parameters, population: Population) -> LastRounds:
+        """Start with all models equal."""
+        return replace(
+            super().start(params, population), ahead=np.zeros(len(params)) if self.output == "mean" else None
+        )
+
+    def order(self, state: LastRounds, cohort: Cohort) -> Order:
+        """Let the receivers get x, also if the run's model is the clients' mean."""
+        return NOTHING if state.ahead is None else Order({AHEAD: state.ahead})
 
     def server_rate(self, round: int) -> float:
         """Return 1: `step` applies the server's learning rate itself, to the deltas and not to the clients' models."""
@@ -52,11 +77,16 @@ class FedAWE(OwnModelRule):
         return {"offset": LinearSum(weights, of=OFFSET), "echo": LinearSum(weights * gaps)}
 
     def step(self, state: LastRounds, cohort: Cohort, sums: Sums) -> tuple[LastRounds, Vector | None]:
-        """Move the server's model to the participants' mean."""
+        """Move the run's model to the participants' average, or to the new mean of all clients."""
         weight = float(state.population.weights[cohort.clients].sum())
         if weight == 0.0:
             return state.after(cohort), None
         echo = sums["echo"] / weight
         if self.clip is not None and (norm := sqrt(np.einsum("i,i->", echo, echo))) > self.clip:
             echo *= self.clip / norm
-        return state.after(cohort), sums["offset"] / weight + super().server_rate(cohort.round) * echo
+        echo *= super().server_rate(cohort.round)
+        to_average = sums["offset"] / weight + echo
+        if state.ahead is None:
+            return state.after(cohort), to_average
+        to_mean = weight * echo  # Averaging within S does not change the mean of all clients.
+        return replace(state.after(cohort), ahead=to_average - to_mean), to_mean

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 import numpy as np
 
 from fedsim.core.client_hooks import OWN_MODEL, Before, Given, Rows, Trained
-from fedsim.core.contracts import Cohort, Ids, Parameters, Population, Rule
+from fedsim.core.contracts import Cohort, Ids, Parameters, Population, Rule, Vector
 from fedsim.core.sums import UNSENT
 
 OFFSET = UNSENT + "offset"
@@ -18,16 +18,20 @@ OFFSET = UNSENT + "offset"
 
 @dataclass(frozen=True)
 class LastRounds:
-    """The round tau_i (N,) in which each client last participated, at first 0."""
+    """The round tau_i (N,) in which each client last participated, at first 0.
+
+    `ahead` (d,) is the model that the receivers get minus the run's model, if the two differ.
+    """
 
     population: Population
     rounds: Ids
+    ahead: Vector | None = None
 
     def after(self, cohort: Cohort) -> LastRounds:
         """Return the state after a round with these participants."""
         rounds = self.rounds.copy()
         rounds[cohort.clients] = cohort.round
-        return LastRounds(self.population, rounds)
+        return replace(self, rounds=rounds)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import ClientHalf, Cohort, Correction, Population, Rule
-from fedsim.core.client_hooks import OWN_MODEL, Before, Given, Order, Trained
+from fedsim.core.client_hooks import AHEAD, OWN_MODEL, Before, Given, Order, Trained
 from fedsim.core.contracts import Ids
 from fedsim.core.sums import DELTA, Vector
 from fedsim.plugins.extension_point import given_to
@@ -154,7 +154,9 @@ def _round(
     cohort = Cohort(now.round + 1, clients)
     if rule.keeps_models:
         models = now.memories[OWN_MODEL].copy()
-        models[rule.receivers(now.rule, cohort.round)] = now.params
+        models[rule.receivers(now.rule, cohort.round)] = now.params + rule.order(now.rule, cohort).shared.get(
+            AHEAD, 0.0
+        )
         now = replace(now, memories={**now.memories, OWN_MODEL: models})
     order, lane = before(rule, problem, now, clients)
     made = _run_clients(halves, problem, clients, lane, order)

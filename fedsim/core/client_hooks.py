@@ -22,6 +22,8 @@ Rows = npt.NDArray[Any]
 """(C, d), float32 in a run; hooks keep the precision of their arguments."""
 OWN_MODEL = "own model"
 """The name of the memory that holds a client's own model; see `Rule.receivers`."""
+AHEAD = "own model ahead"
+"""The name of a shared vector that the receivers add to the global model. It is part of the same download."""
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,7 @@ from flwr.serverapp import Grid
 from fedsim.backends import arrays, records
 from fedsim.backends.grid import NodeGrid, Work
 from fedsim.core import ClusterLostError, Cohort, Layout, Population, Reply, Rule, Task
-from fedsim.core.client_hooks import NOTHING, Order
+from fedsim.core.client_hooks import AHEAD, NOTHING, Order
 from fedsim.core.coefficients import Coefficients, coefficients, swapped
 from fedsim.core.contracts import Asked, Ids, LinearSum, Parameters, RuleState, Sums, Vector
 from fedsim.core.messages import BUFFERS
@@ -353,7 +353,8 @@ def _extra_bytes(order: Order, planned: SumPlan, size: int, paused: int = 0) -> 
 
     Each vector is d float32 values. Clients do not send its `paused` entries, so the result can be negative.
     """
-    return None if order.silent else (4 * size * len(order.shared), 4 * ((size - paused) * planned.vectors - size))
+    shared = len(order.shared.keys() - {AHEAD})
+    return None if order.silent else (4 * size * shared, 4 * ((size - paused) * planned.vectors - size))
 
 
 def _step_rule(rule: Rule, state: RuleState, cohort: Cohort, sums: Sums, size: int) -> tuple[RuleState, Vector | None]:

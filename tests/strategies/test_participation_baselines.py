@@ -23,7 +23,7 @@ AUTHORS = {
     name: json.loads((Path(__file__).parent / f"data/{name}.json").read_text()) for name in ("fedawe", "fedsteer")
 }
 STRATEGIES = {
-    "fedawe": {"name": "fedawe"},
+    "fedawe": {"name": "fedawe", "output": "mean"},
     "fedpbc": {"name": "fedpbc"},
     "fedsteer": {"name": "fedsteer", "core_size": 4, "ridge": 0.001},
     "per_client": {"name": "fedstale", "beta": "per_client"},
@@ -68,6 +68,7 @@ def build_steer_scenario(**strategy):
     ("strategy", "expected"),
     [
         ("{name: fedawe}", [0.81, 4.06, 2.2658, 1.835298, 2.76063769]),
+        ("{name: fedawe, output: mean}", [0.905, 2.435, 2.2658, 2.050549, 2.76063769]),
         ("{name: fedpbc}", [0.81, 3.2797, 2.089247, 1.69229007, 2.45599158]),
         (
             "{name: fedstale, beta: per_client, probabilities: [0.8, 0.6]}",
@@ -95,7 +96,8 @@ def test_one_step_of_fedsteer(refit, expected):
     assert after.coefficients[:, 0] == pytest.approx([1.0, 4 / 3])
 
 
-def test_fedawe_follows_its_authors_code(tmp_path):
+@pytest.mark.parametrize(("output", "models"), [("average", "models"), ("mean", "means")])
+def test_fedawe_follows_its_authors_code(tmp_path, output, models):
     known = AUTHORS["fedawe"]
     x, y = np.array(known["x"], np.float32), np.array(known["y"])
     np.savez(tmp_path / "data.npz", x=x, y=y, x_test=x, y_test=y, client=np.arange(48) // 8)
@@ -108,11 +110,11 @@ def test_fedawe_follows_its_authors_code(tmp_path):
         "model": {"name": "linear", "init": {"file": tmp_path / "zeros.safetensors"}},
         "client": {"local_steps": 10, "batch_size": 8, "lr": 0.05, "schedule": {"kind": "inverse_sqrt", "offset": 9}},
         "participation": {"kind": "schedule", "cohorts": known["cohorts"]},
-        "strategy": {"name": "fedawe", "clip": 0.5, "server_lr": 1.5},
+        "strategy": {"name": "fedawe", "clip": 0.5, "server_lr": 1.5, "output": output},
     }
     run = fedsim.run(scenario, out=tmp_path / "run")
-    np.testing.assert_allclose(read_params(run), known["models"][-1], atol=2e-6)
-    np.testing.assert_allclose(read_metric(run, "params_norm"), np.linalg.norm(known["models"], axis=1), atol=2e-6)
+    np.testing.assert_allclose(read_params(run), known[models][-1], atol=2e-6)
+    np.testing.assert_allclose(read_metric(run, "params_norm"), np.linalg.norm(known[models], axis=1), atol=2e-6)
 
 
 def test_fedsteer_follows_its_authors_code(tmp_path):
@@ -186,7 +188,8 @@ def test_a_resumed_run_gives_the_same_bits(tmp_path, strategy):
 
 @pytest.mark.parametrize("name", ["fedawe", "fedpbc"])
 def test_clients_with_their_own_models_cause_the_traffic_of_fedavg(tmp_path, name):
-    own, plain = (fedsim.run(DIGITS, out=tmp_path / one, strategy={"name": one}) for one in (name, "fedavg"))
+    own = fedsim.run(DIGITS, out=tmp_path / name, strategy=STRATEGIES[name])
+    plain = fedsim.run(DIGITS, out=tmp_path / "plain", strategy={"name": "fedavg"})
     for metric in ("cohort_size", "bytes_up", "bytes_down"):
         np.testing.assert_array_equal(read_metric(own, metric), read_metric(plain, metric))
 
