@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 if TYPE_CHECKING:
+    from rich.console import Console
+
     from fedsim.core.contracts import Ids
+    from fedsim.participation.buffered.jobs import ServerStep
     from fedsim.participation.schedules.statistics import ScheduleSummary
+    from fedsim.scenario import Scenario
 
 MAX_LABEL_CLIENTS = 20_000
 """The maximum number of clients whose labels are counted. A larger population is sampled at even intervals."""
@@ -28,6 +33,8 @@ def participation(
 ) -> None:
     """Show client availability without training: print a table, and write plots and participation.json.
 
+    With a buffered server, show its schedule, the distribution of staleness and each client's effective weight.
+
     `fedsim participation fit TRACE --kind markov` fits a participation process to a recorded trace and prints the
     `participation:` section to put in a scenario.
 
@@ -35,15 +42,12 @@ def participation(
     --------
     fedsim participation mine.yaml --rounds 50
     """
-    import json
-
     from fedsim.core import ScenarioError, World
     from fedsim.participation.devices import environment
     from fedsim.participation.schedules.pictures import write_pictures
     from fedsim.participation.schedules.report import facts
     from fedsim.participation.schedules.statistics import summarise
     from fedsim.scenario import load, slug
-    from fedsim.system.files import atomic_write
     from fedsim.system.terminal import visible
 
     if scenario == "fit":
@@ -56,6 +60,10 @@ def participation(
     if out is not None and out.exists() and not out.is_dir():
         raise ScenarioError(f"--out {out}: is a file, not a folder")
     loaded = load(scenario, set or [])
+    folder = Path("runs") / f"{slug(loaded.name)}-participation" if out is None else out
+    if loaded.buffered is not None:
+        _show_arrivals(loaded, rounds or loaded.rounds, folder)
+        return
     data = loaded.load_data()
     world = World(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
     process, _ = environment(loaded.participation, loaded.devices, world)
@@ -68,9 +76,58 @@ def participation(
         known["frequencies"] = found.probabilities.tolist()
     kind = _describe_process(loaded.participation)
     _print(known, found, f"{loaded.name}: {kind}, {found.num_clients:,} clients, {found.rounds:,} rounds")
-    folder = Path("runs") / f"{slug(loaded.name)}-participation" if out is None else out
     title = f"{visible(loaded.name)}  \N{MIDDLE DOT}  {kind}"
-    paths = write_pictures(folder, title, found, labels, rates)
+    _write_numbers(folder, known, write_pictures(folder, title, found, labels, rates))
+
+
+def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
+    """Print and draw the first steps of a buffered server's schedule. They end early at `stop.max_virtual_s`."""
+    from itertools import islice
+
+    from rich.table import Table
+
+    from fedsim.engine.experiment.assembly import build
+    from fedsim.engine.experiment.effective_weights import predict_effective_weights
+    from fedsim.participation.buffered import statistics
+    from fedsim.participation.buffered.pictures import write_arrival_pictures
+    from fedsim.system.terminal import visible
+
+    experiment = build(scenario)  # The durations depend on the model's size.
+    population, limit_s = experiment.population, None if scenario.stop is None else scenario.stop.max_virtual_s
+
+    def follow() -> Iterator[ServerStep]:
+        for step in islice(experiment.arrivals.steps(), steps):
+            yield step
+            if limit_s is not None and step.time_s >= limit_s:
+                return
+
+    found = statistics.count_arrivals(follow(), population.num_clients)
+    rates = scenario.client.rate if experiment.rescales else None
+    effective = predict_effective_weights(scenario.strategy, population, (step.cohort for step in follow()), rates)
+    known = statistics.describe_arrivals(found, population.weights, effective)
+    title = visible(f"{scenario.name}: {scenario.strategy.name}, buffered server")
+
+    console = _open_console()
+    console.print(f"{title}, {population.num_clients:,} clients, {found.steps:,} steps", style="bold", markup=False)
+    totals = Table(box=None, pad_edge=False, show_header=False)
+    clients = Table("fastest first", box=None, pad_edge=False)
+    for name in ("seconds per update", "updates", "target weight", "effective weight"):
+        clients.add_column(name, justify="right")
+    for total in statistics.list_totals(known):
+        totals.add_row(*total)
+    for row in statistics.list_clients_by_speed(found, population.weights, effective):
+        clients.add_row(*row)
+    console.print(totals, "", clients, markup=False)
+    _print_bars(console, "staleness", statistics.bin_staleness(found.staleness))
+    _write_numbers(folder, known, write_arrival_pictures(folder, title, found, population.weights, effective))
+
+
+def _write_numbers(folder: Path, known: dict[str, Any], paths: list[Path]) -> None:
+    """Write participation.json, and print where it and the pictures are."""
+    import json
+
+    from fedsim.system.files import atomic_write
+
     atomic_write(folder / "participation.json", json.dumps(known, indent=2).encode())
     typer.echo(f"\npictures in {folder}: {', '.join(path.name for path in paths)}; numbers in participation.json")
 
@@ -125,16 +182,13 @@ def _sample(num_clients: int) -> Ids:
 
 
 def _print(known: dict[str, Any], found: ScheduleSummary, title: str) -> None:
-    from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
     from fedsim.participation.schedules.report import gap_bins, rows
     from fedsim.system.terminal import visible
 
-    console = Console(highlight=False)
-    if not console.is_terminal:
-        console.width = 200  # Do not cut lines when the output is piped.
+    console = _open_console()
     table = Table(title=Text(visible(title)), title_justify="left", title_style="bold", box=None, pad_edge=False)
     table.add_column("quantity", no_wrap=True)
     table.add_column("expected", justify="right", no_wrap=True)
@@ -142,9 +196,21 @@ def _print(known: dict[str, Any], found: ScheduleSummary, title: str) -> None:
     for row in rows(known):
         table.add_row(*row)
     console.print(table, markup=False)
-    bins = gap_bins(found)
+    _print_bars(console, "gaps between participations", gap_bins(found))
+
+
+def _open_console() -> Console:
+    from rich.console import Console
+
+    console = Console(highlight=False)
+    if not console.is_terminal:
+        console.width = 200  # Do not cut lines when the output is piped.
+    return console
+
+
+def _print_bars(console: Console, title: str, bins: list[tuple[str, float]]) -> None:
     if bins:
         longest = max(share for _, share in bins)
-        console.print("\ngaps between participations", style="bold")
+        console.print(f"\n{title}", style="bold")
         for name, share in bins:
             console.print(f"{name:>13}  {100 * share:5.1f} %  {'█' * round(30 * share / longest)}", markup=False)

@@ -23,6 +23,7 @@ from fedsim.engine.round.measure import RunTotals, round_metrics, traffic
 from fedsim.engine.round.rounds import CompletedRound, Rounds
 from fedsim.metrics.events import Notice, Vectors
 from fedsim.metrics.metric import Round
+from fedsim.participation.buffered.statistics import summarize_staleness
 from fedsim.server import privacy
 from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
 from fedsim.server.probe import Prober
@@ -136,6 +137,8 @@ class Loop(Rounds[TrainingState, RoundResult]):
     def vectors(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, npt.NDArray[Any]]:
         """Return the per-client vectors of the run's totals, and the rule's other diagnostic vectors."""
         totals = self.progress.totals
+        if totals.staleness is not None:
+            self.latest["staleness"] = summarize_staleness(totals.staleness)
         own = {name: vector for name, vector in completed.outcome.diagnostics.vectors.items() if name not in ADDED_UP}
         return own | totals.vectors(self.experiment.scenario.strategy, self.experiment.population, round)
 

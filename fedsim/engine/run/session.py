@@ -448,6 +448,7 @@ class Session:
             "final": loop.latest["final"] if loop else {},
             **({"judged": dict(per_client.description)} if (per_client := experiment.judge) else {}),
             "probe": loop.latest["probe"] if loop else {},
+            **({"staleness": loop.latest["staleness"]} if loop and loop.latest.get("staleness") else {}),
             "timing": timing(loop.seconds if loop else {}, self.startup_s),
             "peak_rss_bytes": self.peak or peak_rss_bytes(),
             "engine": {**self.place, "deterministic": is_deterministic(scenario.engine)},

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 BLUE, ORANGE, GREEN = "#0072B2", "#E69F00", "#009E73"
-_STYLE: dict[Any, Any] = STYLE | {"axes.titlepad": 10, "legend.fontsize": 9}
+PICTURE_STYLE: dict[Any, Any] = STYLE | {"axes.titlepad": 10, "legend.fontsize": 9}
 
 
 def write_pictures(
@@ -37,13 +37,11 @@ def write_pictures(
     labels = label_counts if label_counts is not None and label_counts.shape[1] > 1 else None
     folder.mkdir(parents=True, exist_ok=True)
     written = []
-    with rc_context(_STYLE):
+    with rc_context(PICTURE_STYLE):
         for name in ("participation", "presence", "cohorts", "gaps", "labels"):
             if name == "labels" and labels is None:
                 continue
-            figure = (
-                _draw_overview(title, found, labels, rates) if name == "participation" else _create_figure(7.2, 3.9)
-            )
+            figure = _draw_overview(title, found, labels, rates) if name == "participation" else create_figure(7.2, 3.9)
             if name == "presence":
                 draw_presence(figure.add_subplot(), found)
             elif name == "cohorts":
@@ -58,7 +56,8 @@ def write_pictures(
     return written
 
 
-def _create_figure(width: float, height: float) -> Figure:
+def create_figure(width: float, height: float) -> Figure:
+    """Return an empty figure of a size in inches."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -69,7 +68,7 @@ def _create_figure(width: float, height: float) -> Figure:
 
 
 def _draw_overview(title: str, found: ScheduleSummary, labels: Counts | None, rates: Vector) -> Figure:
-    figure = _create_figure(12, 7.6)
+    figure = create_figure(12, 7.6)
     figure.suptitle(title, x=0.012, ha="left", fontsize=14, fontweight="bold")
     below = "gaps labels" if labels is not None else "gaps gaps"
     panels: list[Any] = [["presence", "cohorts"], below.split()]

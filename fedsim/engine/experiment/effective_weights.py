@@ -1,0 +1,47 @@
+"""Compute the clients' effective weights from a buffered server's schedule, without training."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+
+from fedsim.core import ClientDots, Cohort, Dot, Population, Rule
+from fedsim.core.coefficients import coefficients
+from fedsim.core.sums import Vector, zeros
+from fedsim.strategies.rates import Rates, factors
+
+
+def predict_effective_weights(
+    rule: Rule, population: Population, cohorts: Iterable[Cohort], rates: Rates | None = None
+) -> Vector | None:
+    """Return each client's share (N,) of the coefficients in all updates: a run's last vector `effective_weight`.
+
+    Parameters
+    ----------
+    rule : the aggregation rule.
+    population : all clients.
+    cohorts : the buffer of each server step.
+    rates : the learning rate by step, if stored updates are rescaled to the current one.
+
+    Returns
+    -------
+    The shares, or None if the rule's coefficients depend on the values of the updates.
+    """
+    correction = rule.corrected_by()
+    if not rule.linear or (correction is not None and not correction.linear):
+        return None
+    state = rule.start(np.zeros(0, np.float32), population)
+    total, last_seen = np.zeros(population.num_clients), np.zeros(population.num_clients, np.int64)
+    for cohort in cohorts:
+        requests = rule.ask(state, cohort)
+        if any(isinstance(request, Dot | ClientDots) for request in requests.values()):
+            return None
+        used = coefficients(rule, state, cohort, population.weights)
+        used = used if rates is None else used.rescaled(factors(rates, last_seen, cohort.round))
+        if used.stale is not None:
+            total += np.where(last_seen > 0, used.stale, 0.0)  # A client that was never seen has no stored update.
+        np.add.at(total, cohort.clients, used.fresh)
+        last_seen[cohort.clients] = cohort.round
+        state, _ = rule.step(state, cohort, zeros(requests, 0))
+    return total / total.sum() if total.sum() > 0 else total
