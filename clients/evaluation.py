@@ -31,6 +31,7 @@ from fedsim.core.input_fields import find_fields
 from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import generators
+from fedsim.models.modules.activations import measure_forward_bytes
 from fedsim.models.modules.buffers import Held
 from fedsim.models.modules.building import build, layout, trained
 from fedsim.models.modules.frozen_memory import share_frozen
@@ -125,6 +126,8 @@ class Evaluator:
         if self._batch_size is not None:
             return self._batch_size
         x = fresh(self._test.x[:2], self._device)
+        if self._config.trained_by == "sequential":  # A pretrained model is slow, and one full-length row is enough.
+            return choose_batch_size(measure_forward_bytes(self._module, torch.ones_like(x[:1])), self._sized_for)
         return choose_batch_size(measure_example_bytes(self._module, x), self._sized_for)
 
     @property

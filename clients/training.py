@@ -47,7 +47,7 @@ from fedsim.models.modules.buffers import resting
 from fedsim.models.modules.building import build, layout, values
 from fedsim.models.modules.checkpointing import enable_checkpointing
 from fedsim.models.modules.fisher import information
-from fedsim.models.modules.flops import forward_flops
+from fedsim.models.modules.flops import estimate_pretrained_flops, forward_flops
 from fedsim.models.modules.frozen import frozen_sha256
 from fedsim.models.modules.frozen_memory import share_frozen
 from fedsim.models.modules.sharing import move
@@ -270,11 +270,6 @@ class Trainer:
         self._loaded.load(params)
         return self._loaded.state(frozen=self._config.saves_frozen_tensors)
 
-    def get_module(self) -> torch.nn.Module:
-        """Return the module of a custom or pretrained model, for reading. Its trainable tensors have any values."""
-        assert self._loaded is not None, "a custom module is always loaded"
-        return self._loaded.module
-
     def create_module(self) -> torch.nn.Module:
         """Return a new module with the initial weights, which the caller may modify."""
         return self._build()
@@ -282,6 +277,10 @@ class Trainer:
     @property
     def example_flops(self) -> float:
         """The forward FLOPs per example in layers with weights. For a custom module, all layers count as linear."""
+        if self._config.trained_by == "sequential":
+            fields = find_fields(self._data)
+            shape = self._data.input_shape if fields is None else fields.fields[0].shape
+            return estimate_pretrained_flops(self.module, shape[0] if len(shape) == 1 else None)
         if self._config.brought or self._config.trained_by == "quadratic":
             return 2.0 * self.layout.size
         return forward_flops(self._build(), self._data.input_shape, tokens=self._tokens)

@@ -229,8 +229,10 @@ def _build_training_fixture(scenario: Scenario) -> Bench:
     from fedsim.clients.custom.states import decode, encode
     from fedsim.clients.custom.work import ClassWork
     from fedsim.clients.training import Trainer
+    from fedsim.engine.experiment.assembly import convert_data
 
-    work, data = scenario.client, scenario.load_data()
+    scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
+    work, data = scenario.client, convert_data(scenario, scenario.load_data())
 
     def trainer() -> Trainer:
         return Trainer(scenario.model, work, data, scenario.seed, foreign=ClassWork(work.work, scenario.folder))

@@ -138,7 +138,7 @@ def test_one_client_equals_a_plain_peft_loop(models, rows, kind, columns, target
 )
 def test_the_loss_at_round_0_is_that_of_transformers(models, rows, kind, columns, options):
     run = fedsim.run(create_scenario(models(kind), columns, lora={}, **options), out="run", rounds=1)
-    first = run.metrics.set_index("round").loc[0]
+    first = run.rounds[run.rounds["round"] == 0].set_index("metric").value
     batch = create_batch(models(kind), columns, rows[1])
     assert_same_metrics(first, load_base(models(kind), columns, **options), batch)
     assert first["test_perplexity"] == pytest.approx(np.exp(first["test_loss"]), rel=1e-6)
@@ -267,6 +267,97 @@ def test_a_model_on_the_hub_is_hashed_file_by_file_and_pinned(models, rows, monk
     assert "README.md" not in hashed
     settings = json.loads((run.folder / "adapter/adapter_config.json").read_text())
     assert (settings["base_model_name_or_path"], settings["revision"]) == ("somebody/tiny", "0123abc")
+
+
+COMBINATIONS = {
+    "gossip": {"strategy": {"name": "gossip", "topology": {"kind": "ring"}}},
+    "probe and per-client evaluation": {
+        "probe": {"every": 1},
+        "evaluate__clients": "all",
+        "data__test_per_client": 0.3,
+    },
+    "compression and privacy": {"uplink": {"codec": "qsgd"}, "client__clip_update": 1.0},
+    "validation": {"validation": 0.25},
+    "zeroth order": {"client": {"work": "zeroth_order", "samples": 2, "batch_size": 4, "lr": 0.01}},
+    "fedsa": {"model__lora": {"method": "fedsa"}},
+    "rolora and scaffold": {"model__lora": {"method": "rolora"}, "strategy": {"name": "scaffold"}},
+    "accumulation": {"client__accumulate": 2, "client__gradient_checkpointing": True, "client__precision": "bfloat16"},
+    "clusters": {"strategy": {"name": "ifca", "clusters": 2}},
+}
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", COMBINATIONS)
+def test_a_language_model_combines_with_other_features(models, rows, name):
+    run = fedsim.run(create_scenario(models("gpt2", 0.1), ANSWER, lora={}), out="run", **COMBINATIONS[name])
+    assert run.status == "completed"
+    assert (run.folder / "adapter/adapter_config.json").is_file()
+    assert np.isfinite([value for key, value in run.final.items() if "loss" in key]).all()
+
+
+@pytest.mark.full
+def test_a_study_and_the_other_commands_take_a_table_of_text(models, rows, quick_studies):
+    scenario = create_scenario(models("bert"), CLASSIFY, lora={}) | {"compare": ["fedavg", "fedstale"]}
+    Path("s.yaml").write_text(yaml.safe_dump(scenario))
+    for command in ("validate", "data", "plan", "compare --seeds 2 --parallel 1 --out study"):
+        name, *options = command.split()
+        assert main([name, "s.yaml", *options]) == 0, command
+    assert len(list(Path("study").rglob("adapter_model.safetensors"))) == 4
+
+
+@pytest.mark.full
+def test_a_real_model_learns_to_classify(rows):
+    from peft import PeftModel
+
+    name = "sentence-transformers/all-MiniLM-L6-v2"
+    lora = {"rank": 8, "alpha": 16, "targets": ["query", "value"], "method": "fedit"}
+    for file, count in {"train.jsonl": 96, "test.jsonl": 30}.items():
+        test = write_table(file, count, count)
+    scenario = create_scenario(name, CLASSIFY | {"max_length": 128}, lora=lora)
+    run = fedsim.run(scenario, out="run", client={"local_steps": 6, "batch_size": 8, "optimizer": "adamw", "lr": 0.01})
+    assert run.final["test_accuracy"] > 0.7
+    model = PeftModel.from_pretrained(load_base(name, CLASSIFY), run.folder / "adapter")
+    assert_same_metrics(run.final, model, create_batch(name, CLASSIFY, test), 1e-4)
+
+
+def create_net(save: str = "", **others):
+    assert save == others.get("expected", "")
+    with torch.random.fork_rng():
+        torch.manual_seed(0)
+        return torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.Tanh(), torch.nn.Linear(4, 2))
+
+
+def create_plain_net():
+    return create_net()
+
+
+@pytest.mark.parametrize("method", ["fedit", "fedex"])
+def test_a_custom_module_with_lora_is_written_too(rows, method):
+    from peft import PeftModel
+    from safetensors.torch import load_model
+
+    x = torch.linspace(-1, 1, 60).view(20, 3).sin()
+    data = {"dataset": (x, x[:, 0] > 0, x, x[:, 0] > 0), "clients": 2}
+    scenario = create_scenario("", CLASSIFY) | {"data": data}
+    scenario["model"] = {"name": create_plain_net, "lora": {"targets": ["0"], "train": ["2"], "method": method}}
+    whole, small = fedsim.run(scenario, out="whole"), fedsim.run(scenario, out="small", model__save="trainable")
+    names = [set(np.load(run.folder / "params.npz").files) for run in (whole, small)]
+    assert names[0] - names[1] == {"0.base_layer.weight", "0.base_layer.bias"}
+    model = create_net()
+    if method == "fedit":
+        model = PeftModel.from_pretrained(model, small.folder / "adapter")
+    else:
+        load_model(model, small.folder / "merged/model.safetensors")
+    loss = torch.nn.functional.cross_entropy(model(x), (x[:, 0] > 0).long())
+    assert small.final["test_loss"] == pytest.approx(loss.item(), rel=1e-5)
+
+
+def test_a_module_with_a_parameter_save_still_receives_it(rows):
+    scenario = create_scenario("", CLASSIFY) | {
+        "data": {"dataset": (torch.eye(3).repeat(4, 1), torch.arange(12) % 2), "clients": 2}
+    }
+    scenario["model"] = {"name": create_net, "save": "somewhere", "expected": "somewhere"}
+    assert fedsim.run(scenario, out="run").status == "completed"
 
 
 def damage_model(folder, change):

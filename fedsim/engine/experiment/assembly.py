@@ -96,7 +96,7 @@ def build(scenario: Scenario, data: ClientData | None = None, inputs: Sequence[I
         raise explain_error(scenario, error) from None
 
 
-def _convert_data(scenario: Scenario, data: ClientData) -> ClientData:
+def convert_data(scenario: Scenario, data: ClientData) -> ClientData:
     """Convert the data for the model and the task: labels to floats for regression, integer features to floats."""
     if not isinstance(data, Partitioned):
         return data
@@ -160,7 +160,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
     if data is None:
         data = scenario.load_data()
     scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
-    data = _convert_data(scenario, data)
+    data = convert_data(scenario, data)
     world = world_of(scenario, data, inputs)
     if began_in_old_release():
         scenario = replace(scenario, client=replace(scenario.client, began_in_old_release=True))

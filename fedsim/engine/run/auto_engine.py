@@ -9,6 +9,7 @@ import numpy as np
 
 from fedsim.clients import gpu
 from fedsim.engine.experiment import Experiment
+from fedsim.models.huggingface import HuggingFace
 from fedsim.scenario import Auto, Processes, Ray, Serial
 from fedsim.scenario.sections import as_serial
 from fedsim.system.portable import cores_here
@@ -25,6 +26,8 @@ APP_S = 0.05
 """The minimum time that a ClientApp takes per client, because it loads its own data."""
 FLOPS = 5e9
 """The approximate floating-point operations per second of one core, for matrix products of typical sizes."""
+PRETRAINED_START_S, PRETRAINED_FLOPS = 15.0, 5e10
+"""The same two figures for a pretrained model: its hosts import transformers, and its matrices are large."""
 
 
 def choose(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ray, str]:
@@ -48,7 +51,8 @@ def choose(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ra
     if on_gpu:
         return several, f"processes x {hosts} on {min(hosts, units)} of {units} GPUs; {{kind: serial}} is one process"
     work = training_s(experiment)
-    saved = work * (1 - 1 / hosts) - START_S - ROUND_S * experiment.scenario.rounds
+    start = PRETRAINED_START_S if isinstance(experiment.scenario.model, HuggingFace) else START_S
+    saved = work * (1 - 1 / hosts) - start - ROUND_S * experiment.scenario.rounds
     about = f"about {work:.0f} s of training on one core" if work >= 1 else "less than a second of training"
     if saved > 0:
         return several, f"processes x {hosts}: {about}; {{kind: serial}} is one process, {{kind: ray}} a cluster"
@@ -64,10 +68,11 @@ def training_s(experiment: Experiment) -> float:
         share = np.full(data.num_clients, (scenario.buffered.buffer or 1) / data.num_clients)
     examples = experiment.trainer.cost(np.arange(data.num_clients)).astype(float)
     steps = np.maximum(1.0, examples / max(1, scenario.client.step_examples))
+    speed = PRETRAINED_FLOPS if isinstance(scenario.model, HuggingFace) else FLOPS
     each = (
         steps * ALONE_S.get(experiment.trainer.plan.kernel, STEP_S)
         # One forward pass, and a backward pass that costs about twice as much.
-        + examples * 3 * experiment.trainer.example_flops / FLOPS
+        + examples * 3 * experiment.trainer.example_flops / speed
     )
     visit = 0.0 if scenario.client.app is None else APP_S
     return float(scenario.rounds * (share * (each + visit)).sum())

@@ -40,7 +40,7 @@ def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[A
         shutil.rmtree(folder / name, ignore_errors=True)
     if lora is not None and not lora.moves_base and not has_moved:
         with atomic_folder(folder / ADAPTER) as new:
-            write_adapter(config, trainer.get_module(), arrays, new)
+            write_adapter(config, trainer.module, arrays, new)
         return
     labels = getattr(experiment.data, "values", None)
     with atomic_folder(folder / MERGED) as new:

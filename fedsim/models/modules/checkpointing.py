@@ -35,7 +35,9 @@ def _enable(module: Any) -> bool:
     """Enable checkpointing in a part of a model, and return whether it has any blocks."""
     if getattr(module, "supports_gradient_checkpointing", False):
         # The reentrant form does not work with `torch.autograd.grad`.
-        module.gradient_checkpointing_enable({"use_reentrant": False})
+        # Newer versions of transformers have renamed the method.
+        enable = getattr(module, "activation_checkpointing_enable", None) or module.gradient_checkpointing_enable
+        enable({"use_reentrant": False})
         return True
     if isinstance(module, torch.jit.ScriptModule):
         return False

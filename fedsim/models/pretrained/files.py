@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from fnmatch import fnmatch
 from functools import cache
@@ -78,13 +80,15 @@ def find_snapshot(path: str, folder: str, revision: str | None, *, with_code: bo
 
 @cache  # All runs of a study use the same commit, and the hub is asked once.
 def _download(name: str, revision: str | None, with_code: bool) -> Snapshot:
-    from huggingface_hub import snapshot_download
+    from huggingface_hub import snapshot_download, try_to_load_from_cache
     from huggingface_hub.errors import RevisionNotFoundError
 
     for weights in _WEIGHTS:
         patterns = [*_SETTINGS, weights, *(["*.py"] if with_code else [])]
         try:
-            place = Path(snapshot_download(name, revision=revision, allow_patterns=patterns, ignore_patterns=["*/*"]))
+            is_cached = isinstance(try_to_load_from_cache(name, "config.json", revision=revision), str)
+            with _hide_progress_bars() if is_cached else nullcontext():
+                found = snapshot_download(name, revision=revision, allow_patterns=patterns, ignore_patterns=["*/*"])
         except RevisionNotFoundError as error:
             raise ScenarioError(f"model.revision: {name} has no branch, tag or commit {revision!r}") from error
         except Exception as error:  # The client raises errors of its own, of its HTTP library and of the system.
@@ -93,9 +97,24 @@ def _download(name: str, revision: str | None, with_code: bool) -> Snapshot:
                 f"model.path: {name} is not a folder, and cannot be downloaded from the Hugging Face hub ({reason}); "
                 "check the name and the network, or log in with `hf auth login` if the model is private"
             ) from error
+        place = Path(found)
         if next(place.glob(weights), None) is not None:
             break
     for problem in check_model_folder(place):
         raise ScenarioError(f"model.path: {name} is not a model of the transformers library: {problem}")
     files = (one.name for one in place.iterdir() if any(fnmatch(one.name, pattern) for pattern in patterns))
     return Snapshot(place, place.name, tuple(sorted(files)))
+
+
+@contextmanager
+def _hide_progress_bars() -> Iterator[None]:
+    from huggingface_hub.utils.tqdm import are_progress_bars_disabled, disable_progress_bars, enable_progress_bars
+
+    if are_progress_bars_disabled() or "HF_HUB_DISABLE_PROGRESS_BARS" in os.environ:
+        yield
+        return
+    disable_progress_bars()
+    try:
+        yield
+    finally:
+        enable_progress_bars()
