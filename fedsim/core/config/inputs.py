@@ -146,7 +146,7 @@ def files_of(config: Any, folder: str, key: tuple[str, ...] = (), annotation: An
             where = (*key, one.name)
             if one.name in named:
                 yield from (InputFile(where, role, path) for role, path in named[one.name].items())
-            else:
+            elif not one.metadata.get("internal"):
                 yield from files_of(getattr(config, one.name), folder, where, types_of(type(config))[one.name])
     elif isinstance(config, Mapping):
         for name, value in config.items():
