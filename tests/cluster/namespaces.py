@@ -17,12 +17,12 @@ from benchmarks.offline import offline_environment
 BIN = Path(sys.executable).parent
 PORT = 6379
 STARTUP = Path(__file__).with_name("startup")
-QUICK = {  # Ray's own defaults take half a minute to notice that a machine is gone
+QUICK = {  # With its defaults, Ray needs half a minute to notice that a machine is gone.
     "RAY_health_check_initial_delay_ms": "1000",
     "RAY_health_check_period_ms": "1000",
     "RAY_health_check_timeout_ms": "3000",
     "RAY_health_check_failure_threshold": "4",
-    "RAY_worker_niceness": "0",  # and beside busy processes its hosts would hardly run
+    "RAY_worker_niceness": "0",  # At Ray's default niceness, hosts would hardly run on a busy machine.
 }
 
 
@@ -31,7 +31,7 @@ def ip(*words: str) -> str:
 
 
 class Machine:
-    """A namespace with one address."""
+    """A network namespace with one address."""
 
     def __init__(self, net: Network, name: str, number: int) -> None:
         self.net = net
@@ -56,17 +56,17 @@ class Machine:
         return process
 
     def ray(self, *options: str) -> None:
-        """Start Ray here: the head when no other machine is named."""
+        """Run `ray start` on this machine, with further options such as `--head` or `--address`."""
         common = [f"--node-ip-address={self.address}", "--disable-usage-stats", "--object-store-memory=100000000"]
         common.append("--include-log-monitor=false")
         self.start(BIN / "ray", "start", "--block", *common, *options, stdout=subprocess.DEVNULL)
 
     def cut(self) -> None:
-        """Pull the plug out of the network."""
+        """Disconnect this machine from the network."""
         ip("-n", self.net.bridge, "link", "set", self.plug, "down")
 
     def kill(self) -> None:
-        """End all that runs here, at once."""
+        """Kill all processes of this machine."""
         while pids := ip("netns", "pids", self.name).split():
             for pid in pids:
                 with suppress(ProcessLookupError):
@@ -77,7 +77,7 @@ class Machine:
 
 
 class Network:
-    """Machines that see each other and nothing else."""
+    """Machines that can reach each other and nothing else."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -112,13 +112,13 @@ class Network:
         return made
 
     def worker(self, name: str, *options: str) -> Machine:
-        """Add a machine with place for one host."""
+        """Add a Ray worker with resources for one host."""
         made = self.machine(name)
         made.ray(f"--address={self.machines['head'].address}:{PORT}", "--num-cpus=1", *options)
         return made
 
     def close(self) -> None:
-        """End everything and take the network down."""
+        """Kill all processes and delete the namespaces."""
         for made in self.machines.values():
             made.kill()
             ip("netns", "del", made.name)
@@ -127,7 +127,7 @@ class Network:
 
 @contextmanager
 def network() -> Iterator[Network]:
-    """Open a network; its folder is short, as Ray's sockets are in it."""
+    """Create a network. Its folder has a short path, because it holds Ray's sockets."""
     with tempfile.TemporaryDirectory(prefix="fs-", dir="/tmp", ignore_cleanup_errors=True) as folder:
         net = Network(Path(folder))
         try:
@@ -137,7 +137,7 @@ def network() -> Iterator[Network]:
 
 
 def lines(process: subprocess.Popen[str]) -> Iterator[Sequence[str]]:
-    """Yield what a process says, in words."""
+    """Yield the lines of a process's output, split into words."""
     assert process.stdout is not None
     for line in process.stdout:
         yield line.split()

@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.ray,
     pytest.mark.slow,
     pytest.mark.faults,
-    pytest.mark.timeout(1800),  # beside much else it takes ten times as long as alone
+    pytest.mark.timeout(1800),  # On a busy machine, it takes ten times as long.
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
 ROOT = Path(__file__).parents[2]
@@ -33,7 +33,7 @@ in_memory_corestate.HEARTBEAT_DEFAULT_INTERVAL = sql_corestate.HEARTBEAT_DEFAULT
 sys.argv = sys.argv[1:]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
-"""Flower gives an app's process half a minute to begin and then starts another: a busy machine would only start."""
+"""Flower replaces an app's process that needs more than half a minute to start. A busy machine needs longer."""
 WORLD: dict[str, Any] = {
     "name": "deployed",
     "seed": 3,
@@ -48,7 +48,7 @@ WORLD: dict[str, Any] = {
 
 @pytest.fixture
 def machine() -> Iterator[Machine]:
-    """One machine apart from all others, so that fixed ports are free."""
+    """An isolated machine, on which the fixed ports are free."""
     with network() as net:
         home = net.folder / "home"
         home.mkdir()

@@ -36,7 +36,7 @@ SECRETS = {
     "POSTGRES_ADMIN_PASSWORD": "d" * 16,
 }
 NAMED = ["unshare", "--uts", "sh", "-c", 'hostname "$0"; exec "$@"']
-"""A container's host name is that of its address; Ray finds its own address by it."""
+"""Sets the host name as in a container. Ray finds its own address by resolving that name."""
 SET = {**SECRETS, "OBJECT_STORE_BYTES": "100000000"}
 ASK = """
 import sys, urllib.request
@@ -46,7 +46,7 @@ sys.stdout.write(urllib.request.urlopen(request, timeout=120).read().decode())
 
 
 def _filled(text: str) -> str:
-    """Fill variables in as docker-compose does."""
+    """Substitute variables as docker-compose does."""
     filled = re.sub(r"(?<!\$)\$\{(\w+)(?::[-?]([^}]*))?\}", lambda m: SET.get(m[1], m[2] or ""), text)
     return filled.replace("$$", "$")
 
@@ -55,7 +55,7 @@ SERVICES: dict[str, Any] = yaml.safe_load(_filled((ROOT / "docker-compose.yml").
 
 
 def _start(machine: Machine, service: str, **swapped: str) -> subprocess.Popen[str]:
-    """Run a service's own command with its own environment; `swapped` are places that an image would have."""
+    """Run a service's command with its environment. `swapped` replaces paths that exist only in its image."""
     told = SERVICES[service]
     words = [*told.get("entrypoint", []), *told["command"]]
     for old, new in swapped.items():
@@ -72,7 +72,7 @@ def _await(machine: Machine, command: str, what: str) -> None:
 
 
 def _healthy(machine: Machine, service: str) -> None:
-    """Wait until the service's own health check passes, asked on its own machine."""
+    """Wait until the service's health check passes on its machine."""
     kind, *words = SERVICES[service]["healthcheck"]["test"]
     assert kind == "CMD"
     environment = [f"{k}={v}" for k, v in SERVICES[service]["environment"].items()]
@@ -90,7 +90,7 @@ def _ask(machine: Machine, url: str) -> str:
 
 @pytest.fixture
 def machines() -> Iterator[dict[str, Machine]]:
-    """A machine for every service; all know each other by the services' names."""
+    """One machine for each service. They resolve each other by the services' names."""
     with network() as net:
         net.environment["PATH"] = f"{BIN}:{POSTGRES[-1].parent}:{net.environment['PATH']}"
         made = {name: net.machine(name) for name in ("ray-head", "ray-worker", "postgres", "metrics", "prometheus")}
@@ -105,7 +105,7 @@ def machines() -> Iterator[dict[str, Machine]]:
 
 
 def _postgres(net: Network, machine: Machine) -> None:
-    """Start a server as the image's own entry point does: a user, a database, and nobody in without the password."""
+    """Start PostgreSQL as the image's entry point does: with a user, a database and password authentication."""
     home = net.folder / "pg"
     home.mkdir()
     net.folder.chmod(0o755)
@@ -132,7 +132,7 @@ def _postgres(net: Network, machine: Machine) -> None:
     assert machine.start(*command).communicate()[0].strip() == "f|f|f|f|f"
 
 
-def test_a_run_inside_its_curves_on_the_page_and_prometheus_reading_it(
+def test_a_run_on_the_cluster_appears_in_the_dashboard_and_in_prometheus(
     machines: dict[str, Machine], tmp_path: Path
 ) -> None:
     net = machines["metrics"].net

@@ -13,7 +13,7 @@ import fedsim
 from fedsim import strategies
 from fedsim.core import Rule
 
-# Unequal clients in odd numbers, some of whom crash, some of whose messages are lost; an empty round now and then.
+# An odd number of unequal clients, with crashes, lost messages and some empty rounds.
 WORLD: dict[str, Any] = {
     "name": "bits",
     "seed": 3,
@@ -46,9 +46,9 @@ CASES: dict[str, dict[str, Any]] = {
     "server-lamb": {"strategy": {"name": "fedavg", "server_optimizer": {"kind": "lamb"}, "server_lr": 0.1}},
 }
 HOSTS = {"fedavg": (1, 2, 3), "fedstale": (1, 2, 3)}
-"""How many hosts carry a case out; the others are dealt to three, the least even way."""
+"""The numbers of hosts for a case. The other cases run on three hosts, which is the most uneven split."""
 ON_RAY = ("stale-dyn",)
-"""The case with every kind of load: sums, coarse memories, and what clients keep for a correction."""
+"""This case sends every kind of data: sums, quantized stored updates and the state of a correction."""
 
 
 def _bits(summary: Any) -> tuple[Any, ...]:
@@ -63,7 +63,7 @@ def _bits(summary: Any) -> tuple[Any, ...]:
 
 @pytest.fixture(scope="module")
 def serial(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], tuple[Any, ...]]:
-    """What a case comes to in one process."""
+    """Return a function that gives the serial result of a case."""
 
     @cache
     def bits(case: str) -> tuple[Any, ...]:
@@ -90,7 +90,9 @@ def test_any_number_of_hosts_gives_the_serial_results(case: str, serial: Any, tm
 @pytest.mark.parametrize(
     "case", [case if case in ON_RAY else pytest.param(case, marks=pytest.mark.full) for case in CASES]
 )
-def test_so_does_any_number_of_hosts_on_ray(case: str, serial: Any, cluster: str, tmp_path: Path) -> None:
+def test_any_number_of_hosts_on_ray_gives_the_serial_results(
+    case: str, serial: Any, cluster: str, tmp_path: Path
+) -> None:
     for hosts in (1, 3) if case == "fedstale" else (3,):
         engine = {"kind": "ray", "hosts": hosts, "address": cluster}
         run = fedsim.run(WORLD | CASES[case] | {"engine": engine}, out=tmp_path / f"{hosts}")

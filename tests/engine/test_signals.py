@@ -73,7 +73,7 @@ class Command:
         return [process for process in everyone if f"{MARK}={self.mark}".encode() in environment(process)]
 
     def left_in_order(self) -> bool:
-        """Whether what lies under a final name is whole, and no temporary name is left."""
+        """Return whether all output files are complete and no temporary file is left."""
         if not self.out.exists():
             return True
         if (self.out / "summary.json").exists():
@@ -103,7 +103,7 @@ SERIAL, PROCESSES, RAY = "{kind: serial}", "{kind: processes, hosts: 2}", "{kind
 
 
 def stopped_after(command: Command, seconds: float, signum: signal.Signals) -> None:
-    """Let the command listen for some seconds, send the signal, and check what every stop promises."""
+    """Send a signal some seconds after the command has installed its handlers, and check how it ends."""
     assert until(command.listens)
     with pytest.raises(subprocess.TimeoutExpired):
         command.process.wait(seconds)

@@ -23,7 +23,7 @@ ROUNDS = 12
 ENDLESS = 100_000
 """The rounds of a run that is killed from outside. It cannot finish first, however slow the test is."""
 BAD, ROUND = 4, 5
-"""A client that brings its host down, and when."""
+"""The client that crashes its host, and the round in which it does."""
 COHORTS = [[0, 3, 4, 8], [1, 2, 9], [4, 5, 16], [0, 6, 13], [2, 4, 7, 8]]
 STRATEGIES: dict[str, dict[str, Any]] = {
     "fedavg": {"name": "fedavg"},
@@ -51,7 +51,7 @@ def scene(strategy: str, **changes: Any) -> dict[str, Any]:
 
 @cache
 def undisturbed(strategy: str) -> Run:
-    """Return the serial run that nothing disturbed."""
+    """Return the serial run without faults."""
     return fedsim.run(scene(strategy), out=Path(mkdtemp(prefix="fedsim-undisturbed-")) / "run")
 
 
@@ -61,19 +61,19 @@ def reproducible(names: pd.Series) -> pd.Series:
 
 
 def rows_in_store(run: Run) -> pd.DataFrame:
-    """Return the run's rows in the store, ordered; two of one kind would show."""
+    """Return the run's rows in the store, sorted and with any duplicates."""
     rows = run.rounds[reproducible(run.rounds["metric"])]
     return rows.sort_values(["metric", "round"])[["round", "metric", "value"]].reset_index(drop=True)
 
 
 def rows_in_file(run: Run) -> pd.DataFrame:
-    """Return rounds.csv without its seconds, as text."""
+    """Return rounds.csv as text, without the timing columns."""
     table = pd.read_csv(run.folder / "rounds.csv", dtype=str)
     return table[[name for name, keep in zip(table, reproducible(table.columns.to_series()), strict=True) if keep]]
 
 
 def assert_as_undisturbed(run: Run, other: Run) -> None:
-    """The same bits, the same rows, none twice, and nothing temporary left."""
+    """Assert that two runs have identical results and rows, and that the first left no temporary file."""
     for key in ("status", "rounds", "params_sha256", "schedule_hash", "final"):
         assert run.summary[key] == other.summary[key], key
     pd.testing.assert_frame_equal(rows_in_store(run), rows_in_store(other), check_exact=True)
@@ -107,7 +107,7 @@ def world(strategy: str, cohorts: list[list[int]], **changes: Any) -> dict[str, 
 
 
 def poisoned_host(deed: str) -> type[Host]:
-    """Return a host whose bad client does something in the bad round; it travels by value."""
+    """Return a host class whose client `BAD` kills the host or hangs in round `ROUND`. It is pickled by value."""
     bad, bad_round = BAD, ROUND
 
     class PoisonedHost(Host):
@@ -123,11 +123,11 @@ def poisoned_host(deed: str) -> type[Host]:
                     while True:
                         try:
                             time.sleep(600.0)
-                        except Exception:  # not even the timer ends it: it might as well be stuck outside Python
+                        except Exception:  # Ignore the timeout's exception, like a client that is stuck in native code.
                             continue
                 return lanes(params, clients, round, *rest, **named)
 
             trainer.lanes = spoiled  # type: ignore[method-assign]
-            trainer.cutter = None  # no common stream: lanes come from `lanes` alone
+            trainer.cutter = None  # Turn off streamed training, so that all lanes go through `lanes`.
 
     return PoisonedHost

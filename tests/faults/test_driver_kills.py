@@ -19,12 +19,14 @@ pytestmark = pytest.mark.faults
 
 PHASES = ("choose", "send", "collect", "step", "record", "save")
 WRITING = ("checkpoint.open", "checkpoint.nodes", "checkpoint.manifest", "checkpoint.rename", "checkpoint.prune")
+QUICK = ("collect", "save", "checkpoint.nodes", "checkpoint.manifest", "checkpoint.rename")
+"""The other points are marked `full`. The test with twelve kills also strikes each of them once."""
 Killed = Callable[[dict[str, Any], Path, list[tuple[str, int]]], Run]
 
 
 @pytest.fixture(scope="module")
 def killed() -> Iterator[Killed]:
-    """A process that runs scenarios and dies where it is told; returns the run that was resumed to its end."""
+    """Return a function that runs a scenario, kills it at the given points, and resumes it to its end."""
     command = [sys.executable, str(Path(__file__).with_name("victim.py"))]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdin is not None
@@ -45,7 +47,10 @@ def killed() -> Iterator[Killed]:
 @pytest.mark.parametrize(
     ("strategy", "point"),
     [
-        *(("fedstale", point) for point in (*PHASES, *WRITING)),
+        *(
+            pytest.param("fedstale", point, marks=() if point in QUICK else pytest.mark.full)
+            for point in (*PHASES, *WRITING)
+        ),
         *(("gossip", point) for point in ("collect", "record", "checkpoint.nodes", "checkpoint.rename")),
     ],
 )

@@ -7,6 +7,7 @@ each child ended.
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import signal
@@ -22,7 +23,7 @@ from fedsim.engine.run.run import execute, resume
 
 
 def killer(point: str, round: int) -> Callable[[str, int], None]:
-    """Return an `at` that ends the process at a point of a round."""
+    """Return an `at` hook that kills this process at one point of one round."""
 
     def at(here: str, now: int) -> None:
         if (here, now) == (point, round):
@@ -32,7 +33,7 @@ def killer(point: str, round: int) -> Callable[[str, int], None]:
 
 
 def attempt(scenario: dict[str, Any], folder: Path, kill: tuple[str, int] | None) -> int:
-    """Start, or go on with, a run in a child; return its exit status (negative: the signal)."""
+    """Start or resume a run in a child process. Return its exit code, or minus the signal that ended it."""
     child = os.fork()
     if child == 0:
         code = 70
@@ -52,10 +53,11 @@ def attempt(scenario: dict[str, Any], folder: Path, kill: tuple[str, int] | None
 
 
 def main() -> None:
-    """Do what standard input says, job by job."""
+    """Run the jobs from standard input, one per line."""
     for line in sys.stdin:
         job = json.loads(line)
-        build(read(job["scenario"], {}))  # what this imports, the children need not
+        build(read(job["scenario"], {}))  # The children inherit the modules that this imports.
+        gc.freeze()  # Otherwise a garbage collection in a child would copy all memory pages.
         folder = Path(job["folder"])
         ends = [attempt(job["scenario"], folder, tuple(kill)) for kill in job["kills"]]
         ends.append(attempt(job["scenario"], folder, None))

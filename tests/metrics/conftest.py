@@ -36,7 +36,7 @@ def _binaries() -> Path | None:
 
 @dataclass(frozen=True)
 class Server:
-    """A PostgreSQL server; `restart` ends every connection, and the server too where it was started here."""
+    """A PostgreSQL server. `restart` closes all connections, and restarts the server if the tests started it."""
 
     url: str
     restart: Callable[[], None]
@@ -51,7 +51,7 @@ def _drop_connections(url: str) -> None:
 
 @pytest.fixture(scope="session")
 def postgres_server() -> Iterator[Server]:
-    """A PostgreSQL server: FEDSIM_TEST_POSTGRES, whose database is emptied, or one started here."""
+    """Start a PostgreSQL server, or use FEDSIM_TEST_POSTGRES, whose database the tests empty."""
     given = os.environ.get("FEDSIM_TEST_POSTGRES")
     if given:
         yield Server(given, lambda: _drop_connections(given))
@@ -60,7 +60,7 @@ def postgres_server() -> Iterator[Server]:
     if binaries is None:
         pytest.fail("the store is tested on PostgreSQL too: set FEDSIM_TEST_POSTGRES, or install Debian's postgresql")
     folder = Path(tempfile.mkdtemp(prefix="fedsim-pg-"))
-    # the server refuses to run as root; Debian's package makes the user postgres
+    # The server does not run as root. Debian's package creates the user postgres.
     owner = pwd.getpwnam("postgres") if os.getuid() == 0 else pwd.getpwuid(os.getuid())
     os.chown(folder, owner.pw_uid, owner.pw_gid)
     as_owner = {"user": owner.pw_uid, "group": owner.pw_gid} if os.getuid() == 0 else {}
@@ -69,7 +69,7 @@ def postgres_server() -> Iterator[Server]:
         port = probe.getsockname()[1]
 
     def call(*command: str | Path) -> None:
-        subprocess.run(command, check=True, cwd=folder, stdout=subprocess.DEVNULL, timeout=60, **as_owner)  # type: ignore[call-overload]
+        subprocess.run(command, check=True, cwd=folder, stdout=subprocess.DEVNULL, **as_owner)  # type: ignore[call-overload]
 
     cluster = folder / "cluster"
     options = f"-p {port} -c listen_addresses=127.0.0.1 -c unix_socket_directories= -c fsync=off"

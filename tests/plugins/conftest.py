@@ -108,7 +108,7 @@ checkpoint: {every: 2}
 
 @pytest.fixture
 def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return the folder, which is the working folder too."""
+    """Create the project folder and make it the working directory."""
     files = {
         "rule.py": RULE,
         "helpers.py": HELPERS,

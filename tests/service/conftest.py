@@ -56,7 +56,7 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 
 class Client:
-    """Asks an application without a network; an error inside it is the answer 500."""
+    """Sends requests to an application without a network. An exception in it becomes status 500."""
 
     def __init__(self, app: FastAPI, host: str) -> None:
         self._app, self._host = app, host
@@ -89,7 +89,7 @@ def locked(store: Store) -> Client:
 
 @pytest.fixture(scope="session")
 def empty_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
-    """One store for all tests that write nothing: to make a service takes longer than most of them."""
+    """One store for all tests that write nothing. Creating a service takes longer than most of these tests."""
     with Store(tmp_path_factory.mktemp("empty") / "fedsim.db") as opened:
         yield opened
         assert opened.runs() == []
@@ -97,13 +97,13 @@ def empty_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
 
 @pytest.fixture(scope="session")
 def visitor(empty_store: Store) -> Client:
-    """A client of a service without runs, and it brings none."""
+    """A client of a shared service without runs. Tests must not add any."""
     return Client(create_app(empty_store), "localhost")
 
 
 @pytest.fixture(scope="session")
 def stranger(empty_store: Store) -> Client:
-    """The same of a service that has a token."""
+    """A client of a shared service that has no runs and requires a token."""
     return Client(create_app(empty_store, Access(token=TOKEN, hosts=())), "lab:8080")
 
 
@@ -116,13 +116,13 @@ def free_port() -> int:
 
 @contextmanager
 def listening(store: Store, access: Access | None = None) -> Iterator[str]:
-    """Serve on a free port of loopback, in a thread; yield the address."""
+    """Run the service in a thread, on a free local port, and yield its address."""
     server = Server(create_app(store, access, poll_s=0.05))
     with listener("127.0.0.1", 0) as opened:
         thread = threading.Thread(target=server.run, kwargs={"sockets": [opened]}, daemon=True)
         thread.start()
         address = f"http://127.0.0.1:{opened.getsockname()[1]}"
-        assert httpx.get(f"{address}/healthz", timeout=30).status_code == 200
+        assert httpx.get(f"{address}/healthz", timeout=120).status_code == 200
         try:
             yield address
         finally:

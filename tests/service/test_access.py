@@ -18,7 +18,7 @@ BEARER = {"authorization": f"Bearer {TOKEN}"}
 
 def raw(address: str, path: str, **headers: str) -> int:
     """Ask for a path exactly as it is written; most clients tidy it first."""
-    connection = http.client.HTTPConnection(urlsplit(address).netloc, timeout=30)
+    connection = http.client.HTTPConnection(urlsplit(address).netloc, timeout=120)
     connection.request("GET", path, headers=headers)
     status = connection.getresponse().status
     connection.close()

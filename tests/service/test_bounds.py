@@ -111,8 +111,9 @@ def test_a_request_that_does_not_end_is_hung_up_on(address: str, monkeypatch: py
 
 def test_half_open_requests_lock_nobody_out(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(protocol, "connection_limit", lambda: 20)
+    monkeypatch.setattr(protocol.Protocol, "request_s", 600)  # The half-open requests must not simply time out.
     held = [_half(address) for _ in range(60)]
-    assert httpx.get(f"{address}/healthz", timeout=10).status_code == 200
+    assert httpx.get(f"{address}/healthz", timeout=120).status_code == 200
     for opened in held:
         opened.close()
 

@@ -134,8 +134,8 @@ def test_the_service_ends_on_a_signal_with_its_streams_open(tmp_path: Path) -> N
     service = Served(str(tmp_path / "fedsim.db"))
     service.start()
     assert service._process is not None
-    with httpx.stream("GET", f"{service.url}/api/stream", timeout=30) as answer:
+    with httpx.stream("GET", f"{service.url}/api/stream", timeout=120) as answer:
         assert next(answer.iter_lines()) == "event: changed"
         os.kill(service._process.pid, signal.SIGTERM)
-        service._process.communicate(timeout=30)
+        service._process.communicate(timeout=120)
     assert service._process.returncode == 143

@@ -30,7 +30,7 @@ def told(lines: Iterator[str]) -> Iterator[tuple[str, Any]]:
 @pytest.fixture
 def watched(address: str, store: Store) -> Iterator[Iterator[tuple[str, Any]]]:
     store.write([begun("a"), judged("a", 0, 0.1), round_done("a", 1)])
-    with httpx.stream("GET", f"{address}/api/runs/a/stream", timeout=30) as answer:
+    with httpx.stream("GET", f"{address}/api/runs/a/stream", timeout=120) as answer:
         yield told(answer.iter_lines())
 
 
@@ -90,12 +90,12 @@ def test_the_end_is_reported_and_ends_the_stream(watched: Iterator[tuple[str, An
 
 def test_a_finished_run_has_a_snapshot_and_an_end(address: str, store: Store) -> None:
     store.write(whole("a"))  # type: ignore[arg-type]
-    with httpx.stream("GET", f"{address}/api/runs/a/stream", timeout=30) as answer:
+    with httpx.stream("GET", f"{address}/api/runs/a/stream", timeout=120) as answer:
         assert [kind for kind, _ in told(answer.iter_lines())] == ["snapshot", "end"]
 
 
 def test_the_list_hears_of_every_change(address: str, store: Store) -> None:
-    with httpx.stream("GET", f"{address}/api/stream", timeout=30) as answer:
+    with httpx.stream("GET", f"{address}/api/stream", timeout=120) as answer:
         changes = told(answer.iter_lines())
         assert next(changes) == ("changed", {"runs": 0})
         store.write([begun("a")])

@@ -24,7 +24,7 @@ client: {local_steps: 1, lr: 0.1}
 
 
 def points(text: str, rounds: int, folder: Path) -> list[float]:
-    """Return where the number is after each round."""
+    """Return the scalar model after each round."""
     found = []
     for last in range(1, rounds + 1):
         file, out = folder / f"{last}.yaml", folder / str(last)

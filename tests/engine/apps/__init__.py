@@ -1,4 +1,4 @@
-"""Small Flower apps, written into a folder and run here and under Flower's own simulation."""
+"""Write small Flower apps into a folder, and run them with fedsim or with Flower's own simulation."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ server = ServerApp()
 
 
 def write(folder: Path, body: str, package: str = "pkg") -> Path:
-    """Write an app whose module defines what `body` says, after the usual imports; return its folder."""
+    """Write an app whose module consists of the usual imports and `body`. Return its folder."""
     (folder / package).mkdir(parents=True)
     (folder / "pyproject.toml").write_text(PROJECT.format(package=package))
     (folder / package / "__init__.py").touch()
@@ -54,12 +54,12 @@ def write(folder: Path, body: str, package: str = "pkg") -> Path:
 
 
 def ours(folder: Path, *options: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
-    """Run an app by `fedsim flower-app`, on four nodes unless an option says otherwise."""
+    """Run an app with `fedsim flower-app`, on four nodes by default."""
     return fedsim("flower-app", folder, "--nodes", "4", *options, cwd=cwd)
 
 
 def flowers(folder: Path, ray: Path, workers: int = 2) -> subprocess.CompletedProcess[str]:
-    """Run an app under Flower's own simulation, with so many workers; `ray` is a short folder for its sockets."""
+    """Run an app with Flower's own simulation. `ray` is a folder with a short path, for Ray's sockets."""
     command = [sys.executable, str(Path(__file__).with_name("flower_engine.py")), str(folder), str(ray), str(workers)]
     return subprocess.run(command, capture_output=True, text=True, timeout=500, env=os.environ | QUIET)
 
