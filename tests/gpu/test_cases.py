@@ -71,6 +71,9 @@ for name in ("feddyn", "amplified_scaffold", "fedadmm", "mime-lite", "fedhyper")
 add("correction scaffnew", {"local_steps": 1}, strategy={"name": "scaffnew"}, participation={"kind": "full"})
 for name in ("fedstale", "fedvarp", "mifa", "fedau", "fednova", "fedexp", "fisher"):
     add(f"strategy {name}", strategy={"name": name})
+for name in ("fedawe", "fedpbc", "fedsteer"):
+    add(f"strategy {name}", strategy={"name": name})
+add("strategy fedstale, per client", strategy={"name": "fedstale", "beta": "per_client"})
 add("strategy ifca", strategy={"name": "ifca", "clusters": 2, "inner": {"name": "fedavg"}})
 add(
     "strategy ifca, custom module",

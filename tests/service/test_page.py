@@ -137,6 +137,23 @@ def test_a_new_round_appears_without_reload(
     shoot("run")
 
 
+def test_a_buffered_run_has_more_axes_and_a_distribution_of_staleness(page, address, store, shoot):
+    events = rounds("buffered", 1, 40)
+    for event in (one for one in events if isinstance(one, RoundDone)):
+        r = event.round
+        event.values.update(virtual_s=2.5 * r, client_updates=10.0 * r, staleness_mean=2.0, staleness_max=3.0 + r % 5)
+    summary = {"staleness": {"mean": 2.0, "percentiles": [k**2 // 1400 for k in range(101)]}}
+    store.write([begun("buffered", num_clients=CLIENTS, rounds=40), *events])
+    store.write([RunEnded(run="buffered", status="completed", summary=summary)])
+    page.goto(f"{address}/#/runs/buffered")
+    expect(page.locator("section[aria-label='Distribution of staleness'] .scatterlayer .trace")).to_have_count(1)
+    last = "document.querySelector(\"section[aria-label='Test accuracy'] .plot\").data[0].x.at(-1)"
+    for axis, end in (("client_updates", 400), ("virtual_s", 100)):
+        page.get_by_label("X axis").select_option(axis)
+        page.wait_for_function(f"{last} === {end}")
+    shoot("buffered")
+
+
 def test_a_run_that_ends_is_shown_as_ended(page: Page, address: str, filled: Store) -> None:
     page.goto(f"{address}/#/runs/live")
     expect(page.locator("#round")).to_have_text("60")
