@@ -20,6 +20,10 @@ from benchmarks.offline import offline_environment
 from benchmarks.workloads import Workload
 
 
+def go_on() -> None:
+    """Do nothing between rounds. `benchmarks.convolution` passes a `pause` that lets the systems take turns."""
+
+
 def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[list[float], int]:
     """Run fedsim; a round ends when its event is emitted, so that everything between rounds counts."""
     from fedsim.api import read
@@ -41,7 +45,9 @@ def fedsim(workload: Workload, rounds: int, data: Path, **engine: Any) -> tuple[
         return ends, run.summary["peak_rss_bytes"]
 
 
-def plain(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tuple[list[float], int]:
+def plain(
+    workload: Workload, rounds: int, data: Path, device: str = "cpu", pause: Callable[[], None] = go_on
+) -> tuple[list[float], int]:
     """One client after another: an nn.Module, torch.optim.SGD, one thread, and an average in float64."""
     import torch
 
@@ -52,6 +58,7 @@ def plain(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> t
     start = {name: value.clone() for name, value in module.state_dict().items()}
     stream, ends = np.random.default_rng(1), []
     for _ in range(rounds):
+        pause()
         totals = {name: torch.zeros_like(value, dtype=torch.float64) for name, value in start.items()}
         for client in np.sort(stream.choice(workload.clients, workload.cohort, replace=False)):
             module.load_state_dict(start)
@@ -122,7 +129,9 @@ def flower(workload: Workload, rounds: int, data: Path) -> tuple[list[float], in
     return ends, peaks[0]
 
 
-def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tuple[list[float], int]:
+def pfl(
+    workload: Workload, rounds: int, data: Path, device: str = "cpu", pause: Callable[[], None] = go_on
+) -> tuple[list[float], int]:
     """pfl-research 0.6: its FedAvg on its simulated backend, one process; PFL is the folder where it is installed."""
     sys.path.append(os.environ["PFL"])
     os.environ["PFL_PYTORCH_DEVICE"] = device
@@ -144,9 +153,14 @@ def pfl(workload: Workload, rounds: int, data: Path, device: str = "cpu") -> tup
     ends: list[float] = []
 
     class Clock(TrainingProcessCallback):  # type: ignore[misc]  # pfl-research has no types here
+        def on_train_begin(self, *, model: Any) -> Any:
+            pause()
+            return Metrics()
+
         def after_central_iteration(self, aggregate_metrics: Any, model: Any, *, central_iteration: int) -> Any:
             _wait_for(device)
             ends.append(time.time())
+            pause()
             return False, Metrics()
 
     class Net(torch.nn.Module):
