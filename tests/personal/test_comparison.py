@@ -1,0 +1,90 @@
+"""Comparisons, reports and the service show personal models, with the two baselines."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import fedsim
+from fedsim.analysis.frames import open_for_reading
+from fedsim.analysis.per_client import VIEWS, describe_client_scores
+from fedsim.analysis.report import report
+from fedsim.cli import main
+from fedsim.metrics.client_scores import ClientScores
+
+SCENARIO = {
+    "name": "case",
+    "rounds": 4,
+    "data": {"dataset": "digits", "clients": 20, "test_per_client": 0.3},
+    "model": {"name": "mlp", "hidden": [8]},
+    "client": {"local_steps": 3},
+    "participation": {"kind": "bernoulli", "probabilities": np.linspace(0.4, 0.9, 20).tolist()},
+    "engine": {"kind": "serial"},
+}
+AXES = [view.axis for view in VIEWS]
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch, quick_studies):
+    monkeypatch.chdir(tmp_path)
+    Path("s.yaml").write_text(json.dumps(SCENARIO))
+
+
+@pytest.mark.slow
+def test_methods_are_compared_with_both_baselines_on_personal_accuracy():
+    found = fedsim.compare("s.yaml", personalization="fedper", seeds=2, parallel=1)
+    assert found.labels == ["fedavg", "fedper", "local", "finetune"]
+    assert not found.lost
+    assert found.measures[0].metric == "personal_accuracy_mean"
+    finals = {label: [e.outcome.final for e in found.entries if e.label == label] for label in found.labels}
+    for label, runs in finals.items():
+        name = "client_accuracy_mean" if label == "fedavg" else "personal_accuracy_mean"
+        assert found.table.loc[label, "personal_accuracy_mean"] == pytest.approx(np.mean([one[name] for one in runs]))
+    assert found.table.test_accuracy.isna().tolist() == [False, True, True, False]
+    assert set(found.rounds.query("label == 'local' and metric == 'bytes_up'").value) == {0}
+    panels = {panel.over: panel for panel in found.panels[-3:]}
+    assert [*panels] == AXES
+    curve = panels[AXES[1]].curves["finetune"]
+    deciles = [[one[f"personal_accuracy_p{k}"] for k in range(1, 11)] for one in finals["finetune"]]
+    assert curve.mean == pytest.approx(np.mean(deciles, axis=0))
+    assert curve.rounds == pytest.approx(np.linspace(0.4, 0.9, 20).reshape(10, 2).mean(axis=1))
+    with open_for_reading(found.entries[0].outcome.summary["store"]) as store:
+        shown = report(store, store.runs())
+        assert [panel.over for panel in shown.panels[-3:]] == AXES
+        assert [len(seeds) for seeds in shown.values("personal_accuracy_mean")] == [2] * 4
+        assert sorted(len(seeds) for seeds in shown.values("test_accuracy")) == [0, 0, 2, 2]
+
+
+@pytest.mark.slow
+def test_tuning_ranks_by_the_personal_models():
+    variants = [{"name": "fedavg"}, {"name": "heads", "personal": {"method": "fedper"}}]
+    tune = {"tune": {"client.lr": [1e-6, 0.3]}, "tune_seeds": 1}
+    found = fedsim.compare("s.yaml", variants, seeds=1, parallel=1, evaluate__clients="all", **tune)
+    assert found.tuning.metric == "personal_accuracy_mean"
+    assert [one.values["client.lr"] for one in found.tuning.picked.values()] == [0.3, 0.3]
+
+
+@pytest.mark.parametrize("methods", ["fedpr", "ditto:mu=1", "finetune:steps=1", "fedper:private"])
+def test_a_wrong_method_is_rejected(methods, capsys):
+    assert main(["compare", "s.yaml", "--personal", methods, "--seeds", "1", "--parallel", "1"]) == 2
+    assert "--personal" in capsys.readouterr().err
+
+
+def test_the_curves_of_one_run_agree_with_its_metrics():
+    run = fedsim.run("s.yaml", personal={"method": "fedper"}, evaluate={"clients": "all", "last_seen": True})
+    with open_for_reading(run.store) as store:
+        found = describe_client_scores(store, run.summary["run"])
+        assert describe_client_scores(store, "another run")["views"] == []
+    assert (found["round"], found["metric"]) == (4, "accuracy")
+    distribution, _, absence = found["views"]
+    for curve in distribution["curves"]:
+        assert curve["y"][curve["x"].index(50)] == pytest.approx(run.final[f"{curve['model']}_accuracy_q50"])
+    assert [curve["model"] for curve in absence["curves"]] == ["client", "personal", "last_seen"]
+    assert absence["curves"][2]["y"][0] == pytest.approx(run.final["last_seen_accuracy_absent.0"])
+
+
+def test_vectors_that_do_not_belong_together_are_ignored():
+    vectors = {"per_client.id": np.arange(3), "per_client.absence": np.zeros(3)}
+    assert ClientScores.from_vectors(vectors) is None
+    assert ClientScores.from_vectors(vectors | {"per_client.client_accuracy": np.zeros(2)}) is None
