@@ -19,12 +19,14 @@ from typing import Any
 
 import numpy as np
 
+from fedsim.clients.client_evaluation import compute_trained_models
 from fedsim.clients.custom.states import States
 from fedsim.clients.delivery import Delivery
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node, Turn
 from fedsim.clients.personal.state import PERSONAL
+from fedsim.clients.personal_evaluation import LAST_SEEN
 from fedsim.core import Failure, Reply, Task
 from fedsim.core.client_hooks import NOTHING, PLAIN, Given, Order
 from fedsim.core.contracts import Ids, Parameters
@@ -33,6 +35,8 @@ from fedsim.core.sums import Asked, LinearSum, add, join
 
 UPDATES, STATISTICS = "trained ahead", "statistics of trained ahead"
 """The memories that hold the updates that have not arrived yet, and their loss, steps and examples, by slot."""
+MODELS = "models trained ahead"
+"""The memory that holds the trained models of these updates, for `evaluate.last_seen`."""
 ROUNDS_PER_REPEAT = 2**32
 """A repeated job draws its random numbers like a job of this many rounds later, which no run reaches."""
 
@@ -61,9 +65,12 @@ class BufferedNode(Node):
         if self._trains_ahead:
             self.memories[UPDATES] = Memory(self.trainer.layout.size, device=self.device)
             self.memories[STATISTICS] = Memory(6)  # Three float64 numbers, viewed as float32.
+            if LAST_SEEN in self.memories:
+                self.memories[MODELS] = Memory(self.trainer.layout.total, device=self.device)
         for memory in self.memories.values():
             memory.reads_pending = True
         self._step = 0
+        self._arriving_slots: dict[int, int] = {}
 
     def get_lane_size(self) -> int:
         """Return the number of jobs that can train ahead in one lane, or 0 if jobs must train when they arrive."""
@@ -138,7 +145,7 @@ class BufferedNode(Node):
                     struck=[failure for failure in struck if failure.client in here],
                     given=partial(_add_draws, lane, partial(_give_order, order)),
                 )
-                failures = delivery.run(partial(self._keep_updates, clients, slots)).failures
+                failures = delivery.run(partial(self._keep_updates, delivery.params, here, slots[first:])).failures
                 failed |= {jobs[int(clients.searchsorted(one.client))].number: one for one in failures}
         return failed
 
@@ -148,8 +155,11 @@ class BufferedNode(Node):
             return self.device.cached("model", models[jobs[0].version])
         return self.device.put(np.stack([models[job.version] for job in jobs]))
 
-    def _keep_updates(self, clients: Ids, slots: Ids, lane: LaneResult) -> None:
-        here = slots[clients.searchsorted(lane.clients)]
+    def _keep_updates(self, starts: Parameters, clients: Ids, slots: Ids, lane: LaneResult) -> None:
+        places = clients.searchsorted(lane.clients)
+        here = slots[places]
+        if MODELS in self.memories:
+            self.memories[MODELS].write(here, compute_trained_models(starts if starts.ndim == 1 else starts[places], lane))
         self.memories[UPDATES].write(here, lane.deltas)
         statistics = np.column_stack([lane.losses, lane.steps, lane.examples]).astype(np.float64)
         self.memories[STATISTICS].write(here, statistics.view(np.float32))
@@ -163,6 +173,13 @@ class BufferedNode(Node):
             losses, steps, examples = self.memories[STATISTICS].read(slots)[1].view(np.float64).T.copy()
             deltas = self.memories[UPDATES].read(slots)[1]
             yield LaneResult(here, deltas, losses, steps.astype(np.int64), examples.astype(np.int64))
+
+    def store_last_seen(self, starts: Parameters, lane: LaneResult) -> None:
+        """Store a lane's models. If they trained ahead, the versions that they started from may be gone by now."""
+        if not self._arriving_slots or MODELS not in self.memories:
+            return super().store_last_seen(starts, lane)
+        slots = np.array([self._arriving_slots[client] for client in lane.clients.tolist()])
+        return self.memories[LAST_SEEN].write(lane.clients, self.memories[MODELS].read(slots)[1])
 
     def _select_part(self, task: Task, places: Ids, delivered: Ids, *, last: bool) -> Task:
         """Return the task of the arrivals at `places`, which have different clients.
@@ -190,6 +207,7 @@ class BufferedNode(Node):
     def _deliver(self, part: Task, jobs: Sequence[Assignment], work: BufferedWork) -> Reply:
         """Add a group of arrivals to the sums. They are either all trained already, or all train from one version."""
         stored = not jobs or jobs[0].slot >= 0
+        self._arriving_slots = {job.client: job.slot for job in jobs if stored}
         if stored:
             part = replace(part, order=NOTHING, struck=tuple(dict.fromkeys(part.struck)))
         turn = self.begin(part if stored else _start_from_version(part, jobs[0], work))

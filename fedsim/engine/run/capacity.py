@@ -75,10 +75,10 @@ def memory_need(experiment: Experiment, folder: Path) -> MemoryNeed | None:
     if isinstance(scenario.strategy, PeerRule):
         # Each client holds its model, its model at the start of the round, and what it received from its neighbors.
         what, tier, each = "client models", "ram", 3 * 4 * experiment.trainer.layout.total
-    elif experiment.memories or experiment.trainer.state_size:
+    elif experiment.memories or experiment.state_size:
         what, tier = "client memories", scenario.memory.tier
         each = row_bytes(experiment.trainer.layout.size, scenario.memory.dtype) * len(experiment.memories)
-        each += row_bytes(experiment.trainer.state_size, "float32")
+        each += row_bytes(experiment.state_size, "float32")
         offline = scenario.personal is not None and scenario.personal.trains_offline
         offline = offline or any(half.trains_offline for half in experiment.halves)
         if experiment.population.probabilities is not None and not offline:
@@ -140,6 +140,6 @@ def check_machines(experiment: Experiment, need: MemoryNeed, machines: Iterable[
 
 def _suggest_remedies(experiment: Experiment, need: MemoryNeed) -> str:
     if not experiment.memories:
-        on_disk = "`memory: {tier: disk}`, " if experiment.trainer.state_size and need.tier != "disk" else ""
+        on_disk = "`memory: {tier: disk}`, " if experiment.state_size and need.tier != "disk" else ""
         return f"{on_disk}a smaller model"
     return ("" if need.tier == "disk" else "`memory: {tier: disk}`, ") + "`memory: {dtype: bfloat16}`"

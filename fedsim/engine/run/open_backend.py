@@ -82,7 +82,7 @@ def _open(
     zygote: ForkServer | None,
 ) -> Iterator[NodeGrid]:
     memory_folder = None
-    if (experiment.memories or experiment.trainer.state_size) and experiment.scenario.memory.tier == "disk":
+    if (experiment.memories or experiment.state_size) and experiment.scenario.memory.tier == "disk":
         memory_folder = folder.absolute() / "memory"  # Hosts may have another working directory.
         memory_folder.mkdir(exist_ok=True)
     opened: AbstractContextManager[NodeGrid]
