@@ -159,7 +159,9 @@ class BufferedNode(Node):
         places = clients.searchsorted(lane.clients)
         here = slots[places]
         if MODELS in self.memories:
-            self.memories[MODELS].write(here, compute_trained_models(starts if starts.ndim == 1 else starts[places], lane))
+            self.memories[MODELS].write(
+                here, compute_trained_models(starts if starts.ndim == 1 else starts[places], lane)
+            )
         self.memories[UPDATES].write(here, lane.deltas)
         statistics = np.column_stack([lane.losses, lane.steps, lane.examples]).astype(np.float64)
         self.memories[STATISTICS].write(here, statistics.view(np.float32))

@@ -67,7 +67,12 @@ COHORTS = [[0, 1, 4], [2, 3], [0, 2], [1], [0]]
 SCENARIO = {
     "name": "case",
     "rounds": 5,
-    "data": {"dataset": "digits", "clients": 6, "partition": {"kind": "dirichlet", "alpha": 0.5}, "test_per_client": 0.3},
+    "data": {
+        "dataset": "digits",
+        "clients": 6,
+        "partition": {"kind": "dirichlet", "alpha": 0.5},
+        "test_per_client": 0.3,
+    },
     "model": {"name": "./custom.py:plain"},
     "client": {"local_steps": 4, "batch_size": 16, "lr": 0.3},
     "participation": {"kind": "schedule", "cohorts": COHORTS},
@@ -143,7 +148,9 @@ def test_last_seen_under_a_buffered_server_does_not_depend_on_training_ahead(lan
     assert run.summary["params_sha256"] == fedsim.run(scenario, client__lane=lane, out="a").summary["params_sha256"]
     # Client 2 trained from version 0, as it would alone in a synchronous first round.
     alone = fedsim.run(SCENARIO, rounds=1, participation={"kind": "schedule", "cohorts": [[2]]}, out="alone")
-    assert run.final["last_seen_accuracy_absent.1"] == pytest.approx(compute_accuracy(SCENARIO, alone.client_params(2), 2))
+    assert run.final["last_seen_accuracy_absent.1"] == pytest.approx(
+        compute_accuracy(SCENARIO, alone.client_params(2), 2)
+    )
 
 
 def test_fine_tuning_starts_from_the_personal_model_and_covers_clients_that_never_trained():
@@ -165,7 +172,9 @@ def test_fedbabu_fine_tunes_by_default():
 
 
 def test_fine_tuning_uses_the_runs_own_frozen_weights():
-    experiment = build(from_dict(SCENARIO | {"model": {"name": "./custom.py:random_base"}}, ["evaluate.personal_epochs=1"]))
+    experiment = build(
+        from_dict(SCENARIO | {"model": {"name": "./custom.py:random_base"}}, ["evaluate.personal_epochs=1"])
+    )
     tuner = experiment.evaluator.personal_trainer(experiment.judge.clients.personal)
     assert tuner.frozen_sha256 == experiment.trainer.frozen_sha256
 

@@ -171,12 +171,17 @@ class Experiment:
         return compression.uplink_plan(self.scenario, self.data, self.population)
 
     @property
+    def state_size(self) -> int:
+        """The float32 entries that a client stores besides its memories: its personal state and its last model."""
+        return self.trainer.state_size + (self.trainer.layout.total if self.scenario.evaluate.last_seen else 0)
+
+    @property
     def keeps(self) -> bool:
         """Whether clients have state on their host, which is lost if the host fails."""
         held = self.trainer.layout.buffers
-        kept = self.memories or self.trainer.state_size or self.trainer.carries or self.foreign is not None
+        kept = self.memories or self.state_size or self.trainer.carries or self.foreign is not None
         kept = kept or self.scenario.buffered is not None  # Hosts keep the updates that they have trained ahead.
-        return bool(kept) or self.scenario.evaluate.last_seen or (held.local and held.writable > 0)
+        return bool(kept) or (held.local and held.writable > 0)
 
     @property
     def separable(self) -> bool:
