@@ -46,12 +46,20 @@ def _find_obstacle_to_exact_aggregation(strategy: Any) -> str | None:
 
 
 @about("model.lora", each=True)
-def check_paused_factor_with_correction(model: Any, strategy: Any) -> Found:
-    """Reject corrections whose decisive rounds would reach only one of two alternating factors."""
-    lora, correction = find_lora(model), strategy.rule and strategy.rule.corrected_by()
-    if lora is not None and lora.variant.paused(1) and getattr(correction, "name", None) in _SPANS_ROUNDS:
-        text = f"{lora.method} moves one factor per round, but {correction.name} must move both in certain rounds"
-        yield ("strategy",), f"model.lora.method: {text}; use another strategy, or method: fedit or ffa"
+def check_paused_factor_with_strategy(model: Any, strategy: Any) -> Found:
+    """Reject strategies that cannot leave one of two alternating factors alone for a round."""
+    lora, rule = find_lora(model), strategy.rule
+    if lora is None or rule is None or lora.variant.paused(1) is None:
+        return
+    name = getattr(rule.corrected_by(), "name", None)
+    if name in _SPANS_ROUNDS:
+        why = f"{name} must move both in certain rounds"
+    elif rule.keeps_models:
+        why = f"under {strategy.name} the clients start from their own models, which differ in both"
+    else:
+        return
+    text = f"{lora.method} averages one factor per round, but {why}"
+    yield ("strategy",), f"model.lora.method: {text}; use another strategy, or method: fedit or ffa"
 
 
 @about("model.lora")
