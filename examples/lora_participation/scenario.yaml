@@ -3,7 +3,7 @@
 #
 #   fedsim compare scenario.yaml --seeds 10
 #
-# Each learning rate was the best of 0.03, 0.1, 0.3 and 1 for all three strategies, on validation data of one other seed.
+# Each method has the best learning rate of 0.1, 0.3, 1 and 3 for 1/p weighting, on validation data of another seed.
 
 name: lora-participation
 rounds: 100
@@ -15,7 +15,7 @@ model:
   init: {file: base.safetensors}
   lora: {rank: 4, alpha: 4, targets: all-linear}
 
-client: {local_steps: 5, batch_size: 16, lr: 0.1}
+client: {local_steps: 5, batch_size: 16, lr: 1.0, clip_norm: 1}
 
 participation:
   kind: bernoulli
@@ -34,12 +34,12 @@ compare:
   - name: FedAvg, ffa
     strategy: {name: fedavg}
     model: {lora: {method: ffa}}
-    client: {lr: 1.0}
+    client: {lr: 3.0}
   - name: 1/p, ffa
     strategy: {name: fedavg, normalise: inverse_probability}
     model: {lora: {method: ffa}}
-    client: {lr: 1.0}
+    client: {lr: 3.0}
   - name: FedStale, ffa
     strategy: {name: fedstale, beta: 0.5}
     model: {lora: {method: ffa}}
-    client: {lr: 1.0}
+    client: {lr: 3.0}

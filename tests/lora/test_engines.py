@@ -29,10 +29,18 @@ def test_a_resumed_run_is_bitwise_identical(method):
     assert_same_results(resumed, run(scenario, rounds=6))
 
 
-@pytest.mark.parametrize("method", in_the_gate("fedex"))
+@pytest.mark.full  # Each host takes seconds to import peft.
+@pytest.mark.parametrize("method", METHODS)
 def test_hosts_give_bitwise_identical_results(method, two_hosts):
     scenario = digits(method, **STALE)
     assert_same_results(run(scenario, engine=two_hosts | {"nodes": 2}), run(scenario))
+
+
+def test_one_cluster_gives_the_same_results_through_flower_messages():
+    clustered = {"name": "ifca", "clusters": 1, "inner": {"name": "fedstale"}}
+    found, expected = (run(digits("fedex", strategy=strategy)) for strategy in (clustered, {"name": "fedstale"}))
+    assert found.summary["params_sha256"] == expected.summary["params_sha256"]
+    assert table(found)["bytes_down"].equals(table(expected)["bytes_down"])
 
 
 @pytest.mark.parametrize("method", ["rolora", *further("fedex")])
@@ -70,7 +78,7 @@ PROCESSES = [
 OPTIONS = {
     "gossip": {"topology": {"kind": "ring"}},
     "stock": {"flower": "FedAvg"},
-    "clustered": {"after": 2, "inner": {"name": "fedavg"}},
+    "clustered": {"after": 2, "clusters": 2, "inner": {"name": "fedavg"}},
     "ifca": {"clusters": 2, "inner": {"name": "fedstale"}},
 }
 OTHERS = {
@@ -100,8 +108,8 @@ REJECTED = {
     "rolora": {*WHOLE_MODEL_ROUNDS, "fedawe", "fedpbc", "buffered", "zeroth order"},
     "fedsa": {"gossip", "zeroth order"},
     "fedex": {
-        *("amplified_scaffold", "feddyn", "fedexp", "fisher", "mimic", "fedawe", "fedpbc", "fedsteer", "fedasync"),
-        *("correction amplified_scaffold", "correction fedadmm", "correction feddyn", "correction fedhyper"),
+        *("amplified_scaffold", "feddyn", "fedexp", "fisher", "mimic", "fedawe", "fedpbc", "fedsteer"),
+        *("correction amplified_scaffold", "correction fedadmm", "correction feddyn"),
         *("fedadagrad", "fedadam", "fedavgm", "fedyogi", "gossip", "stock", "buffered", "privacy"),
     },
 }

@@ -15,7 +15,6 @@ from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.models.lora import Lora
 from fedsim.models.lora.layers import add_adapters, merge_adapters
-from fedsim.scenario import from_dict
 from tests.lora.modules import Classifier
 from tests.lora.runs import digits, run, tensors
 
@@ -113,6 +112,7 @@ def test_a_module_that_accepts_lora_receives_it(name, given):
     assert tensors(resumed)["1.weight"].shape == (given.get("lora", 3), 64)
 
 
-def test_the_options_are_part_of_a_runs_identity():
-    scenarios = [from_dict(digits("fedit"), change) for change in ([], ["model.lora.rank=3"], ["model.lora=null"])]
-    assert len({scenario.hash for scenario in scenarios}) == 3
+def test_the_options_and_the_base_are_part_of_a_runs_identity():
+    first, second = (run(digits("fedit", rounds=1), model__lora__rank=rank).summary for rank in (2, 3))
+    assert first["scenario_hash"] != second["scenario_hash"]
+    assert first["frozen_sha256"] == second["frozen_sha256"] != run(digits("fedit", seed=7)).summary["frozen_sha256"]

@@ -36,7 +36,7 @@ class Reference:
         first = run(scenario_of(method, layout, rounds=1, participation={"kind": "schedule", "cohorts": [[]]}))
         self.base, self.b, self.a = BASE, np.zeros((5, RANK)), tensors(first)[A].astype(float)
         self.memory = [np.zeros((3, 5, RANK)), np.zeros((3, RANK, 7))]
-        self.round = 1
+        self.round, self.stored_products = 1, np.zeros((3, 5, 7))
 
     @property
     def trains(self):
@@ -61,8 +61,9 @@ class Reference:
         a = self.a + self.trains[1] * self.combine(cohort, changes[1], self.memory[1])
         if self.method != "fedex":
             return self.base, b, a
-        products = (SCALE * ((self.b + d_b) @ (self.a + d_a) - self.b @ self.a) for d_b, d_a in (changes, self.memory))
-        return self.weight + self.combine(cohort, *products) - SCALE * b @ a, b, a
+        fresh = (self.b + changes[0]) @ (self.a + changes[1]) - self.b @ self.a
+        stale = self.b @ self.memory[1] + self.memory[0] @ self.a + self.stored_products
+        return self.weight + SCALE * (self.combine(cohort, fresh, stale) - b @ a), b, a
 
     def step(self, cohort):
         changes = self.train()
@@ -70,6 +71,8 @@ class Reference:
         for memory, change, trains in zip(self.memory, changes, self.trains, strict=True):
             memory[cohort if trains else []] = change[cohort if trains else []]
             memory *= self.decay
+        self.stored_products[cohort] = (changes[0] @ changes[1])[cohort]
+        self.stored_products *= self.decay
         self.round += 1
 
     @property

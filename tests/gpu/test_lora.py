@@ -1,0 +1,35 @@
+"""The LoRA methods and the options that save memory give the CPU's results on a GPU, up to rounding."""
+
+import numpy as np
+import pytest
+
+from tests.gpu.scenarios import own, parameters, run, scenario
+
+pytestmark = [pytest.mark.usefixtures("data_files"), pytest.mark.filterwarnings("ignore::UserWarning")]
+
+STALE = {"strategy": {"name": "fedstale"}, "probe": {"every": 3, "draws": 3, "family": [{"name": "fedavg"}]}}
+COMPRESSED = {"strategy": {"name": "scaffold"}, "uplink": {"codec": "topk", "k": 0.5, "feedback": "ef21"}}
+
+
+def assert_agrees_with_the_cpu(source, tolerance=1e-4):
+    assert np.abs(parameters(run(source, "cpu")) - parameters(run(source, "cuda"))).max() < tolerance
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("method", "sections"),
+    [*((method, STALE) for method in ("fedit", "ffa", "rolora", "fedex", "fedsa")), ("rolora", COMPRESSED)],
+)
+def test_a_lora_method(method, sections):
+    model = own("tanh", lora={"rank": 2, "targets": "all-linear", "method": method})
+    assert_agrees_with_the_cpu(scenario({"lr_decay": 0.9}, model=model, memory={"of": "gradient"}, **sections))
+
+
+def test_accumulation_with_checkpointing():
+    assert_agrees_with_the_cpu(scenario({"accumulate": 2, "gradient_checkpointing": True}, model=own("norm")))
+
+
+def test_bfloat16():
+    source = scenario({"precision": "bfloat16"})
+    assert_agrees_with_the_cpu(source, 2**-8)  # One rounding step of bfloat16 at 1.
+    assert np.abs(parameters(run(source)) - parameters(run(scenario({"lane": 1})))).max() > 1e-5
