@@ -55,6 +55,7 @@ nav:
       - Compression: how-to/compression.md
       - how-to/differential-privacy.md
       - Fine-tuning with LoRA: how-to/fine-tuning.md
+      - how-to/lora.md
       - how-to/clustered-learning.md
       - Decentralized training: how-to/decentralized-training.md
   - Use your own code:
