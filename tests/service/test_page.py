@@ -14,6 +14,7 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from fedsim.analysis.report import report
 from fedsim.metrics import Evaluated, RoundDone, RunEnded
+from fedsim.metrics.client_scores import ClientScores
 from fedsim.service.guard import Access
 from fedsim.store import tags
 from fedsim.store.database import Store
@@ -152,6 +153,21 @@ def test_a_buffered_run_has_more_axes_and_a_distribution_of_staleness(page, addr
         page.get_by_label("X axis").select_option(axis)
         page.wait_for_function(f"{last} === {end}")
     shoot("buffered")
+
+
+def test_a_personalized_run_shows_its_clients(page, address, store, shoot):
+    p = np.linspace(0.05, 0.9, CLIENTS)
+    values = {"client": np.full(CLIENTS, 0.7), "personal": 0.5 + p / 2, "last_seen": 0.45 + p / 2}
+    counted = dict.fromkeys(values, np.ones(CLIENTS, bool))
+    scores = ClientScores("accuracy", np.arange(CLIENTS), values, counted, np.floor(1 / p) - 1, p)
+    means = {f"{kind}_accuracy_mean": float(one.mean()) for kind, one in values.items()}
+    evaluated = Evaluated(run="heads", round=10, values=means, vectors=scores.to_vectors())
+    store.write([begun("heads", num_clients=CLIENTS), *rounds("heads", 1, 10), evaluated])
+    page.goto(f"{address}/#/runs/heads")
+    for title in ("over clients", "against p_i", "against absence"):
+        expect(page.locator(f"section[aria-label='Accuracy {title}'] .scatterlayer .trace")).to_have_count(3)
+    expect(page.locator("section[aria-label='Personal accuracy'] .scatterlayer .trace")).to_have_count(2)
+    shoot("personal")
 
 
 def test_a_run_that_ends_is_shown_as_ended(page: Page, address: str, filled: Store) -> None:
