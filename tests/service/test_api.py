@@ -22,6 +22,7 @@ PARTS = (
     "/rounds.csv",
     "/clients",
     "/participation",
+    "/client-scores",
     "/stream",
 )
 
