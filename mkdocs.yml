@@ -56,6 +56,7 @@ nav:
       - how-to/differential-privacy.md
       - Fine-tuning with LoRA: how-to/fine-tuning.md
       - how-to/lora.md
+      - how-to/asynchronous.md
       - how-to/clustered-learning.md
       - Decentralized training: how-to/decentralized-training.md
   - Use your own code:

@@ -76,7 +76,7 @@ class Environment:
         """Return the bytes that one client receives and sends in a round."""
         size, more = self.model_bytes, self.beside(round)
         up = size if self.up_bytes is None else self.up_bytes
-        return (0, 0.0) if more is None else (size + more[0], up * (1 + more[1] / size))
+        return (0, 0.0) if more is None else (size + more[0], up * (1 + more[1] / max(1, size)))
 
     def hash_so_far(self, rounds: int) -> ScheduleHash:
         """Return the schedule's hash after some rounds, from which a resumed run continues."""

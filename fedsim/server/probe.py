@@ -17,7 +17,7 @@ run's own strategy includes it. The closed form, for a step that uses the sum un
 
 Under a buffered server the M cohorts are the next M buffers of the schedule, each with the staleness of its updates.
 The deltas are still those at the current model. The estimate therefore shows what the clients' speeds and the staleness
-weights do to the update, and leaves out how far the model has moved since a client received it.
+weights do to the update. `Prober.measure_delay` reports separately what it costs that the model has moved since.
 
 With LoRA adapters, bias and variance are those of the product s B A (`fedsim.server.product_probe`). The values for the
 factors are reported beside them.
@@ -39,7 +39,7 @@ from fedsim.core import Cohort, Correction, Population, Rule, ScenarioError, Wor
 from fedsim.core.coefficients import Coefficients, coefficients
 from fedsim.core.config.plain import in_short
 from fedsim.core.contracts import Ids, Parameters, RuleState
-from fedsim.core.sums import DELTA, Vector
+from fedsim.core.sums import DELTA, Vector, by_node
 from fedsim.models.lora.factors import Adapters
 from fedsim.participation.buffered.forecast import UpcomingBuffers
 from fedsim.participation.buffered.jobs import ArrivalSchedule
@@ -49,6 +49,7 @@ from fedsim.plugins.extension_point import given_to
 from fedsim.privacy.noise import SumNoise
 from fedsim.scenario import Scenario
 from fedsim.server import privacy
+from fedsim.server.coordinator import ServerState
 from fedsim.server.product_probe import ProductDistances, drop_paused, embed_products
 from fedsim.strategies import catalogue
 from fedsim.strategies.shorthands.base import Shorthand
@@ -356,6 +357,20 @@ class Prober:
         both = {tag: one.with_factors(factors.estimates[tag]) for tag, one in model.estimates.items()}
         return Probed(both, model.full)
 
+    def measure_delay(self, grid: NodeGrid, state: ServerState, buffer: Cohort) -> float:
+        """Return ||mean_S (delta_i(x_s) - delta_i(x))||^2 for the buffer S of the next step.
+
+        Each client trains on the same batches from its version x_s and from the current model x.
+        """
+        assert state.in_flight is not None, "only a buffered server has delays"
+        error, shared = np.zeros(self.sketch.width), (buffer.round, state.rule, state.correction, self.sketch)
+        for tau in sorted(set(buffer.staleness.tolist()) - {0}):
+            clients, repeats = np.unique(buffer.clients[buffer.staleness == tau], return_counts=True)
+            models = state.in_flight.versions[buffer.round - 1 - tau].params, state.params
+            delayed, current = (self._rows(grid, params, *shared, clients)[0] for params in models)
+            error += np.einsum("i,ij->j", repeats / len(buffer), delayed - current)
+        return float(np.einsum("i,i->", error, error))
+
     def _compare(
         self,
         round: int,
@@ -431,16 +446,23 @@ class Prober:
         return None if correction is None or correction.linear else (correction, state)
 
     def _rows(
-        self, grid: NodeGrid, params: Parameters, round: int, own: RuleState, corrected: Any, sketch: Sketch
+        self,
+        grid: NodeGrid,
+        params: Parameters,
+        round: int,
+        own: RuleState,
+        corrected: Any,
+        sketch: Sketch,
+        clients: Ids | None = None,
     ) -> tuple[Vector, Vector]:
-        """Have the hosts compute the sketches of every client's delta and memory, (N, s) each."""
-        count, nodes = self.population.num_clients, grid.num_nodes
-        ids = {node: np.arange(node, count, nodes) for node in range(nodes)}
-        everybody, correction = Cohort(round, np.arange(count)), self.rule.corrected_by()
+        """Have the hosts compute the sketches of the deltas and memories of some ascending ids; by default (N, s)."""
+        clients = np.arange(self.population.num_clients) if clients is None else clients
+        count, ids = len(clients), dict(by_node(clients, grid.num_nodes))
+        everybody, correction = Cohort(round, clients), self.rule.corrected_by()
         order = self.rule.order(own, everybody)
         if correction is not None:
             order = order.beside(correction.order(corrected, everybody))
-        asked = {node: (params, ids[node], round, sketch, order.at(ids[node])) for node in ids}
+        asked = {node: (params, clients[ids[node]], round, sketch, order.at(ids[node])) for node in ids}
         parts = grid.each("probe", asked)
         fresh, stale = np.empty((count, sketch.width)), np.empty((count, sketch.width))
         for node, (deltas, memories) in parts.items():

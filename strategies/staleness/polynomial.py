@@ -27,5 +27,4 @@ class Polynomial(StalenessWeight):
     def compute(self, staleness: Ids) -> Vector:
         """Return (1 + tau)^-exponent."""
         # NumPy's vectorized power rounds differently on different processors.
-        distinct, places = np.unique(staleness, return_inverse=True)
-        return np.array([(1.0 + tau) ** -self.exponent for tau in distinct.tolist()], np.float64)[places]
+        return np.array([(1.0 + tau) ** -self.exponent for tau in staleness.tolist()], np.float64)

@@ -143,3 +143,12 @@ def test_a_plugin_that_returns_no_weight_is_reported_with_its_file(result, tmp_p
     (tmp_path / "weight.py").write_text(f"def weigh(tau):\n    return {result}\n")
     with pytest.raises(FedsimError, match=r"weight\.py"):
         trace(f"{TWO}{LISTED}\nstrategy: {{name: fedbuff, staleness: './weight.py:weigh'}}", 1, tmp_path)
+
+
+def test_the_probe_finds_the_error_of_a_delay(tmp_path):
+    """In step 3, client 1 arrives from the model 1, and the current model is 0.6561."""
+    (tmp_path / "two.yaml").write_text(
+        f"{TWO}{LISTED}\nrounds: 3\nprobe: {{every: 1, draws: 4}}\nstrategy: {{name: fedbuff}}"
+    )
+    delays = fedsim.run(tmp_path / "two.yaml", out=tmp_path / "run").rounds.query("metric == 'probe_delay'")["value"]
+    assert delays.tolist() == pytest.approx([0, 0, (0.51 * (1 - 0.6561)) ** 2], abs=1e-6)

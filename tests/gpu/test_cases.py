@@ -83,6 +83,9 @@ add(
 add("strategy fisher, custom module", model=own("norm"), strategy={"name": "fisher"})
 add("clip_update and server noise", {"clip_update": 0.05}, strategy={"name": "fedavg", "server_noise": 0.1})
 add("uplink topk", uplink={"codec": "topk", "k": 0.1, "feedback": "ef21"})
+BUFFERED = {"server": {"kind": "buffered", "buffer": 3}, "devices": {"jitter": 1.0}, "rounds": 5}
+add("buffered server, lanes of several versions", strategy={"name": "ca2fl"}, **BUFFERED)
+add("buffered server, scaffold", strategy={"name": "fedasync", "correction": {"name": "scaffold"}}, **BUFFERED)
 add("uplink qsgd", uplink={"codec": "qsgd"})
 add("probe", strategy={"name": "fedstale"}, probe={"every": 2, "draws": 5})
 add("evaluation per client", evaluate={"every": 3, "clients": "all", "personal_epochs": 1})

@@ -148,7 +148,7 @@ EVERYBODY = {
     name: rule
     for name, rule in RULES.items()
     if getattr(rule.corrected_by(), "linear", True)
-    and name not in EXTRAPOLATING | PROXIMAL
+    and name not in EXTRAPOLATING | PROXIMAL | {"fedasync"}  # FedAsync moves only by the share `mixing`.
     and rule.server_optimizer is None
 }
 

@@ -23,6 +23,7 @@ from fedsim.engine.round.measure import RunTotals, round_metrics, traffic
 from fedsim.engine.round.rounds import CompletedRound, Rounds
 from fedsim.metrics.events import Notice, Vectors
 from fedsim.metrics.metric import Round
+from fedsim.participation.buffered.environment import BufferedEnvironment
 from fedsim.participation.buffered.statistics import summarize_staleness
 from fedsim.server import privacy
 from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
@@ -80,7 +81,11 @@ class Loop(Rounds[TrainingState, RoundResult]):
             self.grid, server.params, round, server.rule, shadows, self._rescaling(round), server.correction
         )
         self.latest["probe"] = {"round": round, **{tag: estimate.table() for tag, estimate in found.estimates.items()}}
-        return found.values() | {"probe_s": perf_counter() - began}
+        values = found.values()
+        if isinstance(self.environment, BufferedEnvironment):
+            buffer = self.environment.cursor.move_to(round).cohort
+            values["probe_delay"] = self.prober.measure_delay(self.grid, server, buffer)
+        return values | {"probe_s": perf_counter() - began}
 
     def audit(self, round: int) -> dict[str, float]:
         """Recompute the means of all memories, and return the largest drift of a running mean for each metric."""

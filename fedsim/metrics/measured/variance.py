@@ -105,6 +105,14 @@ METRICS = (
     family("probe_variance_exact", "norm^2", "closed form of probe_variance", "lower", PROBE, signed=True),
     family("probe_error", "norm^2", "standard error of probe_variance", when=PROBE, signed=True),
     Metric(
+        "probe_delay",
+        "norm^2",
+        "squared change of the buffer's mean update if its clients had trained from the current model",
+        "lower",
+        when=("probe", "buffered"),
+        column=False,
+    ),
+    Metric(
         "probe_full",
         "norm^2",
         "||g||^2 of the full-participation update g, which is the squared error of a zero update",
