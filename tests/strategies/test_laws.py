@@ -23,6 +23,7 @@ from fedsim.strategies import catalogue
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
+from fedsim.strategies.fedsteer import FedSteer
 from fedsim.strategies.fedvarp import FedVARP
 
 from .scripted import advance, play, play_on, population
@@ -43,6 +44,7 @@ FORMS: dict[str, Rule] = {
     "fedstale-auto": FedStale(beta="auto"),
     "fedstale-auto-0.1": FedStale(beta="auto", beta_max=0.1),
     "fedstale-per-client": FedStale(beta="per_client"),
+    "fedsteer-2": FedSteer(core_size=2, refit="after"),
     "fedstale-skip": FedStale(on_empty="skip"),
     **{f"fedavg-{kind}": FedAvg(server_optimizer=made()) for kind, made in transforms().items() if made is not Amplify},
     "fedavg-amplify": FedAvg(server_optimizer=Amplify(period=2, factor=2.0)),
