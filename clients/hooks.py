@@ -84,7 +84,8 @@ class Halves:
             begun = _Begun(lane.clients, self._before(task, lane.clients), [None] * len(self.parts))
         self._last, before, shifts = begun, begun.before, begun.shifts
         way = task.order.rate * self._trainer.way(task.round, lane.steps)
-        fisher = self._trainer.fisher(task.params, lane.deltas, lane.clients) if self._needs_fisher else None
+        trained = task.params, lane.deltas, lane.clients, lane.personal
+        fisher = self._trainer.fisher(*trained) if self._needs_fisher else None
         found: dict[str, Rows] = {}
         sent = {one.vector for one in task.sums.values()}
         for half, shift in zip(self.parts, shifts, strict=True):

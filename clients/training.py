@@ -194,6 +194,11 @@ class Trainer:
             return LaneKernel(StackStepper(self.layout, self._loss), *common)
         return LaneKernel(VmapStepper(module.to(self._device), self._loss, unused), *common)
 
+    @property
+    def kernel(self) -> Kernel:
+        """The kernel that trains the clients."""
+        return self._kernel
+
     def with_work(self, work: LocalWork, seed: int) -> Trainer:
         """Return a trainer for the same module and lanes, with other settings and another seed for its batches."""
         assert not isinstance(self._kernel, CustomKernel), "custom training takes its own steps"
@@ -334,8 +339,13 @@ class Trainer:
             self._full_batch_trainer = Trainer(self._config, work, data, self._seed, str(self._device), self._loss)
         return self._full_batch_trainer.lanes(params, clients, round)
 
-    def fisher(self, params: Parameters, deltas: npt.NDArray[np.float32], clients: Ids) -> npt.NDArray[np.float32]:
-        """Return the diagonal Fisher information (C, d) of each client's examples, at its model params + delta."""
+    def fisher(
+        self, params: Parameters, deltas: Parameters, clients: Ids, personal: Parameters | None = None
+    ) -> npt.NDArray[np.float32]:
+        """Return the diagonal Fisher information (C, d) of each client's examples, at its model params + delta.
+
+        `personal` holds the clients' new states under personalization; see `LaneResult.personal`.
+        """
         if isinstance(self._data, QuadraticData):
             return np.repeat(self._data.curvature[clients, None], self.layout.size, axis=1).astype(np.float32)
         if self._fisher_module is None:

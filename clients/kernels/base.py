@@ -51,8 +51,9 @@ class LaneResult:
     scalars: tuple[npt.NDArray[np.float32], ...] | None = None
     personal: npt.NDArray[np.float32] | None = None
 
-    def at(self, places: npt.NDArray[np.int64]) -> LaneResult:
-        """Return a copy of the rows at `places`."""
+    def at(self, places: npt.NDArray[np.int64] | slice) -> LaneResult:
+        """Return a copy of the rows at `places`, or views of a slice of rows."""
+        rows = np.arange(len(self.clients))[places]
         return LaneResult(
             self.clients[places],
             self.deltas[places],
@@ -61,9 +62,9 @@ class LaneResult:
             self.examples[places],
             None if self.kept is None else self.kept[places],
             None if self.buffers is None else self.buffers[places],
-            None if self.states is None else tuple(self.states[place] for place in places),
-            None if self.metrics is None else tuple(self.metrics[place] for place in places),
-            None if self.scalars is None else tuple(self.scalars[place] for place in places),
+            None if self.states is None else tuple(self.states[place] for place in rows),
+            None if self.metrics is None else tuple(self.metrics[place] for place in rows),
+            None if self.scalars is None else tuple(self.scalars[place] for place in rows),
             personal=None if self.personal is None else self.personal[places],
         )
 

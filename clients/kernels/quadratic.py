@@ -72,7 +72,7 @@ class QuadraticKernel:
             if noise is not None:
                 gradient += noise
             if given.shift is not None:
-                gradient += given.shift
+                gradient += given.shift + given.decay * local if given.decay else given.shift
             _apply_step(update.at(step + 1), local, start, slots, done, gradient, pacing)
         taken = np.full(len(clients), steps, np.int64)
         return LaneResult(

@@ -63,7 +63,10 @@ class StackStepper:
                 _backpropagate_error(error, weights[depth], inputs[depth]) if depth else error
             )  # Before the weights change.
             if update.plain:
-                _update_weights(weights[depth], error, inputs[depth], update.rate)
+                kept = 1.0 - update.rate * update.decay
+                _update_weights(weights[depth], error, inputs[depth], update.rate, kept)
+                if update.decay:
+                    biases[depth].mul_(kept)
                 biases[depth].sub_(error.sum(1), alpha=update.rate)
                 if stacked.shift:
                     weights[depth].sub_(stacked.shift[2 * depth], alpha=update.rate)
@@ -77,14 +80,14 @@ class StackStepper:
         return losses
 
 
-def _update_weights(weight: Tensor, error: Tensor, inputs: Tensor, rate: float) -> None:
-    """Add -rate E^T A to weights (A, out, in) in place. A client's result does not depend on the other clients."""
+def _update_weights(weight: Tensor, error: Tensor, inputs: Tensor, rate: float, kept: float = 1.0) -> None:
+    """Set weights (A, out, in) to kept W - rate E^T A in place. A client's result does not depend on the others."""
     if error.shape[:2] != (1, 1):
-        weight.baddbmm_(error.mT, inputs, alpha=-rate)
+        weight.baddbmm_(error.mT, inputs, beta=kept, alpha=-rate)
         return
     # On some processors MKL rounds differently for one example of one client, so compute two copies of the client.
     pair = weight.expand(2, -1, -1).clone()
-    weight.copy_(pair.baddbmm_(error.mT.expand(2, -1, -1), inputs.expand(2, -1, -1), alpha=-rate)[:1])
+    weight.copy_(pair.baddbmm_(error.mT.expand(2, -1, -1), inputs.expand(2, -1, -1), beta=kept, alpha=-rate)[:1])
 
 
 def _backpropagate_error(error: Tensor, weight: Tensor, activation: Tensor) -> Tensor:

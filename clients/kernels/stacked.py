@@ -80,6 +80,8 @@ class Stacked:
             for k, (gradient, shift) in enumerate(zip(gradients, self.shift, strict=True)):
                 if k not in update.frozen:
                     gradient.add_(shift)
+                    if update.decay:
+                        gradient.add_(self.weights[k], alpha=update.decay)
         if work.clip_norm is not None:
             if work.proximal_mu:
                 self._pull(update, gradients)

@@ -10,7 +10,9 @@ change. GPU lanes therefore share a stream only with `engine.deterministic: fals
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import accumulate, groupby, pairwise
 from time import perf_counter
@@ -42,7 +44,7 @@ Integers = npt.NDArray[np.int64]
 
 @dataclass(frozen=True, eq=False)
 class Lane:
-    """A node's request to train the clients (C,) in one round, all starting from the parameters (d,).
+    """A node's request to train the clients (C,) in one round, starting from the parameters (d,) or (C, d).
 
     `capacity` is the most clients that the lane may hold. `given` returns the strategy's corrections for some clients.
     `longest` is the norm to which updates are clipped.
@@ -65,8 +67,11 @@ class Lane:
         """Train the lane separately. The updates are measured from `params`, unless `given.relative` is set."""
         if given.start is None:
             return self.kernel.train(self.params, self.clients, self.round, given=given)
-        result = self.kernel.train(given.start, self.clients, self.round, given=given)
-        if not given.relative:
+        return self.rebase(self.kernel.train(given.start, self.clients, self.round, given=given), given)
+
+    def rebase(self, result: LaneResult, given: Given) -> LaneResult:
+        """Add the distance from `params` to the clients' own starting points to a result's updates, in place."""
+        if given.start is not None and not given.relative:
             result.deltas.__iadd__(given.start - self.params)  # `+=` would also assign to a frozen field.
         return result
 
@@ -74,6 +79,19 @@ class Lane:
     def full(self) -> bool:
         """Whether the lane has no room for more clients."""
         return len(self.clients) >= self.capacity
+
+
+class CompositeKernel(ABC):
+    """A kernel that trains a lane with several calls of other kernels, as a personalization method does.
+
+    Lanes can train together if their kernels have the same `family`.
+    """
+
+    family: object
+
+    @abstractmethod
+    def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: Streams) -> list[LaneResult]:
+        """Return what the lanes' kernels return for each lane alone, bit for bit. `givens` are the lanes' `beside`."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -153,6 +171,8 @@ class Results:
     def _window(self, first: int) -> dict[int, LaneResult | Exception]:
         """Train the lane `first`, together with as many following lanes as fit into `WINDOW_BYTES`."""
         lane = self._lanes[first]
+        if isinstance(lane.kernel, CompositeKernel) and not lane.full:
+            return self._train_composite(first, lane.kernel)
         if lane.full or not spans(lane.kernel):
             return {first: lane.alone(lane.beside)}
         size, rows, numbers = len(lane.params), 0, []
@@ -170,6 +190,23 @@ class Results:
             return {first: lane.alone(lane.beside)}
         found = together([self._lanes[number] for number in numbers], self._streams)
         return dict(zip(numbers, found, strict=True))
+
+    def _train_composite(self, first: int, kernel: CompositeKernel) -> dict[int, LaneResult | Exception]:
+        """Train the lane `first`, together with as many following lanes of its family as fit into one lane."""
+        lead, lanes, rows = self._lanes[first], [], 0
+        for lane in self._lanes[first:]:
+            rows += len(lane.clients)
+            related = isinstance(lane.kernel, CompositeKernel) and lane.kernel.family is kernel.family
+            if not related or lane.round != lead.round or rows > lead.capacity:
+                break
+            lanes.append(lane)
+        if len(lanes) > 1:
+            # After an error the lanes train alone, so that it is raised for the lane that has caused it.
+            with suppress(Exception):
+                givens = [lane.beside for lane in lanes]
+                results = kernel.train_together(lanes, givens, self._streams)
+                return dict(enumerate(map(Lane.rebase, lanes, results, givens), first))
+        return {first: lead.alone(lead.beside)}
 
 
 def spans(kernel: Kernel) -> bool:
@@ -205,16 +242,16 @@ class _Drawn(NamedTuple):
 
 def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Exception]:
     """Train lanes of one model size, with compatible lanes in one stream, and return the results in the same order."""
-    pool = streams.pool(sum(len(lane.clients) for lane in lanes), len(lanes[0].params), _device(lanes[0]))
+    pool = streams.pool(sum(len(lane.clients) for lane in lanes), lanes[0].params.shape[-1], _device(lanes[0]))
     found: dict[int, LaneResult | Exception] = {}
     given: dict[int, Given] = {}
     for number, lane in enumerate(lanes):
         try:
             beside = lane.beside
-            if beside.start is None and beside.taken is None and beside.pace is None:
+            if beside.start is None and beside.taken is None and beside.pace is None and beside.on_step is None:
                 given[number] = beside
                 continue
-            result = lane.alone(beside)  # A stream supports no per-client starts, adaptive rates or carried batches.
+            result = lane.alone(beside)  # A stream supports no other starts, carried batches, adaptive rates or hooks.
         except Exception as error:  # The error is raised when this lane's result is read.
             found[number] = error
             continue

@@ -36,6 +36,7 @@ class Update:
     steady : whether all rounds have the same settings.
     factor : the strategy's multiplier for the round's learning rates.
     frozen, private : the indices of the tensors that do not train, and of those without a proximal term.
+    decay : the coefficient of w in the shift of the gradients; see `Given.decay`.
     """
 
     work: LocalWork
@@ -50,6 +51,7 @@ class Update:
     factor: float = 1.0
     frozen: frozenset[int] = frozenset()
     private: frozenset[int] = frozenset()
+    decay: float = 0.0
 
     @classmethod
     def of(cls, work: LocalWork) -> Update:
@@ -65,9 +67,10 @@ class Update:
         """Return the first step of a round, with the strategy's proximal term and learning rate multiplier."""
         private = given.private if given.pull or self.work.proximal_mu else frozenset()
         special = given.pace is not None or bool(given.frozen or private)
-        if self.steady and given.pull == 0.0 and given.rate == 1.0 and not special:
+        if self.steady and given.pull == 0.0 and given.rate == 1.0 and not special and not given.decay:
             return self
-        begun = replace(self, round=round, number=1, rate=self.work.rate(round) * given.rate, factor=given.rate)
+        rate = self.work.rate(round) * given.rate
+        begun = replace(self, round=round, number=1, rate=rate, factor=given.rate, decay=given.decay)
         if special:
             # The fast paths bypass `Stacked.apply`, which adapts the learning rate and treats tensors differently.
             begun = replace(begun, plain=False, heavy_ball=False, frozen=given.frozen, private=private)

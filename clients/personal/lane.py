@@ -4,26 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Literal, Protocol
+from typing import Literal
 
 import numpy as np
 
 from fedsim.clients.device import ArrayDevice
 from fedsim.clients.formats import Rows
 from fedsim.clients.kernels import LaneResult
+from fedsim.clients.personal.phases import Phase
 from fedsim.clients.personal.state import OWN_BUFFERS, PRIVATE
-from fedsim.core.client_hooks import Given, LocalStep, StepHook
-from fedsim.core.contracts import Ids
+from fedsim.core.client_hooks import LocalStep, StepHook
 from fedsim.core.segments import Role, Segments
-
-
-class Phase(Protocol):
-    """Trains the clients of a lane once, from whole models (C, d + b) or from a common one (d + b,)."""
-
-    def __call__(
-        self, start: Rows, given: Given, epochs: int | None, steps: int | None, batches: str | None, *, copy: bool
-    ) -> LaneResult:
-        """Return the kernel's result, which is valid until the next call. `copy` is set for a second model."""
 
 
 class TrainingLane:
@@ -31,31 +22,29 @@ class TrainingLane:
 
     Parameters
     ----------
+    run : runs a phase. Its result is valid until the next call.
     start : (C, d + b) the clients' models, or (d + b,) if they all have the same.
     parts : the parts of the clients' states; see `StateLayout`.
-    given : the strategy's training inputs.
     export : converts each array that the method receives.
     """
 
     def __init__(
         self,
-        phase: Phase,
+        run: Callable[[Phase], LaneResult],
         segments: Segments,
         device: ArrayDevice,
-        clients: Ids,
         round: int,
         start: Rows,
         parts: dict[str, Rows],
-        given: Given,
         export: Callable[[Rows], Rows],
     ) -> None:
         self.round = round
         self.state = {name: export(rows) for name, rows in parts.items() if name not in (PRIVATE, OWN_BUFFERS)}
-        self._phase, self._segments, self._device, self._given, self._export = phase, segments, device, given, export
-        self._clients, self._start, self._size = clients, start, segments.whole.size
+        self._run, self._segments, self._device, self._export = run, segments, device, export
+        self._count, self._start, self._size = len(parts[PRIVATE]), start, segments.whole.size
         self._private, self._own_buffers = parts[PRIVATE], parts[OWN_BUFFERS]
         self._trained_copy = False
-        self._examples = np.zeros(len(clients), np.int64)
+        self._examples = np.zeros(self._count, np.int64)
         self._result: LaneResult | None = None
         """The sum of all calls of `train`."""
 
@@ -63,7 +52,7 @@ class TrainingLane:
     def params(self) -> Rows:
         """The clients' current parameters (C, d)."""
         current = self._compute_models()[..., : self._size]
-        return self._export(np.broadcast_to(current, (len(self._clients), self._size)))
+        return self._export(np.broadcast_to(current, (self._count, self._size)))
 
     def train(
         self,
@@ -78,10 +67,18 @@ class TrainingLane:
         fixed: dict[str | None, tuple[Role, ...]] = {None: (), "shared": ("private",), "private": ("shared",)}
         if only not in fixed:
             raise ValueError(f"lane.train: `only` must be 'shared', 'private' or None, got {only!r}")
-        frozen = self._given.frozen | self._segments.find_indices("frozen", *fixed[only])
-        given = replace(self._given, frozen=frozen, on_step=on_step and self._wrap(on_step))
-        before, start = self._keep_result(), self._compute_models()
-        result = self._phase(start, given, epochs, steps, batches, copy=False)
+        before = self._keep_result()
+        result = self._run(
+            Phase(
+                start=self._compute_models(),
+                is_copy=False,
+                epochs=epochs,
+                steps=steps,
+                batches=batches,
+                frozen=self._segments.find_indices("frozen", *fixed[only]),
+                on_step=on_step and self._wrap(on_step),
+            )
+        )
         self._examples += result.examples
         if before is not None:
             # Rules that normalize by the number of steps need the steps of the shared tensors.
@@ -103,16 +100,20 @@ class TrainingLane:
     ) -> Rows:
         """Train a second model; see `PersonalLane.train_copy`."""
         self._keep_result()
-        start, shift = self._device.put(start.astype(np.float32, copy=False)), None
-        if proximal_mu and anchor is not None:
-            # Kernels pull toward the start, and mu (v - anchor) = mu (v - start) + mu (start - anchor).
-            shift = (start - anchor).astype(np.float32, copy=False)
-            shift *= proximal_mu
-        frozen = self._given.frozen | self._segments.find_indices("frozen")
-        given = Given(shift, pull=proximal_mu, taken=self._given.taken, draws=self._given.draws, frozen=frozen)
-        owned = self._own_buffers.shape[1]
-        models = _join(_join(start, self._own_buffers), self._start[..., self._size + owned :])
-        result = self._phase(models, given, epochs, steps, batches, copy=True)
+        start, owned = self._device.put(start.astype(np.float32, copy=False)), self._own_buffers.shape[1]
+        shift = self._compute_shift(start if anchor is None else anchor, proximal_mu) if proximal_mu else None
+        result = self._run(
+            Phase(
+                start=_join(_join(start, self._own_buffers), self._start[..., self._size + owned :]),
+                is_copy=True,
+                epochs=epochs,
+                steps=steps,
+                batches=batches,
+                frozen=self._segments.find_indices("frozen"),
+                shift=shift,
+                decay=proximal_mu,
+            )
+        )
         self._examples += result.examples
         if result.buffers is not None:
             self._own_buffers, self._trained_copy = result.buffers[:, :owned], True
@@ -138,6 +139,13 @@ class TrainingLane:
         deltas = segments.take(result.deltas, "shared")
         shared = replace(result, deltas=deltas, buffers=shared_buffers, examples=self._examples, kept=None)
         return shared, {**self.state, PRIVATE: private, OWN_BUFFERS: own_buffers}
+
+    def _compute_shift(self, anchor: Rows, proximal_mu: float) -> Rows:
+        """Return the constant part (C, d) of the proximal term mu (v - anchor). Kernels add mu v as `Given.decay`."""
+        # If all clients have the same anchor, one row serves them all and stays in the cache.
+        rows = anchor[:1] if isinstance(anchor, np.ndarray) and anchor.ndim == 2 and not anchor.strides[0] else anchor
+        shift = self._device.put((-proximal_mu * rows).astype(np.float32, copy=False))
+        return np.broadcast_to(shift, (self._count, self._size))
 
     def _keep_result(self) -> LaneResult | None:
         """Copy the updates so far out of the kernel's buffer, which its next call overwrites."""

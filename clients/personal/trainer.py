@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from copy import copy, deepcopy
 from dataclasses import replace
+from functools import partial
+from math import isfinite
 from typing import Any, cast
 
 import numpy as np
@@ -14,13 +17,15 @@ from fedsim.clients.custom.kernel import Carried, Opens
 from fedsim.clients.device import CPU, ArrayDevice, as_array, as_tensor, gpu_tensor
 from fedsim.clients.formats import Rows
 from fedsim.clients.kernels import LaneResult
+from fedsim.clients.kernels.stream import CompositeKernel, Cutter, Lane, Streams, spans
 from fedsim.clients.memory import Memory
 from fedsim.clients.personal.lane import TrainingLane
+from fedsim.clients.personal.phases import Phase, PhaseTrainers, list_rows
 from fedsim.clients.personal.selection import find_segments
 from fedsim.clients.personal.state import OWN_BUFFERS, PRIVATE, StateLayout
 from fedsim.clients.training import Trainer, check_update_clipping
-from fedsim.core import ClientData, LocalWork, rng
-from fedsim.core.client_hooks import Given
+from fedsim.core import ClientData, LocalWork
+from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.personal import PersonalMethod
 from fedsim.models import Model
@@ -72,13 +77,16 @@ class PersonalTrainer(Trainer):
         self._states = StateLayout(method, self.segments, self._initial, self._arrays)
         self.state_size = self._states.size
         self.memory = Memory(self.state_size, device=self._arrays)
-        self._phases: dict[tuple[LocalWork, str | None], Trainer] = {(self._work, None): whole}
-        self._last_lane: tuple[Ids, Rows] = np.zeros(0, np.int64), self._states.initial[None]
+        self._phases = PhaseTrainers(whole, replace(self._work, clip_update=None), self._seed)
+        self._plain = replace(PLAIN, private=self.segments.find_indices("private"))
 
     def with_memory(self, memory: Memory) -> PersonalTrainer:
         """Return a trainer that shares this one's model and kernels, and reads the clients' states from `memory`."""
         other = copy(self)
         other.memory = memory
+        # A custom method may combine rows, so its results could depend on which lanes are joined.
+        if self.whole.cutter is not None and spans(self.whole.kernel) and not isinstance(self.method, PluginConfig):
+            other.cutter = Cutter(_PersonalKernel(other), self.group, self._work.clip_update)
         return other
 
     def describe(self) -> str:
@@ -120,7 +128,8 @@ class PersonalTrainer(Trainer):
 
     def client_models(self, params: Parameters, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
         """Return the whole model that the method evaluates for each client, and whether the client has a state."""
-        parts, seen = self._read(clients)
+        states, seen = self._read(clients)
+        parts = self._states.unpack(states)
         models, size = self._assemble(params, parts[PRIVATE]), self.segments.whole.size
         state = {name: self._export(parts[name]) for name in self._states.method_names}
         found = self.method.model(self._export(models[:, :size]), state)
@@ -133,7 +142,7 @@ class PersonalTrainer(Trainer):
 
     def gradient(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
         """Return the gradient (C, d) of each client's objective with respect to the shared parameters."""
-        starts = self._assemble_starts(params, self._read(clients)[0][PRIVATE])
+        starts = self._assemble_starts(params, self._read_private(clients))
         return self.segments.take(self.whole.gradient(starts, clients, round), "shared")
 
     def losses(self, params: Parameters, clients: Ids) -> Vector:
@@ -142,13 +151,15 @@ class PersonalTrainer(Trainer):
             return self.whole.losses(self.complete(params), clients)
         self.memory.commit()  # This runs between two rounds, when the writes of the last round are still pending.
         each = (clients[place : place + 1] for place in range(len(clients)))
-        found = [self.whole.losses(self._assemble(params, self._read(one)[0][PRIVATE])[0], one) for one in each]
+        found = [self.whole.losses(self._assemble(params, self._read_private(one))[0], one) for one in each]
         return np.concatenate([np.zeros(0), *found])
 
-    def fisher(self, params: Parameters, deltas: npt.NDArray[np.float32], clients: Ids) -> npt.NDArray[np.float32]:
-        """Return the shared part of the Fisher information (C, d) at the models of the lane that has just trained."""
-        trained = self._last_lane[1][np.searchsorted(self._last_lane[0], clients)]
-        whole = self._assemble(params, self._states.unpack(trained)[PRIVATE])[:, : self.segments.whole.size]
+    def fisher(
+        self, params: Parameters, deltas: Parameters, clients: Ids, personal: Parameters | None = None
+    ) -> npt.NDArray[np.float32]:
+        """Return the shared part of the Fisher information (C, d) at the trained models of a lane."""
+        assert personal is not None, "`train_lane` returns the new states"
+        whole = self._assemble(params, self._states.unpack(personal)[PRIVATE])[:, : self.segments.whole.size]
         self.segments.put(whole, "shared", params[: self.layout.size] + deltas)
         origin = np.zeros(self.segments.whole.size, np.float32)
         return self.segments.take(self.whole.fisher(origin, whole, clients), "shared")
@@ -164,45 +175,49 @@ class PersonalTrainer(Trainer):
     ) -> LaneResult:
         """Train one lane with the personalization method; see `Trainer.train_lane`."""
         assert kept is None, "only gossip keeps optimizer states, and gossip is not personalized"
+        run = partial(self._phases.train, clients=clients, round=round, given=self._widen(given), foreign=foreign)
+        return self._apply_method(run, starts, self._read(clients)[0], round)
 
-        def run_phase(
-            start: Rows, given: Given, epochs: int | None, steps: int | None, batches: str | None, *, copy: bool
-        ) -> LaneResult:
-            trainer = self._get_phase_trainer(epochs, steps, batches, copy=copy)
-            return trainer.train_lane(start, clients, round, None, given, foreign)
+    def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: Streams) -> list[LaneResult]:
+        """Apply the method once to the lanes of several nodes; see `CompositeKernel.train_together`."""
+        trainers = [cast(_PersonalKernel, lane.kernel).trainer for lane in lanes]
+        states = np.concatenate([one._read(lane.clients)[0] for one, lane in zip(trainers, lanes, strict=True)])
+        each = [lane.params if given.start is None else given.start for lane, given in zip(lanes, givens, strict=True)]
+        starts = each[0]
+        if any(start is not starts for start in each):
+            shapes = [(len(lane.clients), self.layout.total) for lane in lanes]
+            starts = np.concatenate([np.broadcast_to(*pair) for pair in zip(each, shapes, strict=True)])
+        run = partial(self._phases.train_together, lanes=lanes, givens=[*map(self._widen, givens)], streams=streams)
+        result = self._apply_method(run, starts, states, lanes[0].round)
+        return [result.at(rows) for rows in list_rows(lanes)]
 
-        parts, _ = self._read(clients)
-        start, given = self._assemble_starts(starts, parts[PRIVATE]), self._widen(given)
-        lane = TrainingLane(run_phase, self.segments, self._arrays, clients, round, start, parts, given, self._export)
+    def _apply_method(
+        self, run: Callable[[Phase], LaneResult], starts: Parameters, states: Rows, round: int
+    ) -> LaneResult:
+        """Call the method's `train` for clients with the shared tensors `starts` and the states (C, s)."""
+        parts = self._states.unpack(states)
+        start = self._assemble_starts(starts, parts[PRIVATE])
+        lane = TrainingLane(run, self.segments, self._arrays, round, start, parts, self._export)
         self.method.train(lane)
         result, parts = lane.finish()
-        states = self._states.pack(parts, len(clients))
+        states = self._states.pack(parts, len(states))
         # A sum is finite only if all its terms are, and it is faster to compute than a test of each term.
-        if not np.isfinite(float(as_tensor(states).sum())):
+        if not isfinite(as_tensor(states).sum()):
             raise PluginNonFiniteError(f"{self.method.method}: the client's personal parameters are not finite")
-        self._last_lane = clients, states
         return replace(result, personal=states)
 
-    def _get_phase_trainer(self, epochs: int | None, steps: int | None, batches: str | None, *, copy: bool) -> Trainer:
-        """Return the trainer of the whole model for one phase of a round; see `PersonalLane.train`."""
-        work = replace(self._work, proximal_mu=0.0) if copy and self._work.proximal_mu else self._work
-        if epochs is not None or steps is not None:
-            work = replace(work, local_epochs=epochs if steps is None else None, local_steps=steps)
-        if (work, batches) not in self._phases:
-            # A scenario's seed also has 63 bits.
-            seed = self._seed if batches is None else rng.digest(self._seed, f"personal.{batches}") >> 65
-            self._phases[work, batches] = self.whole.with_work(work, seed)
-        return self._phases[work, batches]
-
-    def _read(self, clients: Ids) -> tuple[dict[str, Rows], npt.NDArray[np.bool_]]:
-        """Return the parts of the clients' states, and which clients have one. The others get the initial state."""
+    def _read(self, clients: Ids) -> tuple[Rows, npt.NDArray[np.bool_]]:
+        """Return the clients' states (C, s), and which clients have one. The others get the initial state."""
         places, rows = self.memory.read(clients)
         seen = np.zeros(len(clients), bool)
         seen[places] = True
         if len(places) < len(clients):
             stored, rows = rows, np.broadcast_to(self._states.initial, (len(clients), self.state_size)).copy()
             rows[places] = stored
-        return self._states.unpack(rows), seen
+        return rows, seen
+
+    def _read_private(self, clients: Ids) -> Rows:
+        return self._states.unpack(self._read(clients)[0])[PRIVATE]
 
     def _assemble(self, shared: Parameters, private: Rows) -> Rows:
         """Return whole models (C, d + b) from the clients' private tensors, and shared ones that may be common."""
@@ -228,7 +243,9 @@ class PersonalTrainer(Trainer):
             self.segments.put(whole, "shared", rows)
             return whole
 
-        given = replace(given, start=None, private=self.segments.find_indices("private"))
+        if given is PLAIN:
+            return self._plain  # Streams compare the settings of lanes only if they are different objects.
+        given = replace(given, start=None, private=self._plain.private)
         if self.segments.all_shared:
             return given
         if given.pace is not None and given.pace.last is not None:
@@ -240,3 +257,27 @@ class PersonalTrainer(Trainer):
     def _export(self, rows: Rows) -> Rows:
         """Return an array as the method gets it. A custom method gets a NumPy copy, which it may modify."""
         return np.array(deepcopy(rows)) if isinstance(self.method, PluginConfig) else rows
+
+
+class _PersonalKernel(CompositeKernel):
+    """Lets the lanes of one node's `PersonalTrainer` share streams with those of the host's other nodes."""
+
+    name = "personal"
+
+    def __init__(self, trainer: PersonalTrainer) -> None:
+        self.trainer, self.family = trainer, trainer.whole
+
+    def train(
+        self,
+        params: Parameters,
+        clients: Ids,
+        round: int,
+        kept: npt.NDArray[np.float32] | None = None,
+        given: Given = PLAIN,
+    ) -> LaneResult:
+        """Train one lane; see `Kernel.train`."""
+        return self.trainer.train_lane(params, clients, round, kept, given, None)
+
+    def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: Streams) -> list[LaneResult]:
+        """Train several lanes; see `CompositeKernel.train_together`."""
+        return self.trainer.train_together(lanes, givens, streams)

@@ -185,6 +185,8 @@ class Given:
     private : the indices of the tensors that are not sent to the server. No proximal term applies to them.
     on_step : is called before each local step.
     draws : (C,) for each client, the round that keys its random draws, if that is not the lane's round.
+    decay : decay * w is added to every gradient along with `shift`. With shift = -decay * anchor, this is a proximal
+        term toward any anchor.
     relative : measure the deltas from `start`. By default they are measured from the global model.
     """
 
@@ -198,14 +200,14 @@ class Given:
     private: frozenset[int] = frozenset()
     on_step: StepHook | None = None
     draws: npt.NDArray[np.int64] | None = None
+    relative: bool = False
+    decay: float = 0.0
 
     def get_draw_rounds(self, round: int) -> int | npt.NDArray[np.int64]:
         """Return the round that keys the random draws of a lane of `round`, or one per client (C,) if they differ."""
         if self.draws is None:
             return round
         return self.draws if (self.draws != self.draws[0]).any() else int(self.draws[0])
-
-    relative: bool = False
 
 
 PLAIN = Given()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, get_args
 
 import numpy as np
 
@@ -68,7 +68,7 @@ class Segments:
 
     def find_indices(self, *roles: Role) -> frozenset[int]:
         """Return the indices in `whole.names` of the parameters that have one of the roles."""
-        return frozenset(k for k, name in enumerate(self.whole.names) if self.get_role(name) in roles)
+        return frozenset[int]().union(*(self._indices[role] for role in roles))
 
     def take(self, whole: Rows, role: Role) -> Rows:
         """Return the entries of one role from whole vectors (..., d or d + b). The result may be a view."""
@@ -87,6 +87,11 @@ class Segments:
                 whole[..., one.whole] = part[..., one.part]
 
     @cached_property
+    def _indices(self) -> dict[Role, list[int]]:
+        roles = [self.get_role(name) for name in self.whole.names]
+        return {role: [k for k, one in enumerate(roles) if one == role] for role in get_args(Role)}
+
+    @cached_property
     def _ranges(self) -> dict[Role, list[_Range]]:
         found: dict[Role, list[_Range]] = {"shared": [], "private": [], "frozen": []}
         layout, first = self.whole, 0
@@ -103,7 +108,7 @@ class Segments:
     def _select(self, role: Role) -> Layout:
         layout, buffers = self.whole, self.whole.buffers
         kept = [k for k, name in enumerate(buffers.names) if self.get_role(name) == role]
-        chosen = sorted(self.find_indices(role))
+        chosen = self._indices[role]
         return Layout(
             tuple(layout.names[k] for k in chosen),
             tuple(layout.shapes[k] for k in chosen),

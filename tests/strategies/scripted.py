@@ -38,7 +38,7 @@ class ScriptedTrainer:
     def gradient(self, params: Any, clients: Any, round: int) -> Any:
         return np.stack([params - np.float32(client) for client in clients])
 
-    def fisher(self, params: Any, deltas: Any, clients: Any) -> Any:
+    def fisher(self, params: Any, deltas: Any, clients: Any, personal: Any = None) -> Any:
         return np.ones(deltas.shape, np.float32)
 
     def way(self, round: int, steps: Any) -> Any:

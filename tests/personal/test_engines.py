@@ -1,0 +1,98 @@
+"""The global model and every client's model are bitwise identical on all engines, and after a kill and a resume."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import fedsim
+from fedsim.clients.kernels.stream import Results
+from fedsim.clients.personal.trainer import PersonalTrainer
+from fedsim.engine.run.run import Run
+from fedsim.metrics.summary import read_summary
+from tests.personal.scenarios import METHODS, NORMALIZED, assert_same_bits, digits, ref, run_file
+
+RANDOM = {"participation": {"kind": "bernoulli", "probabilities": 0.6}, "strategy": {"name": "fedstale"}, "rounds": 5}
+CASES = {
+    "ditto with a private head": digits({"method": "ditto", "private": ["head"]}, model=NORMALIZED, **RANDOM),
+    "local in every round": digits({"method": "local", "every_round": True}, **RANDOM),
+    "custom": digits(ref("Average"), **RANDOM),
+    **{method: digits(method, **RANDOM) for method in METHODS},
+}
+
+
+def list_cases(*usual):
+    return [name if name in usual else pytest.param(name, marks=pytest.mark.full) for name in CASES]
+
+
+def on_engine(scenario, engine):
+    return scenario | {"engine": {"nodes": 2, **engine}}
+
+
+@pytest.mark.parametrize("method", [name for name in METHODS if name != "fedbn"])
+def test_lanes_of_several_nodes_give_the_same_bits_together_and_alone(method, tmp_path, monkeypatch):
+    client = {"local_steps": None, "local_epochs": 1, "batch_size": 100}
+    strategy = {"name": {"fedper": "scaffold", "lg": "fedawe", "fedrep": "fisher"}.get(method, "fedavg")}
+    scenario = digits(method, client, strategy=strategy, engine={"kind": "serial", "nodes": 3})
+    joined, train_together = [], PersonalTrainer.train_together
+
+    def record(*args):
+        joined.append(train_together(*args))
+        return joined[-1]
+
+    monkeypatch.setattr(PersonalTrainer, "train_together", record)
+    together = run_file(tmp_path, scenario)
+    assert len(joined) == 2  # Round 2 has only one node.
+    monkeypatch.setattr(Results, "_window", lambda self, k: {k: self._lanes[k].alone(self._lanes[k].beside)})
+    assert_same_bits(together, run_file(tmp_path, scenario))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", list_cases("fedper", "local in every round"))
+def test_worker_processes(name, tmp_path, quick_hosts):
+    hosted = run_file(tmp_path, on_engine(CASES[name], {"kind": "processes", "hosts": 2}))
+    assert_same_bits(hosted, run_file(tmp_path, CASES[name]))
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("name", list_cases("ditto with a private head"))
+def test_ray(name, tmp_path, cluster):
+    hosted = run_file(tmp_path, on_engine(CASES[name], {"kind": "ray", "hosts": 2, "address": cluster}))
+    assert_same_bits(hosted, run_file(tmp_path, CASES[name]))
+
+
+@pytest.mark.faults
+def test_a_killed_run_resumes_with_the_same_client_models(tmp_path):
+    scenarios = [CASES[name] | {"checkpoint": {"every": 2}} for name in ("ditto with a private head", "fedper", "apfl")]
+    scenarios[1] |= {"memory": {"tier": "disk"}}
+    kills = [("step", 4), ("checkpoint.nodes", 4)]
+    jobs = [{"scenario": one, "folder": str(tmp_path / f"{k}"), "kills": kills} for k, one in enumerate(scenarios)]
+    victim = Path(__file__).parents[1] / "faults" / "victim.py"
+    lines = "".join(json.dumps(job) + "\n" for job in jobs)
+    done = subprocess.run([sys.executable, victim], input=lines, capture_output=True, text=True, check=True)
+    assert [json.loads(line) for line in done.stdout.splitlines()] == [[-9, -9, 0]] * len(jobs)
+    for job in jobs:
+        summary = read_summary(Path(job["folder"]))
+        resumed = Run(summary["run"], Path(job["folder"]), summary["store"], summary)
+        assert_same_bits(resumed, run_file(tmp_path, job["scenario"] | {"memory": {"tier": "ram"}}))
+
+
+@pytest.mark.parametrize("name", list_cases("local", "pfedme"))
+def test_a_finished_run_can_be_extended(name, tmp_path):
+    scenario = CASES[name] | {"checkpoint": {"every": 2}}
+    extended = fedsim.resume(run_file(tmp_path, scenario | {"rounds": 2}).folder, rounds=5)
+    assert_same_bits(extended, run_file(tmp_path, scenario))
+
+
+def test_verify_compares_the_client_models(tmp_path):
+    from fedsim.cli import main
+
+    run = run_file(tmp_path, CASES["local"])
+    assert main(["verify", str(run.folder)]) == 0
+    records = np.load(run.folder / "clients.npy")
+    records["layers.0.bias"][0] += 1
+    np.save(run.folder / "clients.npy", records)
+    assert main(["verify", str(run.folder)]) != 0
