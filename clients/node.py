@@ -286,6 +286,8 @@ class Node:
         for name in {PERSONAL, BUFFERS}.intersection(self.memories):
             self.memories[name].settle(round)
             found = np.union1d(found, np.array([client for client, _ in self.memories[name].items()], np.int64))
+        if self.states is not None and self.trainer.work.work.personalizes:
+            found = np.union1d(found, np.array([*self.states.read_settled(round)], np.int64))
         return found
 
     def read_client_tensors(self, params: Parameters, clients: Ids, round: int, ranges: Ids) -> Rows:

@@ -249,6 +249,8 @@ class Trainer:
     def personal_names(self) -> tuple[str, ...]:
         """The tensors in which `client_models` can differ from the server's model, in the order of the whole layout."""
         buffers = self.segments.whole.buffers
+        if self._work.work.personalizes:  # Custom work may change any of them.
+            return self.segments.whole.names + buffers.writable_names
         return buffers.writable_names if buffers.local else ()
 
     def decode_tensors(self, rows: Parameters, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:

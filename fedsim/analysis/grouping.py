@@ -29,6 +29,8 @@ NOT_COMPARED = frozenset(
     }
 )
 """Scenario sections that are ignored when runs are grouped."""
+COMPARED_ANYWAY = ("evaluate.personal_epochs", "evaluate.held_out")
+"""Keys of these sections that define a method or change the training. They count if they are set."""
 
 LONGEST, MOST_NODES, DEEPEST = 1_000_000, 20_000, 20
 SECTION = re.compile(r"^[a-z0-9_]+:.*\n(?:(?: .*)?\n)*", re.MULTILINE)
@@ -198,7 +200,11 @@ def _grouping_settings(about: About) -> dict[str, str]:
 
 
 def _select_compared_keys(scenario: str) -> dict[str, str]:
-    return {key: value for key, value in flat(scenario).items() if key.split(".")[0] not in NOT_COMPARED}
+    return {
+        key: value
+        for key, value in flat(scenario).items()
+        if key.split(".")[0] not in NOT_COMPARED or (key in COMPARED_ANYWAY and value != "null")
+    }
 
 
 def common_name(names: Iterable[str]) -> str:

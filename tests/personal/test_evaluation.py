@@ -157,7 +157,9 @@ def test_fine_tuning_starts_from_the_personal_model_and_covers_clients_that_neve
     plain = fedsim.run(SCENARIO | FEDPER, out="plain")
     tuned = fedsim.run(SCENARIO | FEDPER, evaluate__personal_epochs=1, out="tuned")
     assert tuned.summary["params_sha256"] == plain.summary["params_sha256"]
-    assert tuned.final["personal_accuracy_never_seen"] > plain.final["personal_accuracy_never_seen"] + 0.2
+    assert np.isnan(read_values(plain, "personal")[5])
+    assert read_values(tuned, "personal")[5] == pytest.approx(tuned.final["personal_accuracy_never_seen"])
+    assert tuned.final["personal_accuracy_seen"] > plain.final["personal_accuracy_seen"]
     seen, never = tuned.final["personal_accuracy_seen"], tuned.final["personal_accuracy_never_seen"]
     assert tuned.final["personal_accuracy_mean"] == pytest.approx((5 * seen + never) / 6)
     # The rate of the last round is almost 0, so fine-tuning then leaves each model as it is.
