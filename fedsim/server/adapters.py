@@ -17,7 +17,7 @@ from fedsim.core.coefficients import Coefficients
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import CARRY
 from fedsim.core.state import packed, restore
-from fedsim.core.sums import Asked, ClientRows, StoredRows, Sums, Vector
+from fedsim.core.sums import ClientRows, Sent, StoredRows, Sums, Vector
 from fedsim.models.lora.factors import Adapters, find_paused_entries
 from fedsim.models.lora.methods.fedex import bound_error_rank, factorize_error
 from fedsim.models.lora.products import square_norm_of_sum, sum_products
@@ -68,9 +68,9 @@ class AdapterServer:
     weights: Vector
     members: Ids
 
-    def requests(self) -> dict[str, Asked]:
+    def requests(self) -> dict[str, Sent]:
         """Return the requests that are sent along with the rule's. Clients send nothing more because of them."""
-        asked: dict[str, Asked] = {UPDATES: ClientRows()} if self.adapters.layers else {}
+        asked: dict[str, Sent] = {UPDATES: ClientRows()} if self.adapters.layers else {}
         if self.adapters.lora.moves_base and self.rule.remembers:
             asked[MEMORIES] = StoredRows()
         return asked

@@ -347,7 +347,8 @@ class Prober:
         # A projection of the factors would not give their product.
         rows = self._rows(grid, params, round, own, correction, self._unprojected)
         fresh, stale = (drop_paused(adapters, part, round) for part in rows)
-        factors = compare(self.sketch.apply(fresh), self.sketch.apply(stale), self.sketch)
+        project = self.sketch.apply
+        factors = compare(project(fresh.astype(np.float32)), project(stale.astype(np.float32)), self.sketch)
         if adapters.lora.moves_base:
             embedded = embed_products(adapters, params, np.concatenate([fresh, stale]))
             model = compare(embedded[: len(fresh)], embedded[len(fresh) :], self._unprojected)

@@ -74,8 +74,9 @@ class ProductDistances:
 
     def _center_layers(self, mean: Vector, rows: Vector, target: Vector) -> Iterator[tuple[Vector, ...]]:
         """Yield for each layer B' and A' at `mean`, the factors of `rows`, and (Y(mean) - Y(target)) / s."""
-        changes = map(self.adapters.changes, (mean, rows, (target - mean)[None]))
-        for (b, a), (mean_b, mean_a), own, away in zip(self.adapters.factors(self.params), *changes, strict=True):
+        split = self.adapters.changes
+        layers = self.adapters.factors(self.params), split(mean), split(rows), split((target - mean)[None])
+        for (b, a), (mean_b, mean_a), own, away in zip(*layers, strict=True):
             moved = b + self.rate * mean_b, a + self.rate * mean_a
             yield *moved, *own, -sum_products(*_factorize_change(*moved, *away, self.rate))
 

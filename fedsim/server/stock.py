@@ -122,7 +122,7 @@ class StockStrategy(Coordinator):
             buffers = (np.einsum("i,ij->j", shares, rows) / shares.sum()).astype(np.float32)
         self.state = ServerState(np.concatenate([params, buffers]) if len(buffers) else params, None, None)
         deltas = [reply.sums["delta"] for reply in received]
-        error = self.adapters and measure_error(self.adapters, before, np.array(deltas), shares)
+        adapters = self.adapters and measure_error(self.adapters, before, np.array(deltas), shares)
         outcome = RoundResult(
             invited=self._cohort,
             cohort=Cohort(server_round, clients, total(reply.statistics for reply in received)),
@@ -131,7 +131,7 @@ class StockStrategy(Coordinator):
             cohort_sum=np.sum(deltas, axis=0) if deltas else None,
             replies=tuple(received),
             failures=tuple(Failure(**records.unpack(content)[1]) for content in failed),
-            adapters=error,
+            adapters=adapters,
         )
         return outcome, averaged, metrics
 

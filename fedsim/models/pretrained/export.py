@@ -17,7 +17,8 @@ from fedsim.core import ScenarioError
 from fedsim.models.config import Model
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
-from fedsim.models.lora.layers import ADAPTER, adapted_layers, merge_adapters
+from fedsim.models.lora.factors import ADAPTER
+from fedsim.models.lora.layers import adapted_layers, merge_adapters
 
 Arrays = Mapping[str, npt.NDArray[Any]]
 _PEFT_TASKS = {"sequence_classification": "SEQ_CLS", "causal_lm": "CAUSAL_LM"}

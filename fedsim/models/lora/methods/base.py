@@ -12,7 +12,7 @@ Factor = Literal["A", "B"]
 class LoraMethod:
     """A federated variant of LoRA. The scenario's strategy aggregates whatever the method lets the clients send."""
 
-    name: str
+    name: str = ""
 
     frozen: ClassVar[Factor | None] = None
     """The factor that keeps its initial value."""
