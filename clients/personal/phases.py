@@ -16,6 +16,7 @@ from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork, rng
 from fedsim.core.client_hooks import Given, StepHook
 from fedsim.core.contracts import Ids
+from fedsim.core.personal import with_length
 
 
 def derive_batch_seed(seed: int, batches: str | None) -> int:
@@ -88,9 +89,7 @@ class PhaseTrainers:
         key = phase.is_copy, phase.epochs, phase.steps, phase.batches
         if key not in self._trainers:
             work = replace(self._work, proximal_mu=0.0) if phase.is_copy else self._work
-            if phase.steps is not None or phase.epochs is not None:
-                epochs = phase.epochs if phase.steps is None else None
-                work = replace(work, local_epochs=epochs, local_steps=phase.steps)
+            work = with_length(work, phase.epochs, phase.steps)
             usual = work == self._work and phase.batches is None
             seed = derive_batch_seed(self._seed, phase.batches)
             self._trainers[key] = self._whole if usual else self._whole.with_work(work, seed)

@@ -4,7 +4,7 @@ Subclass `Rule` for a new strategy and `Correction` for a client drift correctio
 participation process and `ClientData` for a dataset. This package imports neither PyTorch, Flower nor Ray.
 """
 
-from fedsim.core.client_hooks import ClientHalf, Order
+from fedsim.core.client_hooks import ClientHalf, LocalStep, Order
 from fedsim.core.contracts import (
     ClientDots,
     ClientRows,
@@ -40,7 +40,7 @@ from fedsim.core.errors import (
 from fedsim.core.layout import Buffers, Layout
 from fedsim.core.local_work import LocalWork
 from fedsim.core.messages import Failure, Reply, Task
-from fedsim.core.personal import PersonalMethod
+from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod
 
 __all__ = [
     "Buffers",
@@ -62,13 +62,16 @@ __all__ = [
     "Ids",
     "Layout",
     "LinearSum",
+    "LocalStep",
     "LocalWork",
     "LockedError",
+    "ModelParts",
     "NoCheckpointError",
     "NonFiniteError",
     "Order",
     "Parameters",
     "PeerRule",
+    "PersonalLane",
     "PersonalMethod",
     "Population",
     "Problem",

@@ -14,13 +14,14 @@ with the same interface.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar, Literal, Protocol
 
 from fedsim.core.client_hooks import Rows, StepHook
 from fedsim.core.config.catalogue import lazy_catalogue
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.contracts import Parameters
+from fedsim.core.local_work import Counts, LocalWork
 
 
 @dataclass(frozen=True)
@@ -139,9 +140,24 @@ class PersonalMethod:
         """Run one round of local training."""
         lane.train()
 
+    def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
+        """Return how many batch gradients clients with `counts` (N,) examples compute in a round, for the clock."""
+        return work.steps(counts)
+
     def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
         """Return the parameters (C, d) to evaluate. `params` holds the server's shared tensors and the private ones."""
         return params
+
+
+def with_length(work: LocalWork, epochs: int | None, steps: int | None) -> LocalWork:
+    """Return the settings of a phase that takes `epochs` or `steps`. Without either, it is as long as `work` says.
+
+    >>> with_length(LocalWork(local_steps=5), 2, None).epochs
+    2
+    """
+    if epochs is None and steps is None:
+        return work
+    return replace(work, local_epochs=epochs if steps is None else None, local_steps=steps)
 
 
 catalogue = lazy_catalogue("fedsim.personal", "method")

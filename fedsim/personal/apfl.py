@@ -24,6 +24,7 @@ from annotated_types import Ge, Le
 
 from fedsim.core.client_hooks import LocalStep, Rows
 from fedsim.core.contracts import Parameters
+from fedsim.core.local_work import Counts, LocalWork
 from fedsim.core.personal import PersonalLane, PersonalMethod
 
 
@@ -58,3 +59,7 @@ class Apfl(PersonalMethod):
         """Return the mixture y."""
         mixture: Rows = state["alpha"] * state["v"] + (1 - state["alpha"]) * params
         return mixture
+
+    def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
+        """Count two gradients for each step."""
+        return 2 * work.steps(counts)

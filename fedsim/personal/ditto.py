@@ -21,7 +21,8 @@ from annotated_types import Ge
 
 from fedsim.core.client_hooks import Rows
 from fedsim.core.contracts import Parameters
-from fedsim.core.personal import PersonalLane, PersonalMethod
+from fedsim.core.local_work import Counts, LocalWork
+from fedsim.core.personal import PersonalLane, PersonalMethod, with_length
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,3 +56,7 @@ class Ditto(PersonalMethod):
     def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
         """Return v_i."""
         return state["v"]
+
+    def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
+        """Count the steps of both models."""
+        return with_length(work, self.epochs, self.steps).steps(counts) + work.steps(counts)

@@ -20,7 +20,8 @@ from typing import Annotated, Literal
 
 from annotated_types import Ge
 
-from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod
+from fedsim.core.local_work import Counts, LocalWork
+from fedsim.core.personal import ModelParts, PersonalLane, PersonalMethod, with_length
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,3 +47,7 @@ class FedRep(PersonalMethod):
         """Train the head with the body fixed, then the body with the head fixed."""
         lane.train("private", epochs=self.head_epochs, steps=self.head_steps, batches="head")
         lane.train("shared")
+
+    def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
+        """Count the steps of both phases."""
+        return with_length(work, self.head_epochs, self.head_steps).steps(counts) + work.steps(counts)

@@ -23,6 +23,7 @@ from annotated_types import Ge, Gt
 
 from fedsim.core.client_hooks import LocalStep, Rows
 from fedsim.core.contracts import Parameters
+from fedsim.core.local_work import Counts, LocalWork
 from fedsim.core.personal import PersonalLane, PersonalMethod
 
 
@@ -63,3 +64,7 @@ class PFedMe(PersonalMethod):
     def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
         """Return v_i."""
         return state["v"]
+
+    def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:
+        """Count the inner steps."""
+        return self.inner_steps * work.steps(counts)

@@ -46,7 +46,8 @@ def test_everything_is_listed_without_a_word(capsys: pytest.CaptureFixture[str])
     lines = listed(capsys)
     titles = [line.split()[0] for line in lines if line and not line.startswith(" ")]
     assert titles == [
-        "strategies", "corrections", "datasets", "partitions", "models", "losses", "metrics", "optimizers",
+        "strategies", "corrections", "personalization",
+        "datasets", "partitions", "models", "losses", "metrics", "optimizers",
         "server-optimizers", "client-work", "codecs", "processes", "sinks", "laws",
     ]  # fmt: skip
 

@@ -19,7 +19,7 @@ from fedsim.plugins.entry_points import entry_points
 def _collect_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]]]:
     """Return, for each category, the scenario key that takes its names and a function that lists its members."""
     from fedsim import compression, data, models, optimizers, participation, strategies
-    from fedsim.core import client_work
+    from fedsim.core import client_work, personal
     from fedsim.data import partitions
     from fedsim.metrics import config as sinks
     from fedsim.optimizers import server
@@ -29,6 +29,7 @@ def _collect_catalogs() -> dict[str, tuple[str, Callable[[], Mapping[str, type]]
     return {
         "strategies": ("strategy: {name: ...}", strategies.catalogue),
         "corrections": ("strategy: {correction: {name: ...}}", corrections.catalogue),
+        "personalization": ("personal: {method: ...}", personal.catalogue),
         "datasets": ("data: {dataset: ...}", data.catalogue),
         "partitions": ("data: {partition: {kind: ...}}", partitions.catalogue),
         "models": ("model: {name: ...}", models.catalogue),

@@ -273,7 +273,8 @@ class Experiment:
         return build_arrival_schedule(self.scenario.buffered, environment, self.world, self.scenario.faults)
 
     def _create_round_environment(self) -> Environment:
-        steps = local_steps(self.scenario.client, self.data)
+        work, method = self.scenario.client, self.scenario.personal
+        steps = local_steps(work, self.data) if method is None else method.count_gradients(work, self.data.num_examples)
         layout = self.trainer.layout
         up = compression.up_bytes(self.scenario, layout.size, layout.nbytes)
         faults = self.scenario.faults
