@@ -223,7 +223,7 @@ def main() -> None:
                 ends, peak = call_in_process(contestants.flower, workload, given.rounds + 1, data)
                 found[FLOWER] = Measured(np.diff(ends).tolist(), peak)
         columns[f"{title}, batch {workload.work.batch_size}"] = format_column(found, limit_s, workload.cohort)
-        print(f"{key}: done", file=sys.stderr)
+        print(key, [*columns.values()][-1], file=sys.stderr)
     names = next(iter(columns.values()))
     text = table(["", *columns], [[name, *(cells[name] for cells in columns.values())] for name in names])
     text += f"\n\nMedians of {given.rounds} rounds{' in CPU time' * given.cpu_time}. {before} before, "
