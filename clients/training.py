@@ -19,7 +19,7 @@ from fedsim.clients.custom.model import Loaded
 from fedsim.clients.device import as_array
 from fedsim.clients.kernels import Kernel, LaneResult
 from fedsim.clients.kernels.choice import KernelChoice, fit, plan, tune
-from fedsim.clients.kernels.convolution import ConvolutionKernel, TunedSequentialKernel
+from fedsim.clients.kernels.convolution import ConvolutionKernel, ConvolutionStepper, TunedSequentialKernel
 from fedsim.clients.kernels.feed import Source, fresh, may_draw, source
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.module_check import Found, look
@@ -147,7 +147,7 @@ class Trainer:
                 config, work, module, data.input_shape, device, self._loss, tokens=targets.integers, found=found
             )
             if self._device.type == "cpu" and not targets.integers:
-                self.plan = tune(self.plan, work, module, data.input_shape)
+                self.plan = tune(self.plan, work, module, data.input_shape, self._loss)
             make = partial(self._make, module, found)
             if sample is not None and self.plan.kernel != "quadratic":
                 self.plan = KernelCheck(module, self._loss, self._held, *sample, seed, make).confirm(self.plan)
@@ -183,6 +183,8 @@ class Trainer:
             return QuadraticKernel(data, work, self._seed)
         common = (self.layout, data, work, self._seed, self._device)
         few, unused = ((), frozenset[int]()) if found is None else (found.resting, found.unused)
+        if choice.chain is not None and not choice.is_sequential:
+            return LaneKernel(ConvolutionStepper(choice.chain), *common)
         if choice.chain is not None:
             return ConvolutionKernel(choice.chain, module, self._loss, *common, held=self._held, own=found is not None)
         if choice.is_sequential:

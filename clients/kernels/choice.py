@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.conv import _ConvNd
 
+from fedsim.clients.kernels.base import AT_ONCE
 from fedsim.clients.kernels.conv_chain import Chain, find_chain
 from fedsim.clients.kernels.convolution import Tuning, find_tuning
 from fedsim.clients.kernels.module_check import Found
@@ -21,6 +22,7 @@ from fedsim.models.modules.activations import measure_forward_bytes
 from fedsim.models.modules.building import trained
 from fedsim.optimizers import chosen
 from fedsim.task import Loss
+from fedsim.task.losses.cross_entropy import CrossEntropy
 
 LANE_BYTES = {"cpu": 8 << 20, "cuda": 8 << 30}
 """The default of `client.lane_bytes`: about one core's cache on a CPU, and part of the memory on a GPU."""
@@ -48,7 +50,7 @@ class KernelChoice:
     @property
     def is_sequential(self) -> bool:
         """Whether the kernel trains one client at a time, and updates the module's buffers."""
-        return self.kernel == "sequential" or self.kernel in TUNED_KERNELS
+        return self.kernel == "sequential" or (self.kernel in TUNED_KERNELS and self.lane == 1)
 
 
 def plan(
@@ -70,7 +72,8 @@ def plan(
     - A custom model uses the kernel that its trial found.
     - `lane: auto` takes as many clients as fit into `lane_bytes`. On a CPU, where the limit stands for a cache,
       a client counts twice the size of the parameters plus the activations of one batch, and convolutional models
-      train one client at a time. On a GPU, where the limit is memory, a client counts all that it allocates.
+      train one client at a time, unless `tune` changes that. On a GPU, where the limit is memory, a client
+      counts all that it allocates.
     - Autograd saves nothing in a frozen backbone, so the activations of a custom model's forward pass count too.
     """
     kind = torch.device(device).type
@@ -100,13 +103,26 @@ def plan(
     return KernelChoice(name, fit(budget, each), f"{each} bytes a client, {budget} bytes a lane on {kind}{note}")
 
 
-def tune(choice: KernelChoice, work: LocalWork, module: nn.Module, input_shape: tuple[int, ...]) -> KernelChoice:
-    """Replace the sequential kernel with a faster one for convolutions, if the module takes floats on a CPU."""
-    asked = work.lane == 1 or work.memory_option is not None or work.untuned_convolutions
-    if choice.kernel != "sequential" or asked:
+def tune(
+    choice: KernelChoice, work: LocalWork, module: nn.Module, input_shape: tuple[int, ...], loss: Loss
+) -> KernelChoice:
+    """Replace the result of `plan` with a faster kernel for convolutions. The module must take floats on a CPU.
+
+    A chain of layers uses `convolution`, in lanes if it has few channels and the loss is cross-entropy. The formula for
+    `lane: auto` is that of `plan`. Other modules use `tuned_sequential` if some tuning applies to them.
+    """
+    if work.lane == 1 or work.memory_option is not None or work.untuned_convolutions:
         return choice
-    if (chain := find_chain(module, input_shape)) is not None:
-        return KernelChoice("convolution", 1, "a chain of convolutions and dense layers", chain=chain)
+    chain, reason = find_chain(module, input_shape), "a chain of convolutions and dense layers"
+    if chain is not None and chain.is_batchable and type(loss) is CrossEntropy and work.batch_size <= AT_ONCE:
+        size = sum(parameter.numel() for parameter in trained(module))
+        each = 2 * 4 * size + work.batch_size * kept_bytes(module, input_shape)
+        lane = fit(work.lane_bytes or LANE_BYTES["cpu"], each) if work.lane == "auto" else work.lane
+        return KernelChoice("convolution", lane, reason, chain=chain)
+    if choice.kernel != "sequential":
+        return choice
+    if chain is not None:
+        return KernelChoice("convolution", 1, reason, chain=chain)
     tuning = find_tuning(module, input_shape)
     return KernelChoice("tuned_sequential", 1, tuning.describe(), tuning=tuning) if tuning.describe() else choice
 

@@ -13,6 +13,7 @@ from torch.nn import functional
 
 from fedsim.clients.kernels import winograd
 from fedsim.clients.kernels.conv_layers import (
+    BATCHABLE,
     Backward,
     Bias,
     Convolution,
@@ -84,6 +85,11 @@ class Chain:
     def draws(self) -> bool:
         """Whether the chain draws random numbers."""
         return any(isinstance(layer, Dropout) for layer in self.layers)
+
+    @property
+    def is_batchable(self) -> bool:
+        """Whether the chain can train a lane of clients at once."""
+        return all(isinstance(layer, BATCHABLE) for layer in self.layers)
 
     def forward(self, x: Tensor, state: Pass) -> tuple[Tensor, list[Backward]]:
         """Return the output for a batch, and the backward passes in the order in which to call them, from the end."""

@@ -3,6 +3,8 @@
 Calling a layer returns its output and a function that maps the gradient of the output to the gradient of the input.
 That function also stores the gradient of the layer's parameter. Images always have the shape (B, C, H, W), but each
 convolution stores them in the order that suits it: channels last, or examples last.
+
+The layers in `BATCHABLE` also take a lane of A clients. Their inputs and weights then have a leading axis of length A.
 """
 
 from __future__ import annotations
@@ -24,7 +26,6 @@ Pair = tuple[int, int]
 
 _VECTOR = 8
 """The number of float32 values in an AVX2 vector."""
-_ZERO = torch.zeros(1)
 
 
 @dataclass
@@ -36,12 +37,14 @@ class Pass:
     weights : the module's trainable parameters, detached.
     training : whether a backward pass follows.
     rate : if given, dense layers take a plain SGD step with this rate in place, and store no gradient.
+    lane : the leading axis of all tensors: (A,) for a lane, and () for a single client.
     gradients : filled by the backward pass, by the index of the parameter.
     """
 
     weights: Sequence[Tensor]
     training: bool = True
     rate: float | None = None
+    lane: tuple[int, ...] = ()
     gradients: dict[int, Tensor] = field(default_factory=dict)
 
 
@@ -65,16 +68,17 @@ class Dense:
         weight = state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
-            before = error if self.first else torch.mm(error, weight)  # This must precede the change of the weights.
+            before = error if self.first else error @ weight  # This must precede the change of the weights.
             if state.rate is None:
-                state.gradients[self.weight] = torch.mm(error.t(), x)
+                state.gradients[self.weight] = error.mT @ x
             else:
-                weight.addmm_(error.t(), x, alpha=-state.rate)
+                (weight.baddbmm_ if state.lane else weight.addmm_)(error.mT, x, alpha=-state.rate)
             if self.bias is not None:
-                state.gradients[self.bias] = error.sum(0)
+                state.gradients[self.bias] = error.sum(-2)
             return before
 
-        return functional.linear(x, weight, None if self.bias is None else state.weights[self.bias]), backward
+        y = x @ weight.mT
+        return y if self.bias is None else y.add_(state.weights[self.bias].unsqueeze(-2)), backward
 
 
 @dataclass(frozen=True)
@@ -85,12 +89,13 @@ class Bias:
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
         """Apply the layer; see `Layer`."""
+        bias = state.weights[self.weight].view(*state.lane, 1, -1, 1, 1)
 
         def backward(error: Tensor) -> Tensor:
-            state.gradients[self.weight] = error.sum((*range(error.ndim - 3), -2, -1))
+            state.gradients[self.weight] = error.sum_to_size(bias.shape).reshape(*state.lane, -1)
             return error
 
-        return x.add_(state.weights[self.weight].view(-1, 1, 1)), backward
+        return x.add_(bias), backward
 
 
 @dataclass(frozen=True)
@@ -126,7 +131,7 @@ class Reshape:
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
         """Apply the layer; see `Layer`."""
         # The copy restores the memory order of `x`, in which the earlier layers are fastest.
-        return x.reshape(-1, *self.shape), lambda error: torch.empty_like(x).copy_(error.reshape(x.shape))
+        return x.reshape(*state.lane, -1, *self.shape), lambda error: torch.empty_like(x).copy_(error.reshape(x.shape))
 
 
 @dataclass(frozen=True)
@@ -146,7 +151,10 @@ class Function:
             return self.apply(x.clone() if self.elementwise else x), lambda error: error
         with torch.inference_mode(mode=False):
             leaf = x.clone().requires_grad_()
-            y = self.apply(leaf.clone() if self.elementwise else leaf)  # An activation may work in place.
+            if self.elementwise:
+                y = self.apply(leaf.clone())  # An activation may work in place.
+            else:
+                y = self.apply(leaf.flatten(0, len(state.lane))).unflatten(0, (*state.lane, -1))
         return y.detach(), lambda error: torch.autograd.grad(y, leaf, error)[0]
 
 
@@ -297,30 +305,34 @@ class WindowConvolution:
         # For the backward pass: the entries of the patches, sorted by pixel, and where each pixel's entries start.
         uses = torch.bincount(self._pixels, minlength=prod(image) + 1)
         self._entries, self._starts = self._pixels.argsort(stable=True)[int(uses[0]) :], uses.cumsum(0)[:-1] - uses[0]
-        # The places (4, *filters) of the copies in the matrix.
+        # The places of the four copies in the matrix, and the weight at each place. A zero follows the last weight.
         self._matrix = 4 * count, channels * (height + 1) * (width + 1)
         places = torch.arange(prod(self._matrix)).view(2, 2, count, channels, height + 1, width + 1)
-        self._copies = torch.stack([places[i, j, :, :, i : i + height, j : j + width] for i in (0, 1) for j in (0, 1)])
+        copies = [places[i, j, :, :, i : i + height, j : j + width] for i in (0, 1) for j in (0, 1)]
+        self._copies = torch.stack(copies).flatten()
         self._sources = torch.full((prod(self._matrix),), prod(filters))
-        self._sources[self._copies] = torch.arange(prod(filters)).view(*filters)
+        self._sources[self._copies] = torch.arange(prod(filters)).repeat(4)
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
         """Apply the layer; see `Layer`."""
-        index, examples = self._convolution.weight, x.shape[0]
-        pixels = torch.zeros((1 + prod(self._image), examples))
-        pixels[1:] = x.flatten(1).t()
-        patches = pixels.index_select(0, self._pixels).view(self._matrix[1], -1)
-        matrix = torch.cat([state.weights[index].flatten(), _ZERO]).index_select(0, self._sources).view(self._matrix)
+        index, lane, examples = self._convolution.weight, state.lane, x.shape[-4]
+        weight, (rows, size) = state.weights[index], self._matrix
+        pixels = torch.empty((*lane, 1 + prod(self._image), examples))
+        pixels[..., 0, :], pixels[..., 1:, :] = 0.0, x.flatten(-3).mT
+        patches = pixels.index_select(-2, self._pixels).view(*lane, size, -1)
+        matrix = functional.pad(weight.flatten(-4), (0, 1)).index_select(-1, self._sources).view(*lane, rows, size)
 
         def backward(error: Tensor) -> Tensor:
-            error = error.permute(0, 2, 3, 4, 1).reshape(self._matrix[0], -1)
-            state.gradients[index] = torch.mm(error, patches.t()).take(self._copies).sum(0)
+            error = error.movedim((0, -4), (-5, -1)).reshape(*lane, rows, -1)
+            copies = (error @ patches.mT).flatten(-2).index_select(-1, self._copies)
+            state.gradients[index] = copies.view(*lane, 4, -1).sum(-2).view(weight.shape)
             if self._convolution.first:
                 return error
-            spread = torch.mm(matrix.t(), error).view(-1, examples)
-            return torch.embedding_bag(spread, self._entries, self._starts)[0].t().view(x.shape)
+            spread = (matrix.mT @ error).view(prod(lane), -1, examples)
+            summed = torch.stack([torch.embedding_bag(one, self._entries, self._starts)[0] for one in spread])
+            return summed.mT.view(x.shape)
 
-        return torch.mm(matrix, patches).view(4, -1, *self._windows, examples).permute(0, 4, 1, 2, 3), backward
+        return (matrix @ patches).view(*lane, 4, -1, *self._windows, examples).movedim((-5, -1), (0, -4)), backward
 
 
 @dataclass(frozen=True)
@@ -331,15 +343,16 @@ class WindowPool:
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
         """Apply the layer; see `Layer`."""
-        _, examples, _, height, width = x.shape
-        size, strides = x.numel() // 4, (1, height * width * examples, width * examples, examples)
-        x = _restride(x, (size, *strides))
+        (examples, filters, height, width), clients = x.shape[-4:], prod(state.lane)
+        size = examples * filters * height * width
+        inner = 1, height * width * examples, width * examples, examples
+        x, strides = _restride(x, (size, *[4 * size] * len(state.lane), *inner)), (*[size] * len(state.lane), *inner)
         if self.mean or not state.training:
-            rows = x.as_strided((4, size), (size, 1))
-            y = (rows.mean(0) if self.mean else rows.amax(0)).as_strided(x.shape[1:], strides)
+            rows = x.as_strided((clients, 4, size), (4 * size, size, 1))
+            y = (rows.mean(1) if self.mean else rows.amax(1)).as_strided(x.shape[1:], strides)
             return y, lambda error: torch.empty_like(x).copy_(error / 4)
-        # As one 2x2 image with very many channels, the windows use PyTorch's vectorized pooling and its rule for ties.
-        image = x.as_strided((1, size, 2, 2), (4 * size, 1, 2 * size, size))
+        # As a 2x2 image with very many channels, the windows use PyTorch's vectorized pooling and its rule for ties.
+        image = x.as_strided((clients, size, 2, 2), (4 * size, 1, 2 * size, size))
         y, places = _pool(image)
 
         def backward(error: Tensor) -> Tensor:
@@ -347,6 +360,10 @@ class WindowPool:
             return _unpool(error, image, places).as_strided(x.shape, x.stride())
 
         return y.as_strided(x.shape[1:], strides), backward
+
+
+BATCHABLE = (Dense, Bias, Relu, Reshape, Function, WindowConvolution, WindowPool)
+"""The layers that accept a lane of clients."""
 
 
 def _restride(x: Tensor, strides: tuple[int, ...]) -> Tensor:

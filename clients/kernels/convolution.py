@@ -1,10 +1,9 @@
 """The two kernels for convolutional networks on a CPU, and the forward passes with which their models are evaluated.
 
-- `convolution` trains a chain of layers with hand-written passes; see `conv_chain`.
+- `convolution` trains a chain of layers with hand-written passes; see `conv_chain`. A chain with few channels trains
+  in lanes, because the overhead of its many small operations matters. Other chains train one client at a time.
 - `tuned_sequential` trains any other module with autograd, but in the channels-last format if that is safe, and with
   Winograd's form for wide layers.
-
-Both train one client at a time, so a client's result does not depend on the other clients.
 """
 
 from __future__ import annotations
@@ -20,7 +19,8 @@ from torch import Tensor, nn
 from fedsim.clients.kernels import winograd
 from fedsim.clients.kernels.base import AT_ONCE
 from fedsim.clients.kernels.conv_chain import Chain, find_chain
-from fedsim.clients.kernels.conv_layers import Pass, aten, channels_last
+from fedsim.clients.kernels.conv_layers import Backward, Pass, aten, channels_last
+from fedsim.clients.kernels.feed import Step
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stacked import Stacked
 from fedsim.clients.kernels.update import Update
@@ -35,12 +35,50 @@ EVALUATED_AT_ONCE = 64
 _SLOWER_WITH_CHANNELS_LAST = (nn.GroupNorm, nn.InstanceNorm2d, nn.LayerNorm)
 _MEAN, _IGNORED = 1, -100
 """The codes of `reduction="mean"` and of the default `ignore_index` in PyTorch's loss operators."""
-_ONE = torch.ones(())
+_ONE, _NO_BIAS = torch.ones(()), torch.zeros((1, 1))
 _KEY = 1
 
 
+class ConvolutionStepper:
+    """Takes one local step for stacked clients whose model is a batchable chain, with the cross-entropy loss."""
+
+    name = "convolution"
+
+    def __init__(self, chain: Chain) -> None:
+        self._chain, self._loss = chain, CrossEntropy()
+
+    def step(self, stacked: Stacked, batch: Step, update: Update) -> Tensor:
+        """Take one step; see `Stepper.step`."""
+        state = _begin_step(stacked.weights, stacked, update, lane=batch.x.shape[:1])
+        logits, passes = self._chain.forward(batch.x, state)
+        losses, error = self._loss.errors(logits, _NO_BIAS, batch.y, batch.scale)
+        _run_backward(passes, error)
+        _finish_step(state, stacked, update)
+        return losses
+
+
+def _begin_step(weights: Sequence[Tensor], stacked: Stacked, update: Update, lane: tuple[int, ...] = ()) -> Pass:
+    """Return the state for a step's passes. With plain SGD, the dense layers update themselves."""
+    return Pass(weights, rate=update.rate if update.plain and not stacked.shift else None, lane=lane)
+
+
+def _run_backward(passes: list[Backward], error: Tensor) -> None:
+    while passes:  # Each pass that is done frees its activations.
+        error = passes.pop()(error)
+
+
+def _finish_step(state: Pass, stacked: Stacked, update: Update) -> None:
+    """Apply the gradients that the backward pass has stored."""
+    if state.rate is None:
+        gradients = [state.gradients[index] for index in range(len(state.weights))]
+        stacked.apply(update, gradients if state.lane else [gradient.unsqueeze(0) for gradient in gradients])
+        return
+    for index, gradient in state.gradients.items():
+        state.weights[index].add_(gradient, alpha=-state.rate)
+
+
 class ConvolutionKernel(SequentialKernel):
-    """Replaces the module's forward pass and autograd with `chain`. The other arguments are `SequentialKernel`'s."""
+    """Trains one client at a time with `chain` instead of autograd. The other arguments are `SequentialKernel`'s."""
 
     name = "convolution"
 
@@ -54,15 +92,10 @@ class ConvolutionKernel(SequentialKernel):
             return super()._step(stacked, update, x, y, key)
         if self._draws:
             generators.turn(key)
-        in_place = update.plain and not stacked.shift
-        state = Pass(self._memory, rate=update.rate if in_place else None)
+        state = _begin_step(self._memory, stacked, update)
         with torch.inference_mode():
             loss = self._propagate(x, y, state)
-            if in_place:
-                weights = [self._memory[index] for index in state.gradients]
-                torch._foreach_add_(weights, [*state.gradients.values()], alpha=-update.rate)
-            else:
-                stacked.apply(update, [state.gradients[index].unsqueeze(0) for index in range(len(self._memory))])
+            _finish_step(state, stacked, update)
         return stacked, loss
 
     def _gradient(self, x: Tensor, y: Tensor, share: Tensor | None = None) -> tuple[Tensor, Sequence[Tensor | None]]:
@@ -84,8 +117,7 @@ class ConvolutionKernel(SequentialKernel):
                 leaf = output.clone(memory_format=torch.contiguous_format).requires_grad_()
                 loss = self._loss.mean(leaf.clone(), y)  # A custom loss may modify its input.
                 (error,) = torch.autograd.grad(loss * share, leaf)
-        while passes:  # Each pass that is done frees its activations.
-            error = passes.pop()(error)
+        _run_backward(passes, error)
         return loss.detach().float()  # type: ignore[no-any-return]
 
 

@@ -39,13 +39,13 @@ class Dropping(nn.Module):
 
 def classic(num_classes):
     first = nn.Conv2d(2, 4, 5, padding="same"), nn.Tanh(), nn.AvgPool2d(2)
-    second = nn.Conv2d(4, 5, 3), nn.Sigmoid(), nn.AvgPool2d(2)
-    return nn.Sequential(*first, *second, nn.Flatten(), nn.Linear(45, num_classes))
+    second = nn.Conv2d(4, 5, 5, padding=1), nn.Sigmoid(), nn.AvgPool2d(2)
+    return nn.Sequential(*first, *second, nn.Flatten(), nn.Linear(45, num_classes), nn.LogSoftmax(1))
 
 
 def unusual(num_classes):
     first = nn.Conv2d(2, 6, (6, 5), padding=(0, 3), bias=False), nn.GELU(), nn.MaxPool2d(2)  # The output has 11 rows.
-    second = nn.Conv2d(6, 8, 3, 2, 2, 2, groups=2), nn.LeakyReLU(inplace=True), nn.MaxPool2d(3, 1, 1)
+    second = nn.Conv2d(6, 8, 3, 2, 2, 2, groups=2), nn.LeakyReLU(inplace=True), nn.AvgPool2d(2), nn.MaxPool2d(3, 1, 1)
     return nn.Sequential(*first, *second, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(8, num_classes, bias=False))
 
 

@@ -33,6 +33,11 @@ CLIENTS = np.arange(len(COUNTS))
 WORK = LocalWork(batch_size=4, lr=0.02)
 
 
+@pytest.fixture(params=[None, 1], ids=["in lanes", "one at a time"])
+def work(request):
+    return replace(WORK, lane_bytes=request.param)
+
+
 def load_model(name, **options):
     scenario = {
         "name": "nets",
@@ -91,16 +96,16 @@ def test_custom_chains_agree_with_the_sequential_kernel(name):
         {"augment": ("crop", "flip")},
     ],
 )
-def test_the_options_of_local_training_apply(options):
-    compare(LeNet(), "convolution", replace(WORK, **options))
+def test_the_options_of_local_training_apply(options, work):
+    compare(LeNet(), "convolution", replace(work, **options))
 
 
 @pytest.mark.parametrize("field", ["shift", "start", "frozen"])
-def test_corrections_and_frozen_tensors_apply(field):
+def test_corrections_and_frozen_tensors_apply(field, work):
     start = Trainer(LeNet(), WORK, ragged(SHAPE, COUNTS), 7).initial()
     rows = np.random.default_rng(0).normal(0, 0.02, (len(CLIENTS), len(start))).astype(np.float32)
     value = {"shift": rows, "start": start + rows, "frozen": frozenset({0, 4})}[field]
-    compare(LeNet(), "convolution", given=lambda _: Given(**{field: value}))
+    compare(LeNet(), "convolution", work, given=lambda _: Given(**{field: value}))
 
 
 def test_another_loss_and_the_parts_of_a_large_batch(monkeypatch):
@@ -109,7 +114,7 @@ def test_another_loss_and_the_parts_of_a_large_batch(monkeypatch):
     for kernel in (sequential, convolution):
         monkeypatch.setattr(kernel, "AT_ONCE", 3)
     compare(LeNet(), "convolution", data=data, loss=Mse())
-    compare(LeNet(), "convolution")
+    compare(LeNet(), "convolution", replace(WORK, lane_bytes=1))
 
 
 @pytest.mark.parametrize(
@@ -121,6 +126,17 @@ def test_an_empty_background_passes_no_gradient(model, kernel):
     x = np.zeros_like(data.x)
     x[..., 3:8, 5:8] = data.x[..., 3:8, 5:8]
     compare(model, kernel, replace(WORK, local_steps=1), replace(data, x=x))
+
+
+def test_only_chains_with_few_channels_train_in_lanes():
+    def choose_lane(model, **options):
+        trainer = Trainer(model, replace(WORK, **options), ragged((1, 28, 28), COUNTS), 7)
+        assert trainer.plan.kernel == "convolution"
+        return trainer.plan.lane
+
+    assert choose_lane(LeNet(), batch_size=10) > choose_lane(LeNet(), batch_size=64) > 1
+    assert choose_lane(LeNet(), lane=3) == 3
+    assert choose_lane(LeNet(), batch_size=512) == choose_lane(Cnn()) == 1
 
 
 def test_a_result_does_not_depend_on_the_clients_before_it():
