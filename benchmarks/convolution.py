@@ -12,13 +12,14 @@ because it keeps polling while it waits. PFL is the folder where pfl-research is
 from __future__ import annotations
 
 import argparse
+import io
 import multiprocessing
 import os
 import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from multiprocessing.connection import Connection
@@ -122,7 +123,7 @@ def list_systems(workload: Workload, folder: Path, *, cpu_time: bool) -> dict[st
 
 
 def serve(system: Callable[..., object], turns: Turns) -> None:
-    with suppress(FinishedError):
+    with suppress(FinishedError), redirect_stdout(io.StringIO()):  # pfl-research prints its metrics.
         system(pause=turns.pause)
 
 

@@ -37,7 +37,7 @@ class Model(ABC):
     other module, and `quadratic` for the model `point`. A model that is known to need `sequential` skips the trial."""
     convolves: ClassVar[bool] = False
     """Whether the model is convolutional. It then needs images (channels, height, width) with sides of at least
-    `smallest_side`, and on a CPU it trains one client at a time by default."""
+    `smallest_side`, and on a CPU it trains with the kernels for convolutions."""
 
     tokens: ClassVar[bool] = False
     """Whether the inputs are token ids. The other built-in models receive integer features as float32."""
