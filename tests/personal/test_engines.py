@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 import fedsim
+from fedsim.cli import main
 from fedsim.clients.kernels.stream import Results
 from fedsim.clients.personal.trainer import PersonalTrainer
-from fedsim.engine.run.run import Run
-from fedsim.metrics.summary import read_summary
+from tests import commands
 from tests.personal.scenarios import METHODS, NORMALIZED, assert_same_bits, digits, ref, run_file
 
 RANDOM = {"participation": {"kind": "bernoulli", "probabilities": 0.6}, "strategy": {"name": "fedstale"}, "rounds": 5}
@@ -75,8 +75,7 @@ def test_a_killed_run_resumes_with_the_same_client_models(tmp_path):
     done = subprocess.run([sys.executable, victim], input=lines, capture_output=True, text=True, check=True)
     assert [json.loads(line) for line in done.stdout.splitlines()] == [[-9, -9, 0]] * len(jobs)
     for job in jobs:
-        summary = read_summary(Path(job["folder"]))
-        resumed = Run(summary["run"], Path(job["folder"]), summary["store"], summary)
+        resumed = fedsim.resume(job["folder"])  # The run has finished, so this only opens it.
         assert_same_bits(resumed, run_file(tmp_path, job["scenario"] | {"memory": {"tier": "ram"}}))
 
 
@@ -88,11 +87,19 @@ def test_a_finished_run_can_be_extended(name, tmp_path):
 
 
 def test_verify_compares_the_client_models(tmp_path):
-    from fedsim.cli import main
-
     run = run_file(tmp_path, CASES["local"])
     assert main(["verify", str(run.folder)]) == 0
     records = np.load(run.folder / "clients.npy")
     records["layers.0.bias"][0] += 1
     np.save(run.folder / "clients.npy", records)
     assert main(["verify", str(run.folder)]) != 0
+
+
+@pytest.mark.ray
+@pytest.mark.full
+def test_flowers_engine(tmp_path):
+    scenario = CASES["ditto with a private head"] | {"rounds": 2}
+    (tmp_path / "flower.json").write_text(json.dumps(on_engine(scenario, {"kind": "flower"})))
+    done = commands.fedsim("run", tmp_path / "flower.json", "--out", tmp_path / "flower")
+    assert done.returncode == 0, done.stderr
+    assert_same_bits(fedsim.resume(tmp_path / "flower"), run_file(tmp_path, scenario))

@@ -168,6 +168,8 @@ class Experiment:
     @cached_property
     def uplink(self) -> UplinkPlan | None:
         """The compression of the clients' uploads; None if they are sent uncompressed."""
+        if self.scenario.personal is not None and not self.trainer.layout.size:  # All parameters are private.
+            return None
         return compression.uplink_plan(self.scenario, self.data, self.population)
 
     @property

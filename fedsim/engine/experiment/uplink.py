@@ -66,4 +66,4 @@ def length(scenario: Scenario, size: int) -> int:
 def up_bytes(scenario: Scenario, size: int, nbytes: int) -> int:
     """Return the bytes of one client's upload. `nbytes` is the size of the model including its buffers."""
     sent, codec = length(scenario, size), scenario.uplink or Nothing()
-    return codec.nbytes(sent) + nbytes - VALUE_BYTES * size  # Buffers are not compressed.
+    return (codec.nbytes(sent) if sent else 0) + nbytes - VALUE_BYTES * size  # Buffers are not compressed.
