@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from fedsim.core import ScenarioError
+from fedsim.core.config.plain import plain_value
 from fedsim.scenario import Scenario, plain_text
 from fedsim.study.strategies import AskedVariant, Blocks, parse, read_with_strategies, with_variants
 
@@ -34,8 +35,17 @@ def add_personal_variants(
     ------
     ScenarioError : the scenario or the list of methods is invalid.
     """
+    scenario = read_with_strategies(source, None, overrides)
     variants = build_personal_variants(methods)
-    if read_with_strategies(source, None, overrides).evaluate.clients is None:
+    if scenario.personal is not None:
+        own = plain_value(scenario.personal)
+        for variant in variants:  # The scenario's options, such as `private`, still hold for its own method.
+            if (variant["personal"] or {}).get("method") == own["method"]:
+                variant["personal"] = own | variant["personal"]
+        if strategies is None and scenario.compare is None and not (scenario.origin and scenario.origin.variants):
+            # The scenario's own entry is named after its strategy, so it must not be personalized.
+            overrides = [*overrides, "personal=null"]
+    if scenario.evaluate.clients is None:
         overrides = [*overrides, "evaluate.clients=all"]
     return with_variants(source, strategies, variants, overrides), [*overrides]
 

@@ -12,6 +12,8 @@ from fedsim.analysis.per_client import VIEWS, describe_client_scores
 from fedsim.analysis.report import report
 from fedsim.cli import main
 from fedsim.metrics.client_scores import ClientScores
+from fedsim.study.personal_variants import add_personal_variants
+from fedsim.study.strategies import lineup, read_with_strategies
 
 SCENARIO = {
     "name": "case",
@@ -69,6 +71,14 @@ def test_tuning_ranks_by_the_personal_models():
 def test_a_wrong_method_is_rejected(methods, capsys):
     assert main(["compare", "s.yaml", "--personal", methods, "--seeds", "1", "--parallel", "1"]) == 2
     assert "--personal" in capsys.readouterr().err
+
+
+def test_the_scenarios_own_method_keeps_its_options_and_the_first_entry_is_global():
+    lines, overrides = add_personal_variants("s.yaml", None, "fedper,lg", ["personal={method: fedper, private: [a]}"])
+    scenario = read_with_strategies("s.yaml", lines, overrides)
+    entries = lineup(scenario)
+    assert scenario.personal is None
+    assert [entries[name].scenario.personal.private for name in ("fedper", "lg", "local")] == [("a",), None, None]
 
 
 def test_the_curves_of_one_run_agree_with_its_metrics():
