@@ -21,8 +21,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-MANY_CHANNELS = 128
-"""With fewer channels than this, the transforms cost more than the products save."""
+MANY_CHANNELS = 256
+"""With fewer channels than this, the transforms cost about as much as the products save."""
 _TILE_BYTES = 1 << 22
 """The size of the tiles that are transformed at once. It bounds the memory for large batches."""
 
@@ -76,7 +76,8 @@ def differentiate(error: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Ten
             _view_blocks(padded[:, :, 2 * i : 2 * i + height, 2 * j : 2 * j + width]).add_(quarters[i, :, j])
         into.copy_(padded[:, :, 1:-1, 1:-1])
     assert of_filters is not None, "a batch has examples"
-    return of_input, (of_filters.view(16, -1).t() @ _FILTER).view(weight.shape)
+    # This product is several times as fast as its transpose, which would be contiguous.
+    return of_input, (_FILTER.t() @ of_filters.view(16, -1)).t().view(weight.shape)
 
 
 def _transform_filters(weight: Tensor) -> Tensor:

@@ -52,8 +52,8 @@ def unusual(num_classes):
 def deep(num_classes):
     first = nn.Conv2d(2, 16, 3), nn.ReLU(inplace=True)
     second = nn.Conv2d(16, 12, (3, 2), padding=(1, 0)), nn.Tanh(), nn.MaxPool2d(2)  # The output has 13 columns.
-    wide = nn.Conv2d(12, 128, (2, 1), 3), nn.ReLU(), nn.Conv2d(128, 130, 3, padding=1), nn.ReLU()
-    return nn.Sequential(*first, *second, *wide, nn.Flatten(), nn.Linear(520, num_classes))
+    wide = nn.Conv2d(12, 256, (2, 1), 3), nn.ReLU(), nn.Conv2d(256, 258, 3, padding=1), nn.ReLU()
+    return nn.Sequential(*first, *second, *wide, nn.Flatten(), nn.Linear(1032, num_classes))
 
 
 class Residual(nn.Module):

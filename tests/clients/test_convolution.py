@@ -118,7 +118,7 @@ def test_another_loss_and_the_parts_of_a_large_batch(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("model", "kernel"), [(LeNet(), "convolution"), (Cnn(channels=(128, 128), dense=()), "convolution")]
+    ("model", "kernel"), [(LeNet(), "convolution"), (Cnn(channels=(256, 256), dense=()), "convolution")]
 )
 def test_an_empty_background_passes_no_gradient(model, kernel):
     # With biases of zero, the background lies exactly on the corner of each ReLU, and its pooling windows are tied.
@@ -148,8 +148,8 @@ def test_a_result_does_not_depend_on_the_clients_before_it():
     ("name", "options", "tuning"),
     [
         ("Residual", {}, (True, False)),
-        ("Residual", {"width": 128}, (True, True)),
-        ("Viewing", {"width": 128}, (False, True)),
+        ("Residual", {"width": 256}, (True, True)),
+        ("Viewing", {"width": 256}, (False, True)),
         ("ViewingInEval", {}, (True, False)),
         ("frozen", {}, (True, False)),
         *((name, {}, None) for name in ("Viewing", "Masking", "Tossing", "ScalingByBatch", "hooked")),

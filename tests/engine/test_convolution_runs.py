@@ -24,7 +24,7 @@ CASES = {
         "evaluate": {"every": 2, "clients": "all", "personal_epochs": 1},
     },
     "dropout": {"model": {"name": f"{NETS}:Dropping"}},
-    "residual": {"model": {"name": f"{NETS}:Residual", "width": 128}},
+    "residual": {"model": {"name": f"{NETS}:Residual", "width": 256}},
     "gossip": {"model": {"name": "lenet"}, "strategy": GOSSIP},
 }
 FURTHER = [pytest.param(case, marks=pytest.mark.full) for case in CASES if case != "chain"]
