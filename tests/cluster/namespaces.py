@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -59,7 +60,8 @@ class Machine:
         """Run `ray start` on this machine, with further options such as `--head` or `--address`."""
         common = [f"--node-ip-address={self.address}", "--disable-usage-stats", "--object-store-memory=100000000"]
         common.append("--include-log-monitor=false")
-        self.start(BIN / "ray", "start", "--block", *common, *options, stdout=subprocess.DEVNULL)
+        with self.net.starting_ray_node():
+            self.start(BIN / "ray", "start", "--block", *common, *options, stdout=subprocess.DEVNULL)
 
     def cut(self) -> None:
         """Disconnect this machine from the network."""
@@ -95,6 +97,21 @@ class Network:
         """Add a machine."""
         self.machines[name] = made = Machine(self, name, 11 + len(self.machines))
         return made
+
+    @contextmanager
+    def starting_ray_node(self) -> Iterator[None]:
+        """Wait after the block until the Ray node that it started has created its sockets.
+
+        The machines share one file system, and a node takes the first socket names that do not exist yet. Two nodes
+        that started together could take the same names, and one of them would crash.
+        """
+        pattern = "*/session_2*/sockets/raylet*"
+        before = set(self.folder.glob(pattern))
+        yield
+        deadline = time.monotonic() + 300
+        while set(self.folder.glob(pattern)) <= before:
+            assert time.monotonic() < deadline, (self.folder / "log").read_text()
+            time.sleep(0.1)
 
     def head(self, *options: str) -> Machine:
         """Add the machine with Ray's head, on which no host runs. `options` override those of `ray start`."""

@@ -136,8 +136,9 @@ def test_a_run_on_the_cluster_appears_in_the_dashboard_and_in_prometheus(
     machines: dict[str, Machine], tmp_path: Path
 ) -> None:
     net = machines["metrics"].net
-    _start(machines["ray-head"], "ray-head")
-    _postgres(net, machines["postgres"])
+    with net.starting_ray_node():
+        _start(machines["ray-head"], "ray-head")
+        _postgres(net, machines["postgres"])
     _healthy(machines["ray-head"], "ray-head")
     _start(machines["ray-worker"], "ray-worker")
     _start(machines["metrics"], "metrics")
