@@ -208,7 +208,8 @@ def _train(problem: Problem, params: Vector, clients: Ids, given: list[Given], p
     local = np.array(start)
     for _ in range(problem.steps):
         local -= lr * (curvature * (local - centers) + pull * (local - start) + shift)
-    return local - (start if any(one.relative for one in given) else params)
+    deltas: Vector = local - (start if any(one.relative for one in given) else params)
+    return deltas
 
 
 def bernoulli(rounds: int, clients: int, p: float, seed: int) -> list[list[int]]:
