@@ -44,6 +44,11 @@ NO_INPUTS = {
     ("Natural", "column"),
     *(("Table", name) for name in ("client", "features", "label", "rename_labels")),
     *(("Table", name) for name in ("columns", "delimiter", "encoding", "sheet")),
+    *(("Table", name) for name in ("text", "prompt", "response")),
+    ("HuggingFace", "path"),  # may be a name on the hub, so `HuggingFace.inputs` lists its files
+    ("HuggingFace", "revision"),
+    ("Lora", "targets"),
+    ("Lora", "train"),
     ("Text", "client"),  # what separates clients
     ("Stop", "metric"),
     ("LocalWork", "optimizer"),  # a word of a catalogue
