@@ -60,9 +60,8 @@ class BufferedNode(Node):
         super().__init__(*args, **kwargs)
         self.states = None if self.states is None else _StatesOfStep()
         plain = not self._training_inputs(Task(1, np.zeros(0, np.float32), _NOBODY, {}), _NOBODY)
-        plain = plain and PERSONAL not in self.memories
-        self._trains_ahead = plain and self.trainer.plan.lane > 1 and not self.trainer.layout.buffers.size
-        if self._trains_ahead:
+        # The lane size is not a condition here, because a run can resume on a device that has another one.
+        if plain and PERSONAL not in self.memories and not self.trainer.layout.buffers.size:
             self.memories[UPDATES] = Memory(self.trainer.layout.size, device=self.device)
             self.memories[STATISTICS] = Memory(6)  # Three float64 numbers, viewed as float32.
             if LAST_SEEN in self.memories:
@@ -74,7 +73,7 @@ class BufferedNode(Node):
 
     def get_lane_size(self) -> int:
         """Return the number of jobs that can train ahead in one lane, or 0 if jobs must train when they arrive."""
-        return self.trainer.group if self._trains_ahead else 0
+        return self.trainer.group if UPDATES in self.memories and self.trainer.plan.lane > 1 else 0
 
     def begin(self, task: Task) -> Turn:
         """Start a step. All its work is done in `finish`."""
