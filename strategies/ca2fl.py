@@ -75,7 +75,7 @@ class CA2FL(Rule):
         """Add the buffer's mean innovation to H, then renew H."""
         count, cached, seen = state.population.num_clients, state.mean, state.seen
         if seen is not None:
-            cached = cached * (count / max(1, np.count_nonzero(seen)))
+            cached = cached * (count / max(1, int(seen.sum())))
             seen = seen.copy()
             seen[cohort.clients] = True
         if len(cohort) == 0:

@@ -149,7 +149,7 @@ class FedStaleAsync(Rule):
         if self.probabilities == "estimated":
             return 1.0 / np.where(seen, counted.interval, self.cutoff)
         if self.probabilities == "uniform":
-            share = len(np.unique(cohort.clients)) / max(1, np.count_nonzero(seen))
+            share = len(np.unique(cohort.clients)) / max(1, int(seen.sum()))
             return np.full(len(seen), max(share, LOWEST_UNIFORM_PROBABILITY))
         return np.broadcast_to(np.asarray(self.probabilities, np.float64), seen.shape)
 

@@ -29,6 +29,7 @@ GUIDES = [
     "how-to/custom-strategy",
     "how-to/differential-privacy",
     "how-to/large-datasets",
+    pytest.param("how-to/asynchronous", marks=pytest.mark.full),
     pytest.param("how-to/personalization", marks=pytest.mark.full),
     *(
         pytest.param(f"how-to/{name}", marks=pytest.mark.full)
