@@ -195,7 +195,7 @@ class Comparison:
             {self.asked.metric} if self.asked else set()
         )
         found: dict[tuple[str, str], dict[int, tuple[Any, Any]]] = {}
-        frame = self._frame(sorted(wanted))
+        frame = self._frame(sorted({*wanted, *map(find_stand_in, wanted)}))
         for key, rows in frame.sort_values("round").groupby(["metric", "label", "seed"], sort=False):
             metric, label, seed = map(str, key)
             found.setdefault((metric, label), {})[int(seed)] = (rows["round"].to_numpy(), rows["value"].to_numpy())

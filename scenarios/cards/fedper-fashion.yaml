@@ -5,7 +5,7 @@
 #   fedsim data get fashion-mnist
 #   fedsim reproduce fedper-fashion
 #
-# In card.png, see the panel "accuracy against p_i".
+# In comparison.png, see the panel "accuracy against p_i".
 
 name: fedper-fashion
 seed: 1
@@ -81,5 +81,5 @@ card:
       metric: personal_accuracy_mean
       of: finetune
       above: private head
-  hours: {full: 0.05, quick: 0.01}
+  hours: {full: 0.06, quick: 0.01}
   quick: {rounds: 40, evaluate.every: 40, card.seeds: 2}

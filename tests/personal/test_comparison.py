@@ -1,6 +1,7 @@
 """Comparisons, reports and the service show personal models, with the two baselines."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -43,6 +44,10 @@ def test_methods_are_compared_with_both_baselines_on_personal_accuracy():
     for label, runs in finals.items():
         name = "client_accuracy_mean" if label == "fedavg" else "personal_accuracy_mean"
         assert found.table.loc[label, "personal_accuracy_mean"] == pytest.approx(np.mean([one[name] for one in runs]))
+    also = replace(found, also=("personal_accuracy_p1",)).table  # Cards ask for further metrics in this way.
+    assert also.loc["fedavg", "personal_accuracy_p1"] == pytest.approx(
+        np.mean([one["client_accuracy_p1"] for one in finals["fedavg"]])
+    )
     assert found.table.test_accuracy.isna().tolist() == [False, True, True, False]
     assert set(found.rounds.query("label == 'local' and metric == 'bytes_up'").value) == {0}
     panels = {panel.over: panel for panel in found.panels[-3:]}
