@@ -31,6 +31,7 @@ GUIDES = [
     "how-to/large-datasets",
     pytest.param("how-to/asynchronous", marks=pytest.mark.full),
     pytest.param("how-to/personalization", marks=pytest.mark.full),
+    pytest.param("how-to/lora", marks=pytest.mark.full),
     *(
         pytest.param(f"how-to/{name}", marks=pytest.mark.full)
         for name in ("client-sampling", "compare-and-tune", "compression", "custom-training", "non-iid-data")
