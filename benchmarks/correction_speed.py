@@ -67,7 +67,7 @@ def benches(workload: Workload) -> dict[str, Bench]:
         )
         strategy = RuleStrategy(rule, people, lambda round: cohorts[(round - 1) % len(cohorts)], 1)
         grid = SerialGrid(plan, data, 1)
-        strategy.begin(grid.host.trainer.initial())
+        strategy.begin(grid.host.trainer.create_initial_model())
         found[name] = Bench(strategy, grid)
     return found
 

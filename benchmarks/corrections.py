@@ -15,7 +15,7 @@ from dataclasses import replace
 import numpy as np
 
 from fedsim.conformance import Problem, play
-from fedsim.conformance.play import bernoulli
+from fedsim.conformance.play import draw_bernoulli_cohorts
 from fedsim.core import Rule
 from fedsim.strategies.corrections import catalogue
 from fedsim.strategies.fedau import FedAU
@@ -40,7 +40,9 @@ ROUNDS, LAST = 1500, 200
 def ends(rule: Rule) -> str:
     """Return where a rule ends, or between what it wanders."""
     with np.errstate(all="ignore"):
-        seen = [float(now.params[0]) for now in play(rule, Problem(), bernoulli(ROUNDS, 2, 0.5, 7))][-LAST:]
+        seen = [float(now.params[0]) for now in play(rule, Problem(), draw_bernoulli_cohorts(ROUNDS, 2, 0.5, 7))][
+            -LAST:
+        ]
     low, high = min(seen), max(seen)
     if not np.isfinite(seen).all() or max(-low, high) > 1e3:
         return "diverges"

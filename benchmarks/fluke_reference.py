@@ -107,7 +107,10 @@ class Replay:
                 drawn = draw(
                     scenario.client, derive_batch_seed(scenario.seed, name), round, ids, data.num_examples[ids]
                 )
-                rows = [data.rows(ids, drawn.positions[:, k, :size]) for k, size in enumerate(drawn.cuts.of(0))]
+                rows = [
+                    data.rows(ids, drawn.positions[:, k, :size])
+                    for k, size in enumerate(drawn.cuts.get_client_sizes(0))
+                ]
                 self._epochs.append([(torch.tensor(one.x[0]), torch.tensor(one.y[0])) for one in rows])
         self._length = len(self._epochs[0])
 
@@ -121,7 +124,7 @@ class Replay:
 def run_fluke(method: str) -> dict[str, np.ndarray[Any, Any]]:
     """Return each tensor of the clients' final models in fluke, (N, ...), under fedsim's names."""
     experiment = build(read(create_scenario(method), {}))
-    initial = experiment.trainer.named(experiment.trainer.initial())
+    initial = experiment.trainer.to_state_dict(experiment.trainer.create_initial_model())
     layers = [nn.BatchNorm1d(6), nn.Tanh()] if method == "fedbn" else [nn.ReLU()]
     body, head = nn.Sequential(nn.Flatten(), nn.Linear(64, 6), *layers), nn.Linear(6, 10)
     prefixes = {"_encoder.": "body.", "_head.": "head."}

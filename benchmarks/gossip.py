@@ -19,10 +19,10 @@ from typing import Any
 import numpy as np
 
 import fedsim
-from fedsim.clients.gossip.merge import Row, Tensors, merge, moments
+from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge
 from fedsim.core import Layout, World
 from fedsim.graphs.topology import Regular
-from fedsim.strategies.peers.mixing import rows
+from fedsim.strategies.peers.mixing import build_mixing_rows
 
 VARIANTS: dict[str, dict[str, Any]] = {
     "plain": {"preset": "plain"},
@@ -103,21 +103,23 @@ def merging(count: int = 1000, repeats: int = 5) -> None:
     layout = Layout(
         ("a", "a.bias", "b", "b.bias", "c", "c.bias"), ((108, 64), (108,), (108, 108), (108,), (10, 108), (10,))
     )
-    tensors, nothing = Tensors.of(layout, "weights"), Tensors((), (), layout.size)
+    tensors, nothing = TensorSlices.from_layout(layout, "weights"), TensorSlices((), (), layout.size)
     graph = Regular(degree=8).graph(World(1, count), 1)
-    mixed = rows(graph.receivers, graph.senders, np.ones_like(graph.senders), graph.out_degrees[graph.senders], 1)
+    mixed = build_mixing_rows(
+        graph.receivers, graph.senders, np.ones_like(graph.senders), graph.out_degrees[graph.senders], 1
+    )
     models = np.random.default_rng(1).normal(size=(count, layout.size)).astype(np.float32)
     out = np.empty_like(models)
 
-    def once(parts: Tensors, correct: bool) -> tuple[float, float]:
+    def once(parts: TensorSlices, correct: bool) -> tuple[float, float]:
         began = process_time()
-        found = moments(models, parts)
+        found = compute_moments(models, parts)
         owned = process_time()
         made = []
         for k in range(count):
             entries = slice(mixed.starts[k], mixed.starts[k + 1])
             who, share = mixed.senders[entries], mixed.weights[entries]
-            made.append(Row(list(models[who]), found.means[who], found.variances[who], share, share))
+            made.append(MergeInputs(list(models[who]), found.means[who], found.variances[who], share, share))
         merge(made, out, parts, correct=correct)
         return process_time() - owned, owned - began
 

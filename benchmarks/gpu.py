@@ -65,7 +65,7 @@ def round_seconds(workload: Workload, device: str, rounds: int) -> list[str]:
 def rate(workload: Workload, lane: object, device: str, seconds: float) -> tuple[str, float, float]:
     """Return how the cohort was trained, examples a second (median over rounds), and peak device memory in GB."""
     trainer = Trainer(workload.model, replace(workload.work, lane=lane), workload.data(), 1, device)
-    params, stream = trainer.initial(), np.random.default_rng(1)
+    params, stream = trainer.create_initial_model(), np.random.default_rng(1)
     if device == "cuda":
         torch.cuda.reset_peak_memory_stats()
     taken: list[float] = []
@@ -73,7 +73,7 @@ def rate(workload: Workload, lane: object, device: str, seconds: float) -> tuple
     while perf_counter() < end or len(taken) < 3:
         cohort = np.sort(stream.choice(workload.clients, workload.cohort, replace=False))
         began = perf_counter()
-        examples = sum(int(result.examples.sum()) for result in trainer.lanes(params, cohort, len(taken) + 1))
+        examples = sum(int(result.examples.sum()) for result in trainer.train_lanes(params, cohort, len(taken) + 1))
         taken.append((perf_counter() - began) / examples)  # reading the losses has waited for the device
     memory = torch.cuda.max_memory_allocated() / 1e9 if device == "cuda" else 0.0
     return f"{trainer.plan.kernel}, {trainer.plan.lane} a lane", 1 / median(taken[1:]), memory
@@ -98,11 +98,11 @@ def study_lanes(device: str, runs: int, turns: int = 3) -> str:
     one = WORKLOADS["Q"]
     workload = replace(one, clients=runs * one.cohort)
     trainer = Trainer(workload.model, replace(workload.work, lane=workload.clients), workload.data(), 1, device)
-    starts = np.stack([trainer.initial(run) for run in range(runs)])
+    starts = np.stack([trainer.create_initial_model(run) for run in range(runs)])
     cohorts = np.arange(workload.clients).reshape(runs, one.cohort)
 
     def deltas(params: np.ndarray, clients: np.ndarray, round: int) -> np.ndarray:
-        return np.concatenate([lane.deltas for lane in trainer.lanes(params, clients, round)])
+        return np.concatenate([lane.deltas for lane in trainer.train_lanes(params, clients, round)])
 
     figures, same = [], True
     for round in range(1, turns + 2):

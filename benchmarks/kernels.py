@@ -15,7 +15,7 @@ from time import perf_counter
 import numpy as np
 
 from benchmarks.workloads import WORKLOADS, Workload
-from fedsim.clients.numerics import pin
+from fedsim.clients.numerics import pin_numerics
 from fedsim.clients.training import Trainer
 
 
@@ -27,7 +27,7 @@ def measure(workload: Workload, seconds: float) -> dict[str, float]:
         trainer = Trainer(workload.model, replace(workload.work, lane=lane), examples, seed=1)
         trainers[f"{trainer.plan.kernel}, {trainer.plan.lane} a lane" + " (auto)" * (lane == "auto")] = trainer
     rates: dict[str, list[float]] = {name: [] for name in trainers}
-    params = trainer.initial()
+    params = trainer.create_initial_model()
     stream = np.random.default_rng(1)
     end, round = perf_counter() + seconds * len(trainers), 0
     while perf_counter() < end or round < 4:
@@ -35,7 +35,7 @@ def measure(workload: Workload, seconds: float) -> dict[str, float]:
         cohort = np.sort(stream.choice(workload.clients, workload.cohort, replace=False))
         for name, one in trainers.items():
             began = perf_counter()
-            for result in one.lanes(params, cohort, round):
+            for result in one.train_lanes(params, cohort, round):
                 assert np.isfinite(result.losses).all()
             rates[name].append(len(cohort) / (perf_counter() - began))
     return {name: median(rate[1:]) for name, rate in rates.items()}
@@ -46,7 +46,7 @@ def main() -> None:
     parser.add_argument("workloads", nargs="*", metavar="W1 W2 W3")
     parser.add_argument("--seconds", type=float, default=2.0, help="seconds to measure each kernel")
     chosen = parser.parse_args()
-    print(" ".join(f"{key}={value}" for key, value in pin().items()))
+    print(" ".join(f"{key}={value}" for key, value in pin_numerics().items()))
     for name in chosen.workloads or WORKLOADS:
         for kernel, rate in measure(WORKLOADS[name], chosen.seconds).items():
             print(f"{name}  {kernel:28} {rate:10,.0f} client updates/s")

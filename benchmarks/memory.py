@@ -19,7 +19,7 @@ from statistics import median
 import fedsim
 from benchmarks.report import circumstances, save, table
 from benchmarks.workloads import WORKLOADS
-from fedsim.metrics.peak_rss import family
+from fedsim.metrics.peak_rss import list_process_tree
 
 ROUNDS = 20
 
@@ -39,7 +39,7 @@ def held(kind: str) -> tuple[int, int]:
 
     def look(round: int, _: object) -> None:
         if round == ROUNDS:
-            found.append(sum(map(proportional, family(os.getpid()))))
+            found.append(sum(map(proportional, list_process_tree(os.getpid()))))
 
     with tempfile.TemporaryDirectory() as folder:
         data = workload.write(Path(folder) / "data.npz")

@@ -18,7 +18,7 @@ from fedsim.metrics import METRICS, Event, RoundDone, RunStarted, columns
 from fedsim.metrics.recorder import Recorder
 from fedsim.metrics.rounds_csv import RoundsCsv
 from fedsim.store.database import Store
-from fedsim.store.sink import Database
+from fedsim.store.sink import DatabaseSink
 
 ROUND_S = 0.010
 COHORT = 100
@@ -75,14 +75,14 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         start: Event = RunStarted(run="bench", name="b", strategy="fedavg", seed=1, num_clients=COHORT, rounds=rounds)
-        with Recorder([Database(folder / "fedsim.db", folder / "spool.jsonl")]) as recorder:
+        with Recorder([DatabaseSink(folder / "fedsim.db", folder / "spool.jsonl")]) as recorder:
             recorder.emit(start)
             show("emit, store at rest", each(recorder.emit, events, ROUND_S))
             begin = time.perf_counter()
             recorder.flush()
             print(f"{'flush before a checkpoint':<44} {(time.perf_counter() - begin) * 1e3:14.2f} ms")
         (folder / "broken.db").write_text("no database, but long enough for the header of one" * 20)
-        with Recorder([Database(folder / "broken.db", folder / "spool.jsonl")]) as recorder:
+        with Recorder([DatabaseSink(folder / "broken.db", folder / "spool.jsonl")]) as recorder:
             recorder.emit(start)
             show("emit, store broken (spool)", each(recorder.emit, events[: rounds // 4], ROUND_S))
         names = columns([*events[0].values])

@@ -21,7 +21,7 @@ from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.schedules.file import write_schedule
-from fedsim.participation.schedules.statistics import summarise
+from fedsim.participation.schedules.statistics import summarize_process
 
 WORKS = ("nothing", "statistics", "hash", "write and replay", "markov", "markov, last round alone", "uniform", "cyclic")
 
@@ -37,7 +37,7 @@ def work(name: str, clients: int, rounds: int) -> str:
         "cyclic": Cyclic(probabilities=0.01),
     }
     if name in configs:
-        found = summarise(configs[name].process(world), rounds)
+        found = summarize_process(configs[name].process(world), rounds)
         return f"mean cohort {found.sizes.mean():,.1f}, mean gap {found.rounds and _mean_gap(found.gaps):.1f}"
     if name == "hash":
         return schedule_hash(bernoulli.process(world), rounds)[:16]

@@ -25,7 +25,7 @@ from playwright.sync_api import Browser, Page, sync_playwright
 
 from fedsim.cli import main as fedsim
 from fedsim.service.app import create_app
-from fedsim.service.listening import Server, listener
+from fedsim.service.listening import Server, open_listening_socket
 from fedsim.store.database import Store
 
 ROOT = Path(__file__).parents[1]
@@ -62,7 +62,7 @@ def files(folder: Path) -> Iterator[str]:
 @contextmanager
 def live(store: Store) -> Iterator[str]:
     """Serve the live page over loopback."""
-    with listener("127.0.0.1", 0) as opened:
+    with open_listening_socket("127.0.0.1", 0) as opened:
         server = Server(create_app(store))
         thread = threading.Thread(target=server.run, kwargs={"sockets": [opened]}, daemon=True)
         thread.start()

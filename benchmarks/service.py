@@ -24,7 +24,7 @@ import numpy as np
 from fedsim.cli import main as fedsim_command
 from fedsim.metrics import METRICS, RunEnded, RunStarted
 from fedsim.service.app import create_app
-from fedsim.service.listening import Server, listener
+from fedsim.service.listening import Server, open_listening_socket
 from fedsim.store import tags
 from fedsim.store.database import Store
 
@@ -110,7 +110,7 @@ def main() -> None:
         print(
             f"{given.runs} runs x {given.rounds} rounds: {size:.0f} MB, filled in {time.perf_counter() - begin:.0f} s"
         )
-        with Store(file, busy_s=10.0) as store, listener("127.0.0.1", 0) as opened:
+        with Store(file, busy_s=10.0) as store, open_listening_socket("127.0.0.1", 0) as opened:
             server = Server(create_app(store))
             thread = threading.Thread(target=server.run, kwargs={"sockets": [opened]}, daemon=True)
             thread.start()

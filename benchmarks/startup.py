@@ -64,9 +64,9 @@ def first_round(engine: str, began: float) -> None:
 
         asked = time.time()
         if engine == "ray":
-            from fedsim.backends.ray.session import session
+            from fedsim.backends.ray.session import open_ray_session
 
-            opening = session("local", 2)
+            opening = open_ray_session("local", 2)
         else:
             opening = nullcontext()
         with opening as opened:

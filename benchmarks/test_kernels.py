@@ -13,7 +13,7 @@ import pytest
 from fedsim.strategies.flower.sums import reduce
 
 from benchmarks.workloads import WORKLOADS
-from fedsim.clients.gossip.merge import Row, Tensors, merge, moments
+from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge
 from fedsim.clients.training import Trainer
 from fedsim.core import Layout, LinearSum, Reply, World
 from fedsim.metrics import RoundDone, RunStarted
@@ -28,11 +28,11 @@ Benchmark = Any
 @pytest.mark.parametrize("neighbours", [2, 8])
 def test_merge(benchmark: Benchmark, neighbours: int) -> None:
     layout = Layout(("a.weight", "a.bias", "b.weight", "b.bias"), ((200, 784), (200,), (10, 200), (10,)))
-    tensors = Tensors.of(layout, "weights")
+    tensors = TensorSlices.from_layout(layout, "weights")
     models = np.random.default_rng(0).standard_normal((neighbours + 1, layout.size)).astype(np.float32)
-    known = moments(models, tensors)
+    known = compute_moments(models, tensors)
     weights = np.full(neighbours + 1, 1 / (neighbours + 1))
-    row = Row(list(models), known.means, known.variances, weights, weights)
+    row = MergeInputs(list(models), known.means, known.variances, weights, weights)
     out = np.empty((1, layout.size), np.float32)
     merged = benchmark(lambda: merge([row], out, tensors, correct=True))
     assert (merged.factors > 1).all()
@@ -50,8 +50,8 @@ def test_reduce(benchmark: Benchmark, size: int) -> None:
 def test_lane_step(benchmark: Benchmark, name: str) -> None:
     workload = WORKLOADS[name]
     trainer = Trainer(workload.model, workload.work, workload.data(), 1)
-    params, cohort = trainer.initial(), np.arange(min(workload.cohort, trainer.plan.lane), dtype=np.int64)
-    results = benchmark(lambda: [lane.losses.sum() for lane in trainer.lanes(params, cohort, 1)])
+    params, cohort = trainer.create_initial_model(), np.arange(min(workload.cohort, trainer.plan.lane), dtype=np.int64)
+    results = benchmark(lambda: [lane.losses.sum() for lane in trainer.train_lanes(params, cohort, 1)])
     assert np.isfinite(results).all()
 
 

@@ -15,7 +15,7 @@ from time import monotonic
 from uuid import uuid4
 
 from fedsim.backends.ray.reaper import MARK as SESSION
-from fedsim.backends.ray.reaper import processes
+from fedsim.backends.ray.reaper import find_session_processes
 from fedsim.metrics.summary import read_summary
 
 MARK = "FEDSIM_TEST_MARK"
@@ -93,7 +93,11 @@ class Command:
             return
         found, until = [], monotonic() + 10.0
         while not found and monotonic() < until:  # Ray renames its processes as they work
-            found = [one for one in processes(self.session()) if NAMES[victim] in command_line(one).split(" ")[0]]
+            found = [
+                one
+                for one in find_session_processes(self.session())
+                if NAMES[victim] in command_line(one).split(" ")[0]
+            ]
         assert found, victim
         os.kill(found[0], signal.SIGKILL)
 

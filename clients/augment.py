@@ -28,7 +28,7 @@ PADDING = 4
 
 
 @dataclass(frozen=True)
-class Augment:
+class RoundAugmenter:
     """The augmentations of one round. `names` are keys of `AUGMENTATIONS` and are applied in the given order."""
 
     names: tuple[str, ...]

@@ -18,7 +18,7 @@ Integers = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True, eq=False)
-class Cuts:
+class BatchSizes:
     """The batch sizes of C clients over K steps, and totals derived from them. They are cached where they repeat.
 
     Attributes
@@ -39,7 +39,7 @@ class Cuts:
     alike: bool
 
     @classmethod
-    def made(cls, sizes: Integers) -> Cuts:
+    def from_sizes(cls, sizes: Integers) -> BatchSizes:
         """Compute the totals for batches of the given sizes."""
         return cls(
             sizes,
@@ -57,11 +57,11 @@ class Cuts:
         # Avoid dividing by 0; an empty batch is all padding anyway.
         return np.divide(inside, np.maximum(self.sizes, 1)[:, :, None], dtype=np.float32)
 
-    def at(self, places: Integers) -> Integers:
+    def select_clients(self, places: Integers) -> Integers:
         """Return the batch sizes of the clients at these indices, (len(places), K)."""
         return self.sizes.repeat(len(places), axis=0) if self.alike else self.sizes[places]
 
-    def of(self, place: int) -> list[int]:
+    def get_client_sizes(self, place: int) -> list[int]:
         """Return the batch sizes of the client at this index."""
         return [int(size) for size in self.sizes[0 if self.alike else place] if size]
 
@@ -78,7 +78,7 @@ class Batches:
     """
 
     positions: Integers
-    cuts: Cuts
+    cuts: BatchSizes
     round: int = 0
 
     @property
@@ -98,13 +98,13 @@ class Batches:
             return None
         return np.argsort(-self.cuts.steps, kind="stable")  # A stable sort keeps the order reproducible.
 
-    def at(self, order: Integers) -> Batches:
+    def select_clients(self, order: Integers) -> Batches:
         """Return the batches of the clients in another order."""
-        cuts = self.cuts if self.cuts.alike else Cuts.made(self.cuts.sizes[order])
+        cuts = self.cuts if self.cuts.alike else BatchSizes.from_sizes(self.cuts.sizes[order])
         return Batches(self.positions[order], cuts, self.round)
 
 
-def processed(work: LocalWork, counts: Integers) -> Integers:
+def count_processed_examples(work: LocalWork, counts: Integers) -> Integers:
     """Return how many examples clients with `counts` examples process in a round, without drawing the batches."""
     if work.epochs is not None:
         return _count_usable(work, counts) * work.epochs
@@ -142,13 +142,13 @@ def draw(
     starts, sizes, inside, first = _cut_streams(work, counts, carried if work.carry_batches else np.zeros_like(counts))
     whole = counts <= work.step_examples
     if whole.all():
-        return Batches(inside, Cuts.made(sizes), _get_first(round))
+        return Batches(inside, BatchSizes.from_sizes(sizes), _get_first(round))
     key = rng.digest(seed, "batches.carried") if work.carry_batches else rng.digest_rounds(seed, "batches", round)
     stream, heads = _draw_streams(key, clients, counts, (starts + sizes).max(axis=1), ~whole, first)
     positions = stream[starts[:, :, None] + inside + heads[:, None, None]]  # (C, K, B)
     if whole.any():
         positions = np.where(whole[:, None, None], inside, positions)  # Unshuffled clients have no stream.
-    return Batches(positions, Cuts.made(sizes), _get_first(round))
+    return Batches(positions, BatchSizes.from_sizes(sizes), _get_first(round))
 
 
 def _get_first(round: int | Integers) -> int:
@@ -171,11 +171,11 @@ def _draw_equal_sized(
 
 
 @lru_cache(maxsize=64)
-def _plan_one_client(work: LocalWork, count: int) -> tuple[Integers, Cuts, int]:
+def _plan_one_client(work: LocalWork, count: int) -> tuple[Integers, BatchSizes, int]:
     """For a client with `count` examples, return the stream indices (K, B), the batch sizes and the stream length."""
     starts, sizes, inside, _ = _cut_streams(work, np.array([count]), np.array([0]))
     places = inside[0] if count <= work.step_examples else starts[0, :, None] + inside[0]
-    return places, Cuts.made(sizes), int((starts + sizes).max(initial=0))
+    return places, BatchSizes.from_sizes(sizes), int((starts + sizes).max(initial=0))
 
 
 def _count_usable(work: LocalWork, counts: Integers) -> Integers:

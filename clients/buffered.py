@@ -20,11 +20,11 @@ from typing import Any
 import numpy as np
 
 from fedsim.clients.client_evaluation import compute_trained_models
-from fedsim.clients.custom.states import States
-from fedsim.clients.delivery import Delivery
+from fedsim.clients.custom.states import ClientStateStore
+from fedsim.clients.delivery import UpdateDelivery
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.memory import Memory
-from fedsim.clients.node import Node, Turn
+from fedsim.clients.node import Node, StartedTask
 from fedsim.clients.personal.state import PERSONAL
 from fedsim.clients.personal_evaluation import LAST_SEEN
 from fedsim.core import Failure, Reply, Task
@@ -41,11 +41,11 @@ ROUNDS_PER_REPEAT = 2**32
 """A repeated job draws its random numbers like a job of this many rounds later, which no run reaches."""
 
 
-class _StatesOfStep(States):
+class _StatesOfStep(ClientStateStore):
     """The states of custom training, of which each pass of a step sees the writes of the earlier passes."""
 
     def open_step(self, step: int) -> None:
-        """Start the transaction of a server step; see `States.open`."""
+        """Start the transaction of a server step; see `ClientStateStore.open`."""
         super().open(step)
 
     def open(self, round: int) -> Mapping[int, bytes]:
@@ -75,13 +75,13 @@ class BufferedNode(Node):
         """Return the number of jobs that can train ahead in one lane, or 0 if jobs must train when they arrive."""
         return self.trainer.group if UPDATES in self.memories and self.trainer.plan.lane > 1 else 0
 
-    def begin(self, task: Task) -> Turn:
+    def begin_task(self, task: Task) -> StartedTask:
         """Start a step. All its work is done in `finish`."""
         if task.buffered is None:
-            return super().begin(task)
-        return Turn(self, task, Delivery(self.trainer, None, task.params, _NOBODY, task.round), 0.0)
+            return super().begin_task(task)
+        return StartedTask(self, task, UpdateDelivery(self.trainer, None, task.params, _NOBODY, task.round), 0.0)
 
-    def finish(self, turn: Turn, lanes: Iterator[LaneResult] | None = None) -> Reply:
+    def finish_task(self, turn: StartedTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Train the jobs of a step, and return the requested sums over those that arrive."""
         began, task, work = perf_counter(), turn.task, turn.task.buffered
         assert work is not None, "a buffered server sends buffered work"
@@ -134,7 +134,7 @@ class BufferedNode(Node):
             for first in range(0, len(jobs), self.trainer.group):  # One lane at a time bounds the copies of models.
                 lane, here = jobs[first : first + self.trainer.group], clients[first : first + self.trainer.group]
                 order = work.orders.get(lane[0].version, NOTHING)
-                delivery = Delivery(
+                delivery = UpdateDelivery(
                     self.trainer,
                     None,
                     self._gather_models(lane, work.models),
@@ -151,7 +151,7 @@ class BufferedNode(Node):
     def _gather_models(self, jobs: Sequence[Assignment], models: Mapping[int, Parameters]) -> Parameters:
         """Return the jobs' starting model (d,) on the device, or one row for each job (C, d) if they differ."""
         if len({job.version for job in jobs}) == 1:
-            return self.device.cached("model", models[jobs[0].version])
+            return self.device.put_cached("model", models[jobs[0].version])
         return self.device.put(np.stack([models[job.version] for job in jobs]))
 
     def _keep_updates(self, starts: Parameters, clients: Ids, slots: Ids, lane: LaneResult) -> None:
@@ -211,14 +211,14 @@ class BufferedNode(Node):
         self._arriving_slots = {job.client: job.slot for job in jobs if stored}
         if stored:
             part = replace(part, order=NOTHING, struck=tuple(dict.fromkeys(part.struck)))
-        turn = self.begin(part if stored else _start_from_version(part, jobs[0], work))
+        turn = self.begin_task(part if stored else _start_from_version(part, jobs[0], work))
         if (faults := self.faults) is not None:
             turn.delivery.faults = lambda _, clients: faults(self._step, clients)
         if stored:
-            return super().finish(turn, self._read_updates(turn.delivery.alive, jobs))
+            return super().finish_task(turn, self._read_updates(turn.delivery.alive, jobs))
         if jobs[0].repeat:
             turn.delivery.given = partial(_add_draws, jobs, turn.delivery.given)
-        return super().finish(turn)
+        return super().finish_task(turn)
 
 
 _NOBODY: Ids = np.zeros(0, np.int64)

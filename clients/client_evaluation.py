@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.evaluation import Chunks, Evaluator, Runner
+from fedsim.clients.evaluation import ChunkResults, Evaluator, Runner
 from fedsim.clients.kernels import LaneResult
 from fedsim.core import ClientData, Examples, LocalWork, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
@@ -95,12 +95,12 @@ def measure_own_models(
     rows = np.broadcast_to(models, (len(clients), models.shape[-1]))
 
     def fine_tune(work: LocalWork) -> Iterator[Parameters]:
-        for lane in evaluator.personal_trainer(work).lanes(models, clients, round):
+        for lane in evaluator.personal_trainer(work).train_lanes(models, clients, round):
             yield from compute_trained_models(rows[clients.searchsorted(lane.clients)], lane)
 
     found = []
     for client, own in zip(clients, rows if fine_tuning is None else fine_tune(fine_tuning), strict=True):
-        found += evaluator.by_owner(own, _batches(evaluator, np.array([client])), check=False).results
+        found += evaluator.by_owner(own, _iterate_batches(evaluator, np.array([client])), check=False).results
     return found
 
 
@@ -113,23 +113,23 @@ def compute_trained_models(starts: Parameters, lane: LaneResult) -> Parameters:
     return models
 
 
-def _evaluate_batches(evaluator: Evaluator, chunks: range, params: Parameters, clients: Ids) -> Chunks:
-    return evaluator.by_owner(params, _batches(evaluator, clients, chunks))
+def _evaluate_batches(evaluator: Evaluator, chunks: range, params: Parameters, clients: Ids) -> ChunkResults:
+    return evaluator.by_owner(params, _iterate_batches(evaluator, clients, chunks))
 
 
 def _personalize_groups(
     evaluator: Evaluator, chunks: range, params: Parameters, groups: list[Ids], work: LocalWork, round: int
-) -> Chunks:
-    params = evaluator.arrays.cached("model", params)
+) -> ChunkResults:
+    params = evaluator.arrays.put_cached("model", params)
     found = [one for number in chunks for one in measure_own_models(evaluator, params, groups[number], work, round)]
-    return Chunks(found)  # Generators and buffers are reset for each client, so the chunks are independent.
+    return ChunkResults(found)  # Generators and buffers are reset for each client, so the chunks are independent.
 
 
 def _evaluated_data(evaluator: Evaluator) -> Any:
     return own_part(evaluator.data) or evaluator.data
 
 
-def _batches(evaluator: Evaluator, clients: Ids, chunks: range | None = None) -> Iterator[tuple[Examples, Ids]]:
+def _iterate_batches(evaluator: Evaluator, clients: Ids, chunks: range | None = None) -> Iterator[tuple[Examples, Ids]]:
     """Cut the clients' examples into batches, and yield those numbered in `chunks` (or all) with their owners."""
     data, size = _evaluated_data(evaluator), evaluator.batch_size
     counts = data.num_examples[clients]
@@ -160,13 +160,13 @@ def personal_work(work: LocalWork, epochs: int) -> LocalWork:
     return replace(work, local_steps=None, local_epochs=epochs, carry_batches=False, clip_update=None)
 
 
-def spread(name: str, values: Vector, better: str | None) -> dict[str, float]:
+def summarize_distribution(name: str, values: Vector, better: str | None) -> dict[str, float]:
     """Summarize the distribution of a metric over clients (M,), ignoring NaN.
 
     `sd` has denominator M, and quantiles are interpolated. `worst_decile` is the mean over the worst tenth of the
     clients, rounded up; if lower is better, these have the highest values.
 
-    >>> found = spread("client_accuracy", np.arange(20) / 20, "higher")
+    >>> found = summarize_distribution("client_accuracy", np.arange(20) / 20, "higher")
     >>> [f"{found['client_accuracy_' + key]:.3f}" for key in ("mean", "q10", "q50", "q90", "worst_decile")]
     ['0.475', '0.095', '0.475', '0.855', '0.025']
     """

@@ -18,7 +18,7 @@ class ClientTimeoutError(Exception):
 
 
 @contextmanager
-def deadline(seconds: float | None) -> Iterator[None]:
+def enforce_deadline(seconds: float | None) -> Iterator[None]:
     """Raise ClientTimeoutError inside this block when it takes longer than `seconds`; None sets no limit."""
     if seconds is None:
         yield

@@ -17,8 +17,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients import gpu
-from fedsim.clients.custom.kernel import Carried
-from fedsim.clients.deadline import ClientTimeoutError, deadline
+from fedsim.clients.custom.kernel import CustomWorkInputs
+from fedsim.clients.deadline import ClientTimeoutError, enforce_deadline
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
 from fedsim.core import Failure
@@ -37,7 +37,7 @@ METRIC_SUM_PREFIX, METRIC_COUNT_PREFIX = "told.", "telling."
 
 
 @dataclass(frozen=True)
-class Delivered:
+class DeliveryResult:
     """The failures of a round, the statistics of the clients that delivered, and the time spent training."""
 
     failures: tuple[Failure, ...]
@@ -46,12 +46,12 @@ class Delivered:
 
 
 @dataclass
-class Delivery:
+class UpdateDelivery:
     """One round of training for some clients.
 
     A client that raises an error, takes longer than `timeout_s` or delivers values that are not finite is reported as
     a failure and removed from its lane. The clients in `struck` have already failed and are not trained. For `kept`,
-    `foreign`, `given` and `buffers`, see `Trainer.lanes`.
+    `foreign`, `given` and `buffers`, see `Trainer.train_lanes`.
     """
 
     trainer: Trainer
@@ -62,7 +62,7 @@ class Delivery:
     kept: npt.NDArray[np.float32] | None = None
     timeout_s: float | None = field(default=None, kw_only=True)
     struck: Sequence[Failure] = field(default=(), kw_only=True)
-    foreign: Carried | None = field(default=None, kw_only=True)
+    foreign: CustomWorkInputs | None = field(default=None, kw_only=True)
     given: Callable[[Ids], Given] | None = field(default=None, kw_only=True)
     buffers: npt.NDArray[np.float32] | None = field(default=None, kw_only=True)
     _poisoned: Ids | None = field(default=None, init=False)
@@ -76,15 +76,15 @@ class Delivery:
         gone = [failure.client for failure in self.struck]
         alive = np.setdiff1d(self.clients, gone) if gone else self.clients
         if self.faults is not None and len(alive):
-            alive, self._poisoned = self._inject(self.faults, alive)
+            alive, self._poisoned = self._inject_faults(self.faults, alive)
         return alive
 
-    def run(self, take: Callable[[LaneResult], None], lanes: Iterator[LaneResult] | None = None) -> Delivered:
+    def run(self, take: Callable[[LaneResult], None], lanes: Iterator[LaneResult] | None = None) -> DeliveryResult:
         """Train the clients, and call `take` with each checked lane in ascending order of clients.
 
         Pass `lanes` if the clients in `alive` are trained elsewhere, together with those of other nodes.
         """
-        trained, train_s = self._trained(self.alive, lanes), 0.0
+        trained, train_s = self._train_lanes(self.alive, lanes), 0.0
         while True:
             began = perf_counter()  # Lanes train inside `next`, so this leaves out the time of `take`.
             lane = next(trained, None)
@@ -95,9 +95,9 @@ class Delivery:
             if len(good.clients):
                 take(good)
         self._failures.sort(key=lambda failure: failure.client)
-        return Delivered(tuple(self._failures), dict(self._statistics), train_s)
+        return DeliveryResult(tuple(self._failures), dict(self._statistics), train_s)
 
-    def _inject(self, faults: Faults, clients: Ids) -> tuple[Ids, Ids]:
+    def _inject_faults(self, faults: Faults, clients: Ids) -> tuple[Ids, Ids]:
         """Record the injected faults. Return the clients that still train, and those whose update becomes NaN."""
         struck = faults(self.round, clients)
         alive = np.ones(len(clients), bool)
@@ -107,7 +107,7 @@ class Delivery:
             alive &= ~lost
         return clients[alive], clients[alive & struck["nan"]]
 
-    def _trained(self, clients: Ids, ready: Iterator[LaneResult] | None) -> Iterator[LaneResult]:
+    def _train_lanes(self, clients: Ids, ready: Iterator[LaneResult] | None) -> Iterator[LaneResult]:
         """Train lane by lane.
 
         If a lane raises an error or times out, its clients are tried one at a time to find those that fail. The others
@@ -121,7 +121,11 @@ class Delivery:
                 lanes = self._lanes_of(group) if ready is None else ready
                 ready = None  # A generator that has raised cannot continue, so a retry trains new lanes.
                 while True:
-                    with nullcontext() if self.timeout_s is None else deadline(self._limit(len(group) - done)):
+                    with (
+                        nullcontext()
+                        if self.timeout_s is None
+                        else enforce_deadline(self._compute_time_limit(len(group) - done))
+                    ):
                         lane = next(lanes, None)
                     if lane is None:
                         break
@@ -131,32 +135,32 @@ class Delivery:
                 _raise_if_fatal(error)
                 rest = group[done:]  # The earlier lanes have been yielded.
                 if self.foreign is not None:  # Custom training runs one client at a time, so the next one failed.
-                    self._failures.append(_failure(int(rest[0]), error))
+                    self._failures.append(_describe_failure(int(rest[0]), error))
                     pending = [rest[1:], *pending]
                     continue
                 if len(rest) == 1:
-                    self._failures.append(_failure(int(rest[0]), error))
+                    self._failures.append(_describe_failure(int(rest[0]), error))
                     continue
                 # A trial has no side effects, because all randomness is keyed.
-                sound = [client for client in rest if self._trains(client)]
+                sound = [client for client in rest if self._try_training_alone(client)]
                 again = np.array(sound, np.int64)
                 # If the clients only fail together, they train one at a time.
                 pending = [*([again] if len(sound) < len(rest) else np.split(rest, len(rest))), *pending]
 
-    def _limit(self, left: int) -> float:
+    def _compute_time_limit(self, left: int) -> float:
         """Return how long the next lane may take."""
         assert self.timeout_s is not None, "only called with client.timeout_s"
         return self.timeout_s * max(1, min(left, self.trainer.group))  # A lane gets the time of all its clients.
 
-    def _trains(self, client: int) -> bool:
+    def _try_training_alone(self, client: int) -> bool:
         """Train one client as a trial. Return whether it succeeds, and record the failure if not."""
         try:
-            with deadline(self.timeout_s):
+            with enforce_deadline(self.timeout_s):
                 for _ in self._lanes_of(np.array([client], np.int64)):
                     continue
         except Exception as error:
             _raise_if_fatal(error)
-            self._failures.append(_failure(client, error))
+            self._failures.append(_describe_failure(client, error))
             return False
         return True
 
@@ -165,13 +169,13 @@ class Delivery:
         beside: dict[str, Any] = {"given": self.given, "foreign": self.foreign}
         beside = {name: one for name, one in beside.items() if one is not None}
         if self.params.ndim == 1 and self.kept is None and self.buffers is None:
-            return self.trainer.lanes(self.params, group, self.round, **beside)
+            return self.trainer.train_lanes(self.params, group, self.round, **beside)
         places = np.searchsorted(self.clients, group)
         if self.buffers is not None:
             beside["buffers"] = self.buffers[places]
         starts = self.params if self.params.ndim == 1 else self.params[places]
         kept = None if self.kept is None else self.kept[places]
-        return self.trainer.lanes(starts, group, self.round, kept, **beside)
+        return self.trainer.train_lanes(starts, group, self.round, kept, **beside)
 
     def _check(self, lane: LaneResult, poisoned: Ids | None) -> LaneResult:
         """Keep only the finite updates of the right length, and add them to the statistics."""
@@ -187,7 +191,7 @@ class Delivery:
         squares = np.asarray(np.einsum("ij,ij->i", deltas, deltas, dtype=np.float64))
         square = float(squares.sum())
         if lane.buffers is not None or not isfinite(square):
-            lane, squares = self._finite(lane, squares)
+            lane, squares = self._keep_finite_updates(lane, squares)
             square = float(squares.sum())
         statistics = self._statistics
         statistics["clients"] += len(lane.clients)
@@ -201,7 +205,7 @@ class Delivery:
                 statistics[f"{METRIC_COUNT_PREFIX}{name}"] += 1.0
         return lane
 
-    def _finite(self, lane: LaneResult, squares: Vector) -> tuple[LaneResult, Vector]:
+    def _keep_finite_updates(self, lane: LaneResult, squares: Vector) -> tuple[LaneResult, Vector]:
         """Return the part of a lane whose updates and buffers are finite, and record the others as failures."""
         finite = np.isfinite(squares)
         if lane.buffers is not None:
@@ -212,11 +216,13 @@ class Delivery:
             moved = lane.deltas[place]
             if lane.buffers is not None:
                 moved = np.concatenate([moved, lane.buffers[place]])
-            self._failures.append(Failure(int(lane.clients[place]), "non-finite", self._locate(np.asarray(moved))))
+            self._failures.append(
+                Failure(int(lane.clients[place]), "non-finite", self._locate_nonfinite_entries(np.asarray(moved)))
+            )
         kept = np.flatnonzero(finite)
         return lane.at(kept), squares[kept]
 
-    def _locate(self, delta: npt.NDArray[np.float32]) -> str:
+    def _locate_nonfinite_entries(self, delta: npt.NDArray[np.float32]) -> str:
         """Describe how many entries of an update are not finite, and where the first one is."""
         layout = self.trainer.layout
         names, offsets = layout.names + layout.buffers.names, (0, *accumulate(layout.sizes + layout.buffers.sizes))
@@ -231,11 +237,11 @@ def _raise_if_fatal(error: Exception) -> None:
     """Raise an error that is not the fault of a client, such as running out of GPU memory."""
     if isinstance(error, (*gpu.FATAL, ExampleError)):
         raise error
-    if clear := gpu.explain(error, "while training"):
+    if clear := gpu.explain_gpu_error(error, "while training"):
         raise clear from error
 
 
-def _failure(client: int, error: Exception) -> Failure:
+def _describe_failure(client: int, error: Exception) -> Failure:
     """Describe a client's error: one line with the user's file and line number, followed by the traceback."""
     if isinstance(error, ClientTimeoutError):
         return Failure(int(client), "timeout", str(error))

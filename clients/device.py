@@ -72,7 +72,7 @@ class ArrayDevice:
             return array
         return as_array(upload(array, self.device))
 
-    def cached(self, name: str, array: Array) -> Array:
+    def put_cached(self, name: str, array: Array) -> Array:
         """Like `put`, but reuse the last upload under `name` if the values are the same. Do not write to the result.
 
         All nodes of a host, and the evaluation before them, thus share one upload of the model. Values are compared
@@ -177,12 +177,12 @@ class DeviceArray(NDArrayOperatorsMixin):
         return f"DeviceArray({self.tensor!r})"
 
     def __getitem__(self, key: Any) -> DeviceArray:
-        return DeviceArray(self.tensor[self._index(key)])
+        return DeviceArray(self.tensor[self._convert_index(key)])
 
     def __setitem__(self, key: Any, value: Any) -> None:
         # Kernels allocate in inference mode, and only in that mode can their tensors be modified.
         with torch.inference_mode():
-            self.tensor[self._index(key)] = self.operand(value, self.dtype)
+            self.tensor[self._convert_index(key)] = self.convert_operand(value, self.dtype)
 
     def __array__(self, dtype: npt.DTypeLike | None = None, copy: bool | None = None) -> Array:
         return np.asarray(self.tensor.cpu().numpy(), dtype)
@@ -202,7 +202,7 @@ class DeviceArray(NDArrayOperatorsMixin):
         function = _UFUNCS.get(ufunc) if method == "__call__" and options.keys() <= {"out"} else None
         if function is not None and not isinstance(out, np.ndarray):
             *dtypes, _ = ufunc.resolve_dtypes((*map(_dtype_or_weak, inputs), None))
-            result = DeviceArray(function(*map(self.operand, inputs, dtypes)))
+            result = DeviceArray(function(*map(self.convert_operand, inputs, dtypes)))
         elif isinstance(out, DeviceArray):
             result = getattr(ufunc, method)(
                 *_copy_to_numpy(inputs), **_copy_to_numpy(options) | {"out": np.asarray(out)}
@@ -220,7 +220,7 @@ class DeviceArray(NDArrayOperatorsMixin):
             return function(*_copy_to_numpy(args), **_copy_to_numpy(kwargs))
         return DeviceArray(result) if isinstance(result, Tensor) else result
 
-    def operand(self, value: Any, dtype: npt.DTypeLike) -> Tensor:
+    def convert_operand(self, value: Any, dtype: npt.DTypeLike) -> Tensor:
         """Return an array or a number as a tensor of `dtype` on this array's device."""
         wanted, device = _TORCH_DTYPES[np.dtype(dtype)], self.tensor.device
         if isinstance(value, DeviceArray):
@@ -230,11 +230,11 @@ class DeviceArray(NDArrayOperatorsMixin):
             return torch.full((), array.astype(dtype).item(), dtype=wanted, device=device)
         return upload(array if array.dtype in _TORCH_DTYPES else array.astype(dtype), device).to(wanted)
 
-    def _index(self, key: Any) -> Any:
+    def _convert_index(self, key: Any) -> Any:
         if isinstance(key, int | slice):
             return key
         if isinstance(key, tuple):
-            return tuple(map(self._index, key))
+            return tuple(map(self._convert_index, key))
         if isinstance(key, DeviceArray):
             return key.tensor
         if isinstance(key, np.integer):
@@ -243,9 +243,13 @@ class DeviceArray(NDArrayOperatorsMixin):
             return key
         index = np.asarray(key)
         if index.dtype != np.bool_:
-            return self.operand(index, np.int64)
+            return self.convert_operand(index, np.int64)
         # With a mask, the CPU would have to wait for the GPU to learn the shape of the result.
-        return self.operand(np.flatnonzero(index), np.int64) if index.ndim == 1 else self.operand(index, np.bool_)
+        return (
+            self.convert_operand(np.flatnonzero(index), np.int64)
+            if index.ndim == 1
+            else self.convert_operand(index, np.bool_)
+        )
 
 
 def _dtype_or_weak(value: Any) -> Any:
@@ -299,12 +303,14 @@ _UFUNCS: dict[np.ufunc, Callable[..., Tensor]] = {
 
 def _promote_operands(like: DeviceArray, values: Sequence[Any]) -> list[Tensor]:
     dtype = np.result_type(*(value if type(value) in (int, float) else _dtype_or_weak(value) for value in values))
-    return [like.operand(value, dtype) for value in values]
+    return [like.convert_operand(value, dtype) for value in values]
 
 
 def _where(like: DeviceArray, condition: Any, *choices: Any) -> Any:
     return (
-        torch.where(like.operand(condition, np.bool_), *_promote_operands(like, choices)) if choices else NotImplemented
+        torch.where(like.convert_operand(condition, np.bool_), *_promote_operands(like, choices))
+        if choices
+        else NotImplemented
     )
 
 
@@ -343,8 +349,8 @@ def _sum_by_bin(like: DeviceArray, bins: Any, weights: Any = None, minlength: in
     """Sum weights by bin. Unlike NumPy, this requires `minlength` to cover all bins, which saves a synchronization."""
     if weights is None or not minlength:
         return NotImplemented
-    values = like.operand(weights, np.float64)
-    return values.new_zeros(minlength).index_add_(0, like.operand(bins, np.int64), values)
+    values = like.convert_operand(weights, np.float64)
+    return values.new_zeros(minlength).index_add_(0, like.convert_operand(bins, np.int64), values)
 
 
 def _compute_einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: npt.DTypeLike | None = None) -> Any:
@@ -352,7 +358,7 @@ def _compute_einsum(like: DeviceArray, subscripts: str, *operands: Any, dtype: n
     dtypes = [_dtype_or_weak(operand) for operand in operands]
     if subscripts not in ("i,ij->j", "ij,ij->i") or (dtype or np.result_type(*dtypes)) != np.float64:
         return NotImplemented
-    one, other = map(like.operand, operands, dtypes)
+    one, other = map(like.convert_operand, operands, dtypes)
     columns = max(1, FLOAT64_BYTES // (8 * max(1, len(other))))
     parts = torch.split(other, columns, 1)
     if subscripts == "i,ij->j":

@@ -22,8 +22,8 @@ from fedsim.clients import gpu
 from fedsim.clients.device import ArrayDevice
 from fedsim.clients.evaluation_batch import choose_batch_size, measure_example_bytes
 from fedsim.clients.kernels.convolution import choose_forward
-from fedsim.clients.kernels.feed import fresh, shared
-from fedsim.clients.numerics import pin
+from fedsim.clients.kernels.feed import as_readonly_tensor, copy_to_tensor
+from fedsim.clients.numerics import pin_numerics
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData, Examples, FedsimError, Layout, LocalWork, ScenarioError, Targets, rng
 from fedsim.core.contracts import Ids, Parameters, Vector
@@ -32,11 +32,11 @@ from fedsim.data import QuadraticData
 from fedsim.models import Model
 from fedsim.models.modules import generators
 from fedsim.models.modules.activations import measure_forward_bytes
-from fedsim.models.modules.buffers import Held
-from fedsim.models.modules.building import build, layout, trained
+from fedsim.models.modules.buffers import ModuleBuffers
+from fedsim.models.modules.building import build, build_layout, list_trainable
 from fedsim.models.modules.frozen_memory import share_frozen
-from fedsim.models.modules.output_check import called, refuse_counting, usable
-from fedsim.plugins.errors import failed, place_of_error
+from fedsim.models.modules.output_check import check_output, describe_model, refuse_counting
+from fedsim.plugins.errors import place_of_error, wrap_user_error
 from fedsim.plugins.randomness import no_unseeded
 from fedsim.task import LearningTask, TaskMetric
 from fedsim.task.metric import Measured
@@ -45,7 +45,7 @@ _KEY = 1
 
 
 @dataclass(frozen=True)
-class Chunks:
+class ChunkResults:
     """The results of some consecutive chunks of a job.
 
     `independent` is False if a chunk could have affected the next: the model drew random numbers or changed its
@@ -56,7 +56,7 @@ class Chunks:
     independent: bool = True
 
 
-Job = Callable[["Evaluator", range], Chunks]
+Job = Callable[["Evaluator", range], ChunkResults]
 """Computes some chunks of an evaluation with the evaluator of the process that runs it. It must be picklable."""
 Runner = Callable[[Job, int], list[Any]]
 """Runs a job with a given number of chunks, here or on hosts, and returns the results in order."""
@@ -94,13 +94,13 @@ class Evaluator:
     ) -> None:
         self.arrays = ArrayDevice(device) if isinstance(device, str) else device
         self._device = self.arrays.device
-        pin(str(self._device))
+        pin_numerics(str(self._device))
         self.data, self._config, self._seed = data, config, seed
         self._batch_size, self._sized_for = batch_size, sized_for or str(self._device)
         self._quadratic = None
         if isinstance(data, QuadraticData):
             assert weights is not None, "the objective of a quadratic problem depends on the clients' weights"
-            self._quadratic = Objective(data, weights)
+            self._quadratic = QuadraticObjective(data, weights)
             return
         if data.test is None or not len(data.test):
             raise ScenarioError("data: no examples are held out, so the global model cannot be evaluated")
@@ -112,11 +112,11 @@ class Evaluator:
         outputs, fields = self._loss.outputs(targets), find_fields(data)
         module = build(config, data.input_shape, outputs, seed, tokens=targets.integers, fields=fields)
         share_frozen(module.eval(), self._device)  # A layer may merge its weights when it enters eval mode.
-        self._module, self._name = module.to(self._device), called(config, module)
+        self._module, self._name = module.to(self._device), describe_model(config, module)
         self._forward = choose_forward(self._module, kernel, data.input_shape)
-        self._layout = layout(self._module, config.buffer_mode)
+        self._layout = build_layout(self._module, config.buffer_mode)
         self._custom = config.brought or self._loss.brought  # Only user code can draw random numbers in eval mode.
-        self._held = Held.of(self._module, config.buffer_mode) if config.brought else None
+        self._held = ModuleBuffers.from_module(self._module, config.buffer_mode) if config.brought else None
         self._resident: dict[int, tuple[Tensor, Tensor]] = {}
         self._personal: tuple[LocalWork, Trainer] | None = None
 
@@ -125,7 +125,7 @@ class Evaluator:
         """The number of examples in a batch. It affects the last bits of the loss, so all hosts use the driver's."""
         if self._batch_size is not None:
             return self._batch_size
-        x = fresh(self._test.x[:2], self._device)
+        x = copy_to_tensor(self._test.x[:2], self._device)
         if self._config.trained_by == "sequential":  # A pretrained model is slow, and one full-length row is enough.
             return choose_batch_size(measure_forward_bytes(self._module, torch.ones_like(x[:1])), self._sized_for)
         return choose_batch_size(measure_example_bytes(self._module, x), self._sized_for)
@@ -150,11 +150,11 @@ class Evaluator:
         # The targets must differ, or a loss that mixes up the examples would go unnoticed.
         others = (self._test.y != self._test.y[0]).reshape(len(self._test), -1).any(1)
         two = [0, int(others.argmax()) or min(1, len(self._test) - 1)]
-        x, y = (fresh(array[two], self._device) for array in (self._test.x, self._test.y))
-        with torch.no_grad(), generators.kept(self._device):
+        x, y = (copy_to_tensor(array[two], self._device) for array in (self._test.x, self._test.y))
+        with torch.no_grad(), generators.restoring_generators(self._device):
             with no_unseeded():
-                output = usable(self._module(x), self._name)
-            generators.turn(_KEY, self._device)
+                output = check_output(self._module(x), self._name)
+            generators.seed_from_key(_KEY, self._device)
             kept = self._loss.remembered()
             try:
                 each = self._loss.of(output, y)
@@ -195,7 +195,7 @@ class Evaluator:
         """Run all chunks of a job in this process; see `Runner`."""
         return job(self, range(count)).results
 
-    def run_on_host(self, job: Job, chunks: range) -> Chunks:
+    def run_on_host(self, job: Job, chunks: range) -> ChunkResults:
         """Run some chunks of a job, and convert errors to those that the driver can report.
 
         Raises
@@ -204,39 +204,41 @@ class Evaluator:
         PluginError : user code raised an error.
         """
         try:
-            with gpu.explained("while evaluating"):
+            with gpu.explaining_gpu_errors("while evaluating"):
                 return job(self, chunks)
         except FedsimError:
             raise
         except Exception as error:
             if not place_of_error(error):
                 raise
-            raise failed("evaluation", error) from error
+            raise wrap_user_error("evaluation", error) from error
 
-    def among(self, weights: Vector) -> Evaluator:
+    def for_cluster(self, weights: Vector) -> Evaluator:
         """Return the evaluator for a cluster with the client `weights` (N,). Only quadratic objectives use them."""
         if self._quadratic is None:
             return self
         other = copy(self)  # A shallow copy shares the data.
-        other._quadratic = Objective(self._quadratic.data, weights)
+        other._quadratic = QuadraticObjective(self._quadratic.data, weights)
         return other
 
-    def by_owner(self, params: Parameters, batches: Iterable[tuple[Examples, Ids]], *, check: bool = True) -> Chunks:
+    def by_owner(
+        self, params: Parameters, batches: Iterable[tuple[Examples, Ids]], *, check: bool = True
+    ) -> ChunkResults:
         """Measure the task's first metric on batches of examples (B,), each given with the clients (B,) that own them.
 
         The results are pairs of a client and its measurement; a client that spans batches appears more than once.
         `check=False` skips the test of whether the batches were independent.
         """
         found: list[tuple[int, Measured]] = []
-        with self._holding(params) as independent:
+        with self._loaded_model(params) as independent:
             for examples, owners in batches:
-                y = fresh(examples.y, self._device)
-                output = self._forward(fresh(examples.x, self._device))
+                y = copy_to_tensor(examples.y, self._device)
+                output = self._forward(copy_to_tensor(examples.x, self._device))
                 cuts = [0, *(np.flatnonzero(np.diff(owners)) + 1).tolist(), len(owners)]
                 for first, last in pairwise(cuts):
                     read = self._loss.read(output[first:last], y[first:last])
                     found.append((int(owners[first]), self._metrics[0].measure(*read)))
-            return Chunks(found, check and independent())
+            return ChunkResults(found, check and independent())
 
     def personal_trainer(self, work: LocalWork) -> Trainer:
         """Return the trainer that fine-tunes the model for personal evaluation. Its batches have their own seed."""
@@ -248,10 +250,10 @@ class Evaluator:
             self._personal = work, trainer.with_work(work, seed)
         return self._personal[1]
 
-    def _test_batches(self, chunks: range, params: Parameters) -> Chunks:
+    def _test_batches(self, chunks: range, params: Parameters) -> ChunkResults:
         """Return the summed loss with its weight, and the metrics' measurements, for some test batches; see `Job`."""
         losses, measured = [], []
-        with self._holding(params) as independent:
+        with self._loaded_model(params) as independent:
             for number in chunks:
                 x, y = self._test_batch(number)
                 output = self._forward(x)
@@ -260,14 +262,14 @@ class Evaluator:
                 read = self._loss.read(output, y)
                 measured.append([metric.measure(*read) for metric in self._metrics])
                 del x, output, read  # Free large images and logits before the next batch is computed.
-            return Chunks([*zip(torch.stack(losses).tolist(), measured, strict=True)], independent())
+            return ChunkResults([*zip(torch.stack(losses).tolist(), measured, strict=True)], independent())
 
     def _test_batch(self, number: int) -> tuple[Tensor, Tensor]:
         """Return a batch of the test set in new tensors. It stays on a GPU for later evaluations if there is room."""
         if number not in self._resident:
             rows = slice(number * self.batch_size, (number + 1) * self.batch_size)
             x, y = self._test.x[rows], self._test.y[rows]
-            batch = fresh(x, self._device), fresh(y, self._device)
+            batch = copy_to_tensor(x, self._device), copy_to_tensor(y, self._device)
             if not self.arrays.has_free_memory(0):  # The batch is already allocated.
                 return batch
             self._resident[number] = batch
@@ -275,40 +277,40 @@ class Evaluator:
         return features.clone(), targets.clone()  # A custom model may modify its input.
 
     @contextmanager
-    def _holding(self, params: Parameters) -> Iterator[Callable[[], bool]]:
+    def _loaded_model(self, params: Parameters) -> Iterator[Callable[[], bool]]:
         """Load a model (d + b,) into the module, turn off gradients, and key the global random generators.
 
         Yields a function that returns whether generators and buffers are still as they were at the start.
         """
         key = rng.digest(self._seed, "draws")
-        with torch.no_grad(), generators.kept(self._device) if self._custom else nullcontext():
+        with torch.no_grad(), generators.restoring_generators(self._device) if self._custom else nullcontext():
             if self._custom:
-                generators.turn(key, self._device)
-            flat = shared(self.arrays.cached("model", params), self._device)
+                generators.seed_from_key(key, self._device)
+            flat = as_readonly_tensor(self.arrays.put_cached("model", params), self._device)
             *parts, buffers = torch.split(flat, [*self._layout.sizes, len(flat) - self._layout.size])
             if self._held is not None:
                 self._held.load(buffers)
-            for weight, part in zip(trained(self._module), parts, strict=True):
+            for weight, part in zip(list_trainable(self._module), parts, strict=True):
                 weight.copy_(part.view(weight.shape))
 
             def unchanged() -> bool:
                 if self._custom and generators.drawn_since(key, self._device):
                     return False
-                return self._held is None or not self._held.moved(buffers)
+                return self._held is None or not self._held.find_changed(buffers)
 
             yield unchanged
 
 
-def reported(found: Mapping[str, float]) -> dict[str, float]:
+def rename_to_metrics(found: Mapping[str, float]) -> dict[str, float]:
     """Rename the results of an evaluation to the metric names that a run reports.
 
-    >>> reported({"loss": 0.5, "r2": 0.9}), reported({"loss": 0.5, "distance": 2.0})
+    >>> rename_to_metrics({"loss": 0.5, "r2": 0.9}), rename_to_metrics({"loss": 0.5, "distance": 2.0})
     ({'test_loss': 0.5, 'test_r2': 0.9}, {'test_loss': 0.5, 'distance': 2.0})
     """
     return {name if name == "distance" else f"test_{name}": float(value) for name, value in found.items()}
 
 
-class Objective:
+class QuadraticObjective:
     """The exact objective sum_i a_i curvature_i / 2 ||w - c_i||^2 and its optimum."""
 
     def __init__(self, data: QuadraticData, weights: Vector) -> None:

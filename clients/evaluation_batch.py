@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from fedsim.models.modules import generators
 from fedsim.models.modules.activations import measure_forward_bytes
-from fedsim.models.modules.trial import preserved
+from fedsim.models.modules.trial import restoring_module
 
 USUAL_ROWS = 512
 USUAL_BYTES = 512 << 20
@@ -37,7 +37,7 @@ def measure_example_bytes(module: nn.Module, x: Tensor) -> int:
 
     The module is in eval mode, and is unchanged afterward.
     """
-    with generators.kept(x.device), preserved(module):
+    with generators.restoring_generators(x.device), restoring_module(module):
         found = measure_forward_bytes(module, x.clone())
         if not x.is_floating_point():
             # Padding may be trimmed from token ids, so also measure rows of full length. A model may reject them.

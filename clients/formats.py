@@ -63,7 +63,7 @@ def from_int8(stored: npt.NDArray[np.uint8]) -> Rows:
     return stored[:, SCALE_BYTES:].view(np.int8) * scales[:, None]
 
 
-class Format:
+class StorageFormat:
     """Encodes and decodes rows of `size` numbers. `kind` is the dtype in memory, `saved_kind` the dtype in files."""
 
     def __init__(self, dtype: MemoryType, size: int, seed: int, name: str) -> None:
@@ -92,11 +92,11 @@ class Format:
             return stored
         return from_bfloat16(stored) if self.dtype == "bfloat16" else from_int8(stored)
 
-    def rounded(self, rows: Rows, clients: Ids, round: int) -> Rows:
+    def round_trip(self, rows: Rows, clients: Ids, round: int) -> Rows:
         """Return rows (C, d) as they will be read back after storing."""
         return self.decode(self.encode(rows, clients, round))
 
 
 def row_bytes(size: int, dtype: MemoryType) -> int:
     """Return the bytes of one client's stored vector of `size` parameters."""
-    return Format(dtype, size, 0, "").row_bytes
+    return StorageFormat(dtype, size, 0, "").row_bytes

@@ -41,7 +41,7 @@ def why_unusable() -> str | None:
     return f"{cause}; check that `nvidia-smi` shows a driver for CUDA {torch.version.cuda}{selected}"
 
 
-def require() -> None:
+def require_cuda() -> None:
     """Raise CapacityError, with the cause, if this process cannot use CUDA."""
     cause = why_unusable()
     if cause is not None:
@@ -51,19 +51,19 @@ def require() -> None:
         )
 
 
-def present() -> bool:
-    """Return whether this machine has a GPU. Unlike `visible`, this does not initialize CUDA."""
+def has_gpu() -> bool:
+    """Return whether this machine has a GPU. Unlike `list_visible_gpus`, this does not initialize CUDA."""
     return torch.cuda.device_count() > 0
 
 
-def visible() -> list[str]:
+def list_visible_gpus() -> list[str]:
     """Return the usable GPUs of this machine, each as the value of CUDA_VISIBLE_DEVICES that selects it."""
     count = 0 if why_unusable() else torch.cuda.device_count()
     listed = os.environ.get("CUDA_VISIBLE_DEVICES")
     return [str(index) for index in range(count)] if listed is None else listed.replace(" ", "").split(",")[:count]
 
 
-def name() -> str:
+def get_gpu_name() -> str:
     """Return the model name of the GPU that this process uses."""
     return torch.cuda.get_device_name()
 
@@ -73,7 +73,7 @@ def total_bytes() -> int:
     return int(torch.cuda.get_device_properties(torch.cuda.current_device()).total_memory)
 
 
-def explain(error: BaseException, doing: str = "") -> FedsimError | None:
+def explain_gpu_error(error: BaseException, doing: str = "") -> FedsimError | None:
     """Return a clear error if `error`, or an error that caused it, is a known GPU failure; otherwise return None.
 
     `doing` says what ran, such as "while loading the model".
@@ -98,7 +98,7 @@ def explain(error: BaseException, doing: str = "") -> FedsimError | None:
             )
         if "no kernel image is available" in text:
             return CapacityError(
-                f"engine.device: PyTorch {torch.__version__} has no kernels for {name()}, only for "
+                f"engine.device: PyTorch {torch.__version__} has no kernels for {get_gpu_name()}, only for "
                 f"{', '.join(torch.cuda.get_arch_list())}; install a build of PyTorch that supports this GPU"
             )
         cause = cause.__cause__ or (cause.__context__ if cause.__suppress_context__ else None)
@@ -106,12 +106,12 @@ def explain(error: BaseException, doing: str = "") -> FedsimError | None:
 
 
 @contextmanager
-def explained(doing: str = "") -> Iterator[None]:
-    """Replace a known GPU failure inside the block with the error that `explain` returns."""
+def explaining_gpu_errors(doing: str = "") -> Iterator[None]:
+    """Replace a known GPU failure inside the block with the error that `explain_gpu_error` returns."""
     try:
         yield
     except Exception as error:
-        clear = explain(error, doing)
+        clear = explain_gpu_error(error, doing)
         if clear is None:
             raise
         raise clear from error

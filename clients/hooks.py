@@ -24,7 +24,7 @@ from fedsim.plugins.extension_point import given_to
 
 
 @dataclass(frozen=True, eq=False)
-class _Begun:
+class _StartedLane:
     """A lane's state before training, and the shift that each hook added to its gradients."""
 
     clients: Ids
@@ -32,7 +32,7 @@ class _Begun:
     shifts: Sequence[Rows | None]
 
 
-class Halves:
+class ClientHooks:
     """The client hooks (`ClientHalf`) of one node, with their memories."""
 
     def __init__(self, halves: Sequence[ClientHalf], trainer: Trainer, memories: Mapping[str, Memory]) -> None:
@@ -40,23 +40,23 @@ class Halves:
         self.there = bool(halves)
         self._needs_gradients = any(half.gradients for half in halves)
         self._needs_fisher = any(half.informed for half in halves)
-        self._begun: dict[int, _Begun] = {}
-        self._last: _Begun | None = None
+        self._begun: dict[int, _StartedLane] = {}
+        self._last: _StartedLane | None = None
         self.names = tuple(name for half in halves for name in half.memories)
         assert len(set(self.names)) == len(self.names), f"two client hooks use the same memory: {self.names}"
 
-    def given(self, task: Task) -> Callable[[Ids], Given] | None:
+    def make_input_builder(self, task: Task) -> Callable[[Ids], Given] | None:
         """Return a function that calls the `begin` hooks for a lane's clients; None for plain training."""
         self._begun, self._last = {}, None
         if not self.parts and task.order.empty:
             return None
 
         def given(clients: Ids) -> Given:
-            lane = self._before(task, clients)
+            lane = self._build_hook_inputs(task, clients)
             parts = [half.begin(given_to(half, lane)) for half in self.parts]
             if len(clients):
                 # Several lanes can begin before one ends. Their first clients tell them apart.
-                self._begun[int(clients[0])] = _Begun(clients, lane, [part.shift for part in parts])
+                self._begun[int(clients[0])] = _StartedLane(clients, lane, [part.shift for part in parts])
             shifts = [part.shift for part in parts if part.shift is not None]
             starts = [part.start for part in parts if part.start is not None]
             assert len(starts) <= 1, "only one client hook can set the starting parameters"
@@ -65,14 +65,16 @@ class Halves:
             )
             start = _cast_to_float32(starts[0]) if starts else None
             pace = next((part.pace for part in parts if part.pace is not None), None)
-            if pace is not None and (last := gpu_tensor(pace.last)) is not None:  # `Pacing` passes it to PyTorch.
+            if (
+                pace is not None and (last := gpu_tensor(pace.last)) is not None
+            ):  # `AdaptiveRates` passes it to PyTorch.
                 pace = replace(pace, last=cast(Array, last))
             relative = any(part.relative for part in parts)
             return Given(shift, start, task.order.pull, task.order.rate, pace=pace, relative=relative)
 
         return given
 
-    def made(self, task: Task, lane: LaneResult, computed: Rows) -> dict[str, Rows]:
+    def call_remember_hooks(self, task: Task, lane: LaneResult, computed: Rows) -> dict[str, Rows]:
         """Call the `remember` hooks for a trained lane, and return their vectors (C, d) by name, in float32.
 
         `computed` holds the updates before compression, and `lane.deltas` those that the server has decoded.
@@ -80,12 +82,12 @@ class Halves:
         if not self.parts:
             return {}
         begun = self._begun.pop(int(lane.clients[0]), None)
-        if begun is None or not _same(begun.clients, lane.clients):  # A client of the lane has failed.
-            begun = _Begun(lane.clients, self._before(task, lane.clients), [None] * len(self.parts))
+        if begun is None or not _are_equal(begun.clients, lane.clients):  # A client of the lane has failed.
+            begun = _StartedLane(lane.clients, self._build_hook_inputs(task, lane.clients), [None] * len(self.parts))
         self._last, before, shifts = begun, begun.before, begun.shifts
-        way = task.order.rate * self._trainer.way(task.round, lane.steps)
+        way = task.order.rate * self._trainer.compute_effective_step_size(task.round, lane.steps)
         trained = task.params, lane.deltas, lane.clients, lane.personal
-        fisher = self._trainer.fisher(*trained) if self._needs_fisher else None
+        fisher = self._trainer.compute_fisher(*trained) if self._needs_fisher else None
         found: dict[str, Rows] = {}
         sent = {one.vector for one in task.sums.values()}
         for half, shift in zip(self.parts, shifts, strict=True):
@@ -102,22 +104,22 @@ class Halves:
 
     def read(self, name: str, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
         """Read a memory like `Memory.read`. For the lane that has just trained, reuse the rows read before training."""
-        if self._last is not None and name in self._last.before.own and _same(self._last.clients, clients):
+        if self._last is not None and name in self._last.before.own and _are_equal(self._last.clients, clients):
             return np.arange(len(clients)), self._last.before.own[name]
         return self._memories[name].read(clients)
 
-    def known(self, name: str) -> Rows | None:
+    def get_server_copy(self, name: str) -> Rows | None:
         """Return the server's copy of a vector for the lane that has just trained; None if the vector is not stored."""
         half = next((half for half in self.parts if name in half.memories), None)
         if half is None or self._last is None:
             return None
         return _cast_to_float32(half.known(given_to(half, self._last.before))[name])
 
-    def _before(self, task: Task, clients: Ids) -> Before:
+    def _build_hook_inputs(self, task: Task, clients: Ids) -> Before:
         own, seen = {}, np.zeros(len(clients), bool)
         for name in self.names:
             places, rows = self._memories[name].read(clients)
-            own[name], seen[places] = _spread(rows, places, len(clients)), True
+            own[name], seen[places] = _scatter_rows(rows, places, len(clients)), True
         here = np.searchsorted(task.clients, clients)
         return Before(
             round=task.round,
@@ -126,16 +128,18 @@ class Halves:
             seen=seen,
             shared=task.order.shared,
             numbers={name: each[here] for name, each in task.order.numbers.items()},
-            rate=task.order.rate * self._trainer.rate(task.round),
-            gradient=self._trainer.gradient(task.params, clients, task.round) if self._needs_gradients else None,
+            rate=task.order.rate * self._trainer.get_learning_rate(task.round),
+            gradient=self._trainer.compute_full_gradients(task.params, clients, task.round)
+            if self._needs_gradients
+            else None,
         )
 
 
-def _same(some: Ids, others: Ids) -> bool:
+def _are_equal(some: Ids, others: Ids) -> bool:
     return some is others or np.array_equal(some, others)
 
 
-def _spread(rows: Rows, places: npt.NDArray[np.int64], count: int) -> Rows:
+def _scatter_rows(rows: Rows, places: npt.NDArray[np.int64], count: int) -> Rows:
     """Return `count` rows on the same device: `rows` at `places`, and zeros elsewhere."""
     if len(places) == count:
         return rows

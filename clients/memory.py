@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients.device import CPU, Array, ArrayDevice
-from fedsim.clients.formats import Format, Ids, MemoryType, Rows
+from fedsim.clients.formats import Ids, MemoryType, Rows, StorageFormat
 
 BLOCK_BYTES, BLOCK_ROWS = 16 * 2**20, 4096
 """A block has this many bytes, or this many rows if rows are small."""
@@ -57,7 +57,7 @@ class Memory:
         self.size = size
         self.path = path
         self._device = device
-        self._format = Format(dtype, size, seed, name)
+        self._format = StorageFormat(dtype, size, seed, name)
         self._rows_per_block = min(BLOCK_ROWS, max(1, BLOCK_BYTES // max(1, self._format.row_bytes)))
         self._blocks: list[Array] = []
         self._host_blocks = 0
@@ -104,7 +104,7 @@ class Memory:
 
     def stored(self, clients: Ids, deltas: Rows) -> Rows:
         """Return the clients' vectors (k, d) as they will be read back, that is, rounded to the number format."""
-        return self._format.rounded(deltas, clients, self._round)
+        return self._format.round_trip(deltas, clients, self._round)
 
     def read(self, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
         """Return the positions in `clients` of those that have a committed row, and a copy of these rows (k, d)."""
@@ -113,7 +113,7 @@ class Memory:
         if self.reads_pending and self._pending:
             slots |= {place: self._pending[client] for place, client in enumerate(ids) if client in self._pending}
             slots = dict(sorted(slots.items()))
-        return np.array([*slots], np.int64), self._format.decode(self._device.put(self._rows([*slots.values()])))
+        return np.array([*slots], np.int64), self._format.decode(self._device.put(self._copy_rows([*slots.values()])))
 
     def contains(self, clients: Ids) -> npt.NDArray[np.bool_]:
         """Return which of the clients have a committed row."""
@@ -121,7 +121,7 @@ class Memory:
 
     def write(self, clients: Ids, deltas: Rows) -> None:
         """Store the clients' vectors (k, d) as pending writes of the open round."""
-        places = self._keep(clients, self._format.encode(deltas, clients, self._round))
+        places = self._write_to_free_slots(clients, self._format.encode(deltas, clients, self._round))
         self._free += [self._pending[client] for client in places if client in self._pending]
         self._pending |= places
 
@@ -131,12 +131,12 @@ class Memory:
             some = clients[first : first + self._rows_per_block]
             self._free += [self._known.pop(client) for client in some.tolist() if client in self._known]
             rows = np.broadcast_to(row, (len(some), self.size))
-            self._known |= self._keep(some, self._format.encode(rows, some, self._round))
+            self._known |= self._write_to_free_slots(some, self._format.encode(rows, some, self._round))
 
-    def _keep(self, clients: Ids, stored: Array) -> Places:
+    def _write_to_free_slots(self, clients: Ids, stored: Array) -> Places:
         """Copy encoded rows into free slots, and return the slot of each client."""
         while len(self._free) < len(stored):
-            self._grow()
+            self._add_block()
         first = len(self._free) - len(stored)
         slots = self._free[first:][::-1]
         del self._free[first:]
@@ -147,16 +147,16 @@ class Memory:
                 self._blocks[slot // self._rows_per_block][slot % self._rows_per_block] = row
         return dict(zip(clients.tolist(), slots, strict=True))
 
-    def _rows(self, slots: Slots) -> Array:
+    def _copy_rows(self, slots: Slots) -> Array:
         """Return a copy of the encoded rows in some slots."""
         if not slots:
             return np.empty((0, self._format.width), self._format.kind)
         if len(self._blocks) == 1:  # One call copies all rows.
             rows: Array = self._blocks[0][slots]
             return rows
-        return np.stack([self._row(slot) for slot in slots])
+        return np.stack([self._get_row(slot) for slot in slots])
 
-    def settle(self, round: int) -> None:
+    def commit_or_roll_back(self, round: int) -> None:
         """Bring the rows to their state after `round`: commit its writes, or discard those of a later round."""
         if self._round > round:
             self.open(self._round)  # Opening a round again discards its writes.
@@ -168,7 +168,7 @@ class Memory:
         """Commit the pending writes, then yield (client, encoded row) in ascending order of clients."""
         self.commit()
         for client, slot in sorted(self._known.items()):
-            yield client, self._row(slot)
+            yield client, self._get_row(slot)
 
     def save(self, folder: Path, stem: str) -> None:
         """Write the rows to the files STEM.ids.npy and STEM.rows.npy."""
@@ -186,7 +186,7 @@ class Memory:
         self.clear()
         self._round = round
         rows = np.load(folder / f"{stem}.rows.npy", mmap_mode="r", allow_pickle=False)
-        self._known = self._keep(np.load(folder / f"{stem}.ids.npy", allow_pickle=False), rows)
+        self._known = self._write_to_free_slots(np.load(folder / f"{stem}.ids.npy", allow_pickle=False), rows)
 
     def clear(self) -> None:
         """Remove the rows of all clients."""
@@ -194,7 +194,7 @@ class Memory:
         self._known, self._pending, self._round = {}, {}, 0
 
     def snapshot(self) -> dict[str, Array]:
-        """Return the committed and the pending rows as NumPy arrays, for `take`."""
+        """Return the committed and the pending rows as NumPy arrays, for `load_snapshot`."""
         (ids, slots), (pending_ids, pending_slots) = (
             _sort_clients_and_slots(self._known),
             _sort_clients_and_slots(self._pending),
@@ -202,17 +202,17 @@ class Memory:
         return {
             "round": np.array([self._round], np.int64),
             "ids": ids,
-            "rows": np.asarray(self._rows(slots)).view(self._format.saved_kind),
+            "rows": np.asarray(self._copy_rows(slots)).view(self._format.saved_kind),
             "pending_ids": pending_ids,
-            "pending_rows": np.asarray(self._rows(pending_slots)).view(self._format.saved_kind),
+            "pending_rows": np.asarray(self._copy_rows(pending_slots)).view(self._format.saved_kind),
         }
 
-    def take(self, snapshot: Mapping[str, Array]) -> None:
+    def load_snapshot(self, snapshot: Mapping[str, Array]) -> None:
         """Replace all rows by those of a `snapshot`."""
         self.clear()
         self._round = int(snapshot["round"][0])
-        self._known = self._keep(snapshot["ids"], snapshot["rows"])
-        self._pending = self._keep(snapshot["pending_ids"], snapshot["pending_rows"])
+        self._known = self._write_to_free_slots(snapshot["ids"], snapshot["rows"])
+        self._pending = self._write_to_free_slots(snapshot["pending_ids"], snapshot["pending_rows"])
 
     def weighted_sum(self, weights: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
         """Compute sum_i weights_i h_i (d,) in ascending order of clients, to audit a running mean."""
@@ -222,11 +222,11 @@ class Memory:
                 total += weights[client] * self._format.decode(self._device.put(stored[None]))[0]
         return np.asarray(total)
 
-    def _row(self, slot: int) -> Array:
+    def _get_row(self, slot: int) -> Array:
         row: Array = self._blocks[slot // self._rows_per_block][slot % self._rows_per_block]
         return row
 
-    def _grow(self) -> None:
+    def _add_block(self) -> None:
         """Add a block of free slots, on the GPU if there is room."""
         shape = (self._rows_per_block, self._format.width)
         block = self._device.allocate(shape, self._format.kind)

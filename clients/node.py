@@ -17,28 +17,28 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.clients.client_evaluation import compute_trained_models, personal_work
-from fedsim.clients.custom.kernel import Carried
-from fedsim.clients.custom.states import States
-from fedsim.clients.delivery import Delivery, Faults
+from fedsim.clients.custom.kernel import CustomWorkInputs
+from fedsim.clients.custom.states import ClientStateStore
+from fedsim.clients.delivery import Faults, UpdateDelivery
 from fedsim.clients.device import CPU, ArrayDevice
-from fedsim.clients.evaluation import Chunks, Evaluator, Job
+from fedsim.clients.evaluation import ChunkResults, Evaluator, Job
 from fedsim.clients.formats import Rows
-from fedsim.clients.hooks import Halves
+from fedsim.clients.hooks import ClientHooks
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.stream import Lane, Results
+from fedsim.clients.kernels.stream import Lane, LaneResults
 from fedsim.clients.memory import Memory
 from fedsim.clients.paused import PausedEntries
 from fedsim.clients.personal.state import PERSONAL
 from fedsim.clients.personal.trainer import PersonalTrainer
 from fedsim.clients.personal_evaluation import LAST_SEEN, score_own_models
-from fedsim.clients.sketch import Sketch
+from fedsim.clients.sketch import RandomProjection
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import WRITTEN, Uplink, UplinkPlan
 from fedsim.core import ClientHalf, Failure, Reply, Task
 from fedsim.core.client_hooks import AHEAD, NOTHING, OWN_MODEL, PLAIN, Given, Order
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import CARRY, PAYLOAD
-from fedsim.core.sums import BUFFERS, DELTA, LOST, LinearSum, Over, Terms, Total, Vector
+from fedsim.core.sums import BUFFERS, DELTA, LOST, BatchContribution, LinearSum, Over, Total, Vector
 from fedsim.models.lora import Lora
 from fedsim.models.lora.factors import find_paused_entries
 
@@ -76,7 +76,7 @@ class Node:
         faults: Faults | None = None,
         timeout_s: float | None = None,
         halves: Sequence[ClientHalf] = (),
-        states: States | None = None,
+        states: ClientStateStore | None = None,
         uplink: UplinkPlan | None = None,
         device: ArrayDevice = CPU,
         evaluator: Callable[[], Evaluator] | None = None,
@@ -105,7 +105,7 @@ class Node:
         self._scalars: list[npt.NDArray[np.float32]] = []
         if uplink is not None and uplink.rescales:
             self.memories[WRITTEN] = Memory(1)
-        self.halves = Halves(halves, trainer, self.memories)
+        self.halves = ClientHooks(halves, trainer, self.memories)
 
     @property
     def memory(self) -> Memory | None:
@@ -114,13 +114,13 @@ class Node:
 
     def train(self, task: Task) -> Reply:
         """Train the task's clients and return the requested sums over those that delivered."""
-        return self.finish(self.begin(task))
+        return self.finish_task(self.begin_task(task))
 
-    def begin(self, task: Task) -> Turn:
-        """Start a task. Until `finish`, its clients can be trained together with those of other nodes."""
+    def begin_task(self, task: Task) -> StartedTask:
+        """Start a task. Until `finish_task`, its clients can be trained together with those of other nodes."""
         began = perf_counter()
         task = self._open(task)
-        delivery = Delivery(
+        delivery = UpdateDelivery(
             self.trainer,
             self.faults,
             task.params,
@@ -130,9 +130,9 @@ class Node:
             struck=task.struck,
             **self._training_inputs(task, task.clients),
         )
-        return Turn(self, task, delivery, perf_counter() - began)
+        return StartedTask(self, task, delivery, perf_counter() - began)
 
-    def finish(self, turn: Turn, lanes: Iterator[LaneResult] | None = None) -> Reply:
+    def finish_task(self, turn: StartedTask, lanes: Iterator[LaneResult] | None = None) -> Reply:
         """Sum the results of a task's lanes in ascending order of clients. Without `lanes`, train them now."""
         began, task = perf_counter(), turn.task
         totals: Totals = dict.fromkeys(task.sums)
@@ -143,7 +143,9 @@ class Node:
         self._paused = None if paused is None else PausedEntries(paused, self.device)
         active = None if paused is None else ~paused
         sent_in = self._get_sending_round(task)
-        self._sending = None if plan is None else Uplink(plan, self.memories, self.trainer.rate, sent_in, active)
+        self._sending = (
+            None if plan is None else Uplink(plan, self.memories, self.trainer.get_learning_rate, sent_in, active)
+        )
         done = turn.delivery.run(partial(self._add, task, totals, delivered), lanes)
         clients = np.concatenate(delivered) if delivered else np.zeros(0, np.int64)
         if task.everyone is not None:
@@ -166,7 +168,7 @@ class Node:
             scalars=tuple(self._scalars),
         )
 
-    def _train_offline(self, turn: Turn, clients: Ids) -> tuple[Failure, ...]:
+    def _train_offline(self, turn: StartedTask, clients: Ids) -> tuple[Failure, ...]:
         """Train absent clients, which send nothing, and return their failures.
 
         They run the strategy's client hooks only if these ask for it. Other hooks assume that the server has seen every
@@ -175,14 +177,18 @@ class Node:
         self._sending = None
         task = replace(turn.task, clients=clients, sums={}, order=Order(turn.task.order.shared, silent=True))
         hooked = any(half.trains_offline for half in self.halves.parts)
-        given = self._given(task) if hooked else lambda some: replace(PLAIN, taken=self._taken(some))
+        given = (
+            self._make_input_builder(task)
+            if hooked
+            else lambda some: replace(PLAIN, taken=self._count_past_deliveries(some))
+        )
         delivery = replace(
             turn.delivery,
             clients=clients,
             faults=None,
             struck=(),
             given=given if hooked or TAKEN in self.memories else None,
-            buffers=self._buffers(clients, task.params) if BUFFERS in self.memories else None,
+            buffers=self._read_buffers(clients, task.params) if BUFFERS in self.memories else None,
         )
         with_hooks = partial(self._add, replace(task, everyone=None), {}, [])
         return delivery.run(with_hooks if hooked else partial(self._store_local, task.params)).failures
@@ -190,21 +196,21 @@ class Node:
     def alone(self, task: Task, client: int) -> None:
         """Train one client of a task and discard the result, to find out whether it crashes its host."""
         task, one = self._open(task), np.array([client])
-        for _ in self.trainer.lanes(task.params, one, task.round, **self._training_inputs(task, one)):
+        for _ in self.trainer.train_lanes(task.params, one, task.round, **self._training_inputs(task, one)):
             continue
 
     def probe(
-        self, params: Parameters, clients: Ids, round: int, sketch: Sketch, order: Order = NOTHING
+        self, params: Parameters, clients: Ids, round: int, sketch: RandomProjection, order: Order = NOTHING
     ) -> tuple[Vector, Vector]:
         """Return the sketches of the update that each client would send in `round`, and of its memory.
 
         Both have shape (len(clients), width); a client without a memory has a row of zeros. `order` is what the server
         would send to these clients with the model. Nothing is stored.
         """
-        task, sketch = self._open(Task(round, params, clients, {}, order=order)), sketch.on(self.device)
+        task, sketch = self._open(Task(round, params, clients, {}, order=order)), sketch.to_device(self.device)
         fresh, stale = np.zeros((len(clients), sketch.width)), np.zeros((len(clients), sketch.width))
         first = 0
-        for lane in self.trainer.lanes(task.params, clients, round, **self._training_inputs(task, clients)):
+        for lane in self.trainer.train_lanes(task.params, clients, round, **self._training_inputs(task, clients)):
             fresh[first : first + len(lane.clients)] = sketch.apply(lane.deltas)
             first += len(lane.clients)
         if self.memory is not None:
@@ -213,7 +219,7 @@ class Node:
                 stale[first + places] = sketch.apply(rows)
         return fresh, stale
 
-    def evaluate(self, job: Job, chunks: range) -> Chunks:
+    def evaluate(self, job: Job, chunks: range) -> ChunkResults:
         """Run some chunks of an evaluation on this node's host."""
         assert self._evaluator is not None, "the host gives its nodes an evaluator"
         return self._evaluator().run_on_host(job, chunks)
@@ -227,13 +233,13 @@ class Node:
         """
         for name in (PERSONAL, BUFFERS):
             if name in self.memories:
-                self.memories[name].settle(round)
+                self.memories[name].commit_or_roll_back(round)
         seen = np.zeros(len(clients), bool)
-        params = self.device.cached("model", params) if params.ndim == 1 else self.device.put(params)
+        params = self.device.put_cached("model", params) if params.ndim == 1 else self.device.put(params)
         if BUFFERS in self.memories:
             size = self.trainer.layout.size
             shared = np.broadcast_to(params[..., :size], (len(clients), size))
-            params = np.concatenate([shared, self._buffers(clients, params)], axis=1)
+            params = np.concatenate([shared, self._read_buffers(clients, params)], axis=1)
             seen[self.memories[BUFFERS].read(clients)[0]] = True
         models, has_state = self.trainer.client_models(params, clients)
         if self.states is not None:
@@ -266,7 +272,7 @@ class Node:
             work = personal_work(self.trainer.work, epochs) if epochs else None
             found[1] = score_own_models(self._evaluator(), get_current, clients, work, round)
         if last_seen is not None:
-            last_seen.settle(round)
+            last_seen.commit_or_roll_back(round)
             stored = last_seen.contains(clients)
             found[2, stored] = score_own_models(
                 self._evaluator(),
@@ -284,7 +290,7 @@ class Node:
         """Return the ascending ids of the clients that have local buffers or a personal state after `round`."""
         found = np.zeros(0, np.int64)
         for name in {PERSONAL, BUFFERS}.intersection(self.memories):
-            self.memories[name].settle(round)
+            self.memories[name].commit_or_roll_back(round)
             found = np.union1d(found, np.array([client for client, _ in self.memories[name].items()], np.int64))
         if self.states is not None and self.trainer.work.work.personalizes:
             found = np.union1d(found, np.array([*self.states.read_settled(round)], np.int64))
@@ -299,30 +305,34 @@ class Node:
         """Call `work(self, *given)` on this node's host."""
         return work(self, *given)
 
-    def beside(self, index: int) -> Node:
+    def get_sibling(self, index: int) -> Node:
         """Return another node on the same host. This is only possible if the clients store nothing."""
         assert not self.memories, "a node with memories exists only once"
         shared: dict[str, Any] = {"halves": self.halves.parts, "uplink": self._uplink, "device": self.device}
         return Node(index, self.trainer, None, self.faults, self.timeout_s, **shared, lora=self._lora)
 
-    def deltas(self, params: Parameters, clients: Ids, round: int, sketch: Sketch) -> Vector:
+    def deltas(self, params: Parameters, clients: Ids, round: int, sketch: RandomProjection) -> Vector:
         """Return the sketches (C, s) of the clients' updates in `round`, for clustering. Nothing is stored.
 
         No drift correction is applied, because clusters are found by the drift. A client that fails has a row of NaN.
         """
-        found, sketch = np.full((len(clients), sketch.width), np.nan), sketch.on(self.device)
+        found, sketch = np.full((len(clients), sketch.width), np.nan), sketch.to_device(self.device)
 
         def take(lane: LaneResult) -> None:
             found[np.searchsorted(clients, lane.clients)] = sketch.apply(lane.deltas)
 
-        plain = None if TAKEN not in self.memories else lambda clients: replace(PLAIN, taken=self._taken(clients))
-        turn = self.begin(Task(round, params, clients, {}))
+        plain = (
+            None
+            if TAKEN not in self.memories
+            else lambda clients: replace(PLAIN, taken=self._count_past_deliveries(clients))
+        )
+        turn = self.begin_task(Task(round, params, clients, {}))
         replace(turn.delivery, faults=None, given=plain).run(take)  # Faults are injected into real rounds only.
         return found
 
     def losses(self, models: Parameters, clients: Ids) -> Vector:
         """Return the mean loss (C, k) of each of k models (k, d + b) on the examples of each client."""
-        return np.stack([self.trainer.losses(params, clients) for params in models], axis=1)
+        return np.stack([self.trainer.compute_losses(params, clients) for params in models], axis=1)
 
     def audit(self, weights: Vector, name: str = DELTA) -> Vector:
         """Recompute sum_i weights_i m_i over this node's memories of a name."""
@@ -331,24 +341,26 @@ class Node:
 
     def save(self, folder: Path, round: int) -> None:
         """Write the clients' state after `round` into a checkpoint folder."""
-        for part, stem in self._stores():
-            part.settle(round)
+        for part, stem in self._list_stores():
+            part.commit_or_roll_back(round)
             part.save(folder, stem)
 
     def restore(self, folder: Path | None, round: int) -> None:
         """Load the state that `save` wrote. Without a folder, return to the state before round 1."""
-        for part, stem in self._stores():
+        for part, stem in self._list_stores():
             if folder is not None:
                 part.load(folder, stem, round)
             else:
                 part.clear()
 
-    def _stores(self) -> list[tuple[Memory | States, str]]:
+    def _list_stores(self) -> list[tuple[Memory | ClientStateStore, str]]:
         """Return everything that holds client state, each with the stem of its file names."""
-        stores: list[tuple[Memory | States, str]] = [(one, self._stem(name)) for name, one in self.memories.items()]
-        return stores if self.states is None else [*stores, (self.states, self._stem(DELTA))]
+        stores: list[tuple[Memory | ClientStateStore, str]] = [
+            (one, self._build_file_stem(name)) for name, one in self.memories.items()
+        ]
+        return stores if self.states is None else [*stores, (self.states, self._build_file_stem(DELTA))]
 
-    def _stem(self, name: str) -> str:
+    def _build_file_stem(self, name: str) -> str:
         return f"node-{self.index}" if name == DELTA else f"node-{self.index}.{name}"
 
     def _open(self, task: Task) -> Task:
@@ -361,9 +373,9 @@ class Node:
             )
         if not self.device.is_gpu:
             return task
-        shared = {name: self.device.cached(f"shared {name}", vector) for name, vector in task.order.shared.items()}
+        shared = {name: self.device.put_cached(f"shared {name}", vector) for name, vector in task.order.shared.items()}
         order = replace(task.order, shared=shared) if shared else task.order
-        return replace(task, params=self.device.cached("model", task.params), order=order)
+        return replace(task, params=self.device.put_cached("model", task.params), order=order)
 
     def _open_memories(self, round: int) -> None:
         for memory in self.memories.values():
@@ -374,19 +386,19 @@ class Node:
         return task.round
 
     def _training_inputs(self, task: Task, clients: Ids) -> dict[str, Any]:
-        """Return the keyword arguments of `Trainer.lanes` for some clients of a task; none for plain training."""
+        """Return the keyword arguments of `Trainer.train_lanes` for some clients of a task; none for plain training."""
         inputs: dict[str, Any] = {}
         if BUFFERS in self.memories:
-            inputs["buffers"] = self._buffers(clients, task.params)
+            inputs["buffers"] = self._read_buffers(clients, task.params)
         if self.halves.there or task.order is not NOTHING or TAKEN in self.memories:
-            inputs["given"] = self._given(task)
+            inputs["given"] = self._make_input_builder(task)
         if self.states is not None:
-            inputs["foreign"] = Carried(self.states.open(task.round), task.order.shared)
+            inputs["foreign"] = CustomWorkInputs(self.states.open(task.round), task.order.shared)
         return inputs
 
-    def _buffers(self, clients: Ids, params: Parameters) -> Rows:
+    def _read_buffers(self, clients: Ids, params: Parameters) -> Rows:
         """Return the clients' stored buffers (C, b). A client without any starts from the module's initial ones."""
-        rows = np.tile(self.trainer.initial()[self.trainer.layout.size :], (len(clients), 1))
+        rows = np.tile(self.trainer.create_initial_model()[self.trainer.layout.size :], (len(clients), 1))
         places, known = self.memories[BUFFERS].read(clients)
         writable = self.trainer.layout.buffers.writable
         rows[places, :writable] = known
@@ -394,14 +406,16 @@ class Node:
             rows[:, writable:] = params[..., self.trainer.layout.size + writable :]
         return rows
 
-    def _given(self, task: Task) -> Callable[[Ids], Given] | None:
+    def _make_input_builder(self, task: Task) -> Callable[[Ids], Given] | None:
         """Return a function from a lane's clients to their training inputs besides the model, if there are any."""
-        hooks = self.halves.given(task)
+        hooks = self.halves.make_input_builder(task)
         if TAKEN not in self.memories:
             return hooks
-        return lambda clients: replace(PLAIN if hooks is None else hooks(clients), taken=self._taken(clients))
+        return lambda clients: replace(
+            PLAIN if hooks is None else hooks(clients), taken=self._count_past_deliveries(clients)
+        )
 
-    def _taken(self, clients: Ids) -> Ids:
+    def _count_past_deliveries(self, clients: Ids) -> Ids:
         """Return the number of earlier rounds in which each client delivered, (C,)."""
         taken = np.zeros(len(clients), np.int64)
         places, rows = self.memories[TAKEN].read(clients)
@@ -412,7 +426,7 @@ class Node:
         """Add a lane to every requested sum, and then store what its clients keep."""
         clients = lane.clients
         delivered.append(clients)
-        vectors, paused = self._vectors(task, lane), self._paused
+        vectors, paused = self._collect_vectors(task, lane), self._paused
         if paused is not None:
             vectors = self._carry_paused(task, clients, vectors, paused)
 
@@ -424,17 +438,19 @@ class Node:
         places: dict[Over, Ids] = {"cohort": task.clients.searchsorted(clients)}
         if task.everyone is not None:
             places["all memories"] = task.everyone.searchsorted(clients)
-        terms = Terms(places, vectors, self._read_memories(task, clients), rounded, clients)
+        terms = BatchContribution(places, vectors, self._read_memories(task, clients), rounded, clients)
         for name, request in task.sums.items():
             totals[name] = request.add(totals[name], terms if paused is None else paused.select_terms(request, terms))
-        self._store(task, lane, vectors)
+        self._store_client_state(task, lane, vectors)
 
     def _carry_paused(
         self, task: Task, clients: Ids, vectors: dict[str, Rows], paused: PausedEntries
     ) -> dict[str, Rows]:
         """Return a lane's vectors with the paused entries as its memories hold them, or zero without a memory."""
         carried = {
-            name: paused.fill(rows, self.halves.known(name)) for name, rows in vectors.items() if name != BUFFERS
+            name: paused.fill(rows, self.halves.get_server_copy(name))
+            for name, rows in vectors.items()
+            if name != BUFFERS
         }
         if DELTA in self.memories:
             factors = task.order.numbers.get(CARRY)
@@ -442,7 +458,7 @@ class Node:
             carried[DELTA] = paused.carry(vectors[DELTA], *self.memories[DELTA].read(clients), own)
         return vectors | carried
 
-    def _vectors(self, task: Task, lane: LaneResult) -> dict[str, Rows]:
+    def _collect_vectors(self, task: Task, lane: LaneResult) -> dict[str, Rows]:
         """Return a lane's vectors by name. Those that are sent are returned as the server decodes them."""
         computed, sending = lane.deltas, self._sending
         sent = {one.vector for one in task.sums.values()}
@@ -454,15 +470,15 @@ class Node:
                 sending.sent_whole(len(lane.clients), self.trainer.layout.buffers.writable)
             lane = replace(lane, deltas=self.device.put(sending.send(DELTA, lane.clients, computed)))
         vectors = {DELTA: lane.deltas} | ({} if lane.buffers is None else {BUFFERS: lane.buffers})
-        for name, rows in self.halves.made(task, lane, computed).items():
+        for name, rows in self.halves.call_remember_hooks(task, lane, computed).items():
             # Compression comes first, because memories hold what the server has received.
             if sending is not None and name in sent:
-                rows = sending.send(name, lane.clients, rows, self.halves.known(name))
+                rows = sending.send(name, lane.clients, rows, self.halves.get_server_copy(name))
             vectors[name] = self.device.put(rows)
         return vectors
 
     def _read_memories(self, task: Task, clients: Ids) -> dict[str, tuple[Ids, Rows]]:
-        """Return the memories that the task's sums read for these clients, by name; see `Terms.memories`."""
+        """Return the stored vectors of these clients that the task's sums need, by name."""
         wanted = {one.cohort_memory for one in task.sums.values()}
         return {
             name: self.halves.read(name, clients) if name in self.halves.names else memory.read(clients)
@@ -470,7 +486,7 @@ class Node:
             if name in wanted
         }
 
-    def _store(self, task: Task, lane: LaneResult, vectors: Mapping[str, Rows]) -> None:
+    def _store_client_state(self, task: Task, lane: LaneResult, vectors: Mapping[str, Rows]) -> None:
         """Write everything that a lane's clients keep for later rounds."""
         clients = lane.clients
         starts = task.params
@@ -499,7 +515,7 @@ class Node:
         if PERSONAL in self.memories and lane.personal is not None:
             self.memories[PERSONAL].write(clients, lane.personal)
         if TAKEN in self.memories:
-            self.memories[TAKEN].write(clients, (self._taken(clients) + 1).astype(np.float32)[:, None])
+            self.memories[TAKEN].write(clients, (self._count_past_deliveries(clients) + 1).astype(np.float32)[:, None])
         if BUFFERS in self.memories and lane.buffers is not None:
             self.memories[BUFFERS].write(clients, lane.buffers[:, : self.memories[BUFFERS].size])
 
@@ -517,31 +533,31 @@ class Node:
 
 
 @dataclass
-class Turn:
-    """A node's work on one task, between `Node.begin` and `Node.finish`."""
+class StartedTask:
+    """A node's work on one task, between `Node.begin_task` and `Node.finish_task`."""
 
     node: Node
     task: Task
-    delivery: Delivery
+    delivery: UpdateDelivery
     seconds: float
 
     @cached_property
     def asked(self) -> list[Lane]:
-        """The lanes to train. It is empty if they cannot be batched with others; `Node.finish` then trains them."""
+        """The lanes that can be batched with those of other nodes. If there are none, `Node.finish_task` trains."""
         delivery, cutter = self.delivery, self.node.trainer.cutter
         if cutter is None or any(part is not None for part in (delivery.timeout_s, delivery.buffers, delivery.foreign)):
             return []
-        return cutter.cut(self.task.params, delivery.alive, self.task.round, delivery.given)
+        return cutter.split_into_lanes(self.task.params, delivery.alive, self.task.round, delivery.given)
 
 
-def lanes(turns: Iterable[Turn]) -> list[Lane]:
+def collect_lanes(turns: Iterable[StartedTask]) -> list[Lane]:
     """Return the lanes of several turns, so that they can be trained together."""
     return [lane for turn in turns for lane in turn.asked]
 
 
-def finished(turns: Iterable[Turn], results: Results, first: int = 0) -> Iterator[Reply]:
+def finish_tasks(turns: Iterable[StartedTask], results: LaneResults, first: int = 0) -> Iterator[Reply]:
     """Yield the reply of each turn. Their lanes are those of `results`, starting at number `first`."""
     for turn in turns:
         last = first + len(turn.asked)
-        yield turn.node.finish(turn, results.of(range(first, last)) if turn.asked else None)
+        yield turn.node.finish_task(turn, results.iterate_lanes(range(first, last)) if turn.asked else None)
         first = last

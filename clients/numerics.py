@@ -14,7 +14,7 @@ from typing import Any
 
 from threadpoolctl import ThreadpoolController
 
-from fedsim.system.portable import keep_freed_memory, processor
+from fedsim.system.portable import get_processor_name, keep_freed_memory
 from fedsim.variables import EARLY, set_early
 
 BRANCHES = {1: "off", 2: "AUTO", 3: "COMPATIBLE", 8: "SSE4_2", 10: "AVX2", 12: "AVX512", 14: "AVX512_E1"}
@@ -28,7 +28,7 @@ _gpu_runs: list[tuple[bool, ...]] = []
 """One entry for each open `restoring_gpu_settings` block: the settings from before the first of them."""
 
 
-def pin(device: str = "cpu") -> dict[str, str | int]:
+def pin_numerics(device: str = "cpu") -> dict[str, str | int]:
     """Fix the settings that affect floating-point results, and return the machine's fingerprint. Call before training.
 
     - Intel MKL chooses its code path by processor and operand alignment, even with one thread. MKL_CBWR fixes one
@@ -59,7 +59,7 @@ def pin(device: str = "cpu") -> dict[str, str | int]:
     return {
         "torch": torch.__version__,
         "machine": platform.machine(),
-        "processor": processor(),
+        "processor": get_processor_name(),
         "cpu_capability": capability,
         "mkl_cbwr": _detect_mkl_branch(os.environ["MKL_CBWR"]),
         "threads": torch.get_num_threads(),

@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from fedsim.clients.device import ArrayDevice
 from fedsim.clients.formats import Ids, Rows
-from fedsim.core.sums import DELTA, LinearSum, Sent, Terms, Vector
+from fedsim.core.sums import DELTA, BatchContribution, LinearSum, Sent, Vector
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ class PausedEntries:
         old[places] = stored if factors is None else stored * factors[places, None].astype(np.float32)
         return self.fill(deltas, old)
 
-    def select_terms(self, request: Sent, terms: Terms) -> Terms:
+    def select_terms(self, request: Sent, terms: BatchContribution) -> BatchContribution:
         """Return the terms as a request sees them, given those in which the updates are as they are stored."""
         if isinstance(request, LinearSum) and request.stale is not None:
             return terms

@@ -8,7 +8,7 @@ from fedsim.clients import gpu
 from fedsim.clients.client_evaluation import add_measurements, measure_own_models
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.formats import Rows
-from fedsim.clients.kernels.choice import fit
+from fedsim.clients.kernels.choice import count_fitting
 from fedsim.core import LocalWork
 from fedsim.core.contracts import Ids, Vector
 
@@ -32,11 +32,11 @@ def score_own_models(
     get_models : returns the whole models (k, d + b) of some of the clients.
     fine_tuning : local training that is applied to a copy of each model first, with the learning rate of `round`.
     """
-    size = fit(_GROUP_BYTES, 4 * evaluator.layout.total)
+    size = count_fitting(_GROUP_BYTES, 4 * evaluator.layout.total)
     if fine_tuning is not None:
         size = evaluator.personal_trainer(fine_tuning).group
     measurements = []
-    with gpu.explained("while evaluating"):
+    with gpu.explaining_gpu_errors("while evaluating"):
         for first in range(0, len(clients), size):
             group = clients[first : first + size]
             measurements += measure_own_models(evaluator, get_models(group), group, fine_tuning, max(1, round))

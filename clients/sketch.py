@@ -21,7 +21,7 @@ WIDTH = 2048
 """The number of buckets for longer vectors; the relative error of a squared norm is about sqrt(2 / WIDTH)."""
 
 
-class Sketch:
+class RandomProjection:
     """Projects rows (k, d) to (k, width). For d <= EXACT, or with `exact`, it only converts them to float64."""
 
     def __init__(self, seed: int, size: int, *, exact: bool = False) -> None:
@@ -33,12 +33,12 @@ class Sketch:
             self._bucket = (drawn % np.uint64(WIDTH)).astype(np.int64)
             self._sign = np.where(drawn >> np.uint64(63), 1.0, -1.0)
 
-    def on(self, device: ArrayDevice) -> Sketch:
+    def to_device(self, device: ArrayDevice) -> RandomProjection:
         """Return the same projection with its tables on a device, so that they are not uploaded for each row."""
         moved = copy(self)
         if not self._exact:
-            moved._bucket = device.cached("sketch buckets", self._bucket)
-            moved._sign = device.cached("sketch signs", self._sign)
+            moved._bucket = device.put_cached("sketch buckets", self._bucket)
+            moved._sign = device.put_cached("sketch signs", self._sign)
         return moved
 
     def apply(self, rows: npt.NDArray[np.float32]) -> Vector:

@@ -14,22 +14,22 @@ import torch
 
 from fedsim.clients import batches
 from fedsim.clients.augment import check_image_shape
-from fedsim.clients.custom.kernel import Carried, CustomKernel, Opens
-from fedsim.clients.custom.model import Loaded
+from fedsim.clients.custom.kernel import CustomKernel, CustomWorkFactory, CustomWorkInputs
+from fedsim.clients.custom.model import VectorizedModule
 from fedsim.clients.device import as_array
 from fedsim.clients.kernels import Kernel, LaneResult
-from fedsim.clients.kernels.choice import KernelChoice, fit, plan, tune
+from fedsim.clients.kernels.choice import KernelChoice, choose_kernel, count_fitting, tune
 from fedsim.clients.kernels.convolution import ConvolutionKernel, ConvolutionStepper, TunedSequentialKernel
-from fedsim.clients.kernels.feed import Source, fresh, may_draw, source
+from fedsim.clients.kernels.feed import Source, copy_to_tensor, create_source, may_draw
 from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.module_check import Found, look
+from fedsim.clients.kernels.module_check import ModuleCheckResult, check_module
 from fedsim.clients.kernels.quadratic import QuadraticKernel
 from fedsim.clients.kernels.reference import KernelCheck
 from fedsim.clients.kernels.sequential import SequentialKernel
 from fedsim.clients.kernels.stack import StackStepper
-from fedsim.clients.kernels.stream import Cutter
+from fedsim.clients.kernels.stream import LaneSplitter
 from fedsim.clients.kernels.vmap import VmapStepper
-from fedsim.clients.numerics import pin
+from fedsim.clients.numerics import pin_numerics
 from fedsim.core import CapacityError, ClientData, Layout, LocalWork, ScenarioError, Targets, rng
 from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
@@ -43,15 +43,15 @@ from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import find_paused_tensors
 from fedsim.models.lora.layers import read_frozen_factors
 from fedsim.models.modules import generators
-from fedsim.models.modules.buffers import resting
-from fedsim.models.modules.building import build, layout, values
+from fedsim.models.modules.buffers import evaluation_mode
+from fedsim.models.modules.building import build, build_layout, flatten_module
 from fedsim.models.modules.checkpointing import enable_checkpointing
-from fedsim.models.modules.fisher import information
+from fedsim.models.modules.fisher import compute_fisher_information
 from fedsim.models.modules.flops import estimate_pretrained_flops, forward_flops
 from fedsim.models.modules.frozen import frozen_sha256
 from fedsim.models.modules.frozen_memory import share_frozen
-from fedsim.models.modules.sharing import move
-from fedsim.privacy.clipping import shorten
+from fedsim.models.modules.sharing import move_module
+from fedsim.privacy.clipping import clip_rows
 from fedsim.system.memory_limit import allocation_failed, out_of_memory
 from fedsim.task import Loss, usual_loss
 
@@ -73,7 +73,7 @@ class Trainer:
     """Trains the clients of a run, lane by lane. An update depends only on (seed, round, client) and the parameters.
 
     Creating a trainer fixes the numerical settings of the process: one PyTorch thread and one MKL code path
-    (`fedsim.clients.numerics.pin`).
+    (`fedsim.clients.numerics.pin_numerics`).
 
     `foreign` is custom local work. Without it, clients train with the configured optimizer.
 
@@ -90,12 +90,12 @@ class Trainer:
         seed: int,
         device: str = "cpu",
         loss: Loss | None = None,
-        foreign: Opens | None = None,
+        foreign: CustomWorkFactory | None = None,
     ) -> None:
         if (config.trained_by == "quadratic") != isinstance(data, QuadraticData):
             raise ScenarioError("model.name: the model `point` and `dataset: quadratic` can only be used together")
         check_image_shape(work.augment, data.input_shape)
-        self.fingerprint = pin(device)
+        self.fingerprint = pin_numerics(device)
         self._config, self._work, self._data, self._seed = config, work, data, seed
         self._device = torch.device(device)
         self._counts = data.num_examples
@@ -104,13 +104,13 @@ class Trainer:
         self._outputs = self._loss.outputs(targets)
         self._tokens = targets.integers
         self.module = module = self._build()
-        self.layout: Layout = layout(module, config.buffer_mode)
+        self.layout: Layout = build_layout(module, config.buffer_mode)
         self.segments = Segments(self.layout)
         """The roles of the model's tensors. All are shared, except in a `PersonalTrainer`."""
         self.state_size = 0
         """The number of entries that a personalization method stores for each client."""
         check_update_clipping(work.clip_update, self.layout)
-        self._own = values(module, config.buffer_mode) if config.keeps_values else None
+        self._own = flatten_module(module, config.buffer_mode) if config.keeps_values else None
         self.frozen_sha256 = frozen_sha256(module, self.layout) if config.brought else None
         """The hash of the tensors that a custom module holds but does not train; None if there are none."""
         self._lora = find_lora(config)
@@ -120,7 +120,7 @@ class Trainer:
         # Custom training may write into frozen parameters, which must not reach the other modules of this process.
         base = share_frozen(module, self._device) if foreign is None else share_frozen(module, writable=True)
         if custom or foreign is not None:
-            move(module, self._device)
+            move_module(module, self._device)
         if work.gradient_checkpointing:
             enable_checkpointing(module)
         self._full_batch_trainer: Trainer | None = None
@@ -128,12 +128,16 @@ class Trainer:
         self._fisher_module: torch.nn.Module | None = None
         brought = config.brought or foreign is not None
         mode, lent = config.buffer_mode, foreign is not None
-        whole = Loaded(module, self.layout, mode, self._device, self._loss, lent=lent, base=base) if brought else None
+        whole = (
+            VectorizedModule(module, self.layout, mode, self._device, self._loss, lent=lent, base=base)
+            if brought
+            else None
+        )
         self._loaded = whole
         self._held = whole.held if whole is not None and any(True for _ in module.buffers()) else None
         self.plan: KernelChoice
         self._kernel: Kernel
-        self._found: Found | None = None
+        self._found: ModuleCheckResult | None = None
         if foreign is not None and whole is not None:
             self.plan = KernelChoice("foreign", 1, foreign.describe())
             self._kernel = CustomKernel(foreign.open(whole, data, work, seed))
@@ -141,25 +145,27 @@ class Trainer:
             # The trial and the kernel check cost several training steps of a large model, on every host.
             known = config.trained_by == "sequential" and not self._loss.brought
             sample = self._sample() if custom and not known else None
-            found = None if sample is None else look(config, module, *sample, self._loss, self._outputs)
-            self._found = found = Found("sequential", "the model is pretrained") if known else found
-            self.plan = plan(
+            found = None if sample is None else check_module(config, module, *sample, self._loss, self._outputs)
+            self._found = found = ModuleCheckResult("sequential", "the model is pretrained") if known else found
+            self.plan = choose_kernel(
                 config, work, module, data.input_shape, device, self._loss, tokens=targets.integers, found=found
             )
             if self._device.type == "cpu" and not targets.integers:
                 self.plan = tune(self.plan, work, module, data.input_shape, self._loss)
-            make = partial(self._make, module, found)
+            make = partial(self._build_kernel, module, found)
             if sample is not None and self.plan.kernel != "quadratic":
-                self.plan = KernelCheck(module, self._loss, self._held, *sample, seed, make).confirm(self.plan)
+                self.plan = KernelCheck(module, self._loss, self._held, *sample, seed, make).confirm_choice(self.plan)
             self._kernel = make(self.plan, data, work)
         alone = self.plan.is_sequential
         # The sequential kernel's results do not depend on the group size, so only memory limits it.
         self.group = (
-            fit(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only)) if alone else self.plan.lane
+            count_fitting(_GROUP_BYTES, 4 * (self.layout.size + self.layout.buffers.read_only))
+            if alone
+            else self.plan.lane
         )
         plain = self._held is None and not find_paused_tensors(self._lora, self.layout, 1)
-        self.cutter = Cutter(self._kernel, self.group, work.clip_update) if plain else None
-        """Cuts lanes for batching with other nodes. None for buffers or paused tensors, which need `lanes`."""
+        self.cutter = LaneSplitter(self._kernel, self.group, work.clip_update) if plain else None
+        """Cuts lanes for batching with other nodes. None for buffers or paused tensors, which need `train_lanes`."""
 
     def _build(self, *numbers: int) -> torch.nn.Module:
         """Build a newly initialized module. `numbers` extend the seed, so that gossip clients can start differently."""
@@ -172,11 +178,16 @@ class Trainer:
         positions = np.arange(TRIAL_EXAMPLES) % max(
             1, int(self._counts[client])
         )  # Repeat examples if the client has too few.
-        found = source(self._data, self._device).rows(np.array([client]), positions[None])
+        found = create_source(self._data, self._device).rows(np.array([client]), positions[None])
         return found[0][0], found[1][0]
 
-    def _make(
-        self, module: torch.nn.Module, found: Found | None, choice: KernelChoice, data: ClientData, work: LocalWork
+    def _build_kernel(
+        self,
+        module: torch.nn.Module,
+        found: ModuleCheckResult | None,
+        choice: KernelChoice,
+        data: ClientData,
+        work: LocalWork,
     ) -> Kernel:
         """Build the chosen kernel. `found` is the result of the trial of a custom model or loss."""
         if isinstance(data, QuadraticData):
@@ -206,14 +217,14 @@ class Trainer:
         assert not isinstance(self._kernel, CustomKernel), "custom training takes its own steps"
         other = copy(self)
         other._work, other._seed, other.cutter = work, seed, None
-        other._kernel = other._make(self.module, self._found, self.plan, self._data, work)
+        other._kernel = other._build_kernel(self.module, self._found, self.plan, self._data, work)
         return other
 
     def describe(self) -> str:
         """Return how clients train, in one line for the log and the summary."""
         return f"{self.plan.kernel}, {self.plan.lane} clients a lane on {self._device} ({self.plan.reason})"
 
-    def initial(self, *numbers: int) -> Parameters:
+    def create_initial_model(self, *numbers: int) -> Parameters:
         """Return the initial model (d + b,). `numbers` extend the seed, so that gossip clients start differently."""
         own = None if self._own is None else self._own[: self.layout.size]
         drawn = self._config.start(self.layout, self._seed, *numbers, own=own)
@@ -223,7 +234,7 @@ class Trainer:
         buffers = self._own[self.layout.size :]
         # A module that initializes itself is built again for each gossip client, so that they start differently.
         if drawn is None and numbers and self._config.start_file is None:
-            drawn = values(self._build(*numbers), self._config.buffer_mode)[: self.layout.size]
+            drawn = flatten_module(self._build(*numbers), self._config.buffer_mode)[: self.layout.size]
         return self._own.copy() if drawn is None else np.concatenate([drawn, buffers])
 
     def complete(self, params: Parameters) -> Parameters:
@@ -256,7 +267,7 @@ class Trainer:
         return buffers.writable_names if buffers.local else ()
 
     def decode_tensors(self, rows: Parameters, names: Sequence[str]) -> dict[str, npt.NDArray[Any]]:
-        """Split rows (C, n) with the entries of some tensors into arrays (C, *shape), as `named` returns them.
+        """Split rows (C, n) with the entries of some tensors into arrays (C, *shape), as `to_state_dict` returns them.
 
         A tensor that the module holds under several names is returned under each of them.
         """
@@ -272,12 +283,12 @@ class Trainer:
             found[id(tensors[name])] = values.numpy()
         return {name: found[id(tensor)] for name, tensor in tensors.items() if id(tensor) in found}
 
-    def named(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
+    def to_state_dict(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
         """Convert a model (d + b,) to the module's `state_dict()`. `model.save` says whether it is complete."""
         if self._loaded is None:  # A built-in model has no other tensors.
             return dict(self.layout.views(params))
         self._loaded.load(params)
-        return self._loaded.state(frozen=self._config.saves_frozen_tensors)
+        return self._loaded.copy_state_dict(frozen=self._config.saves_frozen_tensors)
 
     def create_module(self) -> torch.nn.Module:
         """Return a new module with the initial weights, which the caller may modify."""
@@ -294,18 +305,18 @@ class Trainer:
             return 2.0 * self.layout.size
         return forward_flops(self._build(), self._data.input_shape, tokens=self._tokens)
 
-    def rate(self, round: int) -> float:
+    def get_learning_rate(self, round: int) -> float:
         """Return the learning rate of a round's first local step."""
         return self._work.rate(round)
 
-    def gradient(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
+    def compute_full_gradients(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
         """Return the gradient (C, d) of each client's objective over all its examples.
 
         `round` seeds the module's random draws, such as dropout.
         """
         return np.concatenate([-lane.deltas for lane in self._full_batch_step(params, clients, round)])
 
-    def losses(self, params: Parameters, clients: Ids) -> Vector:
+    def compute_losses(self, params: Parameters, clients: Ids) -> Vector:
         """Return each client's mean loss (C,) over all its examples, with the module in eval mode."""
         if not self._config.brought:  # Built-in models behave the same in train and eval mode.
             # Copy, because the next lane overwrites this lane's arrays.
@@ -313,16 +324,16 @@ class Trainer:
         assert self._loaded is not None, "a custom module is always loaded"
         self._loaded.load(params)
         module, found = self._loaded.module, np.zeros(len(clients))
-        with torch.no_grad(), generators.kept(self._device), resting([module]):
+        with torch.no_grad(), generators.restoring_generators(self._device), evaluation_mode([module]):
             for place in np.flatnonzero(self._counts[clients]):
                 x, y = self._all_examples(clients[place])
-                generators.turn(rng.digest(self._seed, "draws"), self._device)
+                generators.seed_from_key(rng.digest(self._seed, "draws"), self._device)
                 found[place] = self._loss.mean(module(x), y)
         return found
 
     def _all_examples(self, client: int) -> tuple[torch.Tensor, torch.Tensor]:
         if self._examples is None:
-            self._examples = source(self._data, self._device)
+            self._examples = create_source(self._data, self._device)
         x, y = self._examples.rows(np.array([client]), np.arange(self._counts[client])[None])
         return x[0], y[0]
 
@@ -341,9 +352,9 @@ class Trainer:
             # The exact objective has no gradient noise.
             data = replace(self._data, noise=0.0) if isinstance(self._data, QuadraticData) else self._data
             self._full_batch_trainer = Trainer(self._config, work, data, self._seed, str(self._device), self._loss)
-        return self._full_batch_trainer.lanes(params, clients, round)
+        return self._full_batch_trainer.train_lanes(params, clients, round)
 
-    def fisher(
+    def compute_fisher(
         self, params: Parameters, deltas: Parameters, clients: Ids, personal: Parameters | None = None
     ) -> npt.NDArray[np.float32]:
         """Return the diagonal Fisher information (C, d) of each client's examples, at its model params + delta.
@@ -359,15 +370,15 @@ class Trainer:
         found = np.zeros(deltas.shape, np.float32, like=deltas)
         for place in np.flatnonzero(self._counts[clients]):
             x, _ = self._all_examples(clients[place])
-            local = fresh(params[: self.layout.size] + deltas[place], self._device)
+            local = copy_to_tensor(params[: self.layout.size] + deltas[place], self._device)
             parts = torch.split(local, list(self.layout.sizes))
             shapes = zip(self.layout.names, parts, self.layout.shapes, strict=True)
             weights = {name: part.view(shape) for name, part, shape in shapes}
-            total = information(self._fisher_module, self._loss, weights, x)
+            total = compute_fisher_information(self._fisher_module, self._loss, weights, x)
             found[place] = as_array((total / len(x)).float())
         return found
 
-    def way(self, round: int, steps: Ids) -> Vector:
+    def compute_effective_step_size(self, round: int, steps: Ids) -> Vector:
         """Return the effective step size (C,) of `steps` (C,) local steps: the distance moved under a gradient of 1.
 
         Without momentum this is the sum of the learning rates. Momentum makes it larger, because each gradient also
@@ -396,13 +407,13 @@ class Trainer:
         """Whether clients continue their batch streams across rounds, which requires `Given.taken`."""
         return self._work.carry_batches
 
-    def cost(self, clients: Ids) -> npt.NDArray[np.int64]:
+    def predict_cost(self, clients: Ids) -> npt.NDArray[np.int64]:
         """Return the predicted cost of each client's round (C,): the number of examples that it processes."""
         if isinstance(self._data, QuadraticData):
             return np.full(len(clients), self._work.local_steps or self._work.epochs or 1, np.int64)
-        return batches.processed(self._work, self._counts[clients])
+        return batches.count_processed_examples(self._work, self._counts[clients])
 
-    def lanes(
+    def train_lanes(
         self,
         params: Parameters,
         clients: Ids,
@@ -411,7 +422,7 @@ class Trainer:
         *,
         buffers: npt.NDArray[np.float32] | None = None,
         given: Callable[[Ids], Given] | None = None,
-        foreign: Carried | None = None,
+        foreign: CustomWorkInputs | None = None,
     ) -> Iterator[LaneResult]:
         """Train clients (C,), given in ascending order, and yield their results lane by lane in that order.
 
@@ -452,7 +463,7 @@ class Trainer:
                 # Add in place. `+=` would also assign to the field, which is frozen.
                 result.deltas.__iadd__(beside.start - common[..., : self.layout.size])
             if self._work.clip_update is not None:
-                shorten(result.deltas, self._work.clip_update)
+                clip_rows(result.deltas, self._work.clip_update)
             yield result
 
     def _join_buffers(self, starts: Parameters, buffers: npt.NDArray[np.float32]) -> Parameters:
@@ -469,9 +480,9 @@ class Trainer:
         round: int,
         kept: npt.NDArray[np.float32] | None,
         given: Given,
-        foreign: Carried | None,
+        foreign: CustomWorkInputs | None,
     ) -> LaneResult:
-        """Train one lane from `starts` (d + b,) or (C, d + b), and return its unclipped updates; see `lanes`."""
+        """Train one lane from `starts` (d + b,) or (C, d + b), and return its unclipped updates; see `train_lanes`."""
         if paused := find_paused_tensors(self._lora, self.layout, round):
             given = replace(given, frozen=given.frozen | paused)
         if isinstance(self._kernel, CustomKernel):
@@ -480,7 +491,7 @@ class Trainer:
         if self._held is None or self.plan.is_sequential:
             return self._kernel.train(starts, clients, round, kept, given)
         rows = np.broadcast_to(starts[..., self.layout.size :], (len(clients), self._held.size))
-        self._held.load(fresh(rows[0], self._device))  # Constant buffers are the same for all clients.
+        self._held.load(copy_to_tensor(rows[0], self._device))  # Constant buffers are the same for all clients.
         result = self._kernel.train(starts[..., : self.layout.size], clients, round, kept, given)
         return replace(result, buffers=rows)
 

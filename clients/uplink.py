@@ -30,7 +30,7 @@ from fedsim.clients.memory import Memory
 from fedsim.core import rng
 from fedsim.core.codec import VALUE_BYTES, Codec
 from fedsim.core.sums import DELTA
-from fedsim.strategies.rates import Rates, ratio
+from fedsim.strategies.rates import Rates, compute_rate_ratio
 
 ERROR = "uplink."
 """The prefix of the memory that holds a vector's compression error."""
@@ -78,22 +78,22 @@ class Uplink:
         feedback = self.plan.codec.feedback
         if known is not None and feedback != "ef21":
             if self.plan.codec.whole(self._width(rows)):  # `known + (rows - known)` would be rounded
-                return self._coded(name, clients, rows)
-            return known + self._coded(name, clients, rows - known, contract=True)
+                return self._compress_rows(name, clients, rows)
+            return known + self._compress_rows(name, clients, rows - known, contract=True)
         memory = self.memories.get(name if feedback == "ef21" else ERROR + name)
         if feedback == "none" or memory is None:
-            read = self._coded(name, clients, rows)
+            read = self._compress_rows(name, clients, rows)
         else:
             places, old = memory.read(clients)
             old = self._at_rate(name, clients[places], old)
             if feedback == "ef21":
-                read = self._changed(name, clients, rows, places, old)
+                read = self._apply_compressed_change(name, clients, rows, places, old)
             else:
                 whole = rows.copy()
                 whole[places] += old  # Send the previous error along.
-                read = self._coded(name, clients, whole, contract=True)
+                read = self._compress_rows(name, clients, whole, contract=True)
                 self.notes[ERROR + name] = whole - read
-        if name == DELTA:  # `Delivery` computes the same statistic before compression.
+        if name == DELTA:  # `UpdateDelivery` computes the same statistic before compression.
             read = read if self.active is None else np.where(self.active, read, np.float32(0.0))
             self.square += float(np.einsum("ij,ij->i", read, read, dtype=np.float64).sum())
         return read
@@ -111,7 +111,7 @@ class Uplink:
         """Count vectors that are sent uncompressed."""
         self.payload += VALUE_BYTES * count * size
 
-    def _changed(self, name: str, clients: Ids, rows: Rows, places: Ids, old: Rows) -> Rows:
+    def _apply_compressed_change(self, name: str, clients: Ids, rows: Rows, places: Ids, old: Rows) -> Rows:
         """Return the old vectors plus the compressed change. A client without an old vector sends all of it."""
         width = self._width(rows)
         self.sent_whole(len(clients) - len(places), width)
@@ -122,14 +122,14 @@ class Uplink:
         change = rows[places] - old
         if scales is not None:
             each = np.array(scales, np.float32)[known][:, None]
-            change = self._coded(name, known, change * each, contract=True) / each
+            change = self._compress_rows(name, known, change * each, contract=True) / each
         else:
-            change = self._coded(name, known, change, contract=True)
+            change = self._compress_rows(name, known, change, contract=True)
         read = rows.copy()
         read[places] = old + change
         return read
 
-    def _coded(self, name: str, clients: Ids, rows: Rows, *, contract: bool = False) -> Rows:
+    def _compress_rows(self, name: str, clients: Ids, rows: Rows, *, contract: bool = False) -> Rows:
         codec, seed, size = self.plan.codec, self.plan.seed, self._width(rows)
         self.payload += codec.nbytes(size) * len(clients)
         if codec.whole(size):
@@ -148,7 +148,7 @@ class Uplink:
             return old
         _, written = self.memories[WRITTEN].read(clients)
         now = self.rates(self.round)
-        factors = [ratio(now, self.rates(int(made))) for made in written[:, 0]]
+        factors = [compute_rate_ratio(now, self.rates(int(made))) for made in written[:, 0]]
         if all(factor == 1.0 for factor in factors):
             return old
         return old * np.array(factors, np.float32)[:, None]

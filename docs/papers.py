@@ -14,8 +14,8 @@ from shutil import copyfile
 from typing import Any
 
 from fedsim.analysis.cards.files import RESULT
-from fedsim.analysis.paper_table import markdown
-from fedsim.study.reproduce import read_about, shelf
+from fedsim.analysis.paper_table import escape_markdown
+from fedsim.study.reproduce import list_builtin_cards, read_about
 
 FOLDER = Path(__file__).parent
 KEPT = FOLDER / "cards"
@@ -71,7 +71,7 @@ def keep(sources: Sequence[str]) -> None:
 def page() -> str:
     """Return the page for the saved results."""
     found = [json.loads(path.read_text()) for path in sorted(KEPT.glob("*.json"))]
-    missing = [name for name in shelf() if name not in {one["card"] for one in found}]
+    missing = [name for name in list_builtin_cards() if name not in {one["card"] for one in found}]
     parts = [INTRO, _overview(found), *map(_card, found), _not_run(missing)]
     return "\n".join(part for part in parts if part)
 
@@ -80,7 +80,7 @@ def _overview(found: Sequence[Mapping[str, Any]]) -> str:
     rows = [
         (
             f"[{one['card']}](#{one['card']})",
-            markdown(claim["says"]),
+            escape_markdown(claim["says"]),
             _verdict(claim),
             str(claim["seeds"] or "–"),
             one["form"],
@@ -103,11 +103,12 @@ def _parts(one: Mapping[str, Any]) -> Iterator[str]:
     source, hours = one["source"], one["hours"]
     quick = " --quick" if one["form"] == "quick" else ""
     options = "".join(f" --set {text}" for text in one["changed"] if not text.startswith("seeds "))
-    yield f"{markdown(one['title'])}."
+    yield f"{escape_markdown(one['title'])}."
     yield f"    fedsim reproduce {one['card']}{quick}{options}"
-    yield f"Paper: {markdown(source['paper'])}. Code: {markdown(source['code'])}; commit read: {source['commit']}."
+    paper, code = escape_markdown(source["paper"]), escape_markdown(source["code"])
+    yield f"Paper: {paper}. Code: {code}; commit read: {source['commit']}."
     if one["ours"]:
-        yield "Differences from the paper:\n\n" + "\n".join(f"- {markdown(text)}" for text in one["ours"])
+        yield "Differences from the paper:\n\n" + "\n".join(f"- {escape_markdown(text)}" for text in one["ours"])
     seeds = one["comparison"]["seeds"]
     expected = hours["expected"]
     yield (
@@ -115,14 +116,16 @@ def _parts(one: Mapping[str, Any]) -> Iterator[str]:
         f"cores (estimated hours on two cores: full {expected['full']:g}, quick {expected['quick']:g}). "
         f"Complete results: [{one['card']}.json](../cards/{one['card']}.json)."
     )
-    rows = [(markdown(c["says"]), _verdict(c), _difference(c), markdown(_checked(c))) for c in one["claims"]]
+    rows = [
+        (escape_markdown(c["says"]), _verdict(c), _difference(c), escape_markdown(_checked(c))) for c in one["claims"]
+    ]
     yield _table(("claim", "verdict", "difference", "checked"), rows)
     wanted = {claim["metric"] for claim in one["claims"]} | {"published"}
     for table in one["tables"]:
         if table["metric"] in wanted:
-            header = tuple(markdown(cell) for cell in table["header"])
-            body = [tuple(markdown(cell) for cell in row) for row in table["rows"]]
-            yield f"**{markdown(table['title'])}**\n\n" + _table(header, body, numbers=True)
+            header = tuple(escape_markdown(cell) for cell in table["header"])
+            body = [tuple(escape_markdown(cell) for cell in row) for row in table["rows"]]
+            yield f"**{escape_markdown(table['title'])}**\n\n" + _table(header, body, numbers=True)
 
 
 def _difference(claim: Mapping[str, Any]) -> str:
@@ -148,10 +151,10 @@ def _not_run(names: Sequence[str]) -> str:
         return ""
     rows = []
     for name in names:
-        card, dataset = read_about(shelf()[name])
+        card, dataset = read_about(list_builtin_cards()[name])
         assert card is not None, f"{name}: a built-in card must be valid"
         bring = " (you supply the files)" if card.files else ""
-        cells = (f"`fedsim reproduce {name}`", markdown(card.title), f"{dataset}{bring}")
+        cells = (f"`fedsim reproduce {name}`", escape_markdown(card.title), f"{dataset}{bring}")
         rows.append((*cells, f"{card.hours.full:g}", f"{60 * card.hours.quick:.2g}"))
     header = ("command", "", "data", "hours", "quick, minutes")
     return "## Cards without a full run\n\nThe times are estimates for two cores.\n\n" + _table(header, rows)

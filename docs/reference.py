@@ -19,7 +19,7 @@ from markdown.extensions.toc import slugify
 
 from fedsim import participation, strategies
 from fedsim.cli import COMMANDS
-from fedsim.cli.commands import Commands
+from fedsim.cli.commands import LazyCommandGroup
 from fedsim.core import personal
 from fedsim.metrics import FACTS, METRICS, Metric
 from fedsim.optimizers.server import catalogue as transforms
@@ -179,7 +179,7 @@ def pages() -> dict[str, str]:
 
 def command_line() -> str:
     """Return the page with the help text of every command."""
-    group = Commands(COMMANDS, name="fedsim")
+    group = LazyCommandGroup(COMMANDS, name="fedsim")
     # A fixed width makes the page independent of the terminal.
     parent = click.Context(group, info_name="fedsim", terminal_width=88)
     rows, chapters = [], []

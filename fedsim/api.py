@@ -34,7 +34,7 @@ def read(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, override
     `strategy__beta=0.3` overrides `strategy.beta`. Values can be Python or NumPy numbers, arrays, paths, strings, and
     config objects such as a rule.
     """
-    options = dotted(overrides)
+    options = to_dotted_overrides(overrides)
     if isinstance(source, Scenario):
         return override(source, options) if options else source
     return from_dict(source, options) if isinstance(source, Mapping) else load(source, options)
@@ -56,20 +56,20 @@ def _reject_call_during_import() -> None:
         frame = frame.f_back
 
 
-def dotted(overrides: Mapping[str, Any]) -> list[tuple[str, Any]]:
+def to_dotted_overrides(overrides: Mapping[str, Any]) -> list[tuple[str, Any]]:
     """Convert keyword arguments to (dotted key, value) overrides.
 
-    >>> dotted({"strategy__beta": 0.3, "loss": "mse", "metrics": ["mae"]})
+    >>> to_dotted_overrides({"strategy__beta": 0.3, "loss": "mse", "metrics": ["mae"]})
     [('strategy.beta', 0.3), ('task.loss', 'mse'), ('task.metrics', ['mae'])]
     """
-    return [(_key(name, value), value) for name, value in overrides.items()]
+    return [(_to_dotted_key(name, value), value) for name, value in overrides.items()]
 
 
 SHORT = {"loss": "task.loss", "client_work": "client.work"}
 """Keywords that are shorthands for dotted keys."""
 
 
-def _key(name: str, value: Any) -> str:
+def _to_dotted_key(name: str, value: Any) -> str:
     listed = isinstance(value, Sequence) and not isinstance(value, str)
     return "task.metrics" if name == "metrics" and listed else SHORT.get(name, name).replace("__", ".")
 
@@ -120,27 +120,27 @@ def run(
     from fedsim.backends.processes.prestart import prestart_fork_server
     from fedsim.engine.round.callbacks import Callbacks
 
-    scenario, listeners = read(source, overrides), Callbacks.of(callbacks)
+    scenario, listeners = read(source, overrides), Callbacks.from_argument(callbacks)
     for warning in warnings(scenario, alone=True):
         log.warning("%s", warning)
     place = None if out is None else os.fspath(out)
     with prestart_fork_server(scenario) as zygote:
         from fedsim.engine.run.run import execute
 
-        sinks = [_progress()] if verbose else ()
+        sinks = [_create_progress_sink()] if verbose else ()
         return execute(scenario, out=place, overwrite=overwrite, sinks=sinks, callbacks=listeners, zygote=zygote)
 
 
-def _console() -> Console:
+def _create_console() -> Console:
     from rich.console import Console
 
     return Console()
 
 
-def _progress() -> Sink:
+def _create_progress_sink() -> Sink:
     from fedsim.metrics.sinks.console import ConsoleSink
 
-    return ConsoleSink(_console())
+    return ConsoleSink(_create_console())
 
 
 def compare(
@@ -209,7 +209,7 @@ def compare(
     from fedsim.study.search.tuning import Asked
     from fedsim.study.strategies import read_with_strategies
 
-    lines, changes = strategies, dotted(overrides)
+    lines, changes = strategies, to_dotted_overrides(overrides)
     if personalization is not None:
         lines, changes = add_personal_variants(source, lines, personalization, changes)
     return run_all(
@@ -229,7 +229,7 @@ def compare(
 
 def _print_run(run: ComparedRun) -> None:
     numbers = "  ".join(f"{name} {value:.4g}" for name, value in run.outcome.headlines.items())
-    _console().print(
+    _create_console().print(
         f"{run.label}, seed {run.seed}: {run.outcome.status}  {numbers}".rstrip(),
         markup=False,
         highlight=False,
@@ -275,7 +275,9 @@ def sweep(
     from fedsim.study.sweep import sweep as run_all
 
     place = None if out is None else os.fspath(out)
-    return run_all(source, dotted(overrides), out=place, parallel=parallel, lanes=lanes, overwrite=overwrite)
+    return run_all(
+        source, to_dotted_overrides(overrides), out=place, parallel=parallel, lanes=lanes, overwrite=overwrite
+    )
 
 
 def phase(
@@ -330,14 +332,14 @@ def phase(
         found.table.query("least")
     """
     _reject_call_during_import()
-    from fedsim.study.axes import axis, parse_grid
+    from fedsim.study.axes import build_axis, parse_grid
     from fedsim.study.phase import phase as run_all
     from fedsim.study.phase import read_family
     from fedsim.study.seeds import seed_numbers
 
     columns, rows = parse_grid(grid)
-    across, up = axis("x", x, columns), axis("y", y, rows)
-    scenario = read_family(source, family, dotted(overrides))
+    across, up = build_axis("x", x, columns), build_axis("y", y, rows)
+    scenario = read_family(source, family, to_dotted_overrides(overrides))
     return run_all(
         scenario,
         across,
@@ -386,8 +388,8 @@ def resume(
     _reject_call_during_import()
     from fedsim.engine.run.bucket import run_folder_of
     from fedsim.engine.run.run import resume as continue_run
-    from fedsim.scenario.loading import given
+    from fedsim.scenario.loading import providing_objects
 
-    options = dotted(objects)
-    with given(options):
+    options = to_dotted_overrides(objects)
+    with providing_objects(options):
         return continue_run(run_folder_of(os.fspath(folder), out), rounds=rounds, strict=strict, unchanged=options)

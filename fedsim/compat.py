@@ -19,6 +19,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from fedsim.renamed import RENAMED
+
 MOVED = {
     "fedsim.core.uplink:DOOR": "fedsim.compression.plugin:EXTENSION_POINT",
     "fedsim.optimizers.server.adam:Adam.init(size)": "params",
@@ -211,7 +213,7 @@ def combination(self: Any, state: Any, cohort: Any) -> Any:
     weights = next((part.weights for part in _parts(state) if isinstance(part, population)), None)
     if weights is None and self.remembers:
         raise TypeError("the state holds no Population; call fedsim.core.coefficients.coefficients with the weights")
-    return resolve("fedsim.core.coefficients:coefficients")(self, state, cohort, weights)
+    return resolve("fedsim.core.coefficients:compute_coefficients")(self, state, cohort, weights)
 
 
 def _parts(state: Any) -> Iterator[Any]:
@@ -266,11 +268,15 @@ class _OldMember:
 
 @cache
 def _old_names() -> dict[str, dict[str, str]]:
-    """Return the entries of `MOVED` by the current name of the module or package that had them."""
+    """Return the entries of `MOVED` and `RENAMED` by the current name of the module or package that had them."""
     found: dict[str, dict[str, str]] = {}
     for old, new in MOVED.items():
         module, _, name = old.partition(":") if ":" in old else old.rpartition(".")
         found.setdefault(current_name(module), {})[name] = new
+    for module, names in RENAMED.items():
+        for old, new in names.items():
+            owner, dot, _ = old.rpartition(".")
+            found.setdefault(module, {})[old] = f"{module}:{owner}{dot}{new}"
     return found
 
 

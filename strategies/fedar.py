@@ -33,7 +33,7 @@ FAINT = 1e-100
 
 
 @dataclass(frozen=True)
-class Ages:
+class UpdateAges:
     """The age of each client's update (N,) after the previous round. Ages start at 0 before round 1."""
 
     ages: Ids
@@ -61,22 +61,22 @@ class FedAR(Rule):
     on_empty: Literal["apply", "skip"] = "apply"
     """In a round without participants, apply the stored updates or skip the round."""
 
-    def start(self, params: Parameters, population: Population) -> Ages:
+    def start(self, params: Parameters, population: Population) -> UpdateAges:
         """Return the initial state, in which every client's stored update has age 0."""
-        return Ages(np.zeros(population.num_clients, np.int64), population)
+        return UpdateAges(np.zeros(population.num_clients, np.int64), population)
 
-    def ask(self, state: Ages, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: UpdateAges, cohort: Cohort) -> dict[str, LinearSum]:
         """Request sum_i a_i psi_i h_i over all clients, with the new delta_i in place of h_i for participants."""
         weights = state.population.weights
         # Both are (N,). The ages are from the previous round, and an invited client that fails counts as absent.
         return {"update": LinearSum(weights, weights * self.gamma ** (state.ages + 1.0), over="all memories")}
 
-    def step(self, state: Ages, cohort: Cohort, sums: Sums) -> tuple[Ages, Vector | None]:
+    def step(self, state: UpdateAges, cohort: Cohort, sums: Sums) -> tuple[UpdateAges, Vector | None]:
         """Increase the age of absent clients, and divide by the total weight."""
         ages = state.ages + 1
         ages[cohort.clients] = 0
         # After many empty rounds all weights would underflow together, so the ages stop increasing before that.
-        after = Ages(ages if self.gamma ** ages.min() > FAINT else ages - 1, state.population)
+        after = UpdateAges(ages if self.gamma ** ages.min() > FAINT else ages - 1, state.population)
         if len(cohort) == 0 and self.on_empty == "skip":
             return after, None
         return after, sums["update"] / float(np.sum(state.population.weights * self.gamma ** ages.astype(np.float64)))

@@ -27,7 +27,7 @@ from annotated_types import Ge
 
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies import intervals
-from fedsim.strategies.intervals import Intervals
+from fedsim.strategies.intervals import IntervalEstimatorState
 from fedsim.strategies.inverse import uniform_only
 
 
@@ -53,19 +53,21 @@ class FedAU(Rule):
         """Reject non-uniform client weights; FedAU assumes 1/N."""
         yield from uniform_only(self.weights, "fedau")
 
-    def start(self, params: Parameters, population: Population) -> Intervals:
+    def start(self, params: Parameters, population: Population) -> IntervalEstimatorState:
         """Start with w_i = 1."""
         return intervals.start(population.num_clients)
 
-    def ask(self, state: Intervals, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: IntervalEstimatorState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request (1/N) sum_S w_i delta_i."""
         return {"update": LinearSum(state.weight[cohort.clients] / len(state.weight))}
 
-    def step(self, state: Intervals, cohort: Cohort, sums: Sums) -> tuple[Intervals, Vector | None]:
+    def step(
+        self, state: IntervalEstimatorState, cohort: Cohort, sums: Sums
+    ) -> tuple[IntervalEstimatorState, Vector | None]:
         """Return the sum as the update, and advance every client's interval."""
         after = intervals.advance(state, cohort.clients, self.cutoff)
         return after, sums["update"] if len(cohort) else None
 
-    def diagnostics(self, state: Intervals, cohort: Cohort) -> Diagnostics:
+    def diagnostics(self, state: IntervalEstimatorState, cohort: Cohort) -> Diagnostics:
         """Report the weights w and the intervals that were cut off."""
-        return intervals.diagnostics(state, cohort, self.cutoff)
+        return intervals.build_diagnostics(state, cohort, self.cutoff)

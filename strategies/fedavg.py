@@ -24,7 +24,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core.config.plain import LATER
 from fedsim.core.config.spelling import accept_aliases
 from fedsim.core.contracts import Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
-from fedsim.strategies.inverse import Inverse, Probabilities, begin
+from fedsim.strategies.inverse import InverseProbabilities, Probabilities, create_inverse_probabilities
 
 
 @accept_aliases
@@ -61,24 +61,28 @@ class FedAvg(Rule):
         """Return True for `inverse_probability` with known p_i."""
         return self.normalise == "inverse_probability" and self.probabilities == "known"
 
-    def start(self, params: Parameters, population: Population) -> Inverse:
+    def start(self, params: Parameters, population: Population) -> InverseProbabilities:
         """Return the source of 1/p_i, which only `inverse_probability` uses."""
-        return begin(self.probabilities if self.normalise == "inverse_probability" else "known", population)
+        return create_inverse_probabilities(
+            self.probabilities if self.normalise == "inverse_probability" else "known", population
+        )
 
-    def ask(self, state: Inverse, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
         """Request sum_S a_i delta_i, or sum_S (a_i / p_i) delta_i."""
         weights = state.population.weights[cohort.clients]
-        scaled = weights * state.factors()[cohort.clients] if self.normalise == "inverse_probability" else weights
+        scaled = weights * state.get_factors()[cohort.clients] if self.normalise == "inverse_probability" else weights
         return {"update": LinearSum(scaled)}
 
-    def step(self, state: Inverse, cohort: Cohort, sums: Sums) -> tuple[Inverse, Vector | None]:
+    def step(
+        self, state: InverseProbabilities, cohort: Cohort, sums: Sums
+    ) -> tuple[InverseProbabilities, Vector | None]:
         """Return the sum as the update. Under `participants`, divide it by the participants' total weight."""
-        after, divided = state.after(cohort), self.normalise == "participants"
+        after, divided = state.advance(cohort), self.normalise == "participants"
         # Return None rather than zeros, so that server momentum and weight decay do not move the model either.
         if len(cohort) == 0 and (divided or not self.server_noise):
             return after, None
         return after, sums["update"] / state.population.weights[cohort.clients].sum() if divided else sums["update"]
 
-    def diagnostics(self, state: Inverse, cohort: Cohort) -> Diagnostics:
+    def diagnostics(self, state: InverseProbabilities, cohort: Cohort) -> Diagnostics:
         """Report the estimate of 1/p_i, if there is one."""
         return state.diagnostics(cohort)

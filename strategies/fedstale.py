@@ -70,7 +70,7 @@ from fedsim.core.contracts import (
     Vector,
 )
 from fedsim.strategies import inverse
-from fedsim.strategies.inverse import Inverse, Probabilities
+from fedsim.strategies.inverse import InverseProbabilities, Probabilities
 
 START, NEW = 0.5, 0.2
 """The initial value of `beta: auto`, and the weight of the newest round in its moving averages."""
@@ -98,7 +98,7 @@ class StaleState:
     """H = sum_i a_i h_i (d,), the source of 1/p_i, the state of `beta: auto`, and the beta_i (N,) of `per_client`."""
 
     mean: Vector
-    inverse: Inverse
+    inverse: InverseProbabilities
     auto: AutoBeta | None = None
     betas: Vector | None = None
 
@@ -151,21 +151,21 @@ class FedStale(Rule):
 
     def start(self, params: Parameters, population: Population) -> StaleState:
         """Start with H = 0."""
-        known = inverse.begin(self.probabilities, population)
+        known = inverse.create_inverse_probabilities(self.probabilities, population)
         if self.beta == "per_client":
             return StaleState(np.zeros(0), known, betas=np.full(population.num_clients, self._at_most(START)))
-        auto = AutoBeta(0.0, 0.0, self._at_most(START), known.exact(population)) if self.beta == "auto" else None
+        auto = AutoBeta(0.0, 0.0, self._at_most(START), known.is_exact(population)) if self.beta == "auto" else None
         return StaleState(np.zeros(len(params)), known, auto)
 
     def _at_most(self, beta: float) -> float:
         return min(beta, 1.0 if self.beta_max is None else self.beta_max)
 
-    def _beta(self, state: StaleState) -> float:
+    def _get_beta(self, state: StaleState) -> float:
         return state.auto.beta if self.beta == "auto" and state.auto is not None else float(self.beta)
 
     def ask(self, state: StaleState, cohort: Cohort) -> dict[str, Asked]:
         """Request the corrected update, the change of H, and the two sums that `beta: auto` needs."""
-        weights, factors = (v[cohort.clients] for v in (state.inverse.population.weights, state.inverse.factors()))
+        weights, factors = (v[cohort.clients] for v in (state.inverse.population.weights, state.inverse.get_factors()))
         scaled = weights * factors  # a_i / p_i
         if state.betas is not None:
             stale, ones = state.inverse.population.weights * state.betas, np.ones(len(cohort))  # a_i beta_i
@@ -176,7 +176,7 @@ class FedStale(Rule):
                 "squares": ClientDots(ones, "h", "h"),
             }
         asked: dict[str, Asked] = {
-            "update": LinearSum(scaled, -self._beta(state) * scaled),
+            "update": LinearSum(scaled, -self._get_beta(state) * scaled),
             # H must sum the memories as stored, after rounding
             "innovation": LinearSum(weights, -weights, stored=True),
         }
@@ -187,7 +187,7 @@ class FedStale(Rule):
 
     def step(self, state: StaleState, cohort: Cohort, sums: Sums) -> tuple[StaleState, Vector | None]:
         """Compute the update with the old H, then add the change to H."""
-        after = state.inverse.after(cohort)
+        after = state.inverse.advance(cohort)
         if len(cohort) == 0 and self.on_empty == "skip":
             return replace(state, inverse=after), None
         if state.betas is not None:
@@ -196,7 +196,7 @@ class FedStale(Rule):
             betas[cohort.clients[seen]] = np.clip(best, 0.0, self._at_most(np.inf))
             return replace(state, inverse=after, betas=betas), sums["update"] + sums["absent"]
         # Beta and H are from before the round, as in `ask`.
-        update = sums["update"] + self._beta(state) * state.mean
+        update = sums["update"] + self._get_beta(state) * state.mean
         auto = state.auto
         if auto is not None:
             auto = auto.after(float(sums["product"][0]), float(sums["square"][0]), self._at_most(np.inf))

@@ -36,7 +36,7 @@ from annotated_types import Ge, Gt
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import ClientRows, Cohort, Diagnostics, Ids, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies import inverse
-from fedsim.strategies.inverse import Inverse, Probabilities
+from fedsim.strategies.inverse import InverseProbabilities, Probabilities
 
 TINY = 1e-8
 """Added to a norm before dividing by it."""
@@ -56,7 +56,7 @@ class SteerState:
     seen, updates : while it is, the ascending ids (m,) of the clients seen so far and their last updates (m, d).
     """
 
-    inverse: Inverse
+    inverse: InverseProbabilities
     core: Ids
     basis: Vector
     coefficients: Vector
@@ -113,7 +113,7 @@ class FedSteer(Rule):
         core = np.array(self.core, np.int64) if listed else np.full(min(self.core_size, count), -1)
         if len(core) and core.max() >= count:
             raise ScenarioError(f"strategy.core: lists client {core.max()}, but the clients are 0 to {count - 1}")
-        known, basis = inverse.begin(self.probabilities, population), np.zeros((len(core), size))
+        known, basis = inverse.create_inverse_probabilities(self.probabilities, population), np.zeros((len(core), size))
         return SteerState(known, core, basis, np.zeros((count, len(core))), not listed, core[:0], basis[:0])
 
     def ask(self, state: SteerState, cohort: Cohort) -> dict[str, ClientRows]:
@@ -126,14 +126,14 @@ class FedSteer(Rule):
         refitted = state.coefficients.copy()
         refitted[clients] = self._fit(state.basis, deltas)
         used = refitted if self.refit == "before" else state.coefficients
-        scaled = weights[clients] * state.inverse.factors()[clients]  # a_i / p_i
+        scaled = weights[clients] * state.inverse.get_factors()[clients]  # a_i / p_i
         mixture = np.einsum("i,ik->k", weights, used) - np.einsum("i,ik->k", scaled, used[clients])
         update = np.einsum("k,kd->d", mixture, state.basis) + np.einsum("i,id->d", scaled, deltas)
 
         basis, present = state.basis.copy(), np.isin(state.core, clients)
         last = np.searchsorted(clients, state.core[present], side="right") - 1  # A buffer can hold a client twice.
         basis[present] = deltas[last] / len(basis)
-        state = replace(state, inverse=state.inverse.after(cohort), basis=basis, coefficients=refitted)
+        state = replace(state, inverse=state.inverse.advance(cohort), basis=basis, coefficients=refitted)
         return self._choose_core(state, cohort, deltas) if state.selecting else state, update
 
     def diagnostics(self, state: SteerState, cohort: Cohort) -> Diagnostics:
@@ -152,7 +152,7 @@ class FedSteer(Rule):
         updates = np.empty((len(seen), deltas.shape[1]))
         updates[np.searchsorted(seen, state.seen)] = state.updates
         updates[np.searchsorted(seen, cohort.clients)] = deltas
-        importance = state.inverse.population.weights**2 * state.inverse.factors()
+        importance = state.inverse.population.weights**2 * state.inverse.get_factors()
         chosen = pursue_matches(updates, updates, importance[seen], size, self.ridge)
         core, basis, coefficients = np.full(size, -1), np.zeros_like(state.basis), np.zeros_like(state.coefficients)
         core[: len(chosen)], basis[: len(chosen)] = seen[chosen], updates[chosen] / size

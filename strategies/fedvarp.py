@@ -32,7 +32,7 @@ import numpy as np
 from fedsim.core.config.spelling import accept_aliases
 from fedsim.core.contracts import Asked, Cohort, Diagnostics, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.fedstale import FedStale, StaleState
-from fedsim.strategies.inverse import Inverse, Probabilities, uniform_only
+from fedsim.strategies.inverse import InverseProbabilities, Probabilities, uniform_only
 
 
 @accept_aliases
@@ -83,7 +83,7 @@ class FedVARP(Rule):
         """Start with H = 0."""
         if self._unbiased is not None:
             return self._unbiased.start(params, population)
-        return StaleState(np.zeros(len(params)), Inverse(population))
+        return StaleState(np.zeros(len(params)), InverseProbabilities(population))
 
     def ask(self, state: StaleState, cohort: Cohort) -> Mapping[str, Asked]:
         """Request sum_S (delta_i - h_i) twice: exactly for the update, and rounded like the memories for H."""

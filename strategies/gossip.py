@@ -32,13 +32,13 @@ import numpy.typing as npt
 from annotated_types import Ge, Le
 
 from fedsim.core import PeerRule, ScenarioError, World, rng
-from fedsim.core.config.explicit_keys import Written
+from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.contracts import Ids
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.topology import AnyTopology, Edges, Ring
 from fedsim.strategies.peers import mixing
-from fedsim.strategies.peers.asynchronous import Asynchronous, Clocks, Mail
-from fedsim.strategies.peers.mixing import Law, Rows, Target
+from fedsim.strategies.peers.asynchronous import Asynchronous, ClientClocks, PendingMessages
+from fedsim.strategies.peers.mixing import Law, MixingRows, Target
 
 PRESETS: Mapping[str, Mapping[str, Any]] = {
     "plain": {"correction": "none"},
@@ -51,12 +51,12 @@ PRESETS: Mapping[str, Mapping[str, Any]] = {
 class GossipState:
     """The coordinator's state between rounds: messages that are not merged yet, and the clients' clocks."""
 
-    mail: Mail
-    clocks: Clocks
+    mail: PendingMessages
+    clocks: ClientClocks
 
 
 @dataclass(frozen=True)
-class Exchange:
+class RoundMessages:
     """The messages that clients exchange in one round.
 
     Attributes
@@ -67,8 +67,8 @@ class Exchange:
         other three.
     """
 
-    rows: Rows
-    kept: Mail
+    rows: MixingRows
+    kept: PendingMessages
     attempted: int
     dropped: int
     delivered: int
@@ -76,7 +76,7 @@ class Exchange:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Gossip(Written, PeerRule):
+class Gossip(TracksExplicitKeys, PeerRule):
     """Gossip: average models with neighbors, without a server, with optional variance correction (Tian et al. 2024).
 
     >>> rule = Gossip(preset="tian2024")
@@ -123,7 +123,7 @@ class Gossip(Written, PeerRule):
 
     def __post_init__(self) -> None:
         for key, value in self.preset_values.items():
-            if not self.wrote(key):  # an explicit value overrides the preset, even if it equals the default
+            if not self.was_set(key):  # an explicit value overrides the preset, even if it equals the default
                 object.__setattr__(self, key, value)
 
     @property
@@ -151,9 +151,9 @@ class Gossip(Written, PeerRule):
     def start(self, world: World) -> GossipState:
         """Return the state before round 1."""
         self.graph(world, 1)
-        idle = Clocks(np.zeros(0, np.int64), np.zeros(0, np.int64))
+        idle = ClientClocks(np.zeros(0, np.int64), np.zeros(0, np.int64))
         clocks = idle if self.asynchronous is None else self.asynchronous.clocks(world.seed, world.num_clients)
-        return GossipState(Mail.empty(), clocks)
+        return GossipState(PendingMessages.empty(), clocks)
 
     def turns(self, state: GossipState, world: World, round: int, present: Ids) -> tuple[GossipState, Ids]:
         """Return the next state, and the available clients that train in this round."""
@@ -164,22 +164,22 @@ class Gossip(Written, PeerRule):
 
     def exchange(
         self, state: GossipState, world: World, round: int, present: Ids, trained: Ids
-    ) -> tuple[GossipState, Exchange]:
+    ) -> tuple[GossipState, RoundMessages]:
         """Return the next state, and which new or buffered models each available client merges."""
         graph = self.graph(world, round)
         sending = np.isin(graph.senders, trained)
         if self.asynchronous is None:
             sending &= np.isin(graph.receivers, trained)  # in synchronous rounds, only clients that trained merge
         # Degrees count only the actual senders, which keeps Metropolis-Hastings doubly stochastic.
-        graph = graph.where(sending)
+        graph = graph.select_arcs(sending)
         attempted = len(graph.senders)
-        graph = graph.where(~self._down(graph, world.seed, round))
-        fresh = self._posted(graph, world.seed, round)
-        mail = state.mail.and_(fresh)
+        graph = graph.select_arcs(~self._find_failed_arcs(graph, world.seed, round))
+        fresh = self._select_delivered(graph, world.seed, round)
+        mail = state.mail.concatenate(fresh)
         arrived = mail.arrival <= round
-        merging = arrived & self._ready(mail, arrived, world.num_clients, present)
-        now = mail.at(np.flatnonzero(merging))
-        rows = mixing.rows(
+        merging = arrived & self._find_mergeable(mail, arrived, world.num_clients, present)
+        now = mail.select(np.flatnonzero(merging))
+        rows = mixing.build_mixing_rows(
             now.receivers,
             now.senders,
             now.sent,
@@ -189,11 +189,11 @@ class Gossip(Written, PeerRule):
             self_weight=self.self_weight,
             target=self.target,
         )
-        after = mail.at(np.flatnonzero(~merging))
+        after = mail.select(np.flatnonzero(~merging))
         before = np.count_nonzero(state.mail.arrival >= round)  # in flight at the start of the round
-        exchange = Exchange(
+        exchange = RoundMessages(
             rows=rows,
-            kept=after.at(np.flatnonzero(after.sent == round)),
+            kept=after.select(np.flatnonzero(after.sent == round)),
             attempted=attempted,
             dropped=attempted - len(fresh),
             delivered=int(np.count_nonzero(mail.arrival[arrived] == round)),
@@ -203,7 +203,7 @@ class Gossip(Written, PeerRule):
         assert attempted + before == balance, "messages do not balance"
         return replace(state, mail=after), exchange
 
-    def _down(self, graph: Graph, seed: int, round: int) -> npt.NDArray[np.bool_]:
+    def _find_failed_arcs(self, graph: Graph, seed: int, round: int) -> npt.NDArray[np.bool_]:
         """Return a mask (E,) of the arcs whose edge is down."""
         if self.edge_drop_fraction == 0:
             return np.zeros(len(graph.senders), bool)
@@ -211,7 +211,7 @@ class Gossip(Written, PeerRule):
         one, other = np.minimum(graph.senders, graph.receivers), np.maximum(graph.senders, graph.receivers)
         return rng.uniforms(rng.digest(seed, "gossip.edges", round), one, other) < self.edge_drop_fraction
 
-    def _posted(self, graph: Graph, seed: int, round: int) -> Mail:
+    def _select_delivered(self, graph: Graph, seed: int, round: int) -> PendingMessages:
         """Return the messages of a round that are not lost."""
         senders, receivers = graph.senders, graph.receivers
         arrival = np.full(len(senders), round, np.int64)
@@ -220,11 +220,13 @@ class Gossip(Written, PeerRule):
             arrival = arrival + self.asynchronous.delay.draw(seed, round, senders, receivers)
             lost = rng.uniforms(rng.digest(seed, "gossip.loss", round), senders, receivers) < self.asynchronous.loss
         # Each message carries its sender's out-degree, because the graph can change before the message is merged.
-        posted = Mail(senders, receivers, np.full(len(senders), round, np.int64), arrival, graph.out_degrees[senders])
-        return posted.at(np.flatnonzero(~lost))
+        posted = PendingMessages(
+            senders, receivers, np.full(len(senders), round, np.int64), arrival, graph.out_degrees[senders]
+        )
+        return posted.select(np.flatnonzero(~lost))
 
-    def _ready(
-        self, mail: Mail, arrived: npt.NDArray[np.bool_], num_clients: int, present: Ids
+    def _find_mergeable(
+        self, mail: PendingMessages, arrived: npt.NDArray[np.bool_], num_clients: int, present: Ids
     ) -> npt.NDArray[np.bool_]:
         """Return a mask (K,) of the messages whose receiver is available and has a full buffer."""
         here = np.zeros(num_clients, bool)

@@ -22,7 +22,7 @@ from fedsim.core.contracts import CUTOFF, WEIGHT, Cohort, Diagnostics, Ids, Vect
 
 
 @dataclass(frozen=True)
-class Intervals:
+class IntervalEstimatorState:
     """The estimator's state: the number of closed intervals M, the open lengths s and the weights w, each (N,)."""
 
     closed: npt.NDArray[np.int64]
@@ -30,12 +30,14 @@ class Intervals:
     weight: Vector
 
 
-def start(num_clients: int) -> Intervals:
+def start(num_clients: int) -> IntervalEstimatorState:
     """Return the estimator before round 1."""
-    return Intervals(np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64), np.ones(num_clients))
+    return IntervalEstimatorState(
+        np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64), np.ones(num_clients)
+    )
 
 
-def advance(intervals: Intervals, clients: Ids, cutoff: int | None) -> Intervals:
+def advance(intervals: IntervalEstimatorState, clients: Ids, cutoff: int | None) -> IntervalEstimatorState:
     """Return the estimator after a round in which `clients` participated. `cutoff` is K, or None for no cutoff.
 
     >>> state = start(1)
@@ -52,10 +54,10 @@ def advance(intervals: Intervals, clients: Ids, cutoff: int | None) -> Intervals
     done = intervals.closed  # M
     # With M = 0, the first interval replaces the initial weight.
     weight = np.where(closes, (done * intervals.weight + length) / (done + 1), intervals.weight)
-    return Intervals(done + closes, np.where(closes, 0, length), weight)
+    return IntervalEstimatorState(done + closes, np.where(closes, 0, length), weight)
 
 
-def diagnostics(used: Intervals, cohort: Cohort, cutoff: int | None) -> Diagnostics:
+def build_diagnostics(used: IntervalEstimatorState, cohort: Cohort, cutoff: int | None) -> Diagnostics:
     """Report the weights that a round uses, and the absent clients whose interval is cut off in that round."""
     if cutoff is None:
         return Diagnostics({}, {WEIGHT: used.weight, CUTOFF: np.zeros(len(used.open), bool)})

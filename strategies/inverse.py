@@ -12,7 +12,7 @@ from annotated_types import Gt, Le
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import SILENT, Cohort, Diagnostics, Population, Vector
 from fedsim.strategies import intervals
-from fedsim.strategies.intervals import Intervals
+from fedsim.strategies.intervals import IntervalEstimatorState
 
 Probability = Annotated[float, Gt(0), Le(1)]
 Probabilities = Literal["known", "estimated"] | tuple[Probability, ...]
@@ -20,13 +20,13 @@ Probabilities = Literal["known", "estimated"] | tuple[Probability, ...]
 
 
 @dataclass(frozen=True)
-class Inverse:
+class InverseProbabilities:
     """The source of 1/p_i for all clients. `estimator` is None unless the p_i are estimated."""
 
     population: Population
-    estimator: Intervals | None = None
+    estimator: IntervalEstimatorState | None = None
 
-    def factors(self) -> Vector:
+    def get_factors(self) -> Vector:
         """Return 1/p_i (N,) for this round. An estimate only includes earlier rounds."""
         if self.estimator is not None:
             return self.estimator.weight
@@ -37,35 +37,37 @@ class Inverse:
             )
         return 1.0 / self.population.probabilities
 
-    def exact(self, population: Population) -> bool:
+    def is_exact(self, population: Population) -> bool:
         """Return whether clients participate independently, with the same p_i that this object uses."""
         known = self.population.probabilities
         if self.estimator is not None or not population.coins or population.probabilities is None or known is None:
             return False
         return np.array_equal(known, population.probabilities)
 
-    def after(self, cohort: Cohort) -> Inverse:
+    def advance(self, cohort: Cohort) -> InverseProbabilities:
         """Return the state after one more round. Empty and skipped rounds count too."""
         if self.estimator is None:
             return self
-        return Inverse(self.population, intervals.advance(self.estimator, cohort.clients, None))
+        return InverseProbabilities(self.population, intervals.advance(self.estimator, cohort.clients, None))
 
     def diagnostics(self, cohort: Cohort) -> Diagnostics:
         """Report the estimate that a round uses, if there is one."""
-        return SILENT if self.estimator is None else intervals.diagnostics(self.estimator, cohort, None)
+        return SILENT if self.estimator is None else intervals.build_diagnostics(self.estimator, cohort, None)
 
 
-def begin(probabilities: Probabilities, population: Population) -> Inverse:
+def create_inverse_probabilities(probabilities: Probabilities, population: Population) -> InverseProbabilities:
     """Return the factors before round 1."""
     if probabilities == "estimated":
-        return Inverse(population, intervals.start(population.num_clients))
+        return InverseProbabilities(population, intervals.start(population.num_clients))
     if isinstance(probabilities, tuple):
         listed = np.asarray(probabilities, dtype=np.float64)
         if len(listed) != population.num_clients:
             text = f"has {len(listed)} entries for {population.num_clients} clients"
             raise ScenarioError(f"strategy.probabilities: {text}")
-        return Inverse(replace(population, probabilities=listed))  # `exact` compares these with the true p_i
-    return Inverse(population)
+        return InverseProbabilities(
+            replace(population, probabilities=listed)
+        )  # `is_exact` compares these with the true p_i
+    return InverseProbabilities(population)
 
 
 def uniform_only(weights: str, what: str) -> Iterator[tuple[str, str]]:

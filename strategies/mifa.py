@@ -62,12 +62,12 @@ class MIFA(Rule):
         """Start with H = 0."""
         return MifaState(np.zeros(len(params)), np.zeros(population.num_clients, bool), population)
 
-    def _moves(self, seen: npt.NDArray[np.bool_], cohort: Cohort) -> bool:
+    def _should_update(self, seen: npt.NDArray[np.bool_], cohort: Cohort) -> bool:
         if len(cohort) == 0 and self.on_empty == "skip":
             return False
         return self.init == "zero" or bool(seen.all())
 
-    def _after(self, state: MifaState, cohort: Cohort) -> npt.NDArray[np.bool_]:
+    def _mark_seen(self, state: MifaState, cohort: Cohort) -> npt.NDArray[np.bool_]:
         seen = state.seen.copy()
         seen[cohort.clients] = True
         return seen
@@ -81,8 +81,8 @@ class MIFA(Rule):
     def step(self, state: MifaState, cohort: Cohort, sums: Sums) -> tuple[MifaState, Vector | None]:
         """Add the change to H, and return the new H as the update."""
         mean = state.mean + sums["innovation"]
-        seen = self._after(state, cohort)
-        return MifaState(mean, seen, state.population), mean if self._moves(seen, cohort) else None
+        seen = self._mark_seen(state, cohort)
+        return MifaState(mean, seen, state.population), mean if self._should_update(seen, cohort) else None
 
     def memory_mean(self, state: MifaState) -> Vector:
         """Return H."""

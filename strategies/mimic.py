@@ -33,7 +33,7 @@ from fedsim.strategies.inverse import uniform_only
 
 
 @dataclass(frozen=True)
-class Updates:
+class MimicState:
     """Each client's last round (N,), 0 for never, and the stored rounds (R,), ascending, with their updates (R, d)."""
 
     last: Ids
@@ -65,17 +65,17 @@ class MimiC(Rule):
         """Reject non-uniform client weights."""
         yield from uniform_only(self.weights, "mimic")
 
-    def start(self, params: Parameters, population: Population) -> Updates:
+    def start(self, params: Parameters, population: Population) -> MimicState:
         """Start with no stored updates."""
         never = np.zeros(population.num_clients, np.int64)
-        return Updates(never, np.zeros(0, np.int64), np.zeros((0, len(params))))
+        return MimicState(never, np.zeros(0, np.int64), np.zeros((0, len(params))))
 
-    def ask(self, state: Updates, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: MimicState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request sum_S (delta_i - h_i)."""
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones)}
 
-    def step(self, state: Updates, cohort: Cohort, sums: Sums) -> tuple[Updates, Vector | None]:
+    def step(self, state: MimicState, cohort: Cohort, sums: Sums) -> tuple[MimicState, Vector | None]:
         """Add each participant's V_i, and discard stored updates that no client refers to any more."""
         if len(cohort) == 0:
             return state, None
@@ -86,4 +86,4 @@ class MimiC(Rule):
         last[cohort.clients] = cohort.round
         kept = np.isin(state.rounds, last)  # otherwise the state would grow by (d,) in every round
         rounds = np.append(state.rounds[kept], cohort.round)
-        return Updates(last, rounds, np.vstack([state.updates[kept], update])), update
+        return MimicState(last, rounds, np.vstack([state.updates[kept], update])), update

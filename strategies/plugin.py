@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.contracts import Asked, ClientRows, Cohort, Dot, Rule, Sums, Vector
-from fedsim.plugins.errors import PluginError, guarded
-from fedsim.plugins.extension_point import ExtensionPoint, derived, made, refuse
+from fedsim.plugins.errors import PluginError, wrap_user_method
+from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
 from fedsim.strategies.gossip import Gossip
 
@@ -25,47 +25,49 @@ FLOWERS = (
 ALWAYS = ("problems", "needs_probabilities", "needs_coins", "diagnostics", "memory_mean")
 
 
-def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's strategy class and return its config class for `strategy: {name: ...}`."""
     whose = plugin_ref.target if isinstance(plugin_ref.target, type) else type(plugin_ref.target)
     if any(base.__module__.startswith("flwr.") for base in whose.__mro__):
-        raise refuse(extension_point, plugin_ref, FLOWERS)
-    cls = derived(extension_point, plugin_ref, (Rule, Gossip), "a rule has start, ask and step")
+        raise build_mismatch_error(extension_point, plugin_ref, FLOWERS)
+    cls = check_subclass(extension_point, plugin_ref, (Rule, Gossip), "a rule has start, ask and step")
     called = CALLED if issubclass(cls, Rule) else PEERS
     for name, arguments in called.items():
         try:
             inspect.signature(getattr(cls, name)).bind(None, *arguments)  # None stands for self
         except TypeError:
             given = inspect.signature(getattr(cls, name))
-            raise refuse(
+            raise build_mismatch_error(
                 extension_point, plugin_ref, f"has {name}{given}; it is called with ({', '.join(arguments)})"
             ) from None
     checked = {"ask": _wrap_ask(plugin_ref, cls), "step": _wrap_step(plugin_ref, cls)} if issubclass(cls, Rule) else {}
-    return made(extension_point, plugin_ref, "name", cls, methods=checked, guard=[*called, *ALWAYS])
+    return build_plugin_config(extension_point, plugin_ref, "name", cls, methods=checked, guard=[*called, *ALWAYS])
 
 
 def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
     """Wrap a rule's `ask` so that invalid requests raise an error that names the user's code."""
-    ask = guarded(cls.ask, str(plugin_ref.text))
+    ask = wrap_user_method(cls.ask, str(plugin_ref.text))
 
     @wraps(cls.ask)
     def asking(self: Rule, state: Any, cohort: Cohort) -> Any:
         found = ask(self, state, cohort)
         if not isinstance(found, Mapping):
-            raise _wrong(plugin_ref, f"ask must return sums by name, got {type(found).__name__}")
+            raise _build_error(plugin_ref, f"ask must return sums by name, got {type(found).__name__}")
         for name, one in found.items():
             if not isinstance(one, Asked):
                 kinds = "a LinearSum(coefficients) or a Dot, or else ClientRows or ClientDots"
-                raise _wrong(plugin_ref, f"ask: {name!r} must be {kinds}, got {_describe_value(one)}")
+                raise _build_error(plugin_ref, f"ask: {name!r} must be {kinds}, got {_describe_value(one)}")
             if isinstance(one, ClientRows) and self.linear:
-                raise _wrong(plugin_ref, f"ask: {name!r} requests individual rows; set linear = False on the class")
+                raise _build_error(
+                    plugin_ref, f"ask: {name!r} requests individual rows; set linear = False on the class"
+                )
             for given in one.coefficients if one.over == "cohort" and not isinstance(one, Dot) else ():
                 if np.shape(given) != (len(cohort),):
                     text = f"of shape {np.shape(given)} for {len(cohort)} clients"
-                    raise _wrong(plugin_ref, f"ask: {name!r} has coefficients {text}")
+                    raise _build_error(plugin_ref, f"ask: {name!r} has coefficients {text}")
             if one.reads and not self.remembers:
                 text = "the clients' previous updates; set remembers = True on the class so that clients store them"
-                raise _wrong(plugin_ref, f"ask: {name!r} uses {text}")
+                raise _build_error(plugin_ref, f"ask: {name!r} uses {text}")
         return found
 
     return asking
@@ -73,21 +75,21 @@ def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
 
 def _wrap_step(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
     """Wrap a rule's `step` so that an update that cannot be added to the parameters raises an error."""
-    step = guarded(cls.step, str(plugin_ref.text))
+    step = wrap_user_method(cls.step, str(plugin_ref.text))
 
     @wraps(cls.step)
     def stepping(self: Rule, state: Any, cohort: Cohort, sums: Sums) -> Any:
         found = step(self, state, cohort, sums)
         if not isinstance(found, tuple) or len(found) != 2:
-            raise _wrong(plugin_ref, f"step must return (state, update), got {_describe_value(found)}")
+            raise _build_error(plugin_ref, f"step must return (state, update), got {_describe_value(found)}")
         # The longest sum or row has length d. Dot products have length 1, so d is unknown if there is nothing else.
         length, shape = max((np.shape(one)[-1] for one in sums.values()), default=1), np.shape(found[1])
         if found[1] is not None and (len(shape) != 1 or shape[0] != length > 1):
-            raise _wrong(
+            raise _build_error(
                 plugin_ref, f"step: the update must be of shape ({length},) or None, got {_describe_value(found[1])}"
             )
         if found[1] is not None and (bad := _count_new_non_finite(found[1], sums)):
-            raise _wrong(plugin_ref, f"step: {bad} of {np.size(found[1])} numbers of the update are not finite")
+            raise _build_error(plugin_ref, f"step: {bad} of {np.size(found[1])} numbers of the update are not finite")
         return found
 
     return stepping
@@ -104,13 +106,13 @@ def _describe_value(value: Any) -> str:
     return f"shape {value.shape}" if isinstance(value, np.ndarray) else type(value).__name__
 
 
-def _wrong(plugin_ref: PluginRef, text: str) -> PluginError:
+def _build_error(plugin_ref: PluginRef, text: str) -> PluginError:
     return PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
 
 
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.strategies",
     "a strategy: a frozen dataclass derived from fedsim.core.Rule, with start, ask and step",
-    config,
+    build_config_class,
 )
 """The extension point for `strategy: {name: ...}`."""

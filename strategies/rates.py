@@ -17,23 +17,29 @@ Rates = Callable[[int], float]
 """The learning rate of a round (1-based)."""
 
 
-def ratio(now: float, before: float) -> float:
+def compute_rate_ratio(now: float, before: float) -> float:
     """Return the factor that converts an update from rate `before` to rate `now`. It is 0 if only `before` is 0.
 
-    >>> ratio(0.05, 0.1), ratio(0.1, 0.1), ratio(0.0, 0.0), ratio(0.1, 0.0)
-    (0.5, 1.0, 1.0, 0.0)
+    >>> compute_rate_ratio(0.05, 0.1)
+    0.5
+    >>> compute_rate_ratio(0.1, 0.1)
+    1.0
+    >>> compute_rate_ratio(0.0, 0.0)
+    1.0
+    >>> compute_rate_ratio(0.1, 0.0)
+    0.0
     """
     if now == before:
         return 1.0
     return now / before if before else 0.0
 
 
-def factors(rates: Rates, written: Ids, round: int) -> Vector:
+def compute_rescaling_factors(rates: Rates, written: Ids, round: int) -> Vector:
     """Return lr_t / lr_i for each memory, given the round in which it was written. Round 0 (never) gives 1.
 
-    >>> factors(lambda round: 0.5**round, np.array([3, 0, 1, 2]), 3).tolist()
+    >>> compute_rescaling_factors(lambda round: 0.5**round, np.array([3, 0, 1, 2]), 3).tolist()
     [1.0, 1.0, 0.25, 0.5]
     """
     rounds, places = np.unique(written, return_inverse=True)
-    each = [ratio(rates(round), rates(made)) if made else 1.0 for made in rounds.tolist()]
+    each = [compute_rate_ratio(rates(round), rates(made)) if made else 1.0 for made in rounds.tolist()]
     return np.array(each, np.float64)[places]

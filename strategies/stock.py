@@ -70,7 +70,7 @@ class Stock(Strategy):
     """The strategy inside a wrapper (one of the four DifferentialPrivacy classes). The default is FedAvg."""
 
     @staticmethod
-    def suggest(name: str) -> str | None:
+    def suggest_usage(name: str) -> str | None:
         """Return how to select a Flower strategy that a user asked for by its usual name, or None."""
         flower = USUAL_NAMES.get(re.sub(r"[-_ ]", "", name.lower()))
         return flower and f"use Flower's implementation: {{name: stock, flower: {flower}}}"
@@ -82,7 +82,7 @@ class Stock(Strategy):
         else:
             from fedsim.strategies.flower import shipped  # import Flower only if a scenario needs it
 
-            yield from shipped.problems(self)
+            yield from shipped.check_selection(self)
         if self.weights != "uniform":
             yield "weights", "a stock strategy weights the clients itself; remove this key"
 

@@ -141,7 +141,7 @@ def quick_studies(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr("fedsim.study.sweep.run_all", partial(run_all, here=True))
     monkeypatch.setattr("fedsim.analysis.comparison_files.draw", lambda *_: b"")
-    monkeypatch.setattr("fedsim.analysis.paper_figure.figure", lambda *_: b"")
+    monkeypatch.setattr("fedsim.analysis.paper_figure.render_vector_figure", lambda *_: b"")
 
 
 @pytest.fixture(

@@ -30,7 +30,7 @@ def seed_generators(*key: int) -> None:
         torch.default_generator.manual_seed(number)
 
 
-def generators() -> tuple[Any, Any, Any, Any]:
+def get_generator_states() -> tuple[Any, Any, Any, Any]:
     """Return the states of the generators of the process."""
     import torch
 
@@ -39,7 +39,7 @@ def generators() -> tuple[Any, Any, Any, Any]:
 
 
 def put_back(states: tuple[Any, Any, Any, Any]) -> None:
-    """Put the generators into states that `generators` returned."""
+    """Put the generators into states that `get_generator_states` returned."""
     import torch
 
     random.setstate(states[0])
@@ -50,9 +50,9 @@ def put_back(states: tuple[Any, Any, Any, Any]) -> None:
 
 
 @contextmanager
-def seeded(*key: int) -> Iterator[None]:
+def seeded_generators(*key: int) -> Iterator[None]:
     """Seed the generators for a block, and put them back: they belong to the process."""
-    before = generators()
+    before = get_generator_states()
     seed_generators(*key)
     try:
         yield

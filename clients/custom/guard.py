@@ -10,11 +10,11 @@ from typing import Any
 import numpy as np
 
 from fedsim.plugins.errors import PluginError
-from fedsim.plugins.object_state import behind, differing, fingerprint_state
+from fedsim.plugins.object_state import find_changed_names, fingerprint_state, hash_module_variables
 
 
 @contextmanager
-def unchanged(owner: Any, where: str) -> Iterator[None]:
+def forbid_shared_state_changes(owner: Any, where: str) -> Iterator[None]:
     """Raise an error if the code in this block changes state that other clients depend on.
 
     The check covers:
@@ -38,7 +38,7 @@ def unchanged(owner: Any, where: str) -> Iterator[None]:
                 put(value)
                 changed.append(name)
     # If the code raised, this line is not reached: its exception is reported instead of the changes.
-    changed += differing(kept, _hash_state(owner))
+    changed += find_changed_names(kept, _hash_state(owner))
     if changed:
         raise PluginError(
             f"{where}: changed {', '.join(changed)}; other processes would not see this change, so keep persistent "
@@ -52,10 +52,13 @@ def _process_settings() -> dict[str, tuple[Callable[[], Any], Callable[[Any], No
 
     return {
         "the working folder": (os.getcwd, os.chdir),
-        "numpy's error state": (np.geterr, lambda kept: _discard(np.seterr(**kept))),
+        "numpy's error state": (np.geterr, lambda kept: _discard_value(np.seterr(**kept))),
         "torch's default dtype": (torch.get_default_dtype, torch.set_default_dtype),
         "torch's default device": (lambda: str(torch.get_default_device()), torch.set_default_device),
-        "whether torch keeps gradients": (torch.is_grad_enabled, lambda kept: _discard(torch.set_grad_enabled(kept))),
+        "whether torch keeps gradients": (
+            torch.is_grad_enabled,
+            lambda kept: _discard_value(torch.set_grad_enabled(kept)),
+        ),
         "torch's number of threads": (torch.get_num_threads, torch.set_num_threads),
         "torch's deterministic algorithms": (
             torch.are_deterministic_algorithms_enabled,
@@ -64,13 +67,15 @@ def _process_settings() -> dict[str, tuple[Callable[[], Any], Callable[[Any], No
     }
 
 
-def _discard(_: object) -> None:
+def _discard_value(_: object) -> None:
     """Discard a value, so that a lambda returns None."""
 
 
 def _hash_state(owner: Any) -> dict[str, bytes]:
     """Hash the attributes of `owner` and the global variables of its files. The keys are the names shown in errors."""
-    return {f"self.{name}": one for name, one in fingerprint_state(_collect_attributes(owner)).items()} | behind(owner)
+    return {
+        f"self.{name}": one for name, one in fingerprint_state(_collect_attributes(owner)).items()
+    } | hash_module_variables(owner)
 
 
 def _collect_attributes(owner: Any) -> Mapping[str, Any]:

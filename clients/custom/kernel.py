@@ -10,7 +10,7 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.custom.model import Loaded
+from fedsim.clients.custom.model import VectorizedModule
 from fedsim.clients.kernels.base import LaneResult
 from fedsim.core import ClientData, LocalWork
 from fedsim.core.client_hooks import PLAIN, Given
@@ -40,7 +40,7 @@ class CustomResult:
 
 
 @dataclass(frozen=True)
-class Carried:
+class CustomWorkInputs:
     """The extra inputs of custom work: each client's stored state, and the named vectors that the server broadcasts."""
 
     states: Mapping[int, bytes]
@@ -67,10 +67,10 @@ class PersonalizingWork(Protocol):
         """Return the client's own model (d + b,), given the global one and the client's state after `round`."""
 
 
-class Opens(Protocol):
+class CustomWorkFactory(Protocol):
     """A picklable description of custom work, which each host loads with `open`."""
 
-    def open(self, model: Loaded, data: ClientData, work: LocalWork, seed: int) -> CustomWork:
+    def open(self, model: VectorizedModule, data: ClientData, work: LocalWork, seed: int) -> CustomWork:
         """Load the work. Raise ScenarioError if it cannot be loaded."""
 
     def describe(self) -> str:
@@ -102,12 +102,12 @@ class CustomKernel:
         round: int,
         kept: npt.NDArray[np.float32] | None = None,
         given: Given = PLAIN,
-        carried: Carried | None = None,
+        carried: CustomWorkInputs | None = None,
     ) -> LaneResult:
         """Train the clients one after the other."""
         assert given.shift is None, "custom work computes its own gradients"
         assert not given.pull, "custom work computes its own gradients"
-        begins, done = carried or Carried({}), []
+        begins, done = carried or CustomWorkInputs({}), []
         for place, client in enumerate(clients.tolist()):
             # Each client gets a copy, so that it cannot see another client's changes.
             start = np.array(params if params.ndim == 1 else params[place], np.float32)
@@ -127,7 +127,7 @@ class CustomKernel:
         )
 
 
-def numbers(metrics: object, where: str) -> dict[str, float]:
+def convert_metrics(metrics: object, where: str) -> dict[str, float]:
     """Convert the metrics that user code returned to a dict of floats.
 
     Raises

@@ -10,19 +10,19 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.kernels.feed import fresh
+from fedsim.clients.kernels.feed import copy_to_tensor
 from fedsim.core import Layout
 from fedsim.core.contracts import Parameters
 from fedsim.models.modules import generators
-from fedsim.models.modules.attributes import Beside
-from fedsim.models.modules.buffers import Held, into_training
-from fedsim.models.modules.building import trained
+from fedsim.models.modules.attributes import AttributeSnapshot
+from fedsim.models.modules.buffers import ModuleBuffers, into_training
+from fedsim.models.modules.building import list_trainable
 from fedsim.models.modules.frozen_memory import have_equal_bytes
 from fedsim.plugins.errors import PluginError, PluginNonFiniteError
 from fedsim.task import Loss
 
 
-class Loaded:
+class VectorizedModule:
     """A module on its device that is read and written as one vector (d + b,): trainable parameters, then buffers.
 
     Parameters
@@ -45,14 +45,14 @@ class Loaded:
         base: Mapping[str, Tensor] | None = None,
     ) -> None:
         self.module, self.layout, self.device, self.loss = module.to(device), layout, device, loss
-        self._mode, self.held = mode, Held(module, mode)
+        self._mode, self.held = mode, ModuleBuffers(module, mode)
         self._trains = {name: value.requires_grad for name, value in module.named_parameters()}
-        self._weights = trained(module)
+        self._weights = list_trainable(module)
         self._base, self._lent = base or {}, lent
         frozen = {name: value for name, value in module.named_parameters() if lent and not value.requires_grad}
         self._frozen = [(value, value.detach().clone()) for name, value in frozen.items() if name not in self._base]
         self._shared = [(value, self._base[name]) for name, value in frozen.items() if name in self._base]
-        self._beside = Beside(module)
+        self._beside = AttributeSnapshot(module)
         self._moving: tuple[str, ...] | None = None
 
     def load(self, start: Parameters) -> None:
@@ -65,7 +65,7 @@ class Loaded:
         into_training(self.module, self._mode)
         for name, value in self.module.named_parameters():
             value.requires_grad_(self._trains.get(name, False))  # The previous client may have frozen a layer.
-        self._weights = trained(self.module)
+        self._weights = list_trainable(self.module)
         with torch.no_grad():
             for value, first in self._frozen:
                 value.copy_(first)
@@ -74,38 +74,38 @@ class Loaded:
                 if not (value.is_cpu and value.is_contiguous() and have_equal_bytes(value, first)):
                     value.copy_(first)
             for weight, values in zip(self._weights, self.layout.views(start).values(), strict=True):
-                weight.copy_(fresh(np.asarray(values, order="C"), self.device))
+                weight.copy_(copy_to_tensor(np.asarray(values, order="C"), self.device))
                 weight.grad = None  # The previous client may have left a gradient.
-            self.held.load(fresh(np.ascontiguousarray(start[self.layout.size :]), self.device))
+            self.held.load(copy_to_tensor(np.ascontiguousarray(start[self.layout.size :]), self.device))
 
-    def place(self, params: Parameters) -> None:
+    def write_parameters(self, params: Parameters) -> None:
         """Overwrite only the parameters (d,) of a module that has been loaded."""
-        flat = fresh(params, self.device)
+        flat = copy_to_tensor(params, self.device)
         for weight, values in zip(self._weights, torch.split(flat, list(self.layout.sizes)), strict=True):
             weight.copy_(values.view(weight.shape))
 
-    def buffers(self) -> npt.NDArray[np.float32]:
+    def read_buffers(self) -> npt.NDArray[np.float32]:
         """Return the module's current buffers, (b,)."""
         found: npt.NDArray[np.float32] = self.held.read().cpu().numpy()
         return found
 
-    def moving(self, x: Tensor) -> tuple[str, ...]:
+    def find_changing_buffers(self, x: Tensor) -> tuple[str, ...]:
         """Return the names of the buffers that change in a forward pass over a batch x (B, ...) in train mode.
 
         The first call runs the module and caches the result. Call `load` again afterwards.
         """
         if self._moving is not None:
             return self._moving
-        before = self.buffers()
-        with torch.no_grad(), generators.kept(self.device):
+        before = self.read_buffers()
+        with torch.no_grad(), generators.restoring_generators(self.device):
             into_training(self.module, self._mode)
             self.module(torch.cat([x, x]))  # Batch normalization needs more than one example.
         kept = self.layout.buffers
-        parts = np.split(before != self.buffers(), np.cumsum(kept.sizes)[:-1])
+        parts = np.split(before != self.read_buffers(), np.cumsum(kept.sizes)[:-1])
         self._moving = tuple(name for name, part in zip(kept.names, parts, strict=True) if part.any())
         return self._moving
 
-    def state(self, *, frozen: bool = True) -> dict[str, npt.NDArray[Any]]:
+    def copy_state_dict(self, *, frozen: bool = True) -> dict[str, npt.NDArray[Any]]:
         """Return the dense tensors in the module's `state_dict` by name. `frozen` includes those outside the vector.
 
         They are copies, except for the shared frozen parameters of a module that is not lent, which are read-only.
@@ -126,7 +126,7 @@ class Loaded:
         state = self.module.state_dict()
         return {name: one for name, one in state.items() if torch.is_tensor(one) and one.layout == torch.strided}
 
-    def take(self, named: Mapping[str, Any], where: str, what: str) -> Parameters:
+    def load_state_dict(self, named: Mapping[str, Any], where: str, what: str) -> Parameters:
         """Load a `state_dict` that user code produced, and return the module's parameters (d,).
 
         Raises
@@ -142,15 +142,15 @@ class Loaded:
         with torch.no_grad():
             for name, value in mine.items():
                 value.copy_(torch.as_tensor(np.asarray(named[name])))
-        return self.parameters(self.module)
+        return self.read_parameters(self.module)
 
-    def parameters(self, module: nn.Module) -> Parameters:
+    def read_parameters(self, module: nn.Module) -> Parameters:
         """Return the trainable parameters (d,) of a module with this layout, even if user code froze them."""
         parts = [value.detach().reshape(-1).float() for name, value in module.named_parameters() if self._trains[name]]
         joined: Parameters = torch.cat(parts).cpu().numpy()
         return joined
 
-    def finite(self, delta: npt.NDArray[np.float32], where: str) -> npt.NDArray[np.float32]:
+    def require_finite(self, delta: npt.NDArray[np.float32], where: str) -> npt.NDArray[np.float32]:
         """Return the update (d,) after checking that it is finite.
 
         Raises

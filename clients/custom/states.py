@@ -112,7 +112,7 @@ def _rebuild_from_outline(outline: Any, data: memoryview, device: str) -> Any:
     return rest[0]
 
 
-class States:
+class ClientStateStore:
     """The states of one node's clients. Clients without a state use no space."""
 
     def __init__(self) -> None:
@@ -136,20 +136,20 @@ class States:
         left = zip(clients.tolist(), states, strict=True)
         self._pending |= {client: state or b"" for client, state in left if state or client in self._held}
 
-    def settle(self, round: int) -> None:
+    def commit_or_roll_back(self, round: int) -> None:
         """Bring the states to how they were after `round`: commit its writes, or discard those of a later round."""
         if self._round <= round:
             self._held |= self._pending
         self._round, self._pending = round, {}
 
     def read_settled(self, round: int) -> Mapping[int, bytes]:
-        """Return the states as they are after `round`; see `settle`."""
-        self.settle(round)
+        """Return the states as they are after `round`; see `commit_or_roll_back`."""
+        self.commit_or_roll_back(round)
         return self._held
 
     def save(self, folder: Path, stem: str) -> None:
         """Write the committed states to STEM.states.npz."""
-        assert not self._pending, "`settle` must be called before `save`"
+        assert not self._pending, "`commit_or_roll_back` must be called before `save`"
         save_arrays(folder / f"{stem}.states.npz", dict(_pack_states(self._held, "")))
 
     def load(self, folder: Path, stem: str, round: int) -> None:
@@ -162,11 +162,11 @@ class States:
         self._held, self._pending, self._round = {}, {}, 0
 
     def snapshot(self) -> Arrays:
-        """Return the committed states and, separately, the pending writes as arrays for `take`."""
+        """Return the committed states and, separately, the pending writes as arrays for `load_snapshot`."""
         head = {"round": np.array([self._round], np.int64)}
         return head | dict(_pack_states(self._held, "")) | dict(_pack_states(self._pending, "pending_"))
 
-    def take(self, snapshot: Mapping[str, npt.NDArray[Any]]) -> None:
+    def load_snapshot(self, snapshot: Mapping[str, npt.NDArray[Any]]) -> None:
         """Replace all states with those of a `snapshot`."""
         self._round = int(snapshot["round"][0])
         self._held, self._pending = _unpack_states(snapshot, ""), _unpack_states(snapshot, "pending_")

@@ -13,15 +13,15 @@ import torch
 from torch import Tensor, nn
 
 from fedsim.clients import gpu
-from fedsim.clients.augment import Augment
+from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.batches import draw
-from fedsim.clients.custom.generators import seeded
-from fedsim.clients.custom.guard import unchanged
-from fedsim.clients.custom.kernel import CustomResult, Shared, numbers
-from fedsim.clients.custom.model import Loaded
+from fedsim.clients.custom.generators import seeded_generators
+from fedsim.clients.custom.guard import forbid_shared_state_changes
+from fedsim.clients.custom.kernel import CustomResult, Shared, convert_metrics
+from fedsim.clients.custom.model import VectorizedModule
 from fedsim.clients.custom.states import UnserializableStateError, decode, encode
 from fedsim.clients.kernels import feed
-from fedsim.clients.kernels.feed import Source, fresh, source
+from fedsim.clients.kernels.feed import Source, copy_to_tensor, create_source
 from fedsim.compression import Codec
 from fedsim.core import ClientData, LocalWork, ScenarioError, rng
 from fedsim.core.client_work import CLIENT, SHARED, ClientWork, Work
@@ -30,9 +30,9 @@ from fedsim.core.messages import LAST_OF_ONE
 from fedsim.data import QuadraticData
 from fedsim.data.lazy import ExampleError
 from fedsim.plugins.client_work import find_optional_arguments
-from fedsim.plugins.errors import PluginError, PluginNonFiniteError, failed, format_error
-from fedsim.plugins.randomness import lent, no_unseeded
-from fedsim.plugins.reference import defined
+from fedsim.plugins.errors import PluginError, PluginNonFiniteError, format_error, wrap_user_error
+from fedsim.plugins.randomness import borrowed_generators, no_unseeded
+from fedsim.plugins.reference import locate_definition
 
 PURPOSE = 3
 """Part of the random key, so that these draws differ from those of a Flower app's nodes and server."""
@@ -40,7 +40,7 @@ PURPOSE = 3
 
 @dataclass(frozen=True)
 class ClassWork:
-    """A picklable description of a user's class with a `train` method; see `Opens`.
+    """A picklable description of a user's class with a `train` method; see `CustomWorkFactory`.
 
     Attributes
     ----------
@@ -56,7 +56,7 @@ class ClassWork:
     codec: Codec | None = None
     recorded: Mapping[tuple[int, int], npt.NDArray[np.float32]] | None = None
 
-    def open(self, model: Loaded, data: ClientData, work: LocalWork, seed: int) -> _LoadedWork:
+    def open(self, model: VectorizedModule, data: ClientData, work: LocalWork, seed: int) -> _LoadedWork:
         """Return the work, ready to train."""
         if self.config.restores and model.layout.buffers.size:
             text = "sends scalars instead of a model, so it cannot send this model's buffers"
@@ -77,13 +77,15 @@ class ClientBatches:
     num_examples : the number of training examples that the client holds.
     """
 
-    def __init__(self, source: Source, work: LocalWork, seed: int, round: int, client: int, model: Loaded) -> None:
+    def __init__(
+        self, source: Source, work: LocalWork, seed: int, round: int, client: int, model: VectorizedModule
+    ) -> None:
         ids = np.array([client], np.int64)
         self._model = model
         self.lr = work.rate(round)
         self.num_examples = int(source.counts[client])
         self._source, self._ids = source, ids
-        self._augment = Augment(work.augment, seed, round) if work.augment else None
+        self._augment = RoundAugmenter(work.augment, seed, round) if work.augment else None
         self._drawn = draw(work, seed, round, ids, source.counts[ids])
 
     @property
@@ -94,7 +96,7 @@ class ClientBatches:
     def loss_at(self, params: Parameters, x: Tensor, y: Tensor) -> float:
         """Return the run's mean loss on the batch (x, y) for the model with the parameters `params` (d,)."""
         with torch.no_grad():
-            self._model.place(params)
+            self._model.write_parameters(params)
             output = self._model.module(x)
             if isinstance(
                 self._source, _QuadraticSource
@@ -107,7 +109,7 @@ class ClientBatches:
         return int(self._drawn.steps[0])
 
     def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
-        return feed.alone(self._source, self._ids, self._drawn, 0, self._augment)
+        return feed.iterate_client_batches(self._source, self._ids, self._drawn, 0, self._augment)
 
 
 class _QuadraticSource:
@@ -124,7 +126,7 @@ class _QuadraticSource:
         """Return the examples; see `Source.rows`."""
         x = self._data.rows(clients, positions).x
         curvature = np.broadcast_to(self._data.curvature[clients, None].astype(np.float32), positions.shape)
-        return fresh(x, self._device), fresh(np.ascontiguousarray(curvature), self._device)
+        return copy_to_tensor(x, self._device), copy_to_tensor(np.ascontiguousarray(curvature), self._device)
 
 
 class _LoadedWork:
@@ -133,7 +135,7 @@ class _LoadedWork:
     def __init__(
         self,
         made: Any,
-        model: Loaded,
+        model: VectorizedModule,
         data: ClientData,
         work: LocalWork,
         seed: int,
@@ -143,23 +145,25 @@ class _LoadedWork:
         self._codec, self._recorded = codec, recorded
         self._made, self._model, self._work, self._seed = made, model, work, seed
         self._source: Source = (
-            _QuadraticSource(data, model.device) if isinstance(data, QuadraticData) else source(data, model.device)
+            _QuadraticSource(data, model.device)
+            if isinstance(data, QuadraticData)
+            else create_source(data, model.device)
         )
-        self._where = defined(made.train)
+        self._where = locate_definition(made.train)
         self._optional = find_optional_arguments(made.train)
 
     def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
         """Train one client; see `CustomWork.train`."""
         batches = ClientBatches(self._source, self._work, self._seed, round, client, self._model)
         self._model.load(start)
-        params, buffers = start[: self._model.layout.size], self._model.buffers()
+        params, buffers = start[: self._model.layout.size], self._model.read_buffers()
         if self._recorded is not None:
             return self._replay(client, round, batches, params)
         held = None if state is None else decode(state, str(self._model.device))
         beside: dict[str, object] = {CLIENT: client} if CLIENT in self._optional else {}
         if SHARED in self._optional:
             beside[SHARED] = {name: np.array(vector, np.float32) for name, vector in shared.items()}
-        with self._guard(client, round):
+        with self._guard_user_code(client, round):
             own = self._make_generator(client, round)
             # Pass a copy of `params`, which the user's code may modify.
             found = self._made.train(self._model.module, batches, params.copy(), round, own, held, **beside)
@@ -175,28 +179,28 @@ class _LoadedWork:
         if not callable(method):
             return model
         self._model.load(model)
-        with self._guard(client, round):
+        with self._guard_user_code(client, round):
             found = method(self._model.module, decode(state, str(self._model.device)))
         if found is not None and found is not self._model.module:
             if not isinstance(found, nn.Module):
                 text = f"personalize must return a module or None, but returned a {type(found).__name__}"
-                raise PluginError(f"{defined(method)}: {text}")
-            self._delta(found, model[: self._model.layout.size])  # This loads the returned module's tensors.
-        return np.concatenate([self._model.parameters(self._model.module), self._model.buffers()])
+                raise PluginError(f"{locate_definition(method)}: {text}")
+            self._convert_to_delta(found, model[: self._model.layout.size])  # This loads the returned module's tensors.
+        return np.concatenate([self._model.read_parameters(self._model.module), self._model.read_buffers()])
 
     def _make_generator(self, client: int, round: int) -> np.random.Generator:
         return rng.stream(self._seed, "client work", round, client)
 
     @contextmanager
-    def _guard(self, client: int, round: int) -> Iterator[None]:
+    def _guard_user_code(self, client: int, round: int) -> Iterator[None]:
         """Seed the user's code, check that it leaves the process unchanged, and report errors by file and line."""
         try:
             with (
                 gpu.hidden_on_cpu(self._model.device),
-                lent(),  # A lazy Dataset must not use the generators in another thread meanwhile.
-                seeded(self._seed, PURPOSE, round, client),
+                borrowed_generators(),  # A lazy Dataset must not use the generators in another thread meanwhile.
+                seeded_generators(self._seed, PURPOSE, round, client),
                 no_unseeded(),
-                unchanged(self._made, self._where),
+                forbid_shared_state_changes(self._made, self._where),
             ):
                 yield
         except (PluginError, ExampleError):
@@ -205,7 +209,7 @@ class _LoadedWork:
             raise PluginError(format_error(end)) from end
         except Exception as error:
             raise PluginError(
-                format_error(error) + self._batch_norm_hint(client, error), failed("", error).details
+                format_error(error) + self._batch_norm_hint(client, error), wrap_user_error("", error).details
             ) from error
 
     def _batch_norm_hint(self, client: int, error: Exception) -> str:
@@ -231,10 +235,10 @@ class _LoadedWork:
         self, scalars: npt.NDArray[np.float32], client: int, round: int, batches: ClientBatches, params: Parameters
     ) -> npt.NDArray[np.float32]:
         """Rebuild the update (d,) from the scalars that the client sent."""
-        with self._guard(client, round):
+        with self._guard_user_code(client, round):
             # A new generator with the same key draws the same directions, so they need not be sent.
             delta = self._made.restore(scalars, params, batches.lr, self._make_generator(client, round))
-        return self._model.finite(self._delta(delta, params), self._where)
+        return self._model.require_finite(self._convert_to_delta(delta, params), self._where)
 
     def _replay(self, client: int, round: int, batches: ClientBatches, params: Parameters) -> CustomResult:
         """Return a client's result from the scalars of a recorded run, without training."""
@@ -243,7 +247,7 @@ class _LoadedWork:
         if read is None:
             raise PluginError(f"client {client} sent nothing in round {round}")
         delta = self._rebuild_delta(read, client, round, batches, params)
-        return CustomResult(delta, self._model.buffers(), len(batches), batches.examples, scalars=read)
+        return CustomResult(delta, self._model.read_buffers(), len(batches), batches.examples, scalars=read)
 
     def _convert_result(
         self, found: Any, batches: ClientBatches, params: Parameters, buffers: npt.NDArray[np.float32]
@@ -260,25 +264,27 @@ class _LoadedWork:
             raise PluginError(f"{self._where}: {error}") from error
         delta = (
             # With scalars this is a placeholder, which `train` replaces with the rebuilt update.
-            params if found.scalars is not None else self._model.finite(self._delta(found.delta, params), self._where)
+            params
+            if found.scalars is not None
+            else self._model.require_finite(self._convert_to_delta(found.delta, params), self._where)
         )
         return CustomResult(
             delta,
-            self._buffers(found.delta, delta, batches, params, buffers) if len(buffers) else buffers,
+            self._read_buffers(found.delta, delta, batches, params, buffers) if len(buffers) else buffers,
             len(batches),
             batches.examples,
-            numbers(found.metrics, self._where),
+            convert_metrics(found.metrics, self._where),
             state,
         )
 
-    def _delta(self, given: Any, params: Parameters) -> npt.NDArray[np.float32]:
+    def _convert_to_delta(self, given: Any, params: Parameters) -> npt.NDArray[np.float32]:
         """Convert a returned module, dict of tensors or flat array to a float32 update (d,)."""
         layout = self._model.layout
         if given is self._model.module:
-            return self._model.parameters(given) - params
+            return self._model.read_parameters(given) - params
         if isinstance(given, nn.Module):
             named = {name: value.detach().cpu().numpy() for name, value in given.state_dict().items()}
-            return self._model.take(named, self._where, "the returned module's") - params
+            return self._model.load_state_dict(named, self._where, "the returned module's") - params
         if isinstance(given, Mapping):
             return self._flatten(given, layout.names, layout.shapes)
         values = _convert_to_array(given)
@@ -287,7 +293,7 @@ class _LoadedWork:
             raise PluginError(f"{self._where}: returned a delta of {got}, expected shape ({layout.size},)")
         return values.astype(np.float32)
 
-    def _buffers(
+    def _read_buffers(
         self,
         given: Any,
         delta: npt.NDArray[np.float32],
@@ -301,14 +307,14 @@ class _LoadedWork:
         ------
         PluginError : the user's code trained a different module and did not return the buffers that training changes.
         """
-        now, kept = self._model.buffers(), self._model.layout.buffers
+        now, kept = self._model.read_buffers(), self._model.layout.buffers
         if isinstance(given, nn.Module):
             return now
         named = [name for name in kept.names if isinstance(given, Mapping) and name in given]
-        idle = np.array_equal(now, before) and np.array_equal(self._model.parameters(self._model.module), params)
+        idle = np.array_equal(now, before) and np.array_equal(self._model.read_parameters(self._model.module), params)
         if idle and delta.any() and len(batches) and len(named) < len(kept.names):
             x, _ = next(iter(batches))
-            if lost := [name for name in self._model.moving(x) if name not in named]:
+            if lost := [name for name in self._model.find_changing_buffers(x) if name not in named]:
                 raise PluginError(
                     f"{self._where}: trained a different module than it was given, and returned a delta without "
                     f"{lost[0]}, a buffer that changes in training; return the trained module, Work(net), or the "

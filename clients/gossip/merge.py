@@ -36,7 +36,7 @@ _GROUP_ENTRIES = 1 << 17
 
 
 @dataclass(frozen=True)
-class Tensors:
+class TensorSlices:
     """The names and slices of the L tensors in a flat model (d + b,) whose variance is restored. Buffers never are."""
 
     names: tuple[str, ...]
@@ -44,11 +44,11 @@ class Tensors:
     size: int
 
     @staticmethod
-    def of(layout: Layout, which: str) -> Tensors:
+    def from_layout(layout: Layout, which: str) -> TensorSlices:
         """Select the tensors of a layout: `weights` (those with at least two dimensions) or `all`."""
         starts = layout.offsets
         chosen = [k for k, shape in enumerate(layout.shapes) if which == "all" or len(shape) >= 2]
-        return Tensors(
+        return TensorSlices(
             tuple(layout.names[k] for k in chosen), tuple(slice(starts[k], starts[k + 1]) for k in chosen), layout.total
         )
 
@@ -66,7 +66,7 @@ class TensorMoments:
     variances: Matrix
 
 
-def moments(models: Models, tensors: Tensors) -> TensorMoments:
+def compute_moments(models: Models, tensors: TensorSlices) -> TensorMoments:
     """Compute the moments of models (n, d) in two passes. A variance that is only rounding error is set to zero."""
     means = np.zeros((len(models), len(tensors.slices)))
     variances = np.zeros_like(means)
@@ -82,7 +82,7 @@ def moments(models: Models, tensors: Tensors) -> TensorMoments:
 
 
 @dataclass(frozen=True)
-class Row:
+class MergeInputs:
     """The inputs of one client's merge: K models (d,) and their moments (K, L).
 
     `weights` (K,) are used for the average, and `targets` (K,) are the weights for the target variance.
@@ -96,7 +96,7 @@ class Row:
 
 
 @dataclass(frozen=True)
-class Merged:
+class MergeStatistics:
     """Statistics of n merges for each of L tensors, (n, L) each.
 
     Attributes
@@ -112,7 +112,7 @@ class Merged:
     vanished: npt.NDArray[np.bool_]
 
 
-def merge(rows: Sequence[Row], out: Models, tensors: Tensors, *, correct: bool) -> Merged:
+def merge(rows: Sequence[MergeInputs], out: Models, tensors: TensorSlices, *, correct: bool) -> MergeStatistics:
     """Merge each row into `out` (n, d). The variance is restored if `correct` is true, and otherwise only measured.
 
     A row with all its weight on one model copies that model. A tensor is not rescaled if its target variance is zero or
@@ -137,10 +137,10 @@ def merge(rows: Sequence[Row], out: Models, tensors: Tensors, *, correct: bool) 
             for kept, values in zip(result, found, strict=True):
                 kept[here, k] = values
         out[here] = averages[: len(group)]
-    return Merged(*result)
+    return MergeStatistics(*result)
 
 
-def _write_weighted_average(row: Row, wide: Matrix, average: Vector) -> None:
+def _write_weighted_average(row: MergeInputs, wide: Matrix, average: Vector) -> None:
     """Write sum_j m_j w_j into `average`, adding in the order of the row."""
     whole = np.flatnonzero(row.weights == 1.0)
     if len(whole):
@@ -154,7 +154,7 @@ def _write_weighted_average(row: Row, wide: Matrix, average: Vector) -> None:
 def _restore(
     averages: Matrix, mean: Vector, target: Vector, copied: npt.NDArray[np.bool_], *, correct: bool
 ) -> tuple[npt.NDArray[Any], ...]:
-    """Measure the variance of one tensor in n averages (n, size), and return the fields of `Merged`.
+    """Measure the variance of one tensor in n averages (n, size), and return the fields of `MergeStatistics`.
 
     If `correct` is true, also restore the variance in place.
     """

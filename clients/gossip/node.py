@@ -14,15 +14,22 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.clients.delivery import Delivery, Faults
+from fedsim.clients.delivery import Faults, UpdateDelivery
 from fedsim.clients.evaluation import Evaluator
-from fedsim.clients.gossip.merge import Merged, Row, TensorMoments, Tensors, merge, moments
+from fedsim.clients.gossip.merge import (
+    MergeInputs,
+    MergeStatistics,
+    TensorMoments,
+    TensorSlices,
+    compute_moments,
+    merge,
+)
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.training import Trainer
 from fedsim.core.client_hooks import Given
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.state import save_arrays
-from fedsim.strategies.peers.mixing import Rows
+from fedsim.strategies.peers.mixing import MixingRows
 
 Models = npt.NDArray[np.float32]
 
@@ -35,7 +42,7 @@ class PeerPlan:
     ----------
     correct : whether merging restores the variance of each tensor.
     track : whether the variances are reported.
-    tensors : the tensors to which `correct` and `track` apply; see `Tensors.of`.
+    tensors : the tensors to which `correct` and `track` apply; see `TensorSlices.from_layout`.
     common : whether all clients start from the same model.
     """
 
@@ -49,7 +56,7 @@ class PeerPlan:
 
 
 @dataclass(frozen=True)
-class Publication:
+class PublishedModels:
     """The models (n, d) of the clients that a node has just trained, and their moments (n, L), for other nodes."""
 
     clients: Ids
@@ -59,13 +66,13 @@ class Publication:
 
 
 @dataclass(frozen=True)
-class Totals:
+class ModelSum:
     """The sum (d,) of a node's models, published so that an evaluation can compute the mean model."""
 
     total: Vector
 
 
-Published = Mapping[int, Publication]
+Published = Mapping[int, PublishedModels]
 
 
 @dataclass
@@ -105,42 +112,42 @@ class PeerNode:
         self.index, self.trainer, self.plan, self.evaluator = index, trainer, plan, evaluator
         self.faults, self.timeout_s = faults, timeout_s
         self.clients = np.arange(index, plan.num_clients, plan.num_nodes)
-        self.tensors = Tensors.of(trainer.layout, plan.tensors)
+        self.tensors = TensorSlices.from_layout(trainer.layout, plan.tensors)
         self._measured = plan.correct or plan.track
         self._start()
 
     def _start(self) -> None:
         """Reset the node to its state before round 1."""
         if self.plan.common:
-            self.models: Models = np.tile(self.trainer.initial(), (len(self.clients), 1))
+            self.models: Models = np.tile(self.trainer.create_initial_model(), (len(self.clients), 1))
         else:
-            self.models = np.stack([self.trainer.initial(int(client)) for client in self.clients])
+            self.models = np.stack([self.trainer.create_initial_model(int(client)) for client in self.clients])
         self.kept: Models | None = None
         self.taken = np.zeros(len(self.clients), np.int64)
         self.inbox: dict[tuple[int, int], _StoredModel] = {}
-        self.moments = self._moments(self.models)
+        self.moments = self._compute_moments(self.models)
         self._stale = np.zeros(len(self.clients), bool)
         self._before: _UndoRecord | None = None
 
-    def _moments(self, models: Models) -> TensorMoments:
+    def _compute_moments(self, models: Models) -> TensorMoments:
         if self._measured:
-            return moments(models, self.tensors)
+            return compute_moments(models, self.tensors)
         nothing = np.zeros((len(models), len(self.tensors.slices)))
         return TensorMoments(nothing, nothing.copy())
 
-    def _places(self, clients: Ids) -> Ids:
+    def _find_indices(self, clients: Ids) -> Ids:
         return clients // self.plan.num_nodes
 
-    def train(self, round: int, clients: Ids) -> tuple[dict[str, Any], Ids, Publication]:
+    def train(self, round: int, clients: Ids) -> tuple[dict[str, Any], Ids, PublishedModels]:
         """Train clients from their own models. Return a report, the ids of those that succeeded, and their models."""
-        places = self._places(clients)
+        places = self._find_indices(clients)
         starts, kept = self.models[places], None if self.kept is None else self.kept[places]
         measured = self.moments.variances[places]
         self._before = _UndoRecord(round, places, starts, 0.0 if kept is None else kept, self.taken, measured)
         delivered: list[Ids] = [np.zeros(0, np.int64)]
 
         def take(lane: LaneResult) -> None:
-            here = self._places(lane.clients)
+            here = self._find_indices(lane.clients)
             self.models[here, : lane.deltas.shape[1]] += lane.deltas
             if lane.buffers is not None:
                 self.models[here, lane.deltas.shape[1] :] = lane.buffers
@@ -152,7 +159,7 @@ class PeerNode:
             delivered.append(lane.clients)
 
         taken = self.taken.copy()  # Update a copy, so that a retried lane draws the same batches.
-        done = Delivery(
+        done = UpdateDelivery(
             self.trainer,
             self.faults,
             starts,
@@ -160,30 +167,30 @@ class PeerNode:
             round,
             kept,
             timeout_s=self.timeout_s,
-            given=self._given if self.trainer.carries else None,
+            given=self._build_training_inputs if self.trainer.carries else None,
         ).run(take)
         self.taken = taken
         good = np.concatenate(delivered)
-        here = self._places(good)
+        here = self._find_indices(good)
         report: dict[str, Any] = {
             "statistics": done.statistics,
             "failures": [[f.client, f.kind, f.text] for f in done.failures],
         }
         before = self.moments.variances[here]
         offered = self.models if len(here) == len(self.models) else self.models[here]
-        fresh = self._moments(offered)
+        fresh = self._compute_moments(offered)
         self.moments.means[here], self.moments.variances[here] = fresh.means, fresh.variances
         self._stale[here] = False
         if self.plan.track:
             report["variance_before"] = before.sum(axis=0).tolist()
             report["variance_trained"] = fresh.variances.sum(axis=0).tolist()
-        return report, good, Publication(good, offered, fresh.means, fresh.variances)
+        return report, good, PublishedModels(good, offered, fresh.means, fresh.variances)
 
-    def _given(self, clients: Ids) -> Given:
+    def _build_training_inputs(self, clients: Ids) -> Given:
         """Return the number of rounds that each client has trained, which `carry_batches` needs."""
-        return Given(taken=self.taken[self._places(clients)])
+        return Given(taken=self.taken[self._find_indices(clients)])
 
-    def merge(self, round: int, rows: Rows, kept: tuple[Ids, Ids], published: Published) -> dict[str, Any]:
+    def merge(self, round: int, rows: MixingRows, kept: tuple[Ids, Ids], published: Published) -> dict[str, Any]:
         """Merge models that were published in this round or are stored in the inbox, and return a report.
 
         Parameters
@@ -193,15 +200,15 @@ class PeerNode:
             each.
         """
         self._before = None  # From here on, the round cannot be undone.
-        self._refresh(rows)
-        made = [self._row(round, rows, k, published) for k in range(len(rows.clients))]
+        self._refresh_moments(rows)
+        made = [self._collect_merge_inputs(round, rows, k, published) for k in range(len(rows.clients))]
         out = np.empty((len(made), self.tensors.size), np.float32)
-        tensors = self.tensors if self._measured else Tensors((), (), self.tensors.size)
+        tensors = self.tensors if self._measured else TensorSlices((), (), self.tensors.size)
         merged = merge(made, out, tensors, correct=self.plan.correct)
         self._prune_inbox(round, rows)
         for sender, uses in zip(*(part.tolist() for part in kept), strict=True):
-            self.inbox[round, sender] = self._keep(sender, uses, published)
-        places = self._places(rows.clients)
+            self.inbox[round, sender] = self._store_sender_model(sender, uses, published)
+        places = self._find_indices(rows.clients)
         layout = self.trainer.layout
         if layout.buffers.local:
             out[:, layout.size :] = self.models[places, layout.size :]  # Local buffers are not averaged.
@@ -215,22 +222,22 @@ class PeerNode:
             self._stale[places] = True
         return self._summarize(merged) if self._measured else {"merged": len(made)}
 
-    def _refresh(self, rows: Rows) -> None:
+    def _refresh_moments(self, rows: MixingRows) -> None:
         """Recompute the moments of the models that have been merged since their moments were last computed."""
-        mine = self._places(rows.clients)
+        mine = self._find_indices(rows.clients)
         stale = mine[self._stale[mine]]
         if self._measured and len(stale):
-            fresh = moments(self.models[stale], self.tensors)
+            fresh = compute_moments(self.models[stale], self.tensors)
             self.moments.means[stale], self.moments.variances[stale] = fresh.means, fresh.variances
             self._stale[stale] = False
 
-    def _row(self, round: int, rows: Rows, k: int, published: Published) -> Row:
+    def _collect_merge_inputs(self, round: int, rows: MixingRows, k: int, published: Published) -> MergeInputs:
         entries = slice(rows.starts[k], rows.starts[k + 1])
         found = [
-            self._find(round, int(rows.clients[k]), sender, sent, published)
+            self._find_sender_model(round, int(rows.clients[k]), sender, sent, published)
             for sender, sent in zip(rows.senders[entries].tolist(), rows.sent[entries].tolist(), strict=True)
         ]
-        return Row(
+        return MergeInputs(
             [model for model, _, _ in found],
             np.array([means for _, means, _ in found]),
             np.array([variances for _, _, variances in found]),
@@ -238,7 +245,7 @@ class PeerNode:
             rows.targets[entries],
         )
 
-    def _find(
+    def _find_sender_model(
         self, round: int, client: int, sender: int, sent: int, published: Published
     ) -> tuple[Models, npt.NDArray[np.float64], npt.NDArray[np.float64]]:
         """Return a sender's model and moments: the client's own, one published in this round, or one in the inbox."""
@@ -252,13 +259,13 @@ class PeerNode:
         waiting = self.inbox[sent, sender]
         return waiting.model, waiting.means, waiting.variances
 
-    def _keep(self, sender: int, uses: int, published: Published) -> _StoredModel:
+    def _store_sender_model(self, sender: int, uses: int, published: Published) -> _StoredModel:
         offer = published[sender % self.plan.num_nodes]
         place = int(np.searchsorted(offer.clients, sender))
         # Copy the row, because a view would keep the sender's whole publication in memory.
         return _StoredModel(offer.models[place].copy(), offer.means[place].copy(), offer.variances[place].copy(), uses)
 
-    def _prune_inbox(self, round: int, rows: Rows) -> None:
+    def _prune_inbox(self, round: int, rows: MixingRows) -> None:
         """Remove the models from the inbox that no later merge needs."""
         used = (rows.sent != round) & (rows.senders != rows.receivers)
         for key in zip(rows.sent[used].tolist(), rows.senders[used].tolist(), strict=True):
@@ -266,7 +273,7 @@ class PeerNode:
             if self.inbox[key].uses == 0:
                 del self.inbox[key]
 
-    def _summarize(self, merged: Merged) -> dict[str, Any]:
+    def _summarize(self, merged: MergeStatistics) -> dict[str, Any]:
         return {
             "merged": len(merged.after),
             "variance_merged": merged.after.sum(axis=0).tolist(),
@@ -275,15 +282,15 @@ class PeerNode:
             "vanished": merged.vanished.sum(axis=0).tolist(),
         }
 
-    def total(self) -> Totals:
+    def sum_models(self) -> ModelSum:
         """Return the sum of this node's models, added in ascending order of clients."""
         total = np.zeros(self.tensors.size)
         for model in self.models:
             total += model
-        return Totals(total)
+        return ModelSum(total)
 
     def evaluate_models(
-        self, clients: Ids, published: Mapping[int, Totals]
+        self, clients: Ids, published: Mapping[int, ModelSum]
     ) -> tuple[dict[str, Any], dict[str, Vector]]:
         """Evaluate the models of some clients. Return a report and each metric as an array over these clients.
 
@@ -298,14 +305,14 @@ class PeerNode:
         for model in self.models:
             away = (model - mean)[: self.trainer.layout.size]  # Buffers do not count toward the distance.
             distance += float(np.einsum("i,i->", away, away))
-        scores = [self.evaluator.evaluate(self.models[place]) for place in self._places(clients)]
+        scores = [self.evaluator.evaluate(self.models[place]) for place in self._find_indices(clients)]
         report: dict[str, Any] = {"distance": distance}
         if self.index == 0:
             report["mean"] = self.evaluator.evaluate(mean.astype(np.float32))
         names = scores[0].keys() if scores else ()
         return report, {name: np.array([found[name] for found in scores]) for name in names}
 
-    def settle(self, round: int) -> None:
+    def commit_or_roll_back(self, round: int) -> None:
         """Bring the clients to their state after `round`, undoing the training of a later round that was abandoned."""
         before, self._before = self._before, None
         if before is None or before.round <= round:
@@ -317,12 +324,12 @@ class PeerNode:
 
     def export(self, round: int) -> tuple[Ids, Models]:
         """Return this node's clients and their models after `round`."""
-        self.settle(round)
+        self.commit_or_roll_back(round)
         return self.clients, self.models
 
     def save(self, folder: Path, round: int) -> None:
         """Write the node's models, optimizer state and inbox, as they were after `round`, into a checkpoint folder."""
-        self.settle(round)
+        self.commit_or_roll_back(round)
         arrays: dict[str, npt.NDArray[Any]] = {"models": self.models, "variances": self.moments.variances}
         if self.kept is not None:
             arrays["velocity"] = self.kept  # The key dates from when the optimizer state was only momentum.
@@ -345,7 +352,7 @@ class PeerNode:
             self.taken = arrays.get("taken", self.taken)
             # Use the saved variances. After a merge they equal the target, and recomputing them would round
             # differently.
-            self.moments = TensorMoments(self._moments(self.models).means, arrays["variances"])
+            self.moments = TensorMoments(self._compute_moments(self.models).means, arrays["variances"])
             self._stale[:] = True
             if "waiting" in arrays:
                 kept, means, variances = (arrays[f"waiting.{name}"] for name in ("model", "means", "variances"))

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.kernels.stacked import writable
+from fedsim.clients.kernels.stacked import make_writable
 from fedsim.task import Loss
 
 Gradients = Sequence[Tensor | None]
@@ -47,6 +47,6 @@ def accumulate(
         value, found = differentiate(part, targets, share)
         total += value
         used = {k: gradient for k, gradient in enumerate(found) if gradient is not None}
-        for k, gradient in zip(used, writable([*used.values()]), strict=True):
+        for k, gradient in zip(used, make_writable([*used.values()]), strict=True):
             sums[k] = sums[k].add_(gradient) if k in sums else gradient
     return total, [sums.get(k) for k in range(len(found))]

@@ -14,12 +14,12 @@ from torch.nn.modules.conv import _ConvNd
 from fedsim.clients.kernels.base import AT_ONCE
 from fedsim.clients.kernels.conv_chain import Chain, find_chain
 from fedsim.clients.kernels.convolution import Tuning, find_tuning
-from fedsim.clients.kernels.module_check import Found
+from fedsim.clients.kernels.module_check import ModuleCheckResult
 from fedsim.core import LocalWork
 from fedsim.core.local_work import TUNED_KERNELS
 from fedsim.models import Model
 from fedsim.models.modules.activations import measure_forward_bytes
-from fedsim.models.modules.building import trained
+from fedsim.models.modules.building import list_trainable
 from fedsim.optimizers import chosen
 from fedsim.task import Loss
 from fedsim.task.losses.cross_entropy import CrossEntropy
@@ -53,7 +53,7 @@ class KernelChoice:
         return self.kernel == "sequential" or (self.kernel in TUNED_KERNELS and self.lane == 1)
 
 
-def plan(
+def choose_kernel(
     config: Model,
     work: LocalWork,
     module: nn.Module,
@@ -62,7 +62,7 @@ def plan(
     loss: Loss,
     *,
     tokens: bool = False,
-    found: Found | None = None,
+    found: ModuleCheckResult | None = None,
 ) -> KernelChoice:
     """Choose the kernel and the lane size. `found` is the result of the trial of a custom model or loss.
 
@@ -78,9 +78,9 @@ def plan(
     """
     kind = torch.device(device).type
     budget = work.lane_bytes or LANE_BYTES[kind]
-    size = sum(parameter.numel() for parameter in trained(module))
+    size = sum(parameter.numel() for parameter in list_trainable(module))
     if config.trained_by == "quadratic":
-        fitting = fit(budget, 2 * 8 * size)  # The quadratic kernel computes in float64.
+        fitting = count_fitting(budget, 2 * 8 * size)  # The quadratic kernel computes in float64.
         return KernelChoice("quadratic", fitting if work.lane == "auto" else work.lane, "closed form")
     if work.lane == 1:
         return KernelChoice("sequential", 1, "client.lane is 1")
@@ -93,31 +93,33 @@ def plan(
         name, note = "vmap", f"; linear layers by vmap: {loss.kind} has no hand-written derivative"
     if work.lane != "auto":
         return KernelChoice(name, work.lane, f"client.lane is {work.lane}{note}")
-    if kind == "cpu" and (config.convolves or (config.brought and convolves(module))):
+    if kind == "cpu" and (config.convolves or (config.brought and has_convolutions(module))):
         return KernelChoice("sequential", 1, "convolutions on a CPU train one client at a time")
     activations = work.batch_size * kept_bytes(module, input_shape, tokens=tokens)
     each = 2 * 4 * size + activations if kind == "cpu" else _peak_bytes(work, size, activations)
     if config.brought and not work.began_in_old_release:
         passing = work.batch_size * measure_forward_bytes(module, _make_example(module, input_shape, tokens))
         each = max(each, passing // TRANSIENT_FACTOR if kind == "cpu" else _peak_bytes(work, size, 0) + passing)
-    return KernelChoice(name, fit(budget, each), f"{each} bytes a client, {budget} bytes a lane on {kind}{note}")
+    return KernelChoice(
+        name, count_fitting(budget, each), f"{each} bytes a client, {budget} bytes a lane on {kind}{note}"
+    )
 
 
 def tune(
     choice: KernelChoice, work: LocalWork, module: nn.Module, input_shape: tuple[int, ...], loss: Loss
 ) -> KernelChoice:
-    """Replace the result of `plan` with a faster kernel for convolutions. The module must take floats on a CPU.
+    """Replace the chosen kernel with a faster one for convolutions. The module must take floats on a CPU.
 
     A chain of layers uses `convolution`, in lanes if it has few channels and the loss is cross-entropy. The formula for
-    `lane: auto` is that of `plan`. Other modules use `tuned_sequential` if some tuning applies to them.
+    `lane: auto` is that of `choose_kernel`. Other modules use `tuned_sequential` if some tuning applies to them.
     """
     if work.lane == 1 or work.memory_option is not None or work.untuned_convolutions:
         return choice
     chain, reason = find_chain(module, input_shape), "a chain of convolutions and dense layers"
     if chain is not None and chain.is_batchable and type(loss) is CrossEntropy and work.batch_size <= AT_ONCE:
-        size = sum(parameter.numel() for parameter in trained(module))
+        size = sum(parameter.numel() for parameter in list_trainable(module))
         each = 2 * 4 * size + work.batch_size * kept_bytes(module, input_shape)
-        lane = fit(work.lane_bytes or LANE_BYTES["cpu"], each) if work.lane == "auto" else work.lane
+        lane = count_fitting(work.lane_bytes or LANE_BYTES["cpu"], each) if work.lane == "auto" else work.lane
         return KernelChoice("convolution", lane, reason, chain=chain)
     if choice.kernel != "sequential":
         return choice
@@ -137,12 +139,12 @@ def _peak_bytes(work: LocalWork, size: int, activations: int) -> int:
     return 4 * size * vectors + 2 * activations
 
 
-def convolves(module: nn.Module) -> bool:
+def has_convolutions(module: nn.Module) -> bool:
     """Return whether a module has convolutions."""
     return any(isinstance(part, _ConvNd) for part in module.modules())
 
 
-def fit(budget: int, each: int) -> int:
+def count_fitting(budget: int, each: int) -> int:
     """Return how many items of `each` bytes fit into `budget` bytes, at least 1 and at most `LONGEST`."""
     return max(1, min(LONGEST, budget // each))
 

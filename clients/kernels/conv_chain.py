@@ -32,10 +32,10 @@ from fedsim.clients.kernels.conv_layers import (
     WinogradConvolution,
 )
 from fedsim.models.modules import calling, generators
-from fedsim.models.modules.building import trained
+from fedsim.models.modules.building import list_trainable
 from fedsim.models.modules.pooling import store_channels_last
 from fedsim.models.modules.tracing import trace
-from fedsim.models.modules.trial import preserved
+from fedsim.models.modules.trial import restoring_module
 from fedsim.system.memory_limit import allocation_failed
 
 _KEY = 1
@@ -110,9 +110,9 @@ def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
     owners = {type(part) for part in module.modules() if any(True for _ in part.parameters(recurse=False))}
     if owners - {nn.Linear} != {nn.Conv2d} or _has_hooks(module):
         return None
-    with torch.no_grad(), generators.kept(), preserved(module):
-        generators.turn(_KEY)
-        for weight in trained(module):
+    with torch.no_grad(), generators.restoring_generators(), restoring_module(module):
+        generators.seed_from_key(_KEY)
+        for weight in list_trainable(module):
             weight.uniform_(-1.0, 1.0).mul_((len(weight) / weight.numel()) ** 0.5)
         try:
             return _build_chain(module, torch.rand((_EXAMPLES, *input_shape)))
@@ -124,16 +124,16 @@ def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
 
 def _build_chain(module: nn.Module, x: Tensor) -> Chain:
     """Translate a module, and compare the two on the batch `x`."""
-    generators.turn(_KEY)
+    generators.seed_from_key(_KEY)
     expected, drawn = module(x.clone()), torch.get_rng_state()
-    generators.turn(_KEY)
+    generators.seed_from_key(_KEY)
     reader = _GraphReader(module, trace(module))
     if generators.drawn_since(_KEY):  # The graph holds the outcome of a draw as a constant.
         raise _NoChainError
     reader.run(x.clone())
-    chain = _arrange(reader.layers, reader.images, trained(module))
-    generators.turn(_KEY)
-    output, _ = chain.forward(x, Pass([weight.detach() for weight in trained(module)], training=False))
+    chain = _arrange(reader.layers, reader.images, list_trainable(module))
+    generators.seed_from_key(_KEY)
+    output, _ = chain.forward(x, Pass([weight.detach() for weight in list_trainable(module)], training=False))
     close = output.shape == expected.shape and (output - expected).norm() <= 1e-4 * expected.norm()
     if not close or not torch.equal(drawn, torch.get_rng_state()):
         raise _NoChainError
@@ -159,7 +159,7 @@ class _GraphReader(fx.Interpreter):
         super().__init__(module, garbage_collect_values=False, graph=graph)
         self.layers: list[Layer] = []
         self.images: dict[int, tuple[int, ...]] = {}
-        self._unused = {id(weight): index for index, weight in enumerate(trained(module))}
+        self._unused = {id(weight): index for index, weight in enumerate(list_trainable(module))}
         self._last: fx.Node | None = None
 
     def run_node(self, n: fx.Node) -> Any:

@@ -22,11 +22,11 @@ from fedsim.clients.kernels.conv_chain import Chain, find_chain
 from fedsim.clients.kernels.conv_layers import Backward, Pass, aten, channels_last
 from fedsim.clients.kernels.feed import Step
 from fedsim.clients.kernels.sequential import SequentialKernel
-from fedsim.clients.kernels.stacked import Stacked
-from fedsim.clients.kernels.update import Update
+from fedsim.clients.kernels.stacked import StackedParameters
+from fedsim.clients.kernels.update import StepSettings
 from fedsim.models.modules import generators
-from fedsim.models.modules.building import trained
-from fedsim.models.modules.trial import preserved
+from fedsim.models.modules.building import list_trainable
+from fedsim.models.modules.trial import restoring_module
 from fedsim.system.memory_limit import allocation_failed
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
@@ -47,7 +47,7 @@ class ConvolutionStepper:
     def __init__(self, chain: Chain) -> None:
         self._chain, self._loss = chain, CrossEntropy()
 
-    def step(self, stacked: Stacked, batch: Step, update: Update) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
         """Take one step; see `Stepper.step`."""
         state = _begin_step(stacked.weights, stacked, update, lane=batch.x.shape[:1])
         logits, passes = self._chain.forward(batch.x, state)
@@ -57,7 +57,9 @@ class ConvolutionStepper:
         return losses
 
 
-def _begin_step(weights: Sequence[Tensor], stacked: Stacked, update: Update, lane: tuple[int, ...] = ()) -> Pass:
+def _begin_step(
+    weights: Sequence[Tensor], stacked: StackedParameters, update: StepSettings, lane: tuple[int, ...] = ()
+) -> Pass:
     """Return the state for a step's passes. With plain SGD, the dense layers update themselves."""
     return Pass(weights, rate=update.rate if update.plain and not stacked.shift else None, lane=lane)
 
@@ -67,7 +69,7 @@ def _run_backward(passes: list[Backward], error: Tensor) -> None:
         error = passes.pop()(error)
 
 
-def _finish_step(state: Pass, stacked: Stacked, update: Update) -> None:
+def _finish_step(state: Pass, stacked: StackedParameters, update: StepSettings) -> None:
     """Apply the gradients that the backward pass has stored."""
     if state.rate is None:
         gradients = [state.gradients[index] for index in range(len(state.weights))]
@@ -87,18 +89,22 @@ class ConvolutionKernel(SequentialKernel):
         self._chain = chain
         self._draws = self._loss.brought or chain.draws
 
-    def _step(self, stacked: Stacked, update: Update, x: Tensor, y: Tensor, key: int) -> tuple[Stacked, Tensor]:
+    def _step(
+        self, stacked: StackedParameters, update: StepSettings, x: Tensor, y: Tensor, key: int
+    ) -> tuple[StackedParameters, Tensor]:
         if x.shape[0] > AT_ONCE:  # The gradients of the parts must be stored and summed.
             return super()._step(stacked, update, x, y, key)
         if self._draws:
-            generators.turn(key)
+            generators.seed_from_key(key)
         state = _begin_step(self._memory, stacked, update)
         with torch.inference_mode():
             loss = self._propagate(x, y, state)
             _finish_step(state, stacked, update)
         return stacked, loss
 
-    def _gradient(self, x: Tensor, y: Tensor, share: Tensor | None = None) -> tuple[Tensor, Sequence[Tensor | None]]:
+    def _compute_gradients(
+        self, x: Tensor, y: Tensor, share: Tensor | None = None
+    ) -> tuple[Tensor, Sequence[Tensor | None]]:
         state = Pass([weight.detach() for weight in self._weights])
         with torch.no_grad():
             loss = self._propagate(x, y, state, _ONE if share is None else share)
@@ -150,9 +156,11 @@ class TunedSequentialKernel(SequentialKernel):
         super().__init__(*arguments, **options)
         self._tuning = tuning
 
-    def _gradient(self, x: Tensor, y: Tensor, share: Tensor | None = None) -> tuple[Tensor, Sequence[Tensor | None]]:
+    def _compute_gradients(
+        self, x: Tensor, y: Tensor, share: Tensor | None = None
+    ) -> tuple[Tensor, Sequence[Tensor | None]]:
         with self._tuning.activate():
-            return super()._gradient(self._tuning.prepare(x), y, share)
+            return super()._compute_gradients(self._tuning.prepare(x), y, share)
 
 
 def find_tuning(module: nn.Module, input_shape: tuple[int, ...]) -> Tuning:
@@ -167,8 +175,8 @@ def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> b
     """Return whether the format leaves the output unchanged. It breaks `view`, and it permutes dropout masks."""
 
     def compute_output(prepare: Callable[[Tensor], Tensor]) -> Tensor:
-        with torch.no_grad(), generators.kept(), preserved(module):
-            generators.turn(_KEY)
+        with torch.no_grad(), generators.restoring_generators(), restoring_module(module):
+            generators.seed_from_key(_KEY)
             output: Tensor = module(prepare(torch.rand((4, *input_shape))))
             return output
 
@@ -187,7 +195,7 @@ def choose_forward(module: nn.Module, kernel: str, input_shape: tuple[int, ...])
     if chain is not None and not chain.draws:  # Dropout that stays on in eval mode draws a mask for the whole batch.
 
         def run_chain(x: Tensor) -> Tensor:
-            state = Pass([weight.detach() for weight in trained(module)], training=False)
+            state = Pass([weight.detach() for weight in list_trainable(module)], training=False)
             return torch.cat([chain.forward(part, state)[0] for part in x.split(EVALUATED_AT_ONCE)])
 
         return run_chain

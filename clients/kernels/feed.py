@@ -18,10 +18,10 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from fedsim.clients.augment import Augment
+from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.batches import Batches
 from fedsim.clients.device import gpu_tensor, upload
-from fedsim.clients.kernels.prefetch import prefetched
+from fedsim.clients.kernels.prefetch import prefetch_batches
 from fedsim.core import CapacityError, ClientData, Examples
 from fedsim.core.contracts import Ids
 from fedsim.data import Partitioned
@@ -31,7 +31,7 @@ from fedsim.data.seeded_rows import SeededRows
 _DTYPES = {np.dtype(np.float32): torch.float32, np.dtype(np.int64): torch.int64, np.dtype(np.uint8): torch.uint8}
 
 
-def fresh(array: npt.NDArray[Any], device: torch.device) -> Tensor:
+def copy_to_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
     """Copy a float32, int64 or uint8 array into a new tensor on the device.
 
     The rounding of a matrix product depends on the alignment of its operands. PyTorch's allocations are aligned, but an
@@ -48,12 +48,12 @@ def fresh(array: npt.NDArray[Any], device: torch.device) -> Tensor:
     return host
 
 
-def shared(array: npt.NDArray[Any], device: torch.device) -> Tensor:
+def as_readonly_tensor(array: npt.NDArray[Any], device: torch.device) -> Tensor:
     """Return an array as a tensor that must not be modified. It is copied only if it is not on the device yet."""
     if (tensor := gpu_tensor(array)) is not None:
         return tensor.to(device)
     if device.type != "cpu":
-        return fresh(array, device)
+        return copy_to_tensor(array, device)
     if array.flags.writeable:
         return torch.from_numpy(array)
     with warnings.catch_warnings():
@@ -61,7 +61,7 @@ def shared(array: npt.NDArray[Any], device: torch.device) -> Tensor:
         return torch.from_numpy(array)
 
 
-class Buffer:
+class ReusableMatrix:
     """A float32 matrix with `width` columns that is reused between rounds and grows to fit the largest lane."""
 
     def __init__(self, width: int, device: torch.device) -> None:
@@ -69,7 +69,7 @@ class Buffer:
         self._device = device
         self._rows = torch.empty((0, width), device=device)
 
-    def rows(self, count: int) -> Tensor:
+    def get_rows(self, count: int) -> Tensor:
         """Return the first `count` rows, without clearing them."""
         if count > len(self._rows):
             self._rows = torch.empty((count, self._width), device=self._device)
@@ -103,17 +103,19 @@ _POOLS: WeakValueDictionary[tuple[int, torch.device], Source] = WeakValueDiction
 """The pools in use, by data and device. All trainers and runs of a process share one copy of the data on a GPU."""
 
 
-def source(data: ClientData, device: torch.device) -> Source:
+def create_source(data: ClientData, device: torch.device) -> Source:
     """Return the source for a dataset. PyTorch gathers in-memory data on the device; other data use their `rows()`."""
     if not isinstance(data, Partitioned) or isinstance(data, LazyData):
-        return Gathered(data, device)
+        return GatheringSource(data, device)
     try:
-        return _POOLS.get((id(data), device)) or _POOLS.setdefault((id(data), device), Pooled(data, device))
+        return _POOLS.get((id(data), device)) or _POOLS.setdefault(
+            (id(data), device), DeviceResidentSource(data, device)
+        )
     except torch.OutOfMemoryError as error:
         raise CapacityError(f"the data ({data.nbytes} bytes) does not fit on {device}") from error
 
 
-class Gathered:
+class GatheringSource:
     """Gathers examples with the data's own `rows()`, and copies them to the device."""
 
     def __init__(self, data: ClientData, device: torch.device) -> None:
@@ -122,35 +124,35 @@ class Gathered:
         """The data, if their training batches may use random numbers."""
         self.black: Tensor | None = None
         if isinstance(data, LazyData) and data.mean is not None and data.std is not None:
-            self.black = -fresh(data.mean, device) / fresh(data.std, device)
+            self.black = -copy_to_tensor(data.mean, device) / copy_to_tensor(data.std, device)
         self.key = id(data)
         self.counts = data.num_examples
         self.example_bytes = 4 * prod(data.input_shape)
 
     def rows(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
         """Return the examples; see `Source.rows`."""
-        return self.tensors(self._data.rows(clients, positions))
+        return self.to_tensors(self._data.rows(clients, positions))
 
-    def tensors(self, examples: Examples) -> tuple[Tensor, Tensor]:
+    def to_tensors(self, examples: Examples) -> tuple[Tensor, Tensor]:
         """Return examples on the device. Lazy features that are new and aligned need no copy on a CPU."""
         if isinstance(self._data, LazyData) and self._device.type == "cpu" and examples.x.ctypes.data % ALIGNMENT == 0:
-            return torch.from_numpy(examples.x), fresh(examples.y, self._device)
-        return fresh(examples.x, self._device), fresh(examples.y, self._device)
+            return torch.from_numpy(examples.x), copy_to_tensor(examples.y, self._device)
+        return copy_to_tensor(examples.x, self._device), copy_to_tensor(examples.y, self._device)
 
 
-class Pooled:
-    """Gathers examples from a copy of the dataset on the device. The results are bitwise identical to `Gathered`.
+class DeviceResidentSource:
+    """Gathers examples from a copy of the dataset on the device, with the same results as `GatheringSource`.
 
     On a CPU the dataset is not copied.
     """
 
     def __init__(self, data: Partitioned, device: torch.device) -> None:
         self._data = data  # While the pool lives, no other object can get the id that `_POOLS` knows it by.
-        self._x, self._y = shared(data.x, device), shared(data.y, device)
+        self._x, self._y = as_readonly_tensor(data.x, device), as_readonly_tensor(data.y, device)
         self._order, self._offsets, self._divisor = data.order, data.offsets, data.divisor
         self._statistics, self.black = None, None
         if data.mean is not None and data.std is not None:
-            self._statistics = fresh(data.mean, device), fresh(data.std, device)
+            self._statistics = copy_to_tensor(data.mean, device), copy_to_tensor(data.std, device)
             self.black = -self._statistics[0] / self._statistics[1]
         self.key = id(data)
         self._device = device
@@ -161,7 +163,7 @@ class Pooled:
         """Return the examples; see `Source.rows`."""
         starts, last = self._offsets[clients], self._offsets[clients + 1] - 1
         places = np.minimum(positions + starts[:, None], last[:, None])
-        index = shared(self._order[places].reshape(-1), self._device)
+        index = as_readonly_tensor(self._order[places].reshape(-1), self._device)
         x = self._x.index_select(0, index).view(*positions.shape, *self._x.shape[1:])  # (C, B, *input_shape)
         y = self._y.index_select(0, index).view(*positions.shape, *self._y.shape[1:])
         if x.dtype == torch.int64:  # tokens
@@ -195,35 +197,35 @@ class Step:
     scale: Tensor
 
 
-def steps(
-    source: Source, clients: Ids, batches: Batches, device: torch.device, augment: Augment | None = None
+def iterate_lane_steps(
+    source: Source, clients: Ids, batches: Batches, device: torch.device, augment: RoundAugmenter | None = None
 ) -> Iterator[Step]:
     """Yield the steps of a lane whose clients are sorted by their number of steps, most first."""
     # If all clients have the same batch sizes, `cuts` has a single row.
     cuts, many = batches.cuts, len(clients) if batches.cuts.alike else 1
     broad = batches.positions.shape[2]
-    parts = _parts(source, len(cuts.active), len(clients) * broad)
+    parts = _split_steps(source, len(cuts.active), len(clients) * broad)
     training = [slice(0, cuts.active[part.start] * many) for part in parts]
-    blocks = [_Block(clients[places], places, part) for places, part in zip(training, parts, strict=True)]
+    blocks = [_BatchBlock(clients[places], places, part) for places, part in zip(training, parts, strict=True)]
     for part, (x, y) in zip(parts, _gather(source, blocks, batches, augment), strict=True):
         first, active = part.start, cuts.active[part]
-        scale = fresh(cuts.scale[: active[0], part], device)
+        scale = copy_to_tensor(cuts.scale[: active[0], part], device)
         for k, count in enumerate(active):
             rows, width = count * many, cuts.widths[first + k]
             columns = slice(k * broad, k * broad + width)  # x is (A, K * B, ...); these are the columns of step k.
             yield Step(x[:rows, columns], y[:rows, columns], scale[:count, k, :width])
 
 
-def alone(
-    source: Source, client: Ids, batches: Batches, place: int, augment: Augment | None = None
+def iterate_client_batches(
+    source: Source, client: Ids, batches: Batches, place: int, augment: RoundAugmenter | None = None
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield the batches x (B, *input_shape), y (B, *target_shape) of the client (1,) in row `place` of `batches`.
 
     Each batch is a new allocation, so that its alignment does not depend on the previous clients.
     """
-    sizes = batches.cuts.of(place)
+    sizes = batches.cuts.get_client_sizes(place)
     broad = batches.positions.shape[2]
-    blocks = [_Block(client, slice(place, place + 1), part) for part in _parts(source, len(sizes), broad)]
+    blocks = [_BatchBlock(client, slice(place, place + 1), part) for part in _split_steps(source, len(sizes), broad)]
     for block, (x, y) in zip(blocks, _gather(source, blocks, batches, augment), strict=True):
         for k, size in enumerate(sizes[block.steps]):
             rows = slice(k * broad, k * broad + size)
@@ -234,10 +236,10 @@ def alone(
 
 def may_draw(source: Source) -> bool:
     """Return whether a source's examples may depend on the round and the step in which they are gathered."""
-    return isinstance(source, Gathered) and source.seeded is not None
+    return isinstance(source, GatheringSource) and source.seeded is not None
 
 
-class _Block(NamedTuple):
+class _BatchBlock(NamedTuple):
     """Batches that are gathered in one call: some `steps` of the `clients` (A,) at `places` in a `Batches`."""
 
     clients: Ids
@@ -246,21 +248,21 @@ class _Block(NamedTuple):
 
 
 def _is_lazy(source: Source) -> bool:
-    return isinstance(source, Gathered) and isinstance(source.seeded, LazyData)
+    return isinstance(source, GatheringSource) and isinstance(source.seeded, LazyData)
 
 
-def _parts(source: Source, steps: int, examples: int) -> list[slice]:
+def _split_steps(source: Source, steps: int, examples: int) -> list[slice]:
     """Divide steps of `examples` examples each into ranges that are gathered together. Lazy data go step by step."""
     chunk = 1 if _is_lazy(source) else max(1, _GATHER_BYTES // max(1, examples * source.example_bytes))
     return [slice(first, min(first + chunk, steps)) for first in range(0, steps, chunk)]
 
 
 def _gather(
-    source: Source, blocks: list[_Block], batches: Batches, augment: Augment | None
+    source: Source, blocks: list[_BatchBlock], batches: Batches, augment: RoundAugmenter | None
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield augmented x (A, K * B, ...) and y for each block of A clients and K steps."""
-    if isinstance(source, Gathered) and source.seeded is not None:
-        found = map(source.tensors, _seeded_examples(source.seeded, blocks, batches))
+    if isinstance(source, GatheringSource) and source.seeded is not None:
+        found = map(source.to_tensors, _seeded_examples(source.seeded, blocks, batches))
     else:
         found = map(partial(_plain_rows, source, batches), blocks)
     for (clients, places, part), (x, y) in zip(blocks, found, strict=True):
@@ -272,16 +274,16 @@ def _gather(
             yield augment.apply(images, clients, part.start, positions, source.black).view(x.shape), y
 
 
-def _plain_rows(source: Source, batches: Batches, block: _Block) -> tuple[Tensor, Tensor]:
+def _plain_rows(source: Source, batches: Batches, block: _BatchBlock) -> tuple[Tensor, Tensor]:
     return source.rows(block.clients, batches.positions[block.places, block.steps].reshape(len(block.clients), -1))
 
 
-def _seeded_examples(data: SeededRows | LazyData, blocks: list[_Block], batches: Batches) -> Iterator[Examples]:
+def _seeded_examples(data: SeededRows | LazyData, blocks: list[_BatchBlock], batches: Batches) -> Iterator[Examples]:
     def read(number: int) -> Examples:
         clients, places, part = blocks[number]
-        sizes = batches.cuts.at(np.arange(places.start, places.stop))[:, part]
+        sizes = batches.cuts.select_clients(np.arange(places.start, places.stop))[:, part]
         return data.batches(clients, batches.positions[places, part], sizes, batches.round, part.start)
 
     if isinstance(data, LazyData):
-        return prefetched(read, len(blocks), data.features.reader)
+        return prefetch_batches(read, len(blocks), data.features.reader)
     return map(read, range(len(blocks)))

@@ -12,19 +12,19 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from fedsim.clients.augment import Augment
+from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.batches import Batches, draw
 from fedsim.clients.device import Array, as_array, as_tensor
 from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.base import LaneResult
-from fedsim.clients.kernels.feed import Buffer, Source, fresh, shared, source
-from fedsim.clients.kernels.stacked import Stacked, completed, parted
+from fedsim.clients.kernels.feed import ReusableMatrix, Source, as_readonly_tensor, copy_to_tensor, create_source
+from fedsim.clients.kernels.stacked import StackedParameters, join_optimizer_state, split_optimizer_state
 from fedsim.clients.kernels.step_hook import HookedStep
-from fedsim.clients.kernels.update import Update
+from fedsim.clients.kernels.update import StepSettings
 from fedsim.core import ClientData, Layout, LocalWork
 from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.optimizers.pacing import Pacing
+from fedsim.optimizers.pacing import AdaptiveRates
 
 
 class Stepper(Protocol):
@@ -34,7 +34,7 @@ class Stepper(Protocol):
     def name(self) -> str:
         """The kernel's name in logs and summaries."""
 
-    def step(self, stacked: Stacked, batch: feed.Step, update: Update) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: feed.Step, update: StepSettings) -> Tensor:
         """Update the stacked parameters by one step, and return the batches' mean losses (A,) before the step."""
 
 
@@ -50,13 +50,13 @@ class LaneKernel:
     ) -> None:
         self.name = stepper.name
         self.stepper, self.layout = stepper, layout
-        self.source, self.work, self.seed, self.device = source(data, device), work, seed, device
-        self._weights = [Buffer(size, device) for size in layout.sizes]
-        self.update = Update.of(work)
+        self.source, self.work, self.seed, self.device = create_source(data, device), work, seed, device
+        self._weights = [ReusableMatrix(size, device) for size in layout.sizes]
+        self.update = StepSettings.from_config(work)
         self._optimizer = self.update.optimizer
         self._kept = self._optimizer.slots
-        self._slots = [[Buffer(size, device) for _ in range(self._kept)] for size in layout.sizes]
-        self._deltas = Buffer(layout.size, device)
+        self._slots = [[ReusableMatrix(size, device) for _ in range(self._kept)] for size in layout.sizes]
+        self._deltas = ReusableMatrix(layout.size, device)
 
     def train(
         self,
@@ -69,7 +69,7 @@ class LaneKernel:
         """Train the clients of one lane; see `Kernel.train`."""
         rounds = given.get_draw_rounds(round)
         batches = draw(self.work, self.seed, rounds, clients, self.source.counts[clients], given.taken)
-        return self.go(self.source, batches, params, clients, round, kept, given)
+        return self.train_on_batches(self.source, batches, params, clients, round, kept, given)
 
     @cached_property
     def draws(self) -> LocalWork:
@@ -77,7 +77,7 @@ class LaneKernel:
         # This is a cache key. Runs that differ only in these settings share their batches.
         return replace(self.work, lr=0.0, lr_decay=1.0, schedule=None, momentum=0.0, weight_decay=0.0, proximal_mu=0.0)
 
-    def go(
+    def train_on_batches(
         self,
         source: Source,
         batches: Batches,
@@ -94,21 +94,23 @@ class LaneKernel:
         If `into` (C, d) is given, the updates are written into it. It is on the device, and may be `params` itself.
         """
         steps, order = batches.steps, batches.order
-        update, step = self.update.begun(round, given), (stepper or self.stepper).step
+        update, step = self.update.for_round(round, given), (stepper or self.stepper).step
         if given.on_step is not None:
             step = HookedStep(step, given.on_step, np.arange(len(clients)) if order is None else order).step
         with torch.inference_mode():
-            shift = () if given.shift is None else self._cut(self._beside(given.shift, order))
+            shift = (
+                () if given.shift is None else self._split_into_tensors(self._sort_rows_unaligned(given.shift, order))
+            )
             stacked = self._load(params, kept, len(clients), order, shift)
             if given.pace is not None:
-                stacked = replace(stacked, pacing=Pacing(given.pace, given.rate))
+                stacked = replace(stacked, pacing=AdaptiveRates(given.pace, given.rate))
             losses = torch.zeros(len(clients), dtype=torch.float64, device=self.device)
-            for number, batch in enumerate(self._steps(source, clients, batches, order, batches.round), 1):
+            for number, batch in enumerate(self._iterate_steps(source, clients, batches, order, batches.round), 1):
                 count = len(batch.x)
-                here = stacked if count == len(clients) else stacked.first(count)  # Finished clients are last.
-                losses[:count].add_(step(here, batch, update.at(number)))
-            rows = self._deltas.rows(len(clients)) if into is None else as_tensor(into)
-            deltas, slots = self._take(stacked, rows)  # (C, d), (C, slots * d), most steps first
+                here = stacked if count == len(clients) else stacked.take_first(count)  # Finished clients are last.
+                losses[:count].add_(step(here, batch, update.for_step(number)))
+            rows = self._deltas.get_rows(len(clients)) if into is None else as_tensor(into)
+            deltas, slots = self._extract_updates(stacked, rows)  # (C, d), (C, slots * d), most steps first
         back = slice(None) if order is None else np.argsort(order)  # the inverse of a permutation
         return LaneResult(
             clients=clients,
@@ -116,16 +118,16 @@ class LaneKernel:
             losses=losses.cpu().numpy()[back] / np.maximum(steps, 1),  # A client without steps reports 0.
             steps=steps,
             examples=batches.examples,
-            kept=None if slots is None else completed(self._optimizer, slots[back], steps, kept),
+            kept=None if slots is None else join_optimizer_state(self._optimizer, slots[back], steps, kept),
         )
 
-    def _steps(
+    def _iterate_steps(
         self, source: Source, clients: Ids, batches: Batches, order: Ids | None, round: int
     ) -> Iterator[feed.Step]:
-        augment = Augment(self.work.augment, self.seed, round) if self.work.augment else None
+        augment = RoundAugmenter(self.work.augment, self.seed, round) if self.work.augment else None
         if order is None:
-            return feed.steps(source, clients, batches, self.device, augment)
-        return feed.steps(source, clients[order], batches.at(order), self.device, augment)
+            return feed.iterate_lane_steps(source, clients, batches, self.device, augment)
+        return feed.iterate_lane_steps(source, clients[order], batches.select_clients(order), self.device, augment)
 
     def _load(
         self,
@@ -134,43 +136,45 @@ class LaneKernel:
         count: int,
         order: Ids | None,
         shift: tuple[Tensor, ...],
-    ) -> Stacked:
+    ) -> StackedParameters:
         """Copy the parameters and optimizer states of `count` clients into the reused buffers, in sorted order."""
-        flat = self._sorted(params[None] if params.ndim == 1 else params, order)
+        flat = self._sort_rows(params[None] if params.ndim == 1 else params, order)
         vectors, done = None, None
         if kept is not None and self._kept:
-            before, steps = parted(kept, self.layout.size, self._kept)
-            vectors = self._sorted(before, order)
+            before, steps = split_optimizer_state(kept, self.layout.size, self._kept)
+            vectors = self._sort_rows(before, order)
             if steps is not None:
-                done = self._beside(steps, order)
+                done = self._sort_rows_unaligned(steps, order)
         starts, weights, slots = [], [], []
         # `offsets` has one more entry than `sizes`: the total.
         for k, (first, size) in enumerate(zip(self.layout.offsets, self.layout.sizes, strict=False)):
             here, shape = slice(first, first + size), self.layout.shapes[k]
             starts.append(flat[:, here].view(-1, *shape))
-            weights.append(self._weights[k].rows(count).copy_(flat[:, here]).view(-1, *shape))
-            rows = [buffer.rows(count) for buffer in self._slots[k]]
+            weights.append(self._weights[k].get_rows(count).copy_(flat[:, here]).view(-1, *shape))
+            rows = [buffer.get_rows(count) for buffer in self._slots[k]]
             for slot, row in enumerate(rows):
                 # The buffer still holds the values of the previous lane.
                 row.zero_() if vectors is None else row.copy_(vectors[:, slot, here])
             slots.append(tuple(row.view(-1, *shape) for row in rows))
-        return Stacked(tuple(weights), tuple(starts), tuple(slots), done, shift)
+        return StackedParameters(tuple(weights), tuple(starts), tuple(slots), done, shift)
 
-    def _cut(self, flat: Tensor) -> tuple[Tensor, ...]:
+    def _split_into_tensors(self, flat: Tensor) -> tuple[Tensor, ...]:
         """Return views of rows (C, d) in the shapes of the parameters."""
         parts = flat.split_with_sizes(self.layout.sizes, dim=1)
         return tuple(part.view(-1, *shape) for part, shape in zip(parts, self.layout.shapes, strict=True))
 
-    def _sorted(self, rows: npt.NDArray[np.float32] | Tensor, order: Ids | None) -> Tensor:
+    def _sort_rows(self, rows: npt.NDArray[np.float32] | Tensor, order: Ids | None) -> Tensor:
         if isinstance(rows, Tensor):
-            return rows if order is None else rows[shared(order, self.device)]
-        return fresh(rows if order is None or len(rows) == 1 else rows[order], self.device)
+            return rows if order is None else rows[as_readonly_tensor(order, self.device)]
+        return copy_to_tensor(rows if order is None or len(rows) == 1 else rows[order], self.device)
 
-    def _beside(self, rows: Array, order: Ids | None) -> Tensor:
+    def _sort_rows_unaligned(self, rows: Array, order: Ids | None) -> Tensor:
         """Return sorted rows as a tensor. No matrix product reads them, so they need no aligned copy."""
-        return shared(rows if order is None else rows[order], self.device)
+        return as_readonly_tensor(rows if order is None else rows[order], self.device)
 
-    def _take(self, stacked: Stacked, deltas: Tensor) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32] | None]:
+    def _extract_updates(
+        self, stacked: StackedParameters, deltas: Tensor
+    ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32] | None]:
         """Return the updates (C, d), and the optimizer's slots (C, slots * d) or None, in sorted order."""
         parts = torch.split(deltas, list(self.layout.sizes), dim=1)
         for part, weight, start in zip(parts, stacked.weights, stacked.starts, strict=True):

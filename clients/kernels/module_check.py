@@ -16,15 +16,21 @@ from fedsim.clients.kernels.vmap import VmapStepper
 from fedsim.core import ScenarioError
 from fedsim.models import Model
 from fedsim.models.modules import generators
-from fedsim.models.modules.buffers import Held, running
-from fedsim.models.modules.building import trained
+from fedsim.models.modules.buffers import ModuleBuffers, find_running_norm_layers
+from fedsim.models.modules.building import list_trainable
 from fedsim.models.modules.calling import cuts_padding
 from fedsim.models.modules.chain import is_chain
-from fedsim.models.modules.output_check import called, refuse_counting, remembered, standing, usable
-from fedsim.models.modules.sharing import overlapping
-from fedsim.models.modules.trial import perturb, preserved
+from fedsim.models.modules.output_check import (
+    check_output,
+    describe_model,
+    hash_attributes,
+    hash_frozen_tensors,
+    refuse_counting,
+)
+from fedsim.models.modules.sharing import find_shared_memory
+from fedsim.models.modules.trial import perturb_weights, restoring_module
 from fedsim.plugins.errors import format_error
-from fedsim.plugins.object_state import differing
+from fedsim.plugins.object_state import find_changed_names
 from fedsim.plugins.randomness import UnseededError, no_unseeded
 from fedsim.system.memory_limit import allocation_failed
 from fedsim.task import Loss
@@ -35,7 +41,7 @@ _CLOSE = 1e-3
 
 
 @dataclass(frozen=True)
-class Found:
+class ModuleCheckResult:
     """The result of the trial.
 
     Attributes
@@ -52,7 +58,7 @@ class Found:
     unused: frozenset[int] = frozenset()
 
 
-def look(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int) -> Found:
+def check_module(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, outputs: int) -> ModuleCheckResult:
     """Try a module on examples x (B, *input_shape) and y (B, ...) on its device. Its tensors are unchanged afterwards.
 
     Raises
@@ -60,16 +66,16 @@ def look(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, out
     ScenarioError : the module fails on the examples, returns the wrong shape, seeds the global random generator, or
         keeps state outside its parameters and buffers.
     """
-    held = Held(module, config.buffer_mode)
-    before, whose, still = held.read(), called(config, module), standing(module)
+    held = ModuleBuffers(module, config.buffer_mode)
+    before, whose, still = held.read(), describe_model(config, module), hash_frozen_tensors(module)
     unbatchable = _why_not_batchable(module)
-    with generators.kept(x.device), preserved(module):
-        generators.turn(_KEY, x.device)
-        versions = _versions(module)
+    with generators.restoring_generators(x.device), restoring_module(module):
+        generators.seed_from_key(_KEY, x.device)
+        versions = _read_parameter_versions(module)
         output = _compute_checked_output(whose, module, x, y, loss, outputs)
-        drew, moved = generators.drawn_since(_KEY, x.device), held.moved(before)
-        edited = [name for name, version in _versions(module).items() if versions.get(name) != version]
-        if generators.reseeded(_KEY):
+        drew, moved = generators.drawn_since(_KEY, x.device), held.find_changed(before)
+        edited = [name for name, version in _read_parameter_versions(module).items() if versions.get(name) != version]
+        if generators.was_reseeded(_KEY):
             raise ScenarioError(
                 f"model: {whose} seeds torch's global generator in its forward pass; remove that call, because "
                 "fedsim seeds the generator for each round, client and step"
@@ -77,7 +83,7 @@ def look(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, out
         if not output.requires_grad:
             raise ScenarioError(f"model: {whose}: the output does not require grad; remove `detach()` or `no_grad()`")
         held.load(before)
-        if written := differing(standing(module), still):
+        if written := find_changed_names(hash_frozen_tensors(module), still):
             raise ScenarioError(
                 f"model: {whose} writes into {' and '.join(written)}, and other hosts would not see the change; "
                 "store such state in a buffer (register_buffer), and update the buffer without `.data`"
@@ -85,17 +91,17 @@ def look(config: Model, module: nn.Module, x: Tensor, y: Tensor, loss: Loss, out
         _reject_hidden_state(whose, module, x, y, loss)
         held.load(before)
         if moved:
-            few = tuple(running(module))
+            few = tuple(find_running_norm_layers(module))
             few = () if not few or _takes_one(module, x) else few
-            return Found("sequential", f"its buffers change during training ({', '.join(moved[:3])})", few)
+            return ModuleCheckResult("sequential", f"its buffers change during training ({', '.join(moved[:3])})", few)
         if drew:
-            return Found("sequential", "it draws random numbers during training")
+            return ModuleCheckResult("sequential", "it draws random numbers during training")
         if edited:
-            return Found("sequential", f"its forward pass modifies {edited[0]}")
+            return ModuleCheckResult("sequential", f"its forward pass modifies {edited[0]}")
         if unbatchable:
-            return Found("sequential", unbatchable)
-        perturb(trained(module))
-        return Found("stack") if loss.stacked and is_chain(module, x) else _in_lanes(module, x, y, loss)
+            return ModuleCheckResult("sequential", unbatchable)
+        perturb_weights(list_trainable(module))
+        return ModuleCheckResult("stack") if loss.stacked and is_chain(module, x) else _in_lanes(module, x, y, loss)
 
 
 def summarize(error: Exception) -> str:
@@ -105,7 +111,7 @@ def summarize(error: Exception) -> str:
 
 def _why_not_batchable(module: nn.Module) -> str | None:
     """Return what in the module's structure rules out the batched kernels, or None."""
-    if groups := overlapping(module):
+    if groups := find_shared_memory(module):
         return f"{' and '.join(name for name, _ in groups[0][:3])} share memory"
     if isinstance(module, torch.jit.ScriptModule):
         return "torch.func does not support TorchScript modules"
@@ -114,18 +120,18 @@ def _why_not_batchable(module: nn.Module) -> str | None:
     return None
 
 
-def _versions(module: nn.Module) -> dict[str, tuple[int, int]]:
+def _read_parameter_versions(module: nn.Module) -> dict[str, tuple[int, int]]:
     """Return the address and the count of in-place writes of each trainable parameter."""
     return {name: (one.data_ptr(), one._version) for name, one in module.named_parameters() if one.requires_grad}
 
 
 def _reject_hidden_state(whose: str, module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> None:
     """Reject attributes that change when the same batch is repeated. A cache that is filled once is allowed."""
-    theirs, own = remembered(module), loss.remembered()
-    generators.turn(_KEY, x.device)
+    theirs, own = hash_attributes(module), loss.remembered()
+    generators.seed_from_key(_KEY, x.device)
     with torch.no_grad():
         loss.of(module(x), y)
-    if counts := " and ".join(differing(theirs, remembered(module))):
+    if counts := " and ".join(find_changed_names(theirs, hash_attributes(module))):
         raise ScenarioError(
             f"model: {whose} changes {counts} with every batch, and other hosts would not see the change; "
             "store such state in a buffer (register_buffer)"
@@ -137,7 +143,7 @@ def _compute_checked_output(whose: str, module: nn.Module, x: Tensor, y: Tensor,
     """Return the module's output, after checking that it fits the targets and the loss."""
     try:
         with no_unseeded():
-            output = usable(module(x), whose)
+            output = check_output(module(x), whose)
     except ScenarioError:
         raise
     except UnseededError as error:
@@ -173,9 +179,9 @@ def _takes_one(module: nn.Module, x: Tensor) -> bool:
     return True
 
 
-def _in_lanes(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> Found:
+def _in_lanes(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> ModuleCheckResult:
     """Compare the gradients of two clients under `vmap` with those from autograd. The second batch is padded."""
-    weights, short = trained(module), max(1, len(x) // 2)
+    weights, short = list_trainable(module), max(1, len(x) // 2)
     try:
         scale = torch.zeros((2, len(x)), device=x.device)
         scale[0], scale[1, :short] = 1.0 / len(x), 1.0 / short  # The other rows are padding.
@@ -192,7 +198,9 @@ def _in_lanes(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> Found:
                 wanted = torch.zeros_like(got) if gradient is None else gradient
                 if not torch.allclose(got, wanted, rtol=0.0, atol=_CLOSE * float(wanted.abs().max()) + 1e-7):
                     why = "the examples of a batch affect each other, so batches cannot be padded"
-                    return Found("sequential", why if client else f"torch.func gives {name} another gradient")
+                    return ModuleCheckResult(
+                        "sequential", why if client else f"torch.func gives {name} another gradient"
+                    )
     except Exception as error:
-        return Found("sequential", f"torch.func cannot map it over clients: {summarize(error)}")
-    return Found("vmap", unused=unused[0] & unused[1])
+        return ModuleCheckResult("sequential", f"torch.func cannot map it over clients: {summarize(error)}")
+    return ModuleCheckResult("vmap", unused=unused[0] & unused[1])

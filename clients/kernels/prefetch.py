@@ -8,14 +8,14 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 from fedsim.clients.deadline import ClientTimeoutError
 from fedsim.core import Examples
-from fedsim.data.lazy import ExampleError, Reader
+from fedsim.data.lazy import ExampleError, ExampleReader
 from fedsim.plugins.randomness import generators_in_use
 
 AHEAD = 2
 """How many steps are read in advance."""
 
 
-def prefetched(read: Callable[[int], Examples], count: int, reader: Reader) -> Iterator[Examples]:
+def prefetch_batches(read: Callable[[int], Examples], count: int, reader: ExampleReader) -> Iterator[Examples]:
     """Yield `read(0)`, ..., `read(count - 1)`. The results do not depend on the thread that reads them.
 
     A process has only one set of global random generators. If both the model and the dataset are user code, each may

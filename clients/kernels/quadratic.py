@@ -9,13 +9,13 @@ import numpy.typing as npt
 import torch
 
 from fedsim.clients.kernels.base import LaneResult
-from fedsim.clients.kernels.stacked import Stacked, completed, parted
-from fedsim.clients.kernels.update import Update
+from fedsim.clients.kernels.stacked import StackedParameters, join_optimizer_state, split_optimizer_state
+from fedsim.clients.kernels.update import StepSettings
 from fedsim.core import LocalWork, rng
 from fedsim.core.client_hooks import PLAIN, Given, LocalStep
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.data import QuadraticData
-from fedsim.optimizers.pacing import Pacing
+from fedsim.optimizers.pacing import AdaptiveRates
 
 Matrix = npt.NDArray[np.float64]
 
@@ -31,7 +31,7 @@ class QuadraticKernel:
 
     def __init__(self, data: QuadraticData, work: LocalWork, seed: int) -> None:
         self._data, self._work, self._seed = data, work, seed
-        self._update = Update.of(work)
+        self._update = StepSettings.from_config(work)
 
     @np.errstate(over="ignore", invalid="ignore")  # The check of the updates reports an overflow and names the client.
     def train(
@@ -43,16 +43,16 @@ class QuadraticKernel:
         given: Given = PLAIN,
     ) -> LaneResult:
         """Train the clients of a lane; see `Kernel.train`."""
-        update = self._update.begun(round, given)
+        update = self._update.for_round(round, given)
         work = update.work
         centers, curvature = self._data.centers[clients], self._data.curvature[clients, None]
         start = np.broadcast_to(params.astype(np.float64), centers.shape)
         local = start.copy()
         slots, done = np.zeros((len(clients), update.optimizer.slots, local.shape[1])), None
         if kept is not None and update.optimizer.slots:
-            before, done = parted(kept, local.shape[1], update.optimizer.slots)
+            before, done = split_optimizer_state(kept, local.shape[1], update.optimizer.slots)
             slots[:] = before
-        pacing = None if given.pace is None else Pacing(given.pace, given.rate)
+        pacing = None if given.pace is None else AdaptiveRates(given.pace, given.rate)
         losses = np.zeros(len(clients))
         steps = work.local_steps or work.epochs or 1
         key = rng.digest_rounds(self._seed, "noise", given.get_draw_rounds(round))
@@ -63,17 +63,19 @@ class QuadraticKernel:
             noise = self._data.noise * _draw_normals(key, clients, step, centers.shape[1]) if self._data.noise else None
             if given.on_step is not None:
                 at = partial(_compute_gradient, centers, curvature, noise)
-                found = given.on_step(LocalStep(np.arange(len(clients)), local.copy(), update.at(step + 1).rate, at))
+                found = given.on_step(
+                    LocalStep(np.arange(len(clients)), local.copy(), update.for_step(step + 1).rate, at)
+                )
                 if found is not None:
                     gradient, noise = np.array(found, np.float64), None
             if update.heavy_ball:
-                # For all other steps, `Stacked.apply` adds these terms.
+                # For all other steps, `StackedParameters.apply` adds these terms.
                 gradient = gradient + work.weight_decay * local + work.proximal_mu * (local - start)
             if noise is not None:
                 gradient += noise
             if given.shift is not None:
                 gradient += given.shift + given.decay * local if given.decay else given.shift
-            _apply_step(update.at(step + 1), local, start, slots, done, gradient, pacing)
+            _apply_step(update.for_step(step + 1), local, start, slots, done, gradient, pacing)
         taken = np.full(len(clients), steps, np.int64)
         return LaneResult(
             clients=clients,
@@ -81,7 +83,9 @@ class QuadraticKernel:
             losses=losses / steps,
             steps=taken,
             examples=taken,
-            kept=completed(update.optimizer, slots.reshape(len(clients), -1).astype(np.float32), taken, kept),
+            kept=join_optimizer_state(
+                update.optimizer, slots.reshape(len(clients), -1).astype(np.float32), taken, kept
+            ),
         )
 
 
@@ -91,13 +95,13 @@ def _compute_gradient(centers: Matrix, curvature: Matrix, noise: Matrix | None, 
 
 
 def _apply_step(
-    update: Update,
+    update: StepSettings,
     local: Matrix,
     start: Matrix,
     slots: Matrix,
     done: npt.NDArray[np.float64] | None,
     gradient: Matrix,
-    pacing: Pacing | None,
+    pacing: AdaptiveRates | None,
 ) -> None:
     """Take one step in place: local, start and gradient are (C, d), slots (C, S, d)."""
     if update.heavy_ball:
@@ -106,7 +110,7 @@ def _apply_step(
         local -= update.rate * gradient
         return
     vectors = tuple(torch.from_numpy(slots[:, slot]) for slot in range(slots.shape[1]))
-    stacked = Stacked(
+    stacked = StackedParameters(
         (torch.from_numpy(local),),
         (torch.from_numpy(np.array(start)),),  # A copy, because torch warns about read-only arrays.
         (vectors,),

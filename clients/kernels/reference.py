@@ -24,9 +24,9 @@ from fedsim.clients.kernels.sequential import step_key
 from fedsim.core import ClientData, LocalWork
 from fedsim.data import Partitioned
 from fedsim.models.modules import generators
-from fedsim.models.modules.buffers import Held
-from fedsim.models.modules.building import trained
-from fedsim.models.modules.trial import perturb, preserved
+from fedsim.models.modules.buffers import ModuleBuffers
+from fedsim.models.modules.building import list_trainable
+from fedsim.models.modules.trial import perturb_weights, restoring_module
 from fedsim.system.memory_limit import allocation_failed
 from fedsim.task import Loss
 
@@ -58,19 +58,19 @@ class KernelCheck:
 
     module: nn.Module
     loss: Loss
-    held: Held | None
+    held: ModuleBuffers | None
     x: Tensor
     y: Tensor
     seed: int
     make: Callable[[KernelChoice, ClientData, LocalWork], Kernel]
 
-    def confirm(self, choice: KernelChoice) -> KernelChoice:
+    def confirm_choice(self, choice: KernelChoice) -> KernelChoice:
         """Return `choice` if its kernel agrees with the reference loop, and otherwise the first fallback that does."""
-        problem = self.disagreement(choice)
+        problem = self.find_disagreement(choice)
         if problem is None:
             return choice
         for fallback in _list_fallback_kernels(choice, problem):
-            if self.disagreement(fallback) is None:
+            if self.find_disagreement(fallback) is None:
                 return fallback
         log.warning(
             "no kernel agrees with a plain torch.optim loop on one batch (%s). The model or the loss may depend on "
@@ -79,20 +79,20 @@ class KernelCheck:
         )
         return next(_list_fallback_kernels(choice, problem))
 
-    def disagreement(self, choice: KernelChoice) -> str | None:
+    def find_disagreement(self, choice: KernelChoice) -> str | None:
         """Return how a kernel differs from the reference loop, or None if it agrees."""
         # A batched kernel gets a second client with a padded batch. It also gets a second step, which shows whether
         # the forward pass sees the first step through another view of the weights.
         batched = not choice.is_sequential
         counts, steps = ([len(self.x), max(1, len(self.x) // 2)], 2) if batched else ([len(self.x)], 1)
-        weights = trained(self.module)
-        with generators.kept(self.x.device), preserved(self.module):
-            perturb(weights)
+        weights = list_trainable(self.module)
+        with generators.restoring_generators(self.x.device), restoring_module(self.module):
+            perturb_weights(weights)
             lr = self._learning_rate()
             if lr is None:
                 return None
             work = LocalWork(batch_size=len(self.x), local_steps=steps, lr=lr, weight_decay=_SHRINK / lr)
-            expected = [self._reference(work, client, count) for client, count in enumerate(counts)]
+            expected = [self._compute_reference_update(work, client, count) for client, count in enumerate(counts)]
             if not all(update.isfinite().all() for update in expected):
                 return None
             try:
@@ -106,25 +106,25 @@ class KernelCheck:
 
     def _learning_rate(self) -> float | None:
         """Return a rate that suits the scale of the model, or None if the gradient is zero or not finite."""
-        weights = trained(self.module)
-        with preserved(self.module):
+        weights = list_trainable(self.module)
+        with restoring_module(self.module):
             size = _compute_norm(weights)
-            self._backward(0, 1, len(self.x))
+            self._run_backward(0, 1, len(self.x))
             slope = _compute_norm([weight.grad.to_dense() for weight in weights if weight.grad is not None])
         return _STEP * size / slope if isfinite(slope) and slope > 0 else None
 
-    def _backward(self, client: int, step: int, count: int) -> None:
+    def _run_backward(self, client: int, step: int, count: int) -> None:
         self.module.zero_grad()
-        generators.turn(step_key(self.seed, _ROUND, client, step), self.x.device)
+        generators.seed_from_key(step_key(self.seed, _ROUND, client, step), self.x.device)
         self.loss.mean(self.module(self.x[:count].clone()), self.y[:count].clone()).backward()  # type: ignore[no-untyped-call]
 
-    def _reference(self, work: LocalWork, client: int, count: int) -> Tensor:
+    def _compute_reference_update(self, work: LocalWork, client: int, count: int) -> Tensor:
         """Return the update (d,) that a plain training loop makes on the first `count` examples."""
-        weights = trained(self.module)
-        with preserved(self.module):
+        weights = list_trainable(self.module)
+        with restoring_module(self.module):
             start = _flatten_tensors(weights)
             for step in range(1, (work.local_steps or 1) + 1):
-                self._backward(client, step, count)
+                self._run_backward(client, step, count)
                 used: list[Tensor] = [weight for weight in weights if weight.grad is not None]
                 # This is the body of torch.optim.SGD.step. The class itself imports torch._dynamo, which would add
                 # seconds to the start of every process.
@@ -147,10 +147,10 @@ class KernelCheck:
         """Return the updates (C, d) that a kernel makes for clients that hold the first `counts` examples."""
         order = np.concatenate([np.arange(count) for count in counts])
         data = Partitioned(self.x.cpu().numpy(), self.y.cpu().numpy(), order, np.cumsum([0, *counts]), 0, None)
-        params = _flatten_tensors(trained(self.module))
+        params = _flatten_tensors(list_trainable(self.module))
         if self.held is not None and choice.is_sequential:
             params = torch.cat([params, self.held.read().cpu()])
-        with preserved(self.module):
+        with restoring_module(self.module):
             result = self.make(choice, data, work).train(params.numpy(), np.arange(len(counts)), _ROUND)
             return torch.from_numpy(np.asarray(result.deltas))
 

@@ -11,23 +11,23 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from fedsim.clients.augment import Augment
+from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.batches import Batches, draw
 from fedsim.clients.device import as_array
 from fedsim.clients.kernels import feed
 from fedsim.clients.kernels.accumulation import accumulate, compute_output
 from fedsim.clients.kernels.base import AT_ONCE, LaneResult
-from fedsim.clients.kernels.feed import Buffer, fresh, shared, source
-from fedsim.clients.kernels.stacked import Stacked, completed, parted, writable
+from fedsim.clients.kernels.feed import ReusableMatrix, as_readonly_tensor, copy_to_tensor, create_source
+from fedsim.clients.kernels.stacked import StackedParameters, join_optimizer_state, make_writable, split_optimizer_state
 from fedsim.clients.kernels.step_hook import call_hook
-from fedsim.clients.kernels.update import Update
+from fedsim.clients.kernels.update import StepSettings
 from fedsim.core import ClientData, Layout, LocalWork, rng
 from fedsim.core.client_hooks import PLAIN, Given, StepHook
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.models.modules import generators
-from fedsim.models.modules.buffers import Held, resting
-from fedsim.models.modules.building import trained
-from fedsim.optimizers.pacing import Pacing
+from fedsim.models.modules.buffers import ModuleBuffers, evaluation_mode
+from fedsim.models.modules.building import list_trainable
+from fedsim.optimizers.pacing import AdaptiveRates
 from fedsim.task import Loss
 
 
@@ -59,23 +59,23 @@ class SequentialKernel:
         work: LocalWork,
         seed: int,
         device: torch.device,
-        held: Held | None = None,
+        held: ModuleBuffers | None = None,
         *,
         own: bool = False,
         few: tuple[nn.Module, ...] = (),
         backward: bool = False,
     ) -> None:
         self._module = module.to(device)
-        self._weights = trained(self._module)
+        self._weights = list_trainable(self._module)
         self._memory = [weight.detach() for weight in self._weights]
         self._views = self._current_views()
         self._held, self._own, self._few, self._backward = held, own, few, backward
         self._loss, self._layout = loss, layout
-        self._source, self._work, self._seed, self._device = source(data, device), work, seed, device
-        self._deltas = Buffer(layout.size, device)
-        self._update = Update.of(work)
+        self._source, self._work, self._seed, self._device = create_source(data, device), work, seed, device
+        self._deltas = ReusableMatrix(layout.size, device)
+        self._update = StepSettings.from_config(work)
         self._optimizer = self._update.optimizer
-        self._slots = Buffer(layout.size * self._optimizer.slots, device)
+        self._slots = ReusableMatrix(layout.size * self._optimizer.slots, device)
 
     def train(
         self,
@@ -88,28 +88,32 @@ class SequentialKernel:
         """Train the clients one after the other; see `Kernel.train`."""
         rounds = given.get_draw_rounds(round)
         batches = draw(self._work, self._seed, rounds, clients, self._source.counts[clients], given.taken)
-        steps, update, size = batches.steps, self._update.begun(round, given), self._layout.size
-        deltas, slots = self._deltas.rows(len(clients)), self._slots.rows(len(clients))
-        done = self._fill(slots, kept)
+        steps, update, size = batches.steps, self._update.for_round(round, given), self._layout.size
+        deltas, slots = self._deltas.get_rows(len(clients)), self._slots.get_rows(len(clients))
+        done = self._load_optimizer_state(slots, kept)
         losses = torch.zeros(len(clients), dtype=torch.float64, device=self._device)
         # No matrix product reads the starting weights, so they need no aligned copy.
-        starts = [] if params.ndim > 1 else self._cut(shared(params[:size], self._device))
+        starts = [] if params.ndim > 1 else self._split_into_tensors(as_readonly_tensor(params[:size], self._device))
         buffers = None if self._held is None else torch.empty((len(clients), self._held.size), device=self._device)
-        with generators.kept(self._device) if self._own else nullcontext():
+        with generators.restoring_generators(self._device) if self._own else nullcontext():
             for place in range(len(clients)):
                 if params.ndim > 1:
-                    starts = self._cut(fresh(params[place, :size], self._device))
+                    starts = self._split_into_tensors(copy_to_tensor(params[place, :size], self._device))
                 if self._held is not None:
-                    self._held.load(fresh((params if params.ndim == 1 else params[place])[size:], self._device))
+                    self._held.load(
+                        copy_to_tensor((params if params.ndim == 1 else params[place])[size:], self._device)
+                    )
                 stacked = self._stack(starts, slots[place], None if done is None else done[place : place + 1])
                 if given.shift is not None:
-                    shift = self._cut(fresh(given.shift[place], self._device))
+                    shift = self._split_into_tensors(copy_to_tensor(given.shift[place], self._device))
                     stacked = replace(stacked, shift=tuple(part.unsqueeze(0) for part in shift))
                 if given.pace is not None:
-                    stacked = replace(stacked, pacing=Pacing(given.pace, given.rate))
+                    stacked = replace(stacked, pacing=AdaptiveRates(given.pace, given.rate))
                 losses[place] = self._train_one(stacked, clients, batches, place, update, batches.round, given.on_step)
                 with torch.no_grad():
-                    for weight, start, delta in zip(self._weights, starts, self._cut(deltas[place]), strict=True):
+                    for weight, start, delta in zip(
+                        self._weights, starts, self._split_into_tensors(deltas[place]), strict=True
+                    ):
                         torch.sub(weight, start, out=delta)
                 if buffers is not None and self._held is not None:
                     buffers[place] = self._held.read()
@@ -119,32 +123,32 @@ class SequentialKernel:
             losses=losses.cpu().numpy() / np.maximum(steps, 1),  # A client without steps reports 0.
             steps=steps,
             examples=batches.examples,
-            kept=completed(self._optimizer, as_array(slots), steps, kept),
+            kept=join_optimizer_state(self._optimizer, as_array(slots), steps, kept),
             buffers=None if buffers is None else buffers.cpu().numpy(),
         )
 
-    def _fill(self, slots: Tensor, kept: npt.NDArray[np.float32] | None) -> Tensor | None:
+    def _load_optimizer_state(self, slots: Tensor, kept: npt.NDArray[np.float32] | None) -> Tensor | None:
         """Fill `slots` with the stored optimizer states or with zeros, and return the stored step counts, if any."""
         if kept is None or not self._optimizer.slots:
             slots.zero_()
             return None
-        vectors, done = parted(kept, self._layout.size, self._optimizer.slots)
-        slots.copy_(fresh(vectors.reshape(len(vectors), -1), self._device))
-        return None if done is None else shared(done, self._device)
+        vectors, done = split_optimizer_state(kept, self._layout.size, self._optimizer.slots)
+        slots.copy_(copy_to_tensor(vectors.reshape(len(vectors), -1), self._device))
+        return None if done is None else as_readonly_tensor(done, self._device)
 
     def _current_views(self) -> tuple[Tensor, ...]:
         """Return views (1, ...) of the memory that the module's parameters use now."""
         return tuple(weight.detach().unsqueeze(0) for weight in self._weights)
 
-    def _stack(self, starts: list[Tensor], slots: Tensor, done: Tensor | None) -> Stacked:
+    def _stack(self, starts: list[Tensor], slots: Tensor, done: Tensor | None) -> StackedParameters:
         """Load a client's starting weights into the module, and return them as a stack of one client."""
         with torch.no_grad():
             for weight, memory, start in zip(self._weights, self._memory, starts, strict=True):
                 if self._own:  # The previous client must not decide where a parameter is stored, or with which strides.
                     weight.data = memory
                 weight.copy_(start)
-        vectors = [self._cut(row) for row in slots.view(-1, self._layout.size)] if len(slots) else []
-        return Stacked(
+        vectors = [self._split_into_tensors(row) for row in slots.view(-1, self._layout.size)] if len(slots) else []
+        return StackedParameters(
             self._views,
             tuple(start.unsqueeze(0) for start in starts),
             tuple(tuple(vector[k].unsqueeze(0) for vector in vectors) for k in range(len(starts))),
@@ -153,30 +157,32 @@ class SequentialKernel:
 
     def _train_one(
         self,
-        stacked: Stacked,
+        stacked: StackedParameters,
         clients: Ids,
         batches: Batches,
         place: int,
-        update: Update,
+        update: StepSettings,
         round: int,
         hook: StepHook | None = None,
     ) -> Tensor:
         """Train the client in row `place`, whose weights are loaded, and return the sum of its steps' losses."""
         total = torch.zeros((), dtype=torch.float64, device=self._device)
-        augment = Augment(self._work.augment, self._seed, round) if self._work.augment else None
-        examples = feed.alone(self._source, clients[place : place + 1], batches, place, augment)
+        augment = RoundAugmenter(self._work.augment, self._seed, round) if self._work.augment else None
+        examples = feed.iterate_client_batches(self._source, clients[place : place + 1], batches, place, augment)
         for number, (x, y) in enumerate(examples, 1):
             key = step_key(self._seed, round, int(clients[place]), number) if self._own else 0
             if hook is not None:
-                loss = self._call_hook(hook, place, stacked, update.at(number), x, y, key)
+                loss = self._call_hook(hook, place, stacked, update.for_step(number), x, y, key)
                 if loss is not None:
                     total += loss[0]
                     continue
-            stacked, loss = self._step(stacked, update.at(number), x, y, key)
+            stacked, loss = self._step(stacked, update.for_step(number), x, y, key)
             total += loss
         return total
 
-    def _step(self, stacked: Stacked, update: Update, x: Tensor, y: Tensor, key: int) -> tuple[Stacked, Tensor]:
+    def _step(
+        self, stacked: StackedParameters, update: StepSettings, x: Tensor, y: Tensor, key: int
+    ) -> tuple[StackedParameters, Tensor]:
         """Take one step on a batch. Return the stack with the parameters' current memory, and the batch's mean loss."""
         loss, found = self._seeded_gradient(x, y, key)
         if self._own:
@@ -188,11 +194,18 @@ class SequentialKernel:
                 torch.zeros_like(weight) if gradient is None else gradient.unsqueeze(0)
                 for weight, gradient in zip(stacked.weights, found, strict=True)
             ]
-            stacked.apply(update, writable(gradients) if self._own else gradients, unused)
+            stacked.apply(update, make_writable(gradients) if self._own else gradients, unused)
         return stacked, loss
 
     def _call_hook(
-        self, hook: StepHook, place: int, stacked: Stacked, update: Update, x: Tensor, y: Tensor, key: int
+        self,
+        hook: StepHook,
+        place: int,
+        stacked: StackedParameters,
+        update: StepSettings,
+        x: Tensor,
+        y: Tensor,
+        key: int,
     ) -> Tensor | None:
         """Call the hook of a step; see `call_hook`. Unless it takes the step, it leaves the buffers unchanged."""
 
@@ -216,15 +229,21 @@ class SequentialKernel:
     def _seeded_gradient(self, x: Tensor, y: Tensor, key: int) -> tuple[Tensor, Sequence[Tensor | None]]:
         """Return the loss and gradients of a step, with the random draws of a custom module seeded by `key`."""
         if self._own:
-            generators.turn(key, self._device)
+            generators.seed_from_key(key, self._device)
         size = self._work.batch_size
         if not self._own:  # The batches of a custom module are not split further, because its examples may interact.
             size = min(size, AT_ONCE)
-        return self._gradient(x, y) if len(x) <= size else accumulate(self._gradient, self._loss, x, y, size)
+        return (
+            self._compute_gradients(x, y)
+            if len(x) <= size
+            else accumulate(self._compute_gradients, self._loss, x, y, size)
+        )
 
-    def _gradient(self, x: Tensor, y: Tensor, share: Tensor | None = None) -> tuple[Tensor, Sequence[Tensor | None]]:
+    def _compute_gradients(
+        self, x: Tensor, y: Tensor, share: Tensor | None = None
+    ) -> tuple[Tensor, Sequence[Tensor | None]]:
         """Return a batch's mean loss times `share`, and its gradients. A custom module's unused parameters get None."""
-        with resting(self._few if len(x) == 1 else ()):
+        with evaluation_mode(self._few if len(x) == 1 else ()):
             loss = self._loss.mean(compute_output(self._module, x, self._work.precision), y)
             loss = loss if share is None else loss * share
             if self._backward:
@@ -234,7 +253,7 @@ class SequentialKernel:
             found = torch.autograd.grad(loss, self._weights, allow_unused=True, materialize_grads=not self._own)
         return loss.detach().float(), found
 
-    def _cut(self, flat: Tensor) -> list[Tensor]:
+    def _split_into_tensors(self, flat: Tensor) -> list[Tensor]:
         """Return views of a flat vector (d,) in the shapes of the parameters."""
         parts = torch.split(flat, list(self._layout.sizes))
         return [part.view(shape) for part, shape in zip(parts, self._layout.shapes, strict=True)]

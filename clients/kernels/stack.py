@@ -29,8 +29,8 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.kernels.feed import Step
-from fedsim.clients.kernels.stacked import Stacked
-from fedsim.clients.kernels.update import Update
+from fedsim.clients.kernels.stacked import StackedParameters
+from fedsim.clients.kernels.update import StepSettings
 from fedsim.core import Layout
 from fedsim.task import Loss
 from fedsim.task.losses.cross_entropy import CrossEntropy
@@ -49,7 +49,7 @@ class StackStepper:
         assert chained, f"layers do not follow each other: {layout}"
         assert biases == tuple(w[:1] for w in weights), f"not weight, bias, weight, bias ...: {layout}"
 
-    def step(self, stacked: Stacked, batch: Step, update: Update) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
         """Take one step; see `Stepper.step`."""
         weights, biases = stacked.weights[0::2], stacked.weights[1::2]
         inputs = [batch.x.flatten(2)]  # (A, B, in)
@@ -149,7 +149,7 @@ def left_over(lanes: Integers, broad: int, vector: int) -> Integers:
 
 
 @cache
-def vector() -> int | None:
+def detect_simd_width() -> int | None:
     """Return the SIMD width of PyTorch's softmax, or None if no width makes joined lanes equal separate lanes."""
     return next((width for width in WIDTHS if _joined_lanes_match(width)), None)
 
@@ -158,12 +158,12 @@ def _joined_lanes_match(width: int) -> bool:
     """Return whether joined lanes are bitwise identical to separate lanes, for several shapes of random logits."""
     stream = torch.Generator().manual_seed(0)
     for classes, sizes in ((2, (5, 1, 40)), (10, (7, 16, 3, 33)), (10, (160, 9, 31, 2, 250)), (62, (100, 5))):
-        if not _same(torch.randn((classes, sum(sizes), 1), generator=stream).mul_(3), sizes, width):
+        if not _is_softmax_bitwise_equal(torch.randn((classes, sum(sizes), 1), generator=stream).mul_(3), sizes, width):
             return False
     return True
 
 
-def _same(front: Tensor, sizes: Sequence[int], width: int) -> bool:
+def _is_softmax_bitwise_equal(front: Tensor, sizes: Sequence[int], width: int) -> bool:
     lanes = np.repeat(np.arange(len(sizes)), sizes)
     together = log_softmax(front, left_over(lanes, 1, width), width)
     parts = torch.split(front, list(sizes), dim=1)

@@ -11,13 +11,13 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from fedsim.clients.kernels.update import Update
+from fedsim.clients.kernels.update import StepSettings
 from fedsim.optimizers import Optimizer
-from fedsim.optimizers.pacing import Pacing, in_rows, stretch
+from fedsim.optimizers.pacing import AdaptiveRates, in_rows, scale_steps
 
 
 @dataclass(frozen=True)
-class Stacked:
+class StackedParameters:
     """The parameters of A clients, tensor by tensor: entry k of each tuple has shape (A, *shapes[k]).
 
     Attributes
@@ -36,12 +36,12 @@ class Stacked:
     slots: tuple[tuple[Tensor, ...], ...]
     done: Tensor | None = None
     shift: tuple[Tensor, ...] = ()
-    pacing: Pacing | None = None
+    pacing: AdaptiveRates | None = None
     skipped: Counter[int] = field(default_factory=Counter)
 
-    def first(self, count: int) -> Stacked:
+    def take_first(self, count: int) -> StackedParameters:
         """Return views of the first `count` clients."""
-        return Stacked(
+        return StackedParameters(
             tuple(weight[:count] for weight in self.weights),
             self.starts if len(self.starts[0]) == 1 else tuple(start[:count] for start in self.starts),
             tuple(tuple(slot[:count] for slot in slots) for slots in self.slots),
@@ -51,7 +51,7 @@ class Stacked:
             self.skipped,
         )
 
-    def apply(self, update: Update, gradients: Sequence[Tensor], unused: Collection[int] = ()) -> None:
+    def apply(self, update: StepSettings, gradients: Sequence[Tensor], unused: Collection[int] = ()) -> None:
         """Take one step in place. The gradients (A, *shapes[k]) are overwritten.
 
         `unused` holds the indices of the parameters that the loss does not depend on; their gradients are zero. As in
@@ -70,9 +70,9 @@ class Stacked:
             gradients = [torch.zeros_like(one) if k in update.frozen else one for k, one in enumerate(gradients)]
         if self.pacing is not None:
             # Read the gradients before `apply` overwrites them, then rescale the common step for each client.
-            factor, before = self.pacing.follow(gradients), [weight.clone() for weight in self.weights]
+            factor, before = self.pacing.compute_factors(gradients), [weight.clone() for weight in self.weights]
             replace(self, pacing=None).apply(update, gradients, unused)
-            stretch(before, self.weights, factor)
+            scale_steps(before, self.weights, factor)
             self.pacing.observe(before, self.weights)
             return
         work = update.work
@@ -84,8 +84,8 @@ class Stacked:
                         gradient.add_(self.weights[k], alpha=update.decay)
         if work.clip_norm is not None:
             if work.proximal_mu:
-                self._pull(update, gradients)
-            gradients = clipped(gradients, work.clip_norm)
+                self._add_proximal_term(update, gradients)
+            gradients = clip_gradients(gradients, work.clip_norm)
         for k, (weight, gradient) in enumerate(zip(self.weights, gradients, strict=True)):
             if k in update.frozen:
                 continue
@@ -99,20 +99,20 @@ class Stacked:
                 gradient.add_(weight, alpha=work.weight_decay)
             if work.proximal_mu and work.clip_norm is None and k not in update.private:
                 gradient.add_(torch.sub(weight, self.starts[k]), alpha=work.proximal_mu)
-            count = self._count(update.number - self.skipped[k] if optimizer.counts else update.number, weight)
+            count = self._get_step_count(update.number - self.skipped[k] if optimizer.counts else update.number, weight)
             optimizer.step(weight, gradient, self.slots[k], update.rate, count)
 
-    def _pull(self, update: Update, gradients: Sequence[Tensor]) -> None:
+    def _add_proximal_term(self, update: StepSettings, gradients: Sequence[Tensor]) -> None:
         for k, (weight, start, gradient) in enumerate(zip(self.weights, self.starts, gradients, strict=True)):
             if k not in update.private:
                 gradient.add_(torch.sub(weight, start), alpha=update.work.proximal_mu)
 
-    def _count(self, number: int, weight: Tensor) -> float | Tensor:
+    def _get_step_count(self, number: int, weight: Tensor) -> float | Tensor:
         """Return the optimizer's step count: a number, or (A, 1, ...) if clients bring counts from earlier rounds."""
         return number if self.done is None else (self.done + number).view(-1, *[1] * (weight.ndim - 1))
 
 
-def writable(gradients: Sequence[Tensor]) -> list[Tensor]:
+def make_writable(gradients: Sequence[Tensor]) -> list[Tensor]:
     """Return gradients that can be changed in place, and copy those that cannot.
 
     Autograd returns the same tensor for both terms of `a + b`, and an expanded scalar for `a.sum()`.
@@ -129,10 +129,10 @@ def writable(gradients: Sequence[Tensor]) -> list[Tensor]:
     return found
 
 
-def clipped(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
+def clip_gradients(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
     """Return each client's gradients times min(1, most / (norm + 1e-6)), the norm being over all its tensors.
 
-    >>> first, second = clipped([torch.tensor([[3.0], [0.3]]), torch.tensor([[4.0], [0.4]])], 1.0)
+    >>> first, second = clip_gradients([torch.tensor([[3.0], [0.3]]), torch.tensor([[4.0], [0.4]])], 1.0)
     >>> [round(value, 5) for value in [*first.flatten().tolist(), *second.flatten().tolist()]]
     [0.6, 0.3, 0.8, 0.4]
     """
@@ -141,7 +141,7 @@ def clipped(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
     return [gradient * factor.view(-1, *[1] * (gradient.ndim - 1)) for gradient in gradients]
 
 
-def parted(
+def split_optimizer_state(
     kept: npt.NDArray[np.float32], size: int, slots: int
 ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float64] | None]:
     """Split stored optimizer states into slots (C, slots, size) and, if they have them, step counts (C,)."""
@@ -149,7 +149,7 @@ def parted(
     return vectors, kept[:, -1].astype(np.float64) if kept.shape[1] > slots * size else None
 
 
-def completed(
+def join_optimizer_state(
     optimizer: Optimizer,
     slots: npt.NDArray[np.float32],
     steps: npt.NDArray[np.int64],

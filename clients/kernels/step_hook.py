@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from fedsim.clients.device import as_array
-from fedsim.clients.kernels.feed import Step, fresh
-from fedsim.clients.kernels.stacked import Stacked
-from fedsim.clients.kernels.update import Update
+from fedsim.clients.kernels.feed import Step, copy_to_tensor
+from fedsim.clients.kernels.stacked import StackedParameters
+from fedsim.clients.kernels.update import StepSettings
 from fedsim.core.client_hooks import LocalStep, Rows, StepHook
 from fedsim.core.contracts import Ids
 
@@ -21,7 +21,7 @@ Differentiate = Callable[[tuple[Tensor, ...]], tuple[Tensor, Sequence[Tensor]]]
 
 
 def call_hook(
-    hook: StepHook, rows: Ids, stacked: Stacked, update: Update, differentiate: Differentiate
+    hook: StepHook, rows: Ids, stacked: StackedParameters, update: StepSettings, differentiate: Differentiate
 ) -> Tensor | None:
     """Call the hook for the A clients in `rows` of a lane.
 
@@ -33,7 +33,7 @@ def call_hook(
     def split(flat: Rows) -> tuple[Tensor, ...]:
         ends = np.cumsum([weight[0].numel() for weight in stacked.weights]).tolist()
         return tuple(
-            fresh(flat[:, first:last].astype(np.float32, copy=False), weight.device).view(weight.shape)
+            copy_to_tensor(flat[:, first:last].astype(np.float32, copy=False), weight.device).view(weight.shape)
             for first, last, weight in zip([0, *ends], ends, stacked.weights, strict=False)
         )
 
@@ -56,12 +56,12 @@ def _flatten(tensors: Sequence[Tensor]) -> Rows:
 
 
 @dataclass(frozen=True)
-class _GradientRecorder(Stacked):
+class _GradientRecorder(StackedParameters):
     """Stacked parameters that record the gradients of a step instead of taking it."""
 
     gradients: list[Tensor] = field(default_factory=list)
 
-    def apply(self, update: Update, gradients: Sequence[Tensor], *args: object, **kwargs: object) -> None:
+    def apply(self, update: StepSettings, gradients: Sequence[Tensor], *args: object, **kwargs: object) -> None:
         """Record the gradients."""
         self.gradients.extend(gradients)
 
@@ -70,11 +70,11 @@ class _GradientRecorder(Stacked):
 class HookedStep:
     """Wraps the `step` of a batched kernel. `order` holds the lane's row of each stacked client."""
 
-    usual: Callable[[Stacked, Step, Update], Tensor]
+    usual: Callable[[StackedParameters, Step, StepSettings], Tensor]
     hook: StepHook
     order: Ids
 
-    def step(self, stacked: Stacked, batch: Step, update: Update) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
         """Call the hook, and take the step; see `Stepper.step`."""
 
         def differentiate(points: tuple[Tensor, ...]) -> tuple[Tensor, Sequence[Tensor]]:

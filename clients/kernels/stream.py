@@ -23,18 +23,18 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from fedsim.clients.batches import Batches, Cuts, draw
+from fedsim.clients.batches import Batches, BatchSizes, draw
 from fedsim.clients.device import as_array, as_tensor
 from fedsim.clients.kernels.base import Kernel, LaneResult
-from fedsim.clients.kernels.feed import Step, may_draw, shared
+from fedsim.clients.kernels.feed import Step, as_readonly_tensor, may_draw
 from fedsim.clients.kernels.lane import LaneKernel
-from fedsim.clients.kernels.stack import CrossEntropyOfLanes, StackStepper, left_over, vector
-from fedsim.clients.kernels.stacked import Stacked
-from fedsim.clients.kernels.update import Update
+from fedsim.clients.kernels.stack import CrossEntropyOfLanes, StackStepper, detect_simd_width, left_over
+from fedsim.clients.kernels.stacked import StackedParameters
+from fedsim.clients.kernels.update import StepSettings
 from fedsim.core import Layout
 from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
-from fedsim.privacy.clipping import shorten
+from fedsim.privacy.clipping import clip_rows
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
 WINDOW_BYTES = 64 << 20
@@ -63,7 +63,7 @@ class Lane:
         """The strategy's corrections for the lane's clients."""
         return PLAIN if self.given is None else self.given(self.clients)
 
-    def alone(self, given: Given) -> LaneResult:
+    def train_separately(self, given: Given) -> LaneResult:
         """Train the lane separately. The updates are measured from `params`, unless `given.relative` is set."""
         if given.start is None:
             return self.kernel.train(self.params, self.clients, self.round, given=given)
@@ -90,19 +90,19 @@ class CompositeKernel(ABC):
     family: object
 
     @abstractmethod
-    def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: Streams) -> list[LaneResult]:
+    def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher) -> list[LaneResult]:
         """Return what the lanes' kernels return for each lane alone, bit for bit. `givens` are the lanes' `beside`."""
 
 
 @dataclass(frozen=True, eq=False)
-class Cutter:
+class LaneSplitter:
     """Splits a node's clients into lanes of at most `capacity` clients. See `Lane` for the attributes."""
 
     kernel: Kernel
     capacity: int
     longest: float | None = None
 
-    def cut(
+    def split_into_lanes(
         self, params: Parameters, clients: Ids, round: int, given: Callable[[Ids], Given] | None = None
     ) -> list[Lane]:
         """Return the lanes for clients (C,) with ascending ids, which all start from the parameters (d,)."""
@@ -112,83 +112,83 @@ class Cutter:
         ]
 
 
-class Streams:
+class LaneBatcher:
     """Trains lanes together. Between rounds it keeps one array for updates, and the kernels that run the streams."""
 
     def __init__(self) -> None:
         self._pool = np.empty((0, 0), np.float32)
-        self._leads: dict[tuple[Layout, Update], LaneKernel] = {}
+        self._leads: dict[tuple[Layout, StepSettings], LaneKernel] = {}
 
-    def train(self, lanes: Sequence[Lane]) -> Results:
+    def train(self, lanes: Sequence[Lane]) -> LaneResults:
         """Return the results of the lanes. Each lane is trained when its result is first needed."""
-        return Results(self, lanes)
+        return LaneResults(self, lanes)
 
-    def lead(self, kernel: LaneKernel) -> LaneKernel:
+    def get_shared_kernel(self, kernel: LaneKernel) -> LaneKernel:
         """Return the one kernel that runs all streams with these settings, so that only its buffers have to grow."""
         return self._leads.setdefault((kernel.layout, kernel.update), kernel)
 
-    def pool(self, rows: int, size: int, device: torch.device) -> npt.NDArray[np.float32]:
+    def get_output_buffer(self, rows: int, size: int, device: torch.device) -> npt.NDArray[np.float32]:
         """Return an array (rows, size) to write into. It invalidates the array of the previous call."""
         if self._pool.size < rows * size or as_tensor(self._pool).device.type != device.type:
             self._pool = as_array(torch.empty((rows * size, 1), dtype=torch.float32, device=device))
         return self._pool.reshape(-1)[: rows * size].reshape(rows, size)
 
 
-class Results:
+class LaneResults:
     """The results of lanes, to be read in ascending order. Reading a result invalidates the earlier ones."""
 
-    def __init__(self, streams: Streams, lanes: Sequence[Lane]) -> None:
+    def __init__(self, streams: LaneBatcher, lanes: Sequence[Lane]) -> None:
         self._streams, self._lanes = streams, lanes
         self._ready: dict[int, LaneResult | Exception] = {}
         self._shares: dict[int, float] = {}
         self.seconds = 0.0
         """The time spent on training so far."""
 
-    def share(self, numbers: range) -> float:
+    def get_training_seconds(self, numbers: range) -> float:
         """Return the training time of some lanes. The time of a stream is divided by the number of clients."""
         return sum(self._shares.get(number, 0.0) for number in numbers)
 
-    def of(self, numbers: range) -> Iterator[LaneResult]:
+    def iterate_lanes(self, numbers: range) -> Iterator[LaneResult]:
         """Yield the results of some lanes, or raise the error that occurred in a lane's training."""
         for number in numbers:
             if number not in self._ready:
                 began = perf_counter()
-                self._ready = self._window(number)  # This may overwrite the results of earlier lanes.
-                self._account(perf_counter() - began)
+                self._ready = self._train_window(number)  # This may overwrite the results of earlier lanes.
+                self._record_seconds(perf_counter() - began)
             found = self._ready.pop(number)
             if isinstance(found, Exception):
                 raise found
             longest = self._lanes[number].longest
             if longest is not None:
-                shorten(found.deltas, longest)
+                clip_rows(found.deltas, longest)
             yield found
 
-    def _account(self, seconds: float) -> None:
+    def _record_seconds(self, seconds: float) -> None:
         self.seconds += seconds
         clients = sum(len(self._lanes[number].clients) for number in self._ready)
         self._shares |= {n: seconds * len(self._lanes[n].clients) / max(1, clients) for n in self._ready}
 
-    def _window(self, first: int) -> dict[int, LaneResult | Exception]:
+    def _train_window(self, first: int) -> dict[int, LaneResult | Exception]:
         """Train the lane `first`, together with as many following lanes as fit into `WINDOW_BYTES`."""
         lane = self._lanes[first]
         if isinstance(lane.kernel, CompositeKernel) and not lane.full:
             return self._train_composite(first, lane.kernel)
-        if lane.full or not spans(lane.kernel):
-            return {first: lane.alone(lane.beside)}
+        if lane.full or not can_share_stream(lane.kernel):
+            return {first: lane.train_separately(lane.beside)}
         size, rows, numbers = len(lane.params), 0, []
-        fitting = WINDOW_BYTES // (4 * size) if _device(lane).type == "cpu" else lane.capacity
+        fitting = WINDOW_BYTES // (4 * size) if _get_lane_device(lane).type == "cpu" else lane.capacity
         most = max(len(lane.clients), fitting)  # The first lane is trained whatever its size.
         for number in range(first, len(self._lanes)):
             lane = self._lanes[number]
             rows += len(lane.clients)
             # Results are read in order, so a window ends at the first lane that cannot join it.
-            if len(lane.params) != size or rows > most or lane.full or not spans(lane.kernel):
+            if len(lane.params) != size or rows > most or lane.full or not can_share_stream(lane.kernel):
                 break
             numbers.append(number)
         if len(numbers) == 1:
             lane = self._lanes[first]
-            return {first: lane.alone(lane.beside)}
-        found = together([self._lanes[number] for number in numbers], self._streams)
+            return {first: lane.train_separately(lane.beside)}
+        found = train_together([self._lanes[number] for number in numbers], self._streams)
         return dict(zip(numbers, found, strict=True))
 
     def _train_composite(self, first: int, kernel: CompositeKernel) -> dict[int, LaneResult | Exception]:
@@ -206,10 +206,10 @@ class Results:
                 givens = [lane.beside for lane in lanes]
                 results = kernel.train_together(lanes, givens, self._streams)
                 return dict(enumerate(map(Lane.rebase, lanes, results, givens), first))
-        return {first: lead.alone(lead.beside)}
+        return {first: lead.train_separately(lead.beside)}
 
 
-def spans(kernel: Kernel) -> bool:
+def can_share_stream(kernel: Kernel) -> bool:
     """Return whether a kernel's lanes can share a stream. That needs `stack`, SGD and cross-entropy."""
     return (
         isinstance(kernel, LaneKernel)
@@ -219,16 +219,20 @@ def spans(kernel: Kernel) -> bool:
         # Random draws are seeded by the client's id, and a stream knows only row numbers.
         and not kernel.work.augment
         and not may_draw(kernel.source)
-        and (vector() is not None if kernel.device.type == "cpu" else not torch.are_deterministic_algorithms_enabled())
+        and (
+            detect_simd_width() is not None
+            if kernel.device.type == "cpu"
+            else not torch.are_deterministic_algorithms_enabled()
+        )
     )
 
 
-def _device(lane: Lane) -> torch.device:
-    """Return the device of a lane whose kernel `spans` lanes."""
+def _get_lane_device(lane: Lane) -> torch.device:
+    """Return the device of a lane whose kernel `can_share_stream` lanes."""
     return cast("LaneKernel", lane.kernel).device
 
 
-class _Drawn(NamedTuple):
+class _SampledLane(NamedTuple):
     """A lane with its batches. `rows` are its rows in `batches`, and `widths` its padded batch size in each step."""
 
     number: int
@@ -240,9 +244,11 @@ class _Drawn(NamedTuple):
     given: Given
 
 
-def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Exception]:
+def train_together(lanes: Sequence[Lane], streams: LaneBatcher) -> list[LaneResult | Exception]:
     """Train lanes of one model size, with compatible lanes in one stream, and return the results in the same order."""
-    pool = streams.pool(sum(len(lane.clients) for lane in lanes), lanes[0].params.shape[-1], _device(lanes[0]))
+    pool = streams.get_output_buffer(
+        sum(len(lane.clients) for lane in lanes), lanes[0].params.shape[-1], _get_lane_device(lanes[0])
+    )
     found: dict[int, LaneResult | Exception] = {}
     given: dict[int, Given] = {}
     for number, lane in enumerate(lanes):
@@ -251,38 +257,42 @@ def together(lanes: Sequence[Lane], streams: Streams) -> list[LaneResult | Excep
             if beside.start is None and beside.taken is None and beside.pace is None and beside.on_step is None:
                 given[number] = beside
                 continue
-            result = lane.alone(beside)  # A stream supports no other starts, carried batches, adaptive rates or hooks.
+            result = lane.train_separately(
+                beside
+            )  # A stream supports no other starts, carried batches, adaptive rates or hooks.
         except Exception as error:  # The error is raised when this lane's result is read.
             found[number] = error
             continue
         rows, pool = pool[: len(lane.clients)], pool[len(lane.clients) :]
         np.copyto(rows, result.deltas)
         found[number] = replace(result, deltas=rows)
-    for group in _batchable_groups(_drawn(lanes, given)):
-        for part in _parts(group):
+    for group in _batchable_groups(_draw_batches(lanes, given)):
+        for part in _split_into_streams(group):
             count = sum(len(one.rows) for one in part)
             try:
-                found |= _train_in_stream(streams.lead(part[0].kernel), part, pool[:count])
+                found |= _train_in_stream(streams.get_shared_kernel(part[0].kernel), part, pool[:count])
             except Exception as error:
                 found |= {one.number: error for one in part}
             pool = pool[count:]
     return [found[number] for number in range(len(lanes))]
 
 
-def _batchable_groups(drawn: Sequence[_Drawn]) -> list[list[_Drawn]]:
+def _batchable_groups(drawn: Sequence[_SampledLane]) -> list[list[_SampledLane]]:
     """Group the lanes that have the same shapes and the same step settings."""
-    kinds: dict[Hashable, dict[Hashable, list[_Drawn]]] = {}
+    kinds: dict[Hashable, dict[Hashable, list[_SampledLane]]] = {}
     # The lanes of one run are adjacent, so the expensive key is hashed once per run.
     for (kernel, round, _), (first, *others) in groupby(drawn, lambda one: (one.kernel, one.lane.round, id(one.given))):
-        kind = kinds.setdefault((kernel.layout, kernel.update.begun(round, first.given), first.given.shift is None), {})
+        kind = kinds.setdefault(
+            (kernel.layout, kernel.update.for_round(round, first.given), first.given.shift is None), {}
+        )
         for one in (first, *others):
             kind.setdefault((one.lane.capacity, one.widths), []).append(one)
     return [group for kind in kinds.values() for group in kind.values()]
 
 
-def _parts(group: Sequence[_Drawn]) -> list[list[_Drawn]]:
+def _split_into_streams(group: Sequence[_SampledLane]) -> list[list[_SampledLane]]:
     """Split a group of lanes into streams with at most as many clients as one lane may hold."""
-    parts: list[list[_Drawn]] = [[]]
+    parts: list[list[_SampledLane]] = [[]]
     rows = 0
     for one in group:
         rows += len(one.rows)
@@ -293,10 +303,12 @@ def _parts(group: Sequence[_Drawn]) -> list[list[_Drawn]]:
     return parts
 
 
-def _drawn(lanes: Sequence[Lane], given: Mapping[int, Given]) -> list[_Drawn]:
+def _draw_batches(lanes: Sequence[Lane], given: Mapping[int, Given]) -> list[_SampledLane]:
     """Draw the batches of the lanes in `given`. Runs with the same data, seed and round share one draw."""
     groups: dict[Hashable, list[int]] = {}
-    kernels = {number: cast("LaneKernel", lanes[number].kernel) for number in given}  # `spans` accepts no other kernel.
+    kernels = {
+        number: cast("LaneKernel", lanes[number].kernel) for number in given
+    }  # `can_share_stream` accepts no other kernel.
     for (kernel, round), numbers in groupby(given, lambda number: (kernels[number], lanes[number].round)):
         groups.setdefault((kernel.source.key, kernel.draws, kernel.seed, round), []).extend(numbers)
     found = []
@@ -311,15 +323,15 @@ def _drawn(lanes: Sequence[Lane], given: Mapping[int, Given]) -> list[_Drawn]:
         widths = [cuts.widths] * len(group) if cuts.alike else np.maximum.reduceat(cuts.sizes[rows], ends[:-1]).tolist()
         for number, (first, last), width in zip(group, pairwise(ends), widths, strict=True):
             here = batches, rows[first:last], tuple(filter(None, width))
-            found.append(_Drawn(number, lanes[number], kernels[number], *here, given[number]))
+            found.append(_SampledLane(number, lanes[number], kernels[number], *here, given[number]))
     return found
 
 
 def _train_in_stream(
-    lead: LaneKernel, part: Sequence[_Drawn], pool: npt.NDArray[np.float32]
+    lead: LaneKernel, part: Sequence[_SampledLane], pool: npt.NDArray[np.float32]
 ) -> dict[int, LaneResult | Exception]:
     """Train lanes in one stream, and write their updates into `pool`."""
-    joined = _Joined(part)
+    joined = _JoinedSource(part)
     params: Parameters | Tensor = part[0].lane.params
     counts = [len(one.rows) for one in part]
     lanes = np.arange(len(part)).repeat(counts)
@@ -330,13 +342,15 @@ def _train_in_stream(
             pool[first:last] = one.lane.params  # Each row holds the starting weights until its update replaces them.
         params = as_tensor(pool)
     order = joined.batches.order
-    # Only a CPU has the softmax remainders that `_Stepper` reproduces.
-    stepper = _Stepper(lead.layout, lanes if order is None else lanes[order]) if lead.device.type == "cpu" else None
+    # Only a CPU has the softmax remainders that `_MultiLaneStepper` reproduces.
+    stepper = (
+        _MultiLaneStepper(lead.layout, lanes if order is None else lanes[order]) if lead.device.type == "cpu" else None
+    )
     given = part[0].given
     if given.shift is not None:
         given = replace(given, shift=np.concatenate([one.given.shift for one in part if one.given.shift is not None]))
     who, round = np.arange(len(lanes)), part[0].lane.round
-    done = lead.go(joined, joined.batches, params, who, round, given=given, stepper=stepper, into=pool)
+    done = lead.train_on_batches(joined, joined.batches, params, who, round, given=given, stepper=stepper, into=pool)
     if order is not None:  # The rows were written in sorted order, most steps first.
         np.copyto(pool, done.deltas)
     found: dict[int, LaneResult | Exception] = {}
@@ -348,10 +362,10 @@ def _train_in_stream(
     return found
 
 
-class _Joined:
+class _JoinedSource:
     """Presents the examples of several lanes as one source, whose client ids are the rows of the stream."""
 
-    def __init__(self, part: Sequence[_Drawn]) -> None:
+    def __init__(self, part: Sequence[_SampledLane]) -> None:
         steps, broad = len(part[0].widths), max(part[0].widths, default=0)
         draws = [[*some] for _, some in groupby(part, lambda one: id(one.batches))]
         drawn = [(some[0].batches, np.concatenate([one.rows for one in some])) for some in draws]
@@ -363,7 +377,9 @@ class _Joined:
         self._several = any(one.kernel is not part[0].kernel for one in part)
         cuts = part[0].batches.cuts  # If each lane is uniform, equal widths imply equal batch sizes.
         if not all(batches.cuts.alike for batches, _ in drawn):
-            cuts = Cuts.made(np.concatenate([batches.cuts.at(rows)[:, :steps] for batches, rows in drawn]))
+            cuts = BatchSizes.from_sizes(
+                np.concatenate([batches.cuts.select_clients(rows)[:, :steps] for batches, rows in drawn])
+            )
         self.batches = Batches(np.concatenate([one.positions[rows, :steps, :broad] for one, rows in drawn]), cuts)
 
     @property
@@ -381,11 +397,11 @@ class _Joined:
         ends = pairwise((0, *(np.flatnonzero(of[1:] != of[:-1]) + 1).tolist(), len(of)))
         parts = [self._sources[of[first]].rows(ids[first:last], positions[first:last]) for first, last in ends]
         x, y = parts[0] if len(parts) == 1 else map(torch.cat, zip(*parts, strict=True))
-        index = shared(again, x.device)
+        index = as_readonly_tensor(again, x.device)
         return x.index_select(0, index), y.index_select(0, index)
 
 
-class _Stepper:
+class _MultiLaneStepper:
     """Takes steps for a stack with rows from several lanes. `lanes` gives the lane of each row, in sorted order."""
 
     name = "stack"
@@ -394,11 +410,11 @@ class _Stepper:
         self._layout, self._lanes = layout, lanes
         self._steppers: dict[tuple[int, int], StackStepper] = {}
 
-    def step(self, stacked: Stacked, batch: Step, update: Update) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
         """Take one step; see `Stepper.step`."""
         rows, broad = batch.x.shape[:2]
         if (rows, broad) not in self._steppers:
-            width = vector()
+            width = detect_simd_width()
             assert width is not None, "lanes are not joined where they cannot be"
             loss = CrossEntropyOfLanes(left_over=left_over(self._lanes[:rows], broad, width), vector=width)
             self._steppers[rows, broad] = StackStepper(self._layout, loss)

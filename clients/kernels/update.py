@@ -9,7 +9,7 @@ For one client in one local step, let g be the gradient of the batch's mean loss
 
 |g| is the norm over all of the client's parameters. This is the order of a PyTorch loop: `clip_grad_norm_` sees the
 gradient of the whole objective, including FedProx's penalty, and the optimizer then adds weight decay. AdamW's weight
-decay never enters g. `Stacked.apply` takes the step.
+decay never enters g. `StackedParameters.apply` takes the step.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from fedsim.optimizers.sgd import Sgd
 
 
 @dataclass(frozen=True)
-class Update:
+class StepSettings:
     """The settings of one local step, apart from the gradient.
 
     Attributes
@@ -54,7 +54,7 @@ class Update:
     decay: float = 0.0
 
     @classmethod
-    def of(cls, work: LocalWork) -> Update:
+    def from_config(cls, work: LocalWork) -> StepSettings:
         """Return the first step of the first round."""
         optimizer = chosen(work)
         sgd = isinstance(optimizer, Sgd) and not optimizer.nesterov
@@ -63,7 +63,7 @@ class Update:
         alike = not (optimizer.counts or work.rate_by_step)
         return cls(work, optimizer, 1, 1, work.rate(1), heavy_ball, plain, alike, work.constant_rate)
 
-    def begun(self, round: int, given: Given = PLAIN) -> Update:
+    def for_round(self, round: int, given: Given = PLAIN) -> StepSettings:
         """Return the first step of a round, with the strategy's proximal term and learning rate multiplier."""
         private = given.private if given.pull or self.work.proximal_mu else frozenset()
         special = given.pace is not None or bool(given.frozen or private)
@@ -72,14 +72,14 @@ class Update:
         rate = self.work.rate(round) * given.rate
         begun = replace(self, round=round, number=1, rate=rate, factor=given.rate, decay=given.decay)
         if special:
-            # The fast paths bypass `Stacked.apply`, which adapts the learning rate and treats tensors differently.
+            # The fast paths bypass `StackedParameters.apply`, which adapts the learning rate and freezes tensors.
             begun = replace(begun, plain=False, heavy_ball=False, frozen=given.frozen, private=private)
         if not given.pull:
             return begun
         # `pull` adds to FedProx's coefficient of (w - start).
         return replace(begun, plain=False, work=replace(self.work, proximal_mu=self.work.proximal_mu + given.pull))
 
-    def at(self, number: int) -> Update:
+    def for_step(self, number: int) -> StepSettings:
         """Return the settings of step `number` in the same round."""
         if self.alike:
             return self

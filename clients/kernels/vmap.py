@@ -10,8 +10,8 @@ from torch.func import grad_and_value, vmap
 
 from fedsim.clients.kernels.base import AT_ONCE
 from fedsim.clients.kernels.feed import Step
-from fedsim.clients.kernels.stacked import Stacked, writable
-from fedsim.clients.kernels.update import Update
+from fedsim.clients.kernels.stacked import StackedParameters, make_writable
+from fedsim.clients.kernels.update import StepSettings
 from fedsim.models.modules.sharing import call_with
 from fedsim.task import Loss
 
@@ -33,7 +33,7 @@ class VmapStepper:
 
         self.gradient = vmap(grad_and_value(weighted))
 
-    def step(self, stacked: Stacked, batch: Step, update: Update) -> Tensor:
+    def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
         """Take one step; see `Stepper.step`."""
         parameters = dict(zip(self._names, stacked.weights, strict=True))
         # `scale` is (1, B) when all batches have the same size, but vmap needs one row for each client.
@@ -45,6 +45,6 @@ class VmapStepper:
             gradients = {name: gradient + more[name] for name, gradient in gradients.items()}
             losses = losses + further
         ordered = [gradients[name] for name in self._names]
-        stacked.apply(update, ordered if update.plain and not stacked.shift else writable(ordered), self._unused)
+        stacked.apply(update, ordered if update.plain and not stacked.shift else make_writable(ordered), self._unused)
         mean: Tensor = losses
         return mean

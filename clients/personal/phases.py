@@ -8,10 +8,10 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from fedsim.clients.custom.kernel import Carried
+from fedsim.clients.custom.kernel import CustomWorkInputs
 from fedsim.clients.formats import Rows
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.stream import Lane, Streams, together
+from fedsim.clients.kernels.stream import Lane, LaneBatcher, train_together
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork, rng
 from fedsim.core.client_hooks import Given, StepHook
@@ -63,13 +63,15 @@ class PhaseTrainers:
         self._whole, self._work, self._seed = whole, work, seed
         self._trainers: dict[tuple[bool, int | None, int | None, str | None], Trainer] = {}
 
-    def train(self, phase: Phase, clients: Ids, round: int, given: Given, foreign: Carried | None) -> LaneResult:
+    def train(
+        self, phase: Phase, clients: Ids, round: int, given: Given, foreign: CustomWorkInputs | None
+    ) -> LaneResult:
         """Run a phase for one lane. The result is valid until the next call."""
         given = phase.combine(given, slice(0, len(clients)))
         return self._get_trainer(phase).train_lane(phase.start, clients, round, None, given, foreign)
 
     def train_together(
-        self, phase: Phase, lanes: Sequence[Lane], givens: Sequence[Given], streams: Streams
+        self, phase: Phase, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher
     ) -> LaneResult:
         """Run a phase for the clients of several lanes in streams, with the results that each lane gets alone."""
         kernel, parts = self._get_trainer(phase).kernel, []
@@ -78,7 +80,7 @@ class PhaseTrainers:
             combined = phase.combine(given, rows)
             parts.append(Lane(kernel, start, lane.clients, lane.round, lane.capacity, _constant(combined)))
         results = []
-        for result in together(parts, streams):
+        for result in train_together(parts, streams):
             if isinstance(result, Exception):
                 raise result
             results.append(result)

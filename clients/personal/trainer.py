@@ -13,11 +13,11 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from fedsim.clients.custom.kernel import Carried, Opens
+from fedsim.clients.custom.kernel import CustomWorkFactory, CustomWorkInputs
 from fedsim.clients.device import CPU, ArrayDevice, as_array, as_tensor, gpu_tensor
 from fedsim.clients.formats import Rows
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.stream import CompositeKernel, Cutter, Lane, Streams, spans
+from fedsim.clients.kernels.stream import CompositeKernel, Lane, LaneBatcher, LaneSplitter, can_share_stream
 from fedsim.clients.memory import Memory
 from fedsim.clients.personal.lane import TrainingLane
 from fedsim.clients.personal.phases import Phase, PhaseTrainers, list_rows
@@ -41,7 +41,7 @@ def create_trainer(
     seed: int,
     device: str = "cpu",
     loss: Loss | None = None,
-    foreign: Opens | None = None,
+    foreign: CustomWorkFactory | None = None,
     method: PersonalMethod | None = None,
 ) -> Trainer:
     """Return a `PersonalTrainer` for a personalization method, and otherwise a plain `Trainer`."""
@@ -72,7 +72,7 @@ class PersonalTrainer(Trainer):
         check_update_clipping(clip_update, self.layout)
         # Custom training and the quadratic problem take and return NumPy arrays.
         self._arrays = CPU if self.plan.kernel in ("foreign", "quadratic") else ArrayDevice(self._device)
-        self._initial = whole.initial(*((0,) if getattr(self._config, "per_node", False) else ()))
+        self._initial = whole.create_initial_model(*((0,) if getattr(self._config, "per_node", False) else ()))
         self._frozen = self._arrays.put(self.segments.take(self._initial, "frozen"))
         self._states = StateLayout(method, self.segments, self._initial, self._arrays)
         self.state_size = self._states.size
@@ -85,8 +85,12 @@ class PersonalTrainer(Trainer):
         other = copy(self)
         other.memory = memory
         # A custom method may combine rows, so its results could depend on which lanes are joined.
-        if self.whole.cutter is not None and spans(self.whole.kernel) and not isinstance(self.method, PluginConfig):
-            other.cutter = Cutter(_PersonalKernel(other), self.group, self._work.clip_update)
+        if (
+            self.whole.cutter is not None
+            and can_share_stream(self.whole.kernel)
+            and not isinstance(self.method, PluginConfig)
+        ):
+            other.cutter = LaneSplitter(_PersonalKernel(other), self.group, self._work.clip_update)
         return other
 
     def describe(self) -> str:
@@ -97,9 +101,9 @@ class PersonalTrainer(Trainer):
         sizes = ", ".join(f"{count:,} {role}" for role, count in counts.items() if count)
         return f"{self.whole.describe()}; {self.method.method} with {sizes} parameters"
 
-    def initial(self, *numbers: int) -> Parameters:
+    def create_initial_model(self, *numbers: int) -> Parameters:
         """Return the initial shared tensors."""
-        return self.segments.take(self.whole.initial(*numbers), "shared").copy()
+        return self.segments.take(self.whole.create_initial_model(*numbers), "shared").copy()
 
     def complete(self, params: Parameters) -> Parameters:
         """Return the whole model with the shared tensors `params`, and the initial values of all others."""
@@ -107,9 +111,9 @@ class PersonalTrainer(Trainer):
         self.segments.put(whole, "shared", params)
         return whole
 
-    def named(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
+    def to_state_dict(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
         """Return the `state_dict()` of `complete(params)`."""
-        return self.whole.named(self.complete(params))
+        return self.whole.to_state_dict(self.complete(params))
 
     @property
     def example_flops(self) -> float:
@@ -140,21 +144,21 @@ class PersonalTrainer(Trainer):
             models[:, size : size + parts[OWN_BUFFERS].shape[1]] = parts[OWN_BUFFERS]
         return models, seen
 
-    def gradient(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
+    def compute_full_gradients(self, params: Parameters, clients: Ids, round: int) -> npt.NDArray[np.float32]:
         """Return the gradient (C, d) of each client's objective with respect to the shared parameters."""
         starts = self._assemble_starts(params, self._read_private(clients))
-        return self.segments.take(self.whole.gradient(starts, clients, round), "shared")
+        return self.segments.take(self.whole.compute_full_gradients(starts, clients, round), "shared")
 
-    def losses(self, params: Parameters, clients: Ids) -> Vector:
+    def compute_losses(self, params: Parameters, clients: Ids) -> Vector:
         """Return each client's mean loss (C,) under the shared tensors `params` and its own private ones."""
         if not self.segments.private_names:
-            return self.whole.losses(self.complete(params), clients)
+            return self.whole.compute_losses(self.complete(params), clients)
         self.memory.commit()  # This runs between two rounds, when the writes of the last round are still pending.
         each = (clients[place : place + 1] for place in range(len(clients)))
-        found = [self.whole.losses(self._assemble(params, self._read_private(one))[0], one) for one in each]
+        found = [self.whole.compute_losses(self._assemble(params, self._read_private(one))[0], one) for one in each]
         return np.concatenate([np.zeros(0), *found])
 
-    def fisher(
+    def compute_fisher(
         self, params: Parameters, deltas: Parameters, clients: Ids, personal: Parameters | None = None
     ) -> npt.NDArray[np.float32]:
         """Return the shared part of the Fisher information (C, d) at the trained models of a lane."""
@@ -162,7 +166,7 @@ class PersonalTrainer(Trainer):
         whole = self._assemble(params, self._states.unpack(personal)[PRIVATE])[:, : self.segments.whole.size]
         self.segments.put(whole, "shared", params[: self.layout.size] + deltas)
         origin = np.zeros(self.segments.whole.size, np.float32)
-        return self.segments.take(self.whole.fisher(origin, whole, clients), "shared")
+        return self.segments.take(self.whole.compute_fisher(origin, whole, clients), "shared")
 
     def train_lane(
         self,
@@ -171,14 +175,14 @@ class PersonalTrainer(Trainer):
         round: int,
         kept: npt.NDArray[np.float32] | None,
         given: Given,
-        foreign: Carried | None,
+        foreign: CustomWorkInputs | None,
     ) -> LaneResult:
         """Train one lane with the personalization method; see `Trainer.train_lane`."""
         assert kept is None, "only gossip keeps optimizer states, and gossip is not personalized"
         run = partial(self._phases.train, clients=clients, round=round, given=self._widen(given), foreign=foreign)
         return self._apply_method(run, starts, self._read(clients)[0], round)
 
-    def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: Streams) -> list[LaneResult]:
+    def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher) -> list[LaneResult]:
         """Apply the method once to the lanes of several nodes; see `CompositeKernel.train_together`."""
         trainers = [cast(_PersonalKernel, lane.kernel).trainer for lane in lanes]
         states = np.concatenate([one._read(lane.clients)[0] for one, lane in zip(trainers, lanes, strict=True)])
@@ -249,7 +253,7 @@ class PersonalTrainer(Trainer):
         if self.segments.all_shared:
             return given
         if given.pace is not None and given.pace.last is not None:
-            last = given.pace.last  # On a GPU this is a tensor, which `Pacing` passes to PyTorch.
+            last = given.pace.last  # On a GPU this is a tensor, which `AdaptiveRates` passes to PyTorch.
             last = cast(Rows, gpu_tensor(pad(as_array(last)))) if isinstance(last, torch.Tensor) else pad(last)
             given = replace(given, pace=replace(given.pace, last=last))
         return given if given.shift is None else replace(given, shift=pad(given.shift))
@@ -278,6 +282,6 @@ class _PersonalKernel(CompositeKernel):
         """Train one lane; see `Kernel.train`."""
         return self.trainer.train_lane(params, clients, round, kept, given, None)
 
-    def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: Streams) -> list[LaneResult]:
+    def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher) -> list[LaneResult]:
         """Train several lanes; see `CompositeKernel.train_together`."""
         return self.trainer.train_together(lanes, givens, streams)

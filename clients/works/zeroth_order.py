@@ -29,7 +29,7 @@ Vector = npt.NDArray[np.float32]
 
 
 @dataclass(frozen=True)
-class Directions:
+class ZerothOrderWork:
     """Local work that estimates the gradient from S random directions per batch."""
 
     samples: int
@@ -75,9 +75,9 @@ class ZerothOrder(ClientWork):
     restores: ClassVar[bool] = True
     batches: ClassVar[int] = 1
 
-    def build(self, folder: str, client: Any) -> Directions:
+    def build(self, folder: str, client: Any) -> ZerothOrderWork:
         """Build the work from the options in the `client` section."""
-        return Directions(client.samples or 8, client.epsilon or 1e-3)
+        return ZerothOrderWork(client.samples or 8, client.epsilon or 1e-3)
 
     def scalars(self, client: Any) -> int:
         """Return the number of scalars that a client sends per round: S for each batch."""

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 from sqlalchemy import func, select
 
-from fedsim.analysis.frames import holding, open_for_reading, rounds
+from fedsim.analysis.frames import find_complete_store, open_for_reading, read_rounds_csv
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
 from fedsim.store import schema
@@ -39,7 +39,7 @@ class AttendanceRecord:
     clients: npt.NDArray[np.int64]
 
 
-def attendance(store: Store, run: str, num_clients: int, first: int, last: int) -> AttendanceRecord:
+def read_participants(store: Store, run: str, num_clients: int, first: int, last: int) -> AttendanceRecord:
     """Read the participants of rounds first..last."""
     about = schema.blobs.c
     within = (about.run == run) & (about.name == VECTOR) & (about.round >= first) & (about.round <= last)
@@ -59,14 +59,14 @@ def attendance(store: Store, run: str, num_clients: int, first: int, last: int) 
     return AttendanceRecord(rounds, stride, places[there], clients[there])
 
 
-def blocks(
+def compute_block_rates(
     store: Store, run: str, num_clients: int, *, first: int, last: int, rows: int, columns: int
 ) -> dict[str, Any]:
     """Return the participation rate in blocks of clients (rows) by rounds (columns).
 
     `clients` and `rounds` in the result are the block edges, so they have one more entry than there are blocks.
     """
-    found = attendance(store, run, num_clients, first, last)
+    found = read_participants(store, run, num_clients, first, last)
     count = len(found.rounds)
     if count == 0 or num_clients == 0:
         return {"rounds": [], "clients": [], "share": [], "every": 1}
@@ -88,7 +88,7 @@ def blocks(
 
 def clients(store: Store, run: str, num_clients: int, offset: int, limit: int) -> dict[str, Any]:
     """Return the participation count, last round and failure count of clients offset..offset+limit-1."""
-    found = attendance(store, run, num_clients, 1, 2**53)
+    found = read_participants(store, run, num_clients, 1, 2**53)
     chosen = range(offset, min(num_clients, offset + limit))
     mine = (found.clients >= offset) & (found.clients < offset + len(chosen))
     which, when = found.clients[mine] - offset, found.rounds[found.places[mine]]
@@ -127,7 +127,7 @@ def participants_differ(ours: RunResult, theirs: RunResult, *, all_replied: bool
             return True
         if all_replied:
             return False
-    sizes = [rounds(run.folder)["cohort_size"][:last].tolist() for run in (ours, theirs)]
+    sizes = [read_rounds_csv(run.folder)["cohort_size"][:last].tolist() for run in (ours, theirs)]
     hashes = [_hash_participants(run, last) for run in (ours, theirs)]
     return sizes[0] != sizes[1] or ("" not in hashes and hashes[0] != hashes[1])
 
@@ -138,7 +138,7 @@ def _hash_participants(run: RunResult, last: int) -> str:
     query = select(about.round, about.data).where(
         about.run == run.summary["run"], about.name == VECTOR, about.round <= last
     )
-    place = holding(run.folder, run.summary)
+    place = find_complete_store(run.folder, run.summary)
     if place is None:
         return ""
     try:

@@ -15,7 +15,7 @@ Rounds = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True)
-class Band:
+class ConfidenceBand:
     """A mean curve with its confidence band. All arrays are (T,). `low` and `high` are NaN where `count` is 1 seed."""
 
     rounds: Vector
@@ -24,20 +24,20 @@ class Band:
     high: Vector
     count: npt.NDArray[np.int64]
 
-    def within(self, least: float, greatest: float) -> Band:
+    def clip_to_range(self, least: float, greatest: float) -> ConfidenceBand:
         """Return the band clipped to the range of its metric, for example to [0, 1] for an accuracy."""
         low, high = (np.clip(end, least, greatest) for end in (self.low, self.high))
         return replace(self, low=low, high=high)
 
 
-def aligned(series: Sequence[tuple[Rounds, Vector]], *, ended: bool = True) -> tuple[Rounds, Vector]:
+def align_series(series: Sequence[tuple[Rounds, Vector]], *, ended: bool = True) -> tuple[Rounds, Vector]:
     """Align series on the union of their rounds. Returns the rounds (T,) and the values (seeds, T).
 
     Values are forward-filled, and NaN before a series starts. A run that stopped early thus keeps its last value, and
     the
     mean covers the same seeds in every round. Pass `ended=False` for runs in progress, to get NaN after the last value.
 
-    >>> aligned([(np.array([0, 2]), np.array([1.0, 3.0])), (np.array([1]), np.array([5.0]))])[1].tolist()
+    >>> align_series([(np.array([0, 2]), np.array([1.0, 3.0])), (np.array([1]), np.array([5.0]))])[1].tolist()
     [[1.0, 1.0, 3.0], [nan, 5.0, 5.0]]
     """
     rounds = np.unique(np.concatenate([found for found, _ in series])) if series else np.zeros(0, np.int64)
@@ -50,10 +50,10 @@ def aligned(series: Sequence[tuple[Rounds, Vector]], *, ended: bool = True) -> t
     return rounds, values
 
 
-def thinned(rounds: Rounds, values: Vector, places: int) -> tuple[Vector, Vector]:
+def downsample_by_mean(rounds: Rounds, values: Vector, places: int) -> tuple[Vector, Vector]:
     """Downsample rounds (T,) and values (seeds, T) by averaging them over at most `places` bins.
 
-    >>> thinned(np.array([1, 2, 3, 4]), np.array([[1.0, 3.0, 5.0, np.nan]]), 2)[1].tolist()
+    >>> downsample_by_mean(np.array([1, 2, 3, 4]), np.array([[1.0, 3.0, 5.0, np.nan]]), 2)[1].tolist()
     [[2.0, 5.0]]
     """
     if len(rounds) <= places:
@@ -66,20 +66,20 @@ def thinned(rounds: Rounds, values: Vector, places: int) -> tuple[Vector, Vector
     return middles, np.where(counts > 0, sums / np.maximum(counts, 1), np.nan)
 
 
-def band(
+def compute_band(
     series: Sequence[tuple[Rounds, Vector]], *, places: int | None = None, level: float = LEVEL, ended: bool = True
-) -> Band:
+) -> ConfidenceBand:
     """Return the band for one (rounds, values) series per seed, downsampled to `places` points if given.
 
-    Non-finite values are ignored, and rounds without any value are dropped. For `ended`, see `aligned`.
+    Non-finite values are ignored, and rounds without any value are dropped. For `ended`, see `align_series`.
 
     >>> one = (np.array([0, 1]), np.array([1.0, 1.0]))
-    >>> found = band([one, (np.array([0, 1]), np.array([3.0, 1.0]))])
+    >>> found = compute_band([one, (np.array([0, 1]), np.array([3.0, 1.0]))])
     >>> found.mean.tolist(), found.high.round(3).tolist()   # round 0: s = sqrt 2, t(1) = 12.706, half = 12.706
     ([2.0, 1.0], [14.706, 1.0])
     """
-    rounds, values = aligned(series, ended=ended)
-    middles, values = thinned(rounds, values, places) if places else (rounds.astype(np.float64), values)
+    rounds, values = align_series(series, ended=ended)
+    middles, values = downsample_by_mean(rounds, values, places) if places else (rounds.astype(np.float64), values)
     there = np.isfinite(values)
     count = there.sum(axis=0)
     middles, values, there, count = (array[..., count > 0] for array in (middles, values, there, count))
@@ -89,4 +89,4 @@ def band(
     several = np.maximum(count - 1, 1)  # With one seed, the t quantile and hence the band are NaN.
     reach = np.array([t_quantile(int(n), level) for n in count])
     half = reach * np.sqrt(squares / several / count)
-    return Band(middles, mean, mean - half, mean + half, count.astype(np.int64))
+    return ConfidenceBand(middles, mean, mean - half, mean + half, count.astype(np.int64))

@@ -12,12 +12,12 @@ from math import nan
 
 import numpy as np
 
-from fedsim.analysis.bands import Band, Vector, band
+from fedsim.analysis.bands import ConfidenceBand, Vector, compute_band
 from fedsim.analysis.curves.x_axis import TIME, UPDATES, Measured, accumulate_x_values, find_source
-from fedsim.analysis.figures import Forest, Panel
-from fedsim.analysis.paired import holm, paired_difference, t_interval
-from fedsim.analysis.tables import TextTable, format_difference, format_with_interval, number
-from fedsim.metrics.registry import bounds, called, direction, higher_is_better
+from fedsim.analysis.figures import ForestPlot, Panel
+from fedsim.analysis.paired import adjust_by_holm, paired_difference, t_interval
+from fedsim.analysis.tables import TextTable, format_difference, format_number, format_with_interval
+from fedsim.metrics.registry import describe_direction, get_display_name, get_metric_bounds, higher_is_better
 
 SOURCES = (find_source(TIME), find_source(UPDATES))
 """The stored metrics from which the two axes are computed."""
@@ -56,17 +56,20 @@ class BudgetCurves:
     def build_panel(self, target: float | None = None) -> Panel:
         """Return the mean curves with their bands. A group's curve ends where its shortest run ends."""
         curves = {label: self._average(list(seeds.values())) for label, seeds in self.runs.items() if seeds}
-        return Panel(f"{called(self.metric)} over {WORDS[self.axis]}", curves, self.metric, target, self.axis)
+        return Panel(f"{get_display_name(self.metric)} over {WORDS[self.axis]}", curves, self.metric, target, self.axis)
 
-    def _average(self, runs: list[tuple[Vector, Vector]]) -> Band:
+    def _average(self, runs: list[tuple[Vector, Vector]]) -> ConfidenceBand:
         places = np.linspace(max(spent[0] for spent, _ in runs), min(spent[-1] for spent, _ in runs), POINTS)
-        found = band([(np.arange(POINTS), np.interp(places, spent, values)) for spent, values in runs])
-        return replace(found, rounds=places[found.rounds.astype(np.int64)]).within(*bounds(self.metric))
+        found = compute_band([(np.arange(POINTS), np.interp(places, spent, values)) for spent, values in runs])
+        return replace(found, rounds=places[found.rounds.astype(np.int64)]).clip_to_range(
+            *get_metric_bounds(self.metric)
+        )
 
     def tabulate_values(self, baseline: str) -> TextTable:
         """Return each group's value at the common budget, interpolated between evaluations."""
         budget = self.common_budget
-        title = f"{called(self.metric)} after {budget:,.6g} {WORDS[self.axis]} (interpolated{direction(self.metric)})"
+        name, direction = get_display_name(self.metric), describe_direction(self.metric)
+        title = f"{name} after {budget:,.6g} {WORDS[self.axis]} (interpolated{direction})"
         return self._tabulate(title, baseline, lambda spent, values: float(np.interp(budget, spent, values)))
 
     def tabulate_costs(self, baseline: str, target: float) -> TextTable:
@@ -77,7 +80,7 @@ class BudgetCurves:
             reached = spent[values >= target if higher else values <= target]
             return float(reached[0]) if len(reached) else nan
 
-        goal = f"{called(self.metric)} is {'at least' if higher else 'at most'} {target:.10g}"
+        goal = f"{get_display_name(self.metric)} is {'at least' if higher else 'at most'} {target:.10g}"
         return self._tabulate(f"{WORDS[self.axis]} until {goal} (over the seeds that reach it)", baseline, find_cost)
 
     def _tabulate(self, title: str, baseline: str, measure: Callable[[Vector, Vector], float]) -> TextTable:
@@ -87,12 +90,12 @@ class BudgetCurves:
             for label, runs in self.runs.items()
         }
         others = {label: paired_difference(values[label], values[baseline]) for label in values if label != baseline}
-        adjusted = dict(zip(others, holm([found.p_value for found in others.values()]), strict=True))
+        adjusted = dict(zip(others, adjust_by_holm([found.p_value for found in others.values()]), strict=True))
         rows = []
         for label, ours in values.items():
             mean, cells = t_interval(ours), ("baseline", "")
             if label != baseline:
-                cells = format_difference(others[label], ".4g"), number(adjusted[label], ".2g")
+                cells = format_difference(others[label], ".4g"), format_number(adjusted[label], ".2g")
             rows.append((label, format_with_interval(mean), f"{mean.count}/{len(seeds)}", *cells))
         return TextTable(title, ("", "mean ± 95 %", "seeds", f"difference to {baseline}", "p (Holm)"), tuple(rows))
 
@@ -127,8 +130,8 @@ def place_on_budgets(metric: str, labels: list[str], read: Reader) -> list[Budge
 
 
 def arrange_panels(
-    panels: list[Panel | Forest], budgets: list[BudgetCurves], read: Reader, labels: list[str]
-) -> list[Panel | Forest]:
+    panels: list[Panel | ForestPlot], budgets: list[BudgetCurves], read: Reader, labels: list[str]
+) -> list[Panel | ForestPlot]:
     """Add the panels over budgets to a figure's panels over rounds.
 
     If the groups ran for very different numbers of rounds, as with different buffer sizes, a common axis of rounds
@@ -138,7 +141,7 @@ def arrange_panels(
         return panels
     main = budgets[0].metric
     target = next((one.target for one in panels if isinstance(one, Panel) and one.metric == main), None)
-    added: list[Panel | Forest] = [curves.build_panel(target) for curves in budgets]
+    added: list[Panel | ForestPlot] = [curves.build_panel(target) for curves in budgets]
     lengths = [rounds[-1] for label in labels for rounds, _ in read(main, label).values()]
     if max(lengths) <= UNLIKE_LENGTHS * min(lengths):
         return panels + added

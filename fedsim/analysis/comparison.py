@@ -17,18 +17,18 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
-from fedsim.analysis.bands import Band, band
+from fedsim.analysis.bands import ConfidenceBand, compute_band
 from fedsim.analysis.budgets import SOURCES, BudgetCurves, arrange_panels, place_on_budgets
 from fedsim.analysis.curves.x_axis import SENT, Measured, over_bytes
-from fedsim.analysis.figures import Forest, Panel
+from fedsim.analysis.figures import ForestPlot, Panel
 from fedsim.analysis.frames import COLUMNS, load_runs
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import (
     LEVEL,
-    Difference,
-    Interval,
-    Reached,
-    holm,
+    ConfidenceInterval,
+    PairedDifference,
+    RoundsToTarget,
+    adjust_by_holm,
     log_rank,
     median_reached,
     paired_difference,
@@ -48,16 +48,23 @@ from fedsim.analysis.tables import (
     TextTable,
     describe_final_values,
     format_difference,
+    format_number,
     format_with_interval,
-    number,
-    scrollable,
+    make_scrollable,
 )
 from fedsim.analysis.tuned import Tuning
 from fedsim.core.config.plain import plain_value
 from fedsim.metrics.metric import Better
-from fedsim.metrics.registry import bounds, called, direction, higher_is_better, reported, select_task_metrics
-from fedsim.system.terminal import visible
-from fedsim.system.versions import versions
+from fedsim.metrics.registry import (
+    describe_direction,
+    get_display_name,
+    get_metric_bounds,
+    get_metric_or_placeholder,
+    higher_is_better,
+    select_task_metrics,
+)
+from fedsim.system.terminal import escape_control_characters
+from fedsim.system.versions import read_versions
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -75,12 +82,12 @@ class Measure:
     @property
     def title(self) -> str:
         """The display name of the metric."""
-        return called(self.metric)
+        return get_display_name(self.metric)
 
     @property
     def better(self) -> Better | None:
         """Which way is better, None when neither is."""
-        return reported(self.metric).better
+        return get_metric_or_placeholder(self.metric).better
 
 
 LAST = ("test_accuracy", "node_accuracy_mean", "test_loss", "node_loss_mean", "distance", "consensus_distance")
@@ -117,8 +124,8 @@ class ComparedRun:
 class MeasureSummary:
     """One strategy's result in one measure: the mean over seeds, and the paired difference (None for the baseline)."""
 
-    interval: Interval
-    difference: Difference | None = None
+    interval: ConfidenceInterval
+    difference: PairedDifference | None = None
     p_holm: float = nan
 
 
@@ -181,9 +188,9 @@ class Comparison:
     @cached_property
     def rounds(self) -> pd.DataFrame:
         """Every metric of every run: label, run, name, strategy, seed, round, metric, value."""
-        return self._frame(None)
+        return self._read_frame(None)
 
-    def _frame(self, metrics: Sequence[str] | None) -> pd.DataFrame:
+    def _read_frame(self, metrics: Sequence[str] | None) -> pd.DataFrame:
         runs = {e.outcome.summary["run"]: e for e in self.entries if "run" in e.outcome.summary}
         frame = load_runs([entry.outcome for entry in runs.values()], metrics)
         return frame.assign(label=frame["run"].map({run: e.label for run, e in runs.items()}))[["label", *COLUMNS]]
@@ -195,7 +202,7 @@ class Comparison:
             {self.asked.metric} if self.asked else set()
         )
         found: dict[tuple[str, str], dict[int, tuple[Any, Any]]] = {}
-        frame = self._frame(sorted({*wanted, *map(find_stand_in, wanted)}))
+        frame = self._read_frame(sorted({*wanted, *map(find_stand_in, wanted)}))
         for key, rows in frame.sort_values("round").groupby(["metric", "label", "seed"], sort=False):
             metric, label, seed = map(str, key)
             found.setdefault((metric, label), {})[int(seed)] = (rows["round"].to_numpy(), rows["value"].to_numpy())
@@ -259,7 +266,7 @@ class Comparison:
         """Return the measure of a strategy for each seed, NaN for runs that failed."""
         good = {e.seed for e in self.entries if e.label == label and not e.outcome.exit_code}
         series = self._series.get((measure.metric, label), {})
-        return [self._value(measure, *series[s]) if s in good and s in series else nan for s in self.seeds]
+        return [self._reduce_series(measure, *series[s]) if s in good and s in series else nan for s in self.seeds]
 
     def values_at(self, metric: str, label: str, at: int | Literal["best"]) -> list[float]:
         """Return a strategy's value of a metric in one round, or its best value in any round, for each seed.
@@ -276,7 +283,7 @@ class Comparison:
                 found[seed] = float(kept.max() if at == "best" and higher_is_better(metric) else kept.min())
         return list(found.values())
 
-    def _value(self, measure: Measure, rounds: Any, values: Any) -> float:
+    def _reduce_series(self, measure: Measure, rounds: Any, values: Any) -> float:
         if measure.name == "objective_tv":
             return float(values[-1])  # This metric is cumulative, so its last value covers the whole run.
         trained = values[rounds > 0]  # Round 0 is the untrained model.
@@ -296,7 +303,7 @@ class Comparison:
             values = {label: self.values(measure, label) for label in self.labels}
             others = [label for label in self.labels if label != self.baseline]
             differences = {label: paired_difference(values[label], values[self.baseline]) for label in others}
-            adjusted = dict(zip(others, holm([differences[label].p_value for label in others]), strict=True))
+            adjusted = dict(zip(others, adjust_by_holm([differences[label].p_value for label in others]), strict=True))
             found[measure.name] = {
                 label: MeasureSummary(t_interval(values[label]), differences.get(label), adjusted.get(label, nan))
                 for label in self.labels
@@ -329,7 +336,7 @@ class Comparison:
         return None
 
     @cached_property
-    def reached(self) -> dict[str, list[Reached]]:
+    def reached(self) -> dict[str, list[RoundsToTarget]]:
         """By label, the round in which each seed reached the target. The round is censored if the seed never did.
 
         A run that failed or gave up before the target is censored at the last round in which any run was evaluated.
@@ -340,16 +347,16 @@ class Comparison:
         measured = (runs for (name, _), runs in self._series.items() if name == metric)
         horizon = max((int(rounds[-1]) for runs in measured for rounds, _ in runs.values()), default=0)
         never = {(e.label, e.seed) for e in self.entries if e.outcome.exit_code or e.outcome.summary.get("gave_up")}
-        found: dict[str, list[Reached]] = {}
+        found: dict[str, list[RoundsToTarget]] = {}
         for label in self.labels:
             series = self._series.get((metric, label), {})
             for seed in self.seeds:
                 one = rounds_to_target(*series.get(seed, ((), ())), self.target.value, higher=higher)
                 lost = one.censored and ((label, seed) in never or seed not in series)
-                found.setdefault(label, []).append(Reached(horizon, censored=True) if lost else one)
+                found.setdefault(label, []).append(RoundsToTarget(horizon, censored=True) if lost else one)
         return found
 
-    def saved(self, label: str) -> Difference:
+    def saved(self, label: str) -> PairedDifference:
         """Return the paired difference to the baseline in rounds to the target, NaN if a run missed the target."""
         return rounds_difference(self.reached[label], self.reached[self.baseline])
 
@@ -368,9 +375,11 @@ class Comparison:
             row: dict[str, Any] = {"strategy": label, "seeds": len(self.seeds), "failed": failed}
             for measure in self.measures:
                 summary = self.summaries[measure.name][label]
-                row |= _columns(measure.name, summary.interval) | {f"{measure.name}_seeds": summary.interval.count}
+                row |= _build_interval_columns(measure.name, summary.interval) | {
+                    f"{measure.name}_seeds": summary.interval.count
+                }
                 if summary.difference is not None:
-                    row |= _columns(f"{measure.name}_difference", summary.difference)
+                    row |= _build_interval_columns(f"{measure.name}_difference", summary.difference)
                     row[f"{measure.name}_p"] = summary.difference.p_value
                     row[f"{measure.name}_p_holm"] = summary.p_holm
             if self.target is not None:
@@ -379,22 +388,24 @@ class Comparison:
                 row["rounds_to_target_censored"] = median.censored
                 row["reached"] = sum(not one.censored for one in self.reached[label])
                 if label != self.baseline:
-                    row |= _columns("rounds_to_target_difference", self.saved(label))
+                    row |= _build_interval_columns("rounds_to_target_difference", self.saved(label))
                     row["rounds_to_target_p_logrank"] = self.reached_p(label)
             rows.append(row)
         return pd.DataFrame(rows).set_index("strategy")
 
-    def curves(self, metric: str, places: int = 100) -> dict[str, Band]:
+    def curves(self, metric: str, places: int = 100) -> dict[str, ConfidenceBand]:
         """Return each strategy's mean curve of `metric` with its confidence band, downsampled to `places` points.
 
         The bands are clipped to the range of the metric.
         """
-        ends = bounds(metric)
-        found = {label: band(self.series(metric, label), places=places).within(*ends) for label in self.labels}
+        ends = get_metric_bounds(metric)
+        found = {
+            label: compute_band(self.series(metric, label), places=places).clip_to_range(*ends) for label in self.labels
+        }
         return {label: curve for label, curve in found.items() if len(curve.rounds)}
 
     @cached_property
-    def panels(self) -> list[Panel | Forest]:
+    def panels(self) -> list[Panel | ForestPlot]:
         """The panels of the figure: accuracy, loss, paired differences, variance, bytes, and curves over clients."""
         titles = {m.name: m for m in self.measures}
         accuracies = [name for name in titles if higher_is_better(name)]
@@ -404,13 +415,13 @@ class Comparison:
         others = [name for name in ("test_loss", "node_loss_mean", "consensus_distance") if name in titles]
         variances = [name for name in ("update_variance", "probe_variance") if name in titles]
         shown = [titles[name] for name in (*first, *others, *variances)]
-        panels: list[Panel | Forest] = [
+        panels: list[Panel | ForestPlot] = [
             Panel(m.title, self.curves(m.metric), m.metric, target=self._target_of(m)) for m in shown
         ]
         for name in (first or others)[:1]:
             rows = {label: s.difference for label, s in self.summaries[name].items() if s.difference is not None}
             if any(found.count for found in rows.values()):
-                panels.insert(2, Forest(f"{titles[name].title}: paired difference to {self.baseline}", rows))
+                panels.insert(2, ForestPlot(f"{titles[name].title}: paired difference to {self.baseline}", rows))
             sent = {label: next(filter(None, (self.series(m, label) for m in SENT)), []) for label in self.labels}
             bytes_too = over_bytes(panels[0], sent) if isinstance(panels[0], Panel) else None
             panels += [] if bytes_too is None else [bytes_too]
@@ -478,14 +489,14 @@ class Comparison:
         about = {"name": self.name, "baseline": self.baseline, "seeds": self.seeds, "level": LEVEL, "last": self.last}
         target = None if self.target is None else asdict(self.target)
         tuning = {} if self.tuning is None else {"tuning": self.tuning.as_json()}
-        return {**about, "target": target, **tuning, "strategies": strategies, "versions": versions()}
+        return {**about, "target": target, **tuning, "strategies": strategies, "versions": read_versions()}
 
 
-def _columns(name: str, found: Interval) -> dict[str, float]:
+def _build_interval_columns(name: str, found: ConfidenceInterval) -> dict[str, float]:
     return {name: found.mean, f"{name}_low": found.low, f"{name}_high": found.high}
 
 
-def tables(found: Comparison) -> list[TextTable]:
+def build_tables(found: Comparison) -> list[TextTable]:
     """Return the text tables of a comparison: tuning results, one table per measure, and the cost of the target."""
     result = [] if found.tuning is None else [found.tuning.as_table()]
     result += [_measure_table(found, k) for k in range(len(found.measures))]
@@ -503,7 +514,7 @@ def list_budget_tables(found: Comparison) -> list[tuple[str, TextTable]]:
     return made
 
 
-def remarks(found: Comparison) -> TextTable | None:
+def build_remarks_table(found: Comparison) -> TextTable | None:
     """Return a table of the runs that failed, had no participants or are missing from the store, or None."""
     rows = [(e.label, str(e.seed), f"{e.outcome.status}: {e.outcome.error}") for e in found.failed]
     empty = ((e, e.outcome.summary.get("empty")) for e in found.entries)
@@ -529,10 +540,14 @@ def _measure_table(found: Comparison, place: int) -> TextTable:
         if summary.difference is None:
             cells += ["baseline", "", ""]
         else:
-            cells += [format_difference(summary.difference), _p(summary.difference), number(summary.p_holm, ".2g")]
+            cells += [
+                format_difference(summary.difference),
+                _format_p_value(summary.difference),
+                format_number(summary.p_holm, ".2g"),
+            ]
         rows.append(tuple(cells))
     header = ("", "mean ± 95 %", *(["seeds"] * short), f"difference to {found.baseline}", "p", "p (Holm)")
-    return TextTable(f"{measure.title} ({when}{direction(measure.metric)})", header, tuple(rows))
+    return TextTable(f"{measure.title} ({when}{describe_direction(measure.metric)})", header, tuple(rows))
 
 
 def _target_table(found: Comparison) -> TextTable:
@@ -547,24 +562,25 @@ def _target_table(found: Comparison) -> TextTable:
         if label == found.baseline:
             cells += ["baseline", ""]
         else:
-            cells += [format_difference(found.saved(label), ".4g"), number(found.reached_p(label), ".2g")]
+            cells += [format_difference(found.saved(label), ".4g"), format_number(found.reached_p(label), ".2g")]
         rows.append(tuple(cells))
     header = ("", "median", "reached", f"difference to {found.baseline}", "p (log-rank)")
     note = " (>: not reached by this round; –: undefined because a run missed the target)"
     every = [one for each in found.reached.values() for one in each]
     censored, apart = any(one.censored for one in every), max(one.apart for one in every)
     chosen += f"; known to within {apart} rounds" if apart > 1 else ""
-    title = f"rounds until {called(target.metric)} is {sign} {target.value:.10g}{chosen}{note if censored else ''}"
+    name = get_display_name(target.metric)
+    title = f"rounds until {name} is {sign} {target.value:.10g}{chosen}{note if censored else ''}"
     return TextTable(title, header, tuple(rows))
 
 
-def _p(found: Difference) -> str:
-    return "<1e-16" if found.p_value < 1e-16 else number(found.p_value, ".2g")
+def _format_p_value(found: PairedDifference) -> str:
+    return "<1e-16" if found.p_value < 1e-16 else format_number(found.p_value, ".2g")
 
 
 def html_of_comparison(found: Comparison) -> str:
     """Return a comparison as HTML for a notebook: its tables and its failed runs."""
-    body = "".join(table.as_html() for table in tables(found))
+    body = "".join(table.as_html() for table in build_tables(found))
     lost = [f"{entry.label}, seed {entry.seed}: {entry.outcome.error}" for entry in found.failed]
     title = f"<p><b>{escape(found.name)}</b>, {len(found.seeds)} seeds, in <code>{escape(str(found.folder))}</code></p>"
-    return scrollable(visible(title + body + "".join(f"<p>{escape(line)}</p>" for line in lost)))
+    return make_scrollable(escape_control_characters(title + body + "".join(f"<p>{escape(line)}</p>" for line in lost)))

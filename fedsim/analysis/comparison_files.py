@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 
 from fedsim.analysis import paper_figure, paper_table
-from fedsim.analysis.comparison import Comparison, remarks, tables
+from fedsim.analysis.comparison import Comparison, build_remarks_table, build_tables
 from fedsim.analysis.figures import draw
-from fedsim.analysis.page.page import Section, page
+from fedsim.analysis.page.page import PageSection, page
 from fedsim.analysis.tuned import CSV as TUNING
 from fedsim.metrics.csv_text import escape_text_cells
-from fedsim.metrics.event_json import plain
+from fedsim.metrics.event_json import to_json_types
 from fedsim.system.files import atomic_write
-from fedsim.system.terminal import visible
+from fedsim.system.terminal import escape_control_characters
 
 TABLE, RESULT, PICTURE, PAGE = "comparison.csv", "comparison.json", "comparison.png", "comparison.html"
 FIGURE = "comparison.pdf"
@@ -25,11 +25,11 @@ def write(found: Comparison) -> None:
     atomic_write(found.folder / TABLE, escape_text_cells(found.table.reset_index()).to_csv(index=False).encode())
     if found.tuning is not None:
         atomic_write(found.folder / TUNING, escape_text_cells(found.tuning.frame).to_csv(index=False).encode())
-    content = json.dumps(plain(found.as_json()), indent=2, allow_nan=False)
+    content = json.dumps(to_json_types(found.as_json()), indent=2, allow_nan=False)
     atomic_write(found.folder / RESULT, f"{content}\n".encode())
-    atomic_write(found.folder / PICTURE, draw(visible(found.name), found.panels))
-    about = remarks(found)
-    sections = map(Section.of, [*tables(found), *([] if about is None else [about])])
+    atomic_write(found.folder / PICTURE, draw(escape_control_characters(found.name), found.panels))
+    about = build_remarks_table(found)
+    sections = map(PageSection.from_table, [*build_tables(found), *([] if about is None else [about])])
     atomic_write(found.folder / PAGE, page(found.name, found.panels, [*sections]).encode())
     for name, text in (
         (paper_table.TEX, paper_table.as_tex(found)),
@@ -38,4 +38,7 @@ def write(found: Comparison) -> None:
     ):
         atomic_write(found.folder / name, text.encode())
     if found.panels:
-        atomic_write(found.folder / FIGURE, paper_figure.figure(visible(found.name), found.panels, "pdf"))
+        atomic_write(
+            found.folder / FIGURE,
+            paper_figure.render_vector_figure(escape_control_characters(found.name), found.panels, "pdf"),
+        )

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedsim.analysis.bands import Band
-from fedsim.analysis.paired import Difference
-from fedsim.metrics.registry import called, format_unit, metric_of, reported
+from fedsim.analysis.bands import ConfidenceBand
+from fedsim.analysis.paired import PairedDifference
+from fedsim.metrics.registry import format_unit, get_display_name, get_metric_or_placeholder, metric_of
 from fedsim.system.plot_style import SOFT, STYLE, plain_ticks
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class Panel:
     """The curves of one metric, by label. `over` names the x axis, and `target` is drawn as a horizontal line."""
 
     title: str
-    curves: Mapping[str, Band]
+    curves: Mapping[str, ConfidenceBand]
     metric: str
     target: float | None = None
     over: str = "round"
@@ -56,23 +56,23 @@ class Panel:
         A log axis is used if lower is better and the means span more than a factor of 5.
         """
         low, high = self.range
-        return low / 3 if reported(self.metric).better == "lower" and high > 5 * low > 0 else None
+        return low / 3 if get_metric_or_placeholder(self.metric).better == "lower" and high > 5 * low > 0 else None
 
 
 @dataclass(frozen=True)
-class Forest:
+class ForestPlot:
     """A forest plot: paired differences to a baseline by label, each drawn as a dot with its confidence interval."""
 
     title: str
-    rows: Mapping[str, Difference]
+    rows: Mapping[str, PairedDifference]
 
 
-def labels_of(panels: Sequence[Panel | Forest]) -> list[str]:
+def labels_of(panels: Sequence[Panel | ForestPlot]) -> list[str]:
     """Return all curve labels in order of appearance. A label's index determines its color."""
     return list(dict.fromkeys(label for panel in panels if isinstance(panel, Panel) for label in panel.curves))
 
 
-def draw(title: str, panels: Sequence[Panel | Forest]) -> bytes:
+def draw(title: str, panels: Sequence[Panel | ForestPlot]) -> bytes:
     """Return the figure as a PNG."""
     from matplotlib import rc_context
     from matplotlib.backends.backend_agg import FigureCanvasAgg
@@ -80,14 +80,14 @@ def draw(title: str, panels: Sequence[Panel | Forest]) -> bytes:
 
     figure = Figure()
     FigureCanvasAgg(figure)
-    compose(figure, title, panels)
+    draw_panel_grid(figure, title, panels)
     file = io.BytesIO()
     with rc_context(STYLE):
         figure.savefig(file, format="png", dpi=130, metadata={"Title": title})
     return file.getvalue()
 
 
-def compose(figure: Figure, title: str, panels: Sequence[Panel | Forest]) -> None:
+def draw_panel_grid(figure: Figure, title: str, panels: Sequence[Panel | ForestPlot]) -> None:
     """Draw a grid of panels with a shared legend into an empty figure, and resize the figure to fit."""
     from matplotlib import rc_context
     from matplotlib.lines import Line2D
@@ -156,11 +156,11 @@ def draw_curves(axes: Axes, panel: Panel, labels: Sequence[str], scale: float = 
         )
     if positive:
         _log_scale(axes, panel)
-    axes.set(title=panel.title, xlabel=called(panel.over), ylabel=panel.unit)
-    if reported(panel.metric).whole and not positive:
+    axes.set(title=panel.title, xlabel=get_display_name(panel.over), ylabel=panel.unit)
+    if get_metric_or_placeholder(panel.metric).whole and not positive:
         axes.yaxis.set_major_locator(MaxNLocator(integer=True))
     axes.xaxis.set_major_locator(MaxNLocator(integer=panel.over == "round", nbins=7))
-    if panel.over != "round" and reported(panel.over).unit == "bytes":
+    if panel.over != "round" and get_metric_or_placeholder(panel.over).unit == "bytes":
         axes.xaxis.set_major_formatter(EngFormatter("B", sep=" "))
     if _needs_log_x(panel):
         axes.set_xscale("log")
@@ -192,7 +192,7 @@ def _log_scale(axes: Axes, panel: Panel) -> None:
         axes.yaxis.set_minor_formatter(NullFormatter())
 
 
-def draw_forest(axes: Axes, panel: Forest, labels: Sequence[str], scale: float = 1.0) -> None:
+def draw_forest(axes: Axes, panel: ForestPlot, labels: Sequence[str], scale: float = 1.0) -> None:
     """Draw paired differences, one per row. `scale` multiplies line widths and marker sizes."""
     from matplotlib.patheffects import withStroke
 

@@ -10,7 +10,7 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.grouping import About
+from fedsim.analysis.grouping import RunDescription
 from fedsim.core.config.inputs import place_of
 from fedsim.core.errors import ScenarioError
 from fedsim.plugins.suggestions import did_you_mean
@@ -90,18 +90,20 @@ def load_checked(
     store: Store, runs: Sequence[str] | None, metrics: Sequence[str] | None
 ) -> tuple[pd.DataFrame, list[str]]:
     """Return the frame of `load`, and a message for each requested metric that none of the runs has."""
-    from fedsim.store.queries import names
+    from fedsim.store.queries import list_metric_names
 
-    frame = _frame(store, runs, metrics)
+    frame = _read_frame(store, runs, metrics)
     lacking = [name for name in metrics or () if name not in {*frame["metric"]}]
     if not lacking:
         return frame, []
     rows = store.runs()
-    known = sorted({name for r in (rows if runs is None else chosen(rows, runs)) for name in names(store, r.run)})
+    known = sorted(
+        {name for r in (rows if runs is None else chosen(rows, runs)) for name in list_metric_names(store, r.run)}
+    )
     return frame, [f"these runs have no {name}{did_you_mean(name, known)}" for name in lacking if known]
 
 
-def holding(folder: Path, summary: Mapping[str, Any]) -> str | None:
+def find_complete_store(folder: Path, summary: Mapping[str, Any]) -> str | None:
     """Return the address of a run's store, or None if the run has no store or has undelivered events."""
     from fedsim.metrics.outputs import store_of
     from fedsim.metrics.spool import SPOOL
@@ -114,13 +116,13 @@ def load_run(folder: str | Path) -> pd.DataFrame:
     from fedsim.metrics.summary import read_summary
 
     about = read_summary(folder)
-    store = holding(Path(folder), about)
+    store = find_complete_store(Path(folder), about)
     if store is not None:
         try:
             return load(store, runs=[str(about["run"])])
         except ScenarioError:
             pass  # The store was removed or replaced, so fall back to rounds.csv.
-    frame = rounds(folder).melt("round", var_name="metric", value_name="value").dropna(subset="value")
+    frame = read_rounds_csv(folder).melt("round", var_name="metric", value_name="value").dropna(subset="value")
     for name in ("run", "name", "strategy", "seed"):
         frame[name] = about.get(name)
     return frame.sort_values(["metric", "round"], kind="stable", ignore_index=True)[list(COLUMNS)]
@@ -135,7 +137,9 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
 
     by_store: dict[str, dict[str, Path]] = {}
     for one in runs:
-        by_store.setdefault(holding(one.folder, one.summary) or "", {})[str(one.summary["run"])] = one.folder
+        by_store.setdefault(find_complete_store(one.folder, one.summary) or "", {})[str(one.summary["run"])] = (
+            one.folder
+        )
     frames = []
     for store, folders in by_store.items():
         there: list[str] = []
@@ -143,7 +147,7 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
             if store:
                 with open_for_reading(store) as opened:
                     there = [row.run for row in opened.runs([*folders])]
-                    frames.append(_frame(opened, there, metrics))
+                    frames.append(_read_frame(opened, there, metrics))
         for run in (run for run in folders if run not in there):
             frame = load_run(folders[run])
             frames.append(frame if metrics is None else frame[frame["metric"].isin(metrics)])
@@ -151,7 +155,7 @@ def load_runs(runs: Sequence[RunResult], metrics: Sequence[str] | None = None) -
     return pd.concat(frames, ignore_index=True) if frames else pd.DataFrame(columns=list(COLUMNS))
 
 
-def rounds(folder: str | Path) -> pd.DataFrame:
+def read_rounds_csv(folder: str | Path) -> pd.DataFrame:
     """Return rounds.csv of a run folder: one row per round, one column per metric, NaN where nothing was measured."""
     import pandas as pd
 
@@ -235,9 +239,9 @@ def _open_store(store: str | Path | URL, writes: bool) -> Store:
         raise ScenarioError(f"{place}: cannot be {'written' if writes else 'read'} as a store: {reason}") from error
 
 
-def about(row: RunRow, name: str) -> About:
+def describe_stored_run(row: RunRow, name: str) -> RunDescription:
     """Return the fields of a stored run that grouping needs, under the given name."""
-    return About(row.run, name, row.strategy, row.seed, row.scenario, row.status, row.started)
+    return RunDescription(row.run, name, row.strategy, row.seed, row.scenario, row.status, row.started)
 
 
 def chosen(rows: Sequence[RunRow], words: Sequence[str], *, moved: bool = True) -> list[RunRow]:
@@ -273,7 +277,7 @@ def _in_folder(rows: Sequence[RunRow], place: str) -> list[RunRow]:
     """Return the runs stored for a folder, newest first. Runs that were overwritten by later ones are excluded."""
     latest: dict[str, RunRow] = {}
     for row in rows:
-        if place in _places(row):
+        if place in _get_run_folders(row):
             latest.setdefault(os.path.abspath(row.folder), row)
     return list(latest.values())
 
@@ -291,7 +295,7 @@ def _find_by_summaries(rows: Sequence[RunRow], place: str) -> list[RunRow]:
     return [row for row in rows if row.run in ids]
 
 
-def _places(row: RunRow) -> tuple[str, ...]:
+def _get_run_folders(row: RunRow) -> tuple[str, ...]:
     """Return the folder of a run, and that of its study if it has one."""
     if not row.folder:
         return ()
@@ -299,7 +303,7 @@ def _places(row: RunRow) -> tuple[str, ...]:
     return (str(folder), str(folder.parent))
 
 
-def _frame(store: Store, runs: Sequence[str] | None, metrics: Sequence[str] | None) -> pd.DataFrame:
+def _read_frame(store: Store, runs: Sequence[str] | None, metrics: Sequence[str] | None) -> pd.DataFrame:
     import pandas as pd
 
     rows = store.runs()

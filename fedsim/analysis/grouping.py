@@ -41,7 +41,7 @@ LONGEST_KEY = 200
 
 
 @dataclass(frozen=True)
-class About:
+class RunDescription:
     """The fields of a run that grouping needs. `scenario` is the resolved YAML text, and `started` is a Unix time."""
 
     run: str
@@ -53,7 +53,7 @@ class About:
     started: float = 0.0
 
 
-class _Listed(Protocol):
+class _ListedRun(Protocol):
     """The fields needed to distinguish runs with the same name."""
 
     @property
@@ -69,7 +69,7 @@ class RunGroup:
     """The runs of one scenario with different seeds, and a label for them."""
 
     label: str
-    runs: tuple[About, ...]
+    runs: tuple[RunDescription, ...]
 
     @cached_property
     def results(self) -> dict[int, str]:
@@ -89,9 +89,9 @@ class RunGroup:
         return ", ".join(f"{count} {word}" for word, count in found.items())
 
 
-def _find_latest_run_per_seed(runs: Iterable[About]) -> dict[int, str]:
+def _find_latest_run_per_seed(runs: Iterable[RunDescription]) -> dict[int, str]:
     """Return the id of the most recently started run of each seed, in order of the seeds' first appearance."""
-    found: dict[int, About] = {}
+    found: dict[int, RunDescription] = {}
     for about in runs:
         if about.seed not in found or about.started > found[about.seed].started:
             found[about.seed] = about
@@ -103,10 +103,10 @@ def not_counted(groups: Iterable[RunGroup]) -> str:
     return "; ".join(f"{group.label}: {group.not_counted}" for group in groups if group.not_counted)
 
 
-def flat(scenario: str) -> dict[str, str]:
+def flatten_yaml(scenario: str) -> dict[str, str]:
     """Return the scalars of a YAML text by dotted key, or an empty dict if the text is invalid.
 
-    >>> flat("{rounds: 5, strategy: {name: fedstale, beta: 0.5}}")
+    >>> flatten_yaml("{rounds: 5, strategy: {name: fedstale, beta: 0.5}}")
     {'rounds': '5', 'strategy.name': 'fedstale', 'strategy.beta': '0.5'}
     """
     sections = SECTION.findall(scenario)
@@ -130,7 +130,7 @@ def _flatten_yaml(scenario: str) -> dict[str, str]:
     found: dict[str, str] = {}
     if len(scenario) > LONGEST:
         return found
-    levels: list[_Level] = []
+    levels: list[_YamlLevel] = []
     spent = 0
     try:
         # Parse events instead of nodes, so that no objects are built, aliases are not expanded, and parsing can stop
@@ -140,9 +140,9 @@ def _flatten_yaml(scenario: str) -> dict[str, str]:
                 levels.pop()
             elif isinstance(event, yaml.CollectionStartEvent | yaml.ScalarEvent | yaml.AliasEvent):
                 scalar = str(event.value) if isinstance(event, yaml.ScalarEvent) else None
-                path = levels[-1].place(scalar) if levels else ""
+                path = levels[-1].next_item_path(scalar) if levels else ""
                 if scalar is None and not isinstance(event, yaml.AliasEvent):
-                    levels.append(_Level(path, isinstance(event, yaml.MappingStartEvent)))
+                    levels.append(_YamlLevel(path, isinstance(event, yaml.MappingStartEvent)))
                 elif scalar is not None and path and len(found) < MOST_NODES:
                     found[path] = scalar
                     spent += len(path)
@@ -154,7 +154,7 @@ def _flatten_yaml(scenario: str) -> dict[str, str]:
 
 
 @dataclass
-class _Level:
+class _YamlLevel:
     """A mapping or sequence being parsed. `path` is None if it is a mapping key or is nested in one."""
 
     path: str | None
@@ -162,7 +162,7 @@ class _Level:
     count: int = 0
     key: str | None = None
 
-    def place(self, scalar: str | None) -> str | None:
+    def next_item_path(self, scalar: str | None) -> str | None:
         """Return the path of the next item, or None for a key. Values under long or non-scalar keys are skipped."""
         self.count += 1
         if self.mapping and self.count % 2:
@@ -174,15 +174,15 @@ class _Level:
         return f"{self.path}.{key}" if self.path else key
 
 
-def groups(runs: Sequence[About]) -> list[RunGroup]:
+def group_by_scenario(runs: Sequence[RunDescription]) -> list[RunGroup]:
     """Group runs with the same scenario, in order of appearance. Each label lists the group's distinct settings.
 
     >>> text = "strategy: {{name: fedstale, beta: {}}}"
-    >>> made = [About(f"r{k}", "x", "fedstale", k % 2, text.format(k // 2)) for k in range(4)]
-    >>> [(group.label, sorted(group.by_seed)) for group in groups(made)]
+    >>> made = [RunDescription(f"r{k}", "x", "fedstale", k % 2, text.format(k // 2)) for k in range(4)]
+    >>> [(group.label, sorted(group.by_seed)) for group in group_by_scenario(made)]
     [('beta=0', [0, 1]), ('beta=1', [0, 1])]
     """
-    together: dict[str | frozenset[tuple[str, str]], list[About]] = {}
+    together: dict[str | frozenset[tuple[str, str]], list[RunDescription]] = {}
     for about in runs:
         text = SECTION.sub(lambda found: "" if found[0].partition(":")[0] in NOT_COMPARED else found[0], about.scenario)
         # A long scenario is only partly parsed, so compare its text.
@@ -194,7 +194,7 @@ def groups(runs: Sequence[About]) -> list[RunGroup]:
     return [RunGroup(label, tuple(members)) for label, members in zip(labels, together.values(), strict=True)]
 
 
-def _grouping_settings(about: About) -> dict[str, str]:
+def _grouping_settings(about: RunDescription) -> dict[str, str]:
     """Return the settings that a run is grouped by, or its name and strategy if the scenario has none."""
     return _select_compared_keys(about.scenario) or {"name": about.name, "strategy.name": about.strategy}
 
@@ -202,7 +202,7 @@ def _grouping_settings(about: About) -> dict[str, str]:
 def _select_compared_keys(scenario: str) -> dict[str, str]:
     return {
         key: value
-        for key, value in flat(scenario).items()
+        for key, value in flatten_yaml(scenario).items()
         if key.split(".")[0] not in NOT_COMPARED or (key in COMPARED_ANYWAY and value != "null")
     }
 
@@ -218,11 +218,13 @@ def common_name(names: Iterable[str]) -> str:
     return common.pop() if len(common) == 1 else ""
 
 
-def differences(runs: Sequence[_Listed]) -> dict[str, str]:
+def find_distinguishing_settings(runs: Sequence[_ListedRun]) -> dict[str, str]:
     """Return, by run id, the settings that distinguish a run from others of the same name, except strategy and seed.
 
     >>> text = "{{strategy: {{name: fedstale, beta: {}}}, seed: {}, rounds: 5}}"
-    >>> differences([About(f"r{k}", "x", "fedstale", k, text.format(k / 10, k)) for k in range(2)])
+    >>> find_distinguishing_settings(
+    ...     [RunDescription(f"r{k}", "x", "fedstale", k, text.format(k / 10, k)) for k in range(2)]
+    ... )
     {'r0': 'beta=0.0', 'r1': 'beta=0.1'}
     """
     named: dict[str, dict[str, dict[str, str]]] = {}
@@ -252,7 +254,7 @@ def _describe_differences(members: Mapping[str, Mapping[str, str]]) -> dict[str,
     return found
 
 
-def _build_group_labels(leaves: Sequence[Mapping[str, str]], members: Sequence[Sequence[About]]) -> list[str]:
+def _build_group_labels(leaves: Sequence[Mapping[str, str]], members: Sequence[Sequence[RunDescription]]) -> list[str]:
     names = [{about.name for about in group} for group in members]
     if all(len(group) == 1 for group in names) and len(set().union(*names)) == len(names) > 1:
         return [next(iter(group)) for group in names]

@@ -10,12 +10,12 @@ from matplotlib import rc_context
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
-from fedsim.analysis.bands import band
-from fedsim.analysis.figures import Forest, Panel, compose
-from fedsim.analysis.tables import TextTable, scrollable
-from fedsim.metrics.registry import HEADLINES, bounds, called, format_unit, select_task_metrics
+from fedsim.analysis.bands import compute_band
+from fedsim.analysis.figures import ForestPlot, Panel, draw_panel_grid
+from fedsim.analysis.tables import TextTable, make_scrollable
+from fedsim.metrics.registry import HEADLINES, format_unit, get_display_name, get_metric_bounds, select_task_metrics
 from fedsim.system.plot_style import STYLE
-from fedsim.system.terminal import visible
+from fedsim.system.terminal import escape_control_characters
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -31,11 +31,11 @@ class NotebookFigure(Figure):
         return file.getvalue()
 
 
-def plot(title: str, panels: Sequence[Panel | Forest]) -> Figure:
+def plot(title: str, panels: Sequence[Panel | ForestPlot]) -> Figure:
     """Return the panels as a matplotlib figure that is not registered with pyplot."""
     figure = NotebookFigure()
     FigureCanvasAgg(figure)
-    compose(figure, visible(title), panels)
+    draw_panel_grid(figure, escape_control_characters(title), panels)
     return figure
 
 
@@ -43,15 +43,17 @@ def plot_run(summary: Mapping[str, Any], rounds: pd.DataFrame) -> Figure:
     """Plot the main metrics of a run: the headline metrics, the task's metrics and the training loss."""
     reported = set(rounds["metric"])
     named = select_task_metrics(name for name in summary.get("final", {}) if name != "round")
-    panels: list[Panel | Forest] = []
+    panels: list[Panel | ForestPlot] = []
     for metric in dict.fromkeys([*HEADLINES, *named, "train_loss"]):
         if metric not in reported:
             continue
         rows = rounds[rounds["metric"] == metric].sort_values("round")
-        curve = band([(rows["round"].to_numpy(), rows["value"].to_numpy())]).within(*bounds(metric))
+        curve = compute_band([(rows["round"].to_numpy(), rows["value"].to_numpy())]).clip_to_range(
+            *get_metric_bounds(metric)
+        )
         if len(curve.rounds):
             curves = {str(summary.get("strategy", "")): curve}
-            panels.append(Panel(called(metric), curves, metric))
+            panels.append(Panel(get_display_name(metric), curves, metric))
     return plot(str(summary.get("name", "")), panels)
 
 
@@ -62,5 +64,7 @@ def html_of_run(run: str, folder: str, summary: Mapping[str, Any]) -> str:
     rows = [(name, str(value)) for name, value in facts.items() if value is not None]
     for name, value in summary.get("final", {}).items():
         if name != "round":
-            rows.append((called(name), f"{float(value):.5g} {format_unit(name)}".rstrip()))
-    return scrollable(visible(TextTable(str(summary.get("name", "")), ("", ""), tuple(rows)).as_html()))
+            rows.append((get_display_name(name), f"{float(value):.5g} {format_unit(name)}".rstrip()))
+    return make_scrollable(
+        escape_control_characters(TextTable(str(summary.get("name", "")), ("", ""), tuple(rows)).as_html())
+    )

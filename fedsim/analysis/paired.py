@@ -24,7 +24,7 @@ EXACT_RUNS = 40
 
 
 @dataclass(frozen=True)
-class Interval:
+class ConfidenceInterval:
     """A mean over `count` seeds with its confidence interval. Fields are NaN if there are too few values."""
 
     mean: float
@@ -40,7 +40,7 @@ class Interval:
 
 
 @dataclass(frozen=True)
-class Difference(Interval):
+class PairedDifference(ConfidenceInterval):
     """A mean difference to the baseline within seeds, its interval, and the paired t-test's two-sided p-value."""
 
     p_value: float
@@ -62,7 +62,7 @@ def t_quantile(count: int, level: float = LEVEL) -> float:
     return float(stdtrit(count - 1, 0.5 + level / 2)) if count > 1 else nan
 
 
-def t_interval(values: Values, level: float = LEVEL) -> Interval:
+def t_interval(values: Values, level: float = LEVEL) -> ConfidenceInterval:
     """Return the mean of independent values and Student's interval, mean +- t s / sqrt(n).
 
     >>> found = t_interval([1.0, 2.0, 3.0])   # s = 1, t(2) = 4.303, 4.303 / sqrt(3) = 2.484
@@ -73,15 +73,15 @@ def t_interval(values: Values, level: float = LEVEL) -> Interval:
     kept = kept[np.isfinite(kept)]
     count = len(kept)
     if count == 0:
-        return Interval(nan, nan, nan, 0)
+        return ConfidenceInterval(nan, nan, nan, 0)
     mean = float(kept.mean())
     if count == 1:
-        return Interval(mean, nan, nan, 1)
+        return ConfidenceInterval(mean, nan, nan, 1)
     half = t_quantile(count, level) * float(kept.std(ddof=1)) / sqrt(count)
-    return Interval(mean, mean - half, mean + half, count)
+    return ConfidenceInterval(mean, mean - half, mean + half, count)
 
 
-def paired_difference(values: Values, baseline: Values, level: float = LEVEL) -> Difference:
+def paired_difference(values: Values, baseline: Values, level: float = LEVEL) -> PairedDifference:
     """Return the mean of `values - baseline` with its interval and p-value. Entry i of both belongs to one seed.
 
     >>> found = paired_difference([11.0, 22.0, 33.0], [10.0, 20.0, 30.0])   # differences 1, 2, 3
@@ -93,7 +93,7 @@ def paired_difference(values: Values, baseline: Values, level: float = LEVEL) ->
     both = np.isfinite(ours) & np.isfinite(theirs)
     differences = ours[both] - theirs[both]
     found = t_interval(differences, level)
-    return Difference(found.mean, found.low, found.high, found.count, _p_value(differences))
+    return PairedDifference(found.mean, found.low, found.high, found.count, _p_value(differences))
 
 
 def _p_value(differences: npt.NDArray[np.float64]) -> float:
@@ -109,10 +109,10 @@ def _p_value(differences: npt.NDArray[np.float64]) -> float:
     return float(2 * stdtr(count - 1, -abs(mean) / (spread / sqrt(count))))
 
 
-def holm(p_values: Sequence[float]) -> list[float]:
+def adjust_by_holm(p_values: Sequence[float]) -> list[float]:
     """Adjust p-values by Holm's method, which controls the family-wise error rate. NaN is kept and not counted.
 
-    >>> holm([0.01, 0.04, 0.03])
+    >>> adjust_by_holm([0.01, 0.04, 0.03])
     [0.03, 0.06, 0.06]
     """
     order = sorted((k for k, p in enumerate(p_values) if p == p), key=lambda k: p_values[k])
@@ -125,7 +125,7 @@ def holm(p_values: Sequence[float]) -> list[float]:
 
 
 @dataclass(frozen=True)
-class Reached:
+class RoundsToTarget:
     """The first evaluated round in which a run reached the target.
 
     If `censored`, the run had not reached the target by `round`, its last evaluation. The previous evaluation was
@@ -146,7 +146,7 @@ class Reached:
         return f">{self.round}" if self.censored else str(self.round)
 
 
-def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, higher: bool) -> Reached:
+def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, higher: bool) -> RoundsToTarget:
     """Return the first round whose value is at least (`higher`) or at most the target.
 
     >>> str(rounds_to_target([0, 10, 20], [0.1, 0.5, 0.7], 0.5, higher=True))
@@ -156,18 +156,20 @@ def rounds_to_target(rounds: Sequence[int], values: Values, target: float, *, hi
     """
     for before, round, value in zip((0, *rounds), rounds, values, strict=False):
         if value >= target if higher else value <= target:
-            return Reached(int(round), apart=max(1, int(round - before)))
-    return Reached(int(rounds[-1]) if len(rounds) else 0, censored=True)
+            return RoundsToTarget(int(round), apart=max(1, int(round - before)))
+    return RoundsToTarget(int(rounds[-1]) if len(rounds) else 0, censored=True)
 
 
-def rounds_difference(found: Sequence[Reached], baseline: Sequence[Reached], times: float = 1.0) -> Difference:
+def rounds_difference(
+    found: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget], times: float = 1.0
+) -> PairedDifference:
     """Return the paired difference `found - times * baseline` in rounds to a target. It is NaN if a run is censored.
 
     The exact round between two evaluations is unknown, so the result is conservative. The interval covers both the
     lowest
     and the highest possible differences, and the p-value is that of the possible differences closest to zero.
 
-    >>> late, soon = Reached(20, apart=10), Reached(10, apart=10)
+    >>> late, soon = RoundsToTarget(20, apart=10), RoundsToTarget(10, apart=10)
     >>> apart = rounds_difference([late, late], [soon, soon])
     >>> apart.mean, apart.low, apart.high
     (10.0, 1.0, 19.0)
@@ -183,14 +185,14 @@ def rounds_difference(found: Sequence[Reached], baseline: Sequence[Reached], tim
     return replace(seen, low=least.low, high=most.high, p_value=p_value)
 
 
-def log_rank(found: Sequence[Reached], baseline: Sequence[Reached]) -> float:
+def log_rank(found: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]) -> float:
     """Return the two-sided permutation p-value of the log-rank test that both groups reach the target equally soon.
 
     A run that never reached the target is censored at its last round. The result is NaN if there is nothing to compare:
     fewer than two seeds, no run that reached the target, or no round in which both groups were observed.
 
-    >>> late = Reached(10, censored=True)
-    >>> round(log_rank([Reached(10)] * 3, [late] * 3), 4)   # 2 of the 20 ways to split six runs are this extreme
+    >>> late = RoundsToTarget(10, censored=True)
+    >>> round(log_rank([RoundsToTarget(10)] * 3, [late] * 3), 4)   # 2 of the 20 ways to split six runs are this extreme
     0.1
     >>> log_rank([late, late], [late, late])
     nan
@@ -198,11 +200,14 @@ def log_rank(found: Sequence[Reached], baseline: Sequence[Reached]) -> float:
     return log_rank_z(found, baseline)[1]
 
 
-def log_rank_z(found: Sequence[Reached], baseline: Sequence[Reached]) -> tuple[float, float]:
+def log_rank_z(found: Sequence[RoundsToTarget], baseline: Sequence[RoundsToTarget]) -> tuple[float, float]:
     """Return the log-rank statistic z (Mantel 1966) and its permutation p-value. z > 0 means `found` is sooner.
 
-    >>> late = Reached(10, censored=True)
-    >>> [round(log_rank_z(*both)[0], 3) for both in (([Reached(10)] * 2, [late] * 2), ([late] * 2, [Reached(10)] * 2))]
+    >>> late = RoundsToTarget(10, censored=True)
+    >>> [
+    ...     round(log_rank_z(*both)[0], 3)
+    ...     for both in (([RoundsToTarget(10)] * 2, [late] * 2), ([late] * 2, [RoundsToTarget(10)] * 2))
+    ... ]
     [1.732, -1.732]
     """
     from scipy.stats import CensoredData, logrank
@@ -221,7 +226,7 @@ def log_rank_z(found: Sequence[Reached], baseline: Sequence[Reached]) -> tuple[f
     return (0.0, 1.0) if rounds == others else (nan, nan)
 
 
-def _log_rank_scores(runs: Sequence[Reached]) -> npt.NDArray[np.float64]:
+def _log_rank_scores(runs: Sequence[RoundsToTarget]) -> npt.NDArray[np.float64]:
     """Return each run's observed minus expected number of events. Their sum over a group is the log-rank numerator."""
     rounds, reached = np.array([one.round for one in runs]), np.array([not one.censored for one in runs])
     at_risk = rounds[:, None] >= rounds[reached]  # (runs, events)
@@ -264,14 +269,14 @@ def _subset_sums(scores: npt.NDArray[np.float64]) -> list[npt.NDArray[np.float64
     return [sums[sizes == size] for size in range(len(scores) + 1)]
 
 
-def median_reached(found: Sequence[Reached]) -> Reached:
+def median_reached(found: Sequence[RoundsToTarget]) -> RoundsToTarget:
     """Return the median round in which the seeds reached the target. It is censored if fewer than half did.
 
     This equals the Kaplan-Meier median if all seeds ran for the same number of rounds.
 
-    >>> str(median_reached([Reached(10), Reached(30, censored=True), Reached(20)]))
+    >>> str(median_reached([RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(20)]))
     '20'
-    >>> str(median_reached([Reached(10), Reached(30, censored=True), Reached(30, censored=True)]))
+    >>> str(median_reached([RoundsToTarget(10), RoundsToTarget(30, censored=True), RoundsToTarget(30, censored=True)]))
     '>30'
     """
     assert found, "no seeds"

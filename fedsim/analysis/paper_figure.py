@@ -11,7 +11,7 @@ from math import ceil
 from textwrap import fill
 from typing import TYPE_CHECKING, Any, Literal
 
-from fedsim.analysis.figures import COLOURS, DASHES, Forest, Panel, draw_curves, draw_forest, labels_of
+from fedsim.analysis.figures import COLOURS, DASHES, ForestPlot, Panel, draw_curves, draw_forest, labels_of
 from fedsim.system.plot_style import STYLE
 
 if TYPE_CHECKING:
@@ -41,9 +41,9 @@ _STYLE: dict[Any, Any] = STYLE | {
 }
 
 
-def figure(
+def render_vector_figure(
     title: str,
-    panels: Sequence[Panel | Forest],
+    panels: Sequence[Panel | ForestPlot],
     kind: Literal["pdf", "svg"],
     width: Literal["column", "text"] | None = None,
 ) -> bytes:
@@ -82,7 +82,7 @@ def figure(
     return file.getvalue()
 
 
-def _draw_panel(axes: Axes, panel: Panel | Forest, labels: Sequence[str]) -> None:
+def _draw_panel(axes: Axes, panel: Panel | ForestPlot, labels: Sequence[str]) -> None:
     if isinstance(panel, Panel):
         draw_curves(axes, panel, labels, scale=0.7)
         axes.set_ylabel(fill(f"{panel.title} ({panel.unit})" if panel.unit else panel.title, LINE))

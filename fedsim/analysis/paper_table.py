@@ -12,9 +12,9 @@ from math import floor, isfinite, log10
 from textwrap import wrap
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.paired import LEVEL, Interval, median_reached, paired_difference
+from fedsim.analysis.paired import LEVEL, ConfidenceInterval, median_reached, paired_difference
 from fedsim.metrics.csv_text import escape_text_cells
-from fedsim.metrics.registry import called, format_unit
+from fedsim.metrics.registry import format_unit, get_display_name
 
 if TYPE_CHECKING:
     from fedsim.analysis.comparison import Comparison, Measure
@@ -25,7 +25,7 @@ TEX, MARKDOWN, CSV = "table.tex", "table.md", "table.csv"
 
 
 @dataclass(frozen=True)
-class Notation:
+class TableSyntax:
     """The syntax of an output format: text escaping, scientific notation, plus-minus, bold, and direction arrows."""
 
     text: Callable[[str], str]
@@ -37,10 +37,10 @@ class Notation:
     down: str
 
 
-def tex(text: str) -> str:
+def escape_latex(text: str) -> str:
     r"""Escape text for a LaTeX table cell.
 
-    >>> print(tex("fedavg:normalise=inverse_probability & 95 %"))
+    >>> print(escape_latex("fedavg:normalise=inverse_probability & 95 %"))
     fedavg:normalise=inverse\_probability \& 95 \%
     """
     found = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
@@ -52,22 +52,24 @@ def tex(text: str) -> str:
     return "{}" + escaped if escaped.startswith(("[", "*")) else escaped
 
 
-def markdown(text: str) -> str:
+def escape_markdown(text: str) -> str:
     r"""Escape text for a Markdown table cell.
 
-    >>> print(markdown("a_b | <i>"))
+    >>> print(escape_markdown("a_b | <i>"))
     a\_b \| \<i\>
     """
     return "".join(f"\\{letter}" if letter in r"\`*_{}[]<>#|~" else letter for letter in " ".join(text.split()))
 
 
-_TEX = Notation(tex, r"{} \times 10^{{{}}}", "${}$", r"{} \pm {}", r"\mathbf{{{}}}", r"$\uparrow$", r"$\downarrow$")
-_MARKDOWN = Notation(markdown, "{}e{}", "{}", "{} ± {}", "**{}**", "↑", "↓")
+_TEX = TableSyntax(
+    escape_latex, r"{} \times 10^{{{}}}", "${}$", r"{} \pm {}", r"\mathbf{{{}}}", r"$\uparrow$", r"$\downarrow$"
+)
+_MARKDOWN = TableSyntax(escape_markdown, "{}e{}", "{}", "{} ± {}", "**{}**", "↑", "↓")
 
 
 def as_tex(found: Comparison) -> str:
     r"""Return the table in LaTeX; a paper needs `\usepackage{booktabs}` for it."""
-    header, rows = _format_header(found, _TEX), _rows(found, _TEX)
+    header, rows = _format_header(found, _TEX), _build_rows(found, _TEX)
     lines = [
         f"% {line}" for line in (*_format_caption(found).splitlines(), r"Needs \usepackage{booktabs} in the preamble.")
     ]
@@ -78,10 +80,10 @@ def as_tex(found: Comparison) -> str:
 
 def as_markdown(found: Comparison) -> str:
     """Return the table in Markdown, followed by its caption."""
-    header, rows = _format_header(found, _MARKDOWN), _rows(found, _MARKDOWN)
+    header, rows = _format_header(found, _MARKDOWN), _build_rows(found, _MARKDOWN)
     rule = ["---", *("---:" for _ in header[1:])]
     lines = ["| " + " | ".join(cells) + " |" for cells in (header, rule, *rows)]
-    return "\n".join([*lines, "", *(markdown(line) for line in _format_caption(found).splitlines())]) + "\n"
+    return "\n".join([*lines, "", *(escape_markdown(line) for line in _format_caption(found).splitlines())]) + "\n"
 
 
 def as_csv(found: Comparison) -> str:
@@ -95,14 +97,14 @@ def as_csv(found: Comparison) -> str:
             one = found.summaries[measure.name][label].interval
             row |= {measure.name: one.mean, f"{measure.name}_low": one.low, f"{measure.name}_high": one.high}
             row[f"{measure.name}_seeds"] = one.count
-            row[f"{measure.name}_best"] = label == best(found, measure)
+            row[f"{measure.name}_best"] = label == find_significant_winner(found, measure)
         if found.target is not None:
             row["rounds_to_target"] = str(median_reached(found.reached[label]))
         rows.append(row)
     return escape_text_cells(pd.DataFrame(rows)).to_csv(index=False)
 
 
-def best(found: Comparison, measure: Measure) -> str | None:
+def find_significant_winner(found: Comparison, measure: Measure) -> str | None:
     """Return the strategy that is significantly better than all others by the paired t-test, or None.
 
     Strategies without a finished run are ignored. The result is None if the measure has no better direction.
@@ -118,11 +120,15 @@ def best(found: Comparison, measure: Measure) -> str | None:
     return first if sides == {"above" if most else "below"} else None
 
 
-def rounded(mean: float, half: float) -> tuple[str, str]:
+def format_mean_and_half_width(mean: float, half: float) -> tuple[str, str]:
     """Format a half-width with two significant digits, and the mean with the same number of decimals.
 
-    >>> rounded(0.97214, 0.00351), rounded(12345.6, 234.0), rounded(0.5, float("nan"))
-    (('0.9721', '0.0035'), ('12346', '234'), ('0.5', ''))
+    >>> format_mean_and_half_width(0.97214, 0.00351)
+    ('0.9721', '0.0035')
+    >>> format_mean_and_half_width(12345.6, 234.0)
+    ('12346', '234')
+    >>> format_mean_and_half_width(0.5, float("nan"))
+    ('0.5', '')
     """
     if not isfinite(half):
         return f"{mean:.4g}", ""
@@ -132,12 +138,12 @@ def rounded(mean: float, half: float) -> tuple[str, str]:
     return f"{mean:.{places}f}", f"{half:.{places}f}"
 
 
-def _format_cell(one: Interval, bold: bool, form: Notation) -> str:
+def _format_cell(one: ConfidenceInterval, bold: bool, form: TableSyntax) -> str:
     if not isfinite(one.mean):
         return "–" if form is _MARKDOWN else "--"
     size = floor(log10(abs(one.mean))) if one.mean else 0
     power = size if not -3 <= size <= 5 else 0
-    mean, half = rounded(one.mean / 10.0**power, one.half / 10.0**power)
+    mean, half = format_mean_and_half_width(one.mean / 10.0**power, one.half / 10.0**power)
     mean = form.bold.format(mean) if bold else mean
     text = form.interval.format(mean, half) if half else mean
     if power:
@@ -145,7 +151,7 @@ def _format_cell(one: Interval, bold: bool, form: Notation) -> str:
     return form.value.format(text)
 
 
-def _format_header(found: Comparison, form: Notation) -> list[str]:
+def _format_header(found: Comparison, form: TableSyntax) -> list[str]:
     cells = ["strategy"]
     for measure in found.measures:
         unit = format_unit(measure.metric)
@@ -154,20 +160,22 @@ def _format_header(found: Comparison, form: Notation) -> list[str]:
         cells.append(_format_column_title(title, arrow, form))
     if found.target is not None:
         cells.append(
-            _format_column_title(f"rounds to {called(found.target.metric)} {found.target.value:.10g}", form.down, form)
+            _format_column_title(
+                f"rounds to {get_display_name(found.target.metric)} {found.target.value:.10g}", form.down, form
+            )
         )
     return cells
 
 
-def _format_column_title(title: str, arrow: str, form: Notation) -> str:
+def _format_column_title(title: str, arrow: str, form: TableSyntax) -> str:
     """Return a column title. In LaTeX, long titles are wrapped."""
     lines = [form.text(line) for line in (wrap(title, WIDE) if form is _TEX else [title])]
     lines[-1] = f"{lines[-1]} {arrow}".rstrip()
     return lines[0] if len(lines) == 1 else "\\shortstack[r]{" + r"\\".join(lines) + "}"
 
 
-def _rows(found: Comparison, form: Notation) -> list[list[str]]:
-    winners = {measure.name: best(found, measure) for measure in found.measures}
+def _build_rows(found: Comparison, form: TableSyntax) -> list[list[str]]:
+    winners = {measure.name: find_significant_winner(found, measure) for measure in found.measures}
     rows = []
     for label in found.labels:
         intervals = {measure.name: found.summaries[measure.name][label].interval for measure in found.measures}

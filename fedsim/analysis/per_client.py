@@ -10,14 +10,14 @@ from dataclasses import dataclass, replace
 import numpy as np
 from sqlalchemy import func, select
 
-from fedsim.analysis.bands import Band, Rounds, Vector, band
+from fedsim.analysis.bands import ConfidenceBand, Rounds, Vector, compute_band
 from fedsim.analysis.figures import Panel
-from fedsim.analysis.frames import holding, open_for_reading
+from fedsim.analysis.frames import find_complete_store, open_for_reading
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
 from fedsim.metrics.client_scores import CLIENTS, PREFIX, ClientScores, group_by_absence
 from fedsim.metrics.event_json import array_from_bytes
-from fedsim.metrics.registry import bounds
+from fedsim.metrics.registry import get_metric_bounds
 from fedsim.store import schema
 from fedsim.store.database import Store
 
@@ -68,7 +68,7 @@ def read_final_scores(runs: Sequence[RunResult]) -> list[ClientScores]:
     """Return the final scores of those runs that evaluated clients and whose store is available."""
     found = []
     for run in runs:
-        place = holding(run.folder, run.summary) if "judged" in run.summary else None
+        place = find_complete_store(run.folder, run.summary) if "judged" in run.summary else None
         if place is not None:
             with suppress(ScenarioError), open_for_reading(place) as store:  # The store may have been removed.
                 found.append(read_client_scores(store, str(run.summary["run"])))
@@ -140,19 +140,19 @@ def build_client_panels(runs: Mapping[str, Sequence[ClientScores]]) -> list[Pane
         bands = {}
         for label, (seeds, kind) in curves.items():
             if points := [*filter(None, (view.compute(one, kind) for one in seeds if kind in one.values))]:
-                bands[label] = _average_seeds(points).within(*bounds(name))
+                bands[label] = _average_seeds(points).clip_to_range(*get_metric_bounds(name))
         if bands:
             panels.append(Panel(f"{str(metric).replace('_', ' ')} {view.title}", bands, name, over=view.axis))
     return panels
 
 
-def _average_seeds(points: Sequence[Points]) -> Band:
+def _average_seeds(points: Sequence[Points]) -> ConfidenceBand:
     """Return the mean curve over seeds with its confidence band. A seed counts only where it has a point."""
     keys = np.unique(np.concatenate([key for key, _, _ in points]))
     x, y = np.full((2, len(points), len(keys)), np.nan)
     for seed, (key, across, up) in enumerate(points):
         x[seed, keys.searchsorted(key)], y[seed, keys.searchsorted(key)] = across, up
-    return replace(band([(keys, row) for row in y]), rounds=np.nanmean(x, axis=0))
+    return replace(compute_band([(keys, row) for row in y]), rounds=np.nanmean(x, axis=0))
 
 
 def describe_client_scores(store: Store, run: str) -> dict[str, object]:

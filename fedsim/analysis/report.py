@@ -16,15 +16,15 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fedsim.analysis.attendance import blocks
-from fedsim.analysis.bands import Band, band
+from fedsim.analysis.attendance import compute_block_rates
+from fedsim.analysis.bands import ConfidenceBand, compute_band
 from fedsim.analysis.budgets import SOURCES, BudgetCurves, arrange_panels, place_on_budgets
-from fedsim.analysis.figures import Forest, Panel, draw
-from fedsim.analysis.frames import about
-from fedsim.analysis.grouping import NOT_COMPARED, RunGroup, common_name, flat, groups, not_counted
-from fedsim.analysis.page.page import Section, page
-from fedsim.analysis.paired import Difference, holm, paired_difference, t_interval
-from fedsim.analysis.paper_figure import figure
+from fedsim.analysis.figures import ForestPlot, Panel, draw
+from fedsim.analysis.frames import describe_stored_run
+from fedsim.analysis.grouping import NOT_COMPARED, RunGroup, common_name, flatten_yaml, group_by_scenario, not_counted
+from fedsim.analysis.page.page import PageSection, page
+from fedsim.analysis.paired import PairedDifference, adjust_by_holm, paired_difference, t_interval
+from fedsim.analysis.paper_figure import render_vector_figure
 from fedsim.analysis.per_client import (
     build_client_panels,
     find_stand_in,
@@ -32,16 +32,16 @@ from fedsim.analysis.per_client import (
     read_client_scores,
     scores_untrained,
 )
-from fedsim.analysis.pictures.canvas import DPI, blank, saved
-from fedsim.analysis.pictures.clusters import clusters, memberships
-from fedsim.analysis.pictures.presence import presence
+from fedsim.analysis.pictures.canvas import DPI, create_figure, render_png
+from fedsim.analysis.pictures.clusters import draw_clusters, read_cluster_assignments
+from fedsim.analysis.pictures.presence import draw_participation_heat_maps
 from fedsim.analysis.staleness import build_staleness_panels
-from fedsim.analysis.tables import TextTable, format_with_interval, number
+from fedsim.analysis.tables import TextTable, format_number, format_with_interval
 from fedsim.core import ScenarioError
-from fedsim.metrics.registry import bounds, called, direction, select_task_metrics
+from fedsim.metrics.registry import describe_direction, get_display_name, get_metric_bounds, select_task_metrics
 from fedsim.store.database import RunRow, Store
-from fedsim.store.queries import Pair, Series, names, series
-from fedsim.system.terminal import visible
+from fedsim.store.queries import Pair, Series, list_metric_names, read_series
+from fedsim.system.terminal import escape_control_characters
 
 MEASURES = (
     "test_accuracy",
@@ -77,7 +77,7 @@ class Report:
         """The groups, in the order in which the runs began."""
         ordered = sorted(self.rows, key=lambda row: row.started)
         common = f"{common_name(row.name for row in self.rows)}: "
-        return groups([about(row, row.name.removeprefix(common)) for row in ordered])
+        return group_by_scenario([describe_stored_run(row, row.name.removeprefix(common)) for row in ordered])
 
     @cached_property
     def _parts(self) -> dict[Pair, Series]:
@@ -85,7 +85,7 @@ class Report:
         kept = [
             (row.run, metric) for row in self.rows for metric in wanted if not scores_untrained(metric, row.summary)
         ]
-        found = series(self.store, dict.fromkeys(kept, -1))
+        found = read_series(self.store, dict.fromkeys(kept, -1))
         # Without personal models, each client's model is the global one.
         stand_ins = {
             (run, metric): found[key] for run, metric in kept if (key := (run, find_stand_in(metric))) in found
@@ -95,10 +95,10 @@ class Report:
     @cached_property
     def _candidate_metrics(self) -> list[str]:
         """All candidate metrics: accuracy, then the metrics of the runs' tasks, then the other defaults."""
-        found_names = select_task_metrics(name for row in self.rows for name in names(self.store, row.run))
+        found_names = select_task_metrics(name for row in self.rows for name in list_metric_names(self.store, row.run))
         return put_personal_first([*MEASURES[:1], *found_names, *MEASURES[1:]])
 
-    def _of(self, group: RunGroup, metric: str) -> dict[int, Series]:
+    def _get_group_series(self, group: RunGroup, metric: str) -> dict[int, Series]:
         """Return the series of a group's seeds."""
         found = {seed: self._parts.get((run, metric)) for seed, run in group.by_seed.items()}
         return {seed: one for seed, one in found.items() if one is not None}
@@ -106,7 +106,7 @@ class Report:
     def _read_counted(self, metric: str, label: str) -> dict[int, Series]:
         """Return the series of a group's seeds, or none if the group is excluded from the statistics."""
         group = next(group for group in self.grouped if group.label == label)
-        return self._of(group, metric) if group.results or len(self.rows) == 1 else {}
+        return self._get_group_series(group, metric) if group.results or len(self.rows) == 1 else {}
 
     @cached_property
     def budgets(self) -> list[BudgetCurves]:
@@ -118,9 +118,9 @@ class Report:
     def measured(self) -> list[tuple[str, str]]:
         """The measures that any run reports, with their titles."""
         there = {metric for _, metric in self._parts}
-        return [(metric, called(metric)) for metric in self._candidate_metrics if metric in there]
+        return [(metric, get_display_name(metric)) for metric in self._candidate_metrics if metric in there]
 
-    def values(self, metric: str) -> list[dict[int, float]]:
+    def compute_final_values(self, metric: str) -> list[dict[int, float]]:
         """Return, for each group, the metric's final or mean value by seed."""
 
         def value(found: Series) -> float:
@@ -128,14 +128,16 @@ class Report:
             kept = measured[rounds > 0] if metric in PER_ROUND else measured[-1:]
             return float(np.mean(kept)) if len(kept) else float("nan")
 
-        found = [{seed: value(one) for seed, one in self._of(group, metric).items()} for group in self.grouped]
+        found = [
+            {seed: value(one) for seed, one in self._get_group_series(group, metric).items()} for group in self.grouped
+        ]
         if len(self.rows) == 1:  # A single run is reported even if it is unfinished.
             return found
         return [one if group.results else {} for group, one in zip(self.grouped, found, strict=True)]
 
-    def differences(self, metric: str) -> dict[str, Difference]:
+    def compute_differences(self, metric: str) -> dict[str, PairedDifference]:
         """Return each group's paired difference to the first group, by label."""
-        values = self.values(metric)
+        values = self.compute_final_values(metric)
         found = {}
         for group, ours in list(zip(self.grouped, values, strict=True))[1:]:
             seeds = sorted(ours.keys() & values[0].keys())
@@ -143,59 +145,67 @@ class Report:
         return found
 
     @cached_property
-    def panels(self) -> list[Panel | Forest]:
+    def panels(self) -> list[Panel | ForestPlot]:
         """The curves of every metric, and a forest plot of the paired differences in the first metric."""
-        made: list[Panel | Forest] = []
+        made: list[Panel | ForestPlot] = []
         for metric, title in self.measured:
-            curves: dict[str, Band] = {}
+            curves: dict[str, ConfidenceBand] = {}
             for group in self.grouped:
-                curve = band(list(self._of(group, metric).values()), places=400, ended=bool(group.results))
-                curve = curve.within(*bounds(metric))
+                curve = compute_band(
+                    list(self._get_group_series(group, metric).values()), places=400, ended=bool(group.results)
+                )
+                curve = curve.clip_to_range(*get_metric_bounds(metric))
                 if len(curve.rounds):
                     curves[group.label] = curve
             if curves:
                 made.append(Panel(title, curves, metric))
         if self.measured:
             metric, title = self.measured[0]
-            rows = {label: found for label, found in self.differences(metric).items() if found.count}
+            rows = {label: found for label, found in self.compute_differences(metric).items() if found.count}
             if rows:
-                made.insert(min(2, len(made)), Forest(f"{title}: paired difference to {self.grouped[0].label}", rows))
+                made.insert(
+                    min(2, len(made)), ForestPlot(f"{title}: paired difference to {self.grouped[0].label}", rows)
+                )
         labels = [group.label for group in self.grouped]
         summaries = {row.run: row.summary for row in self.rows}
         staleness = build_staleness_panels(
             {g.label: map(summaries.__getitem__, g.by_seed.values()) for g in self.grouped}
         )
         arranged = arrange_panels(made, self.budgets, self._read_counted, labels)
-        return [*arranged, *staleness, *self._clustered(), *self._over_clients()]
+        return [*arranged, *staleness, *self._build_cluster_curves(), *self._over_clients()]
 
     def _over_clients(self) -> list[Panel]:
         """Return the curves over clients, from each run's latest per-client evaluation."""
         found = {g.label: [read_client_scores(self.store, run) for run in g.by_seed.values()] for g in self.grouped}
         return build_client_panels({label: [one[1] for one in seeds if one] for label, seeds in found.items()})
 
-    def _clustered(self) -> list[Panel]:
+    def _build_cluster_curves(self) -> list[Panel]:
         """Return the per-cluster curves. Only each group's first seed is used, as cluster numbers vary by seed."""
-        alone, curves = len(self.grouped) == 1, dict[str, dict[str, Band]]()
+        alone, curves = len(self.grouped) == 1, dict[str, dict[str, ConfidenceBand]]()
         for group in self.grouped:
             run = group.by_seed[min(group.by_seed)]
-            found_names = [name for name in names(self.store, run) if name.startswith("cluster_") and "." in name]
-            for (_, name), found in series(self.store, {(run, name): -1 for name in sorted(found_names)}).items():
+            found_names = [
+                name for name in list_metric_names(self.store, run) if name.startswith("cluster_") and "." in name
+            ]
+            for (_, name), found in read_series(self.store, {(run, name): -1 for name in sorted(found_names)}).items():
                 base, _, number = name.partition(".")
                 label = f"cluster {number}" if alone else f"{group.label}, cluster {number}"
-                curves.setdefault(base, {})[label] = band([found], places=400)
-        return [Panel(called(base), found, f"{base}.0") for base, found in sorted(curves.items())]
+                curves.setdefault(base, {})[label] = compute_band([found], places=400)
+        return [Panel(get_display_name(base), found, f"{base}.0") for base, found in sorted(curves.items())]
 
     @cached_property
     def setup(self) -> TextTable:
         """The scenario settings of each group. Settings that differ between groups come first."""
-        leaves = [flat(next(row.scenario for row in self.rows if row.run == g.runs[0].run)) for g in self.grouped]
+        leaves = [
+            flatten_yaml(next(row.scenario for row in self.rows if row.run == g.runs[0].run)) for g in self.grouped
+        ]
         keys = list(dict.fromkeys(key for one in leaves for key in one))
         shown = [key for key in keys if key.split(".")[0] not in NOT_COMPARED - {"engine", "evaluate"}]
         kept = [key for key in shown if any(one.get(key, "null") != "null" for one in leaves)]
         kept.sort(key=lambda key: len({one.get(key) for one in leaves}) == 1)
         seeds = ("seeds", *(", ".join(map(str, sorted(group.by_seed))) for group in self.grouped))
         out = [("not counted", *(group.not_counted for group in self.grouped))] if self.not_counted else []
-        rows = [(key, *(_cut(one.get(key, "")) for one in leaves)) for key in kept[:60]]
+        rows = [(key, *(_truncate(one.get(key, "")) for one in leaves)) for key in kept[:60]]
         return TextTable("Settings", ("", *(group.label for group in self.grouped)), (seeds, *out, *rows))
 
     @property
@@ -211,26 +221,28 @@ class Report:
         """
         if len(self.rows) == 1:
             only = [
-                (title, f"{value:.4g}") for metric, title in self.measured for value in self.values(metric)[0].values()
+                (title, f"{value:.4g}")
+                for metric, title in self.measured
+                for value in self.compute_final_values(metric)[0].values()
             ]
             return [TextTable("Results", ("", "last or mean value"), tuple(only))]
         made = []
         for metric, title in self.measured:
-            values, differences = self.values(metric), self.differences(metric)
-            adjusted = holm([found.p_value for found in differences.values()])
+            values, differences = self.compute_final_values(metric), self.compute_differences(metric)
+            adjusted = adjust_by_holm([found.p_value for found in differences.values()])
             rows = []
             for place, (group, ours) in enumerate(zip(self.grouped, values, strict=True)):
                 found = differences.get(group.label)
                 cells = ("baseline", "", "", "")
                 if found is not None:
-                    test = number(found.p_value, ".2g"), number(adjusted[place - 1], ".2g")
+                    test = format_number(found.p_value, ".2g"), format_number(adjusted[place - 1], ".2g")
                     cells = (format_with_interval(found), str(found.count), *test)
                 rows.append(
                     (group.label, format_with_interval(t_interval(list(ours.values()))), str(len(ours)), *cells)
                 )
             when = "mean over rounds" if metric in PER_ROUND else "last evaluation"
             header = ("", "mean ± 95 %", "seeds", f"difference to {self.grouped[0].label}", "pairs", "p", "p (Holm)")
-            made.append(TextTable(f"{title} ({when}{direction(metric)})", header, tuple(rows)))
+            made.append(TextTable(f"{title} ({when}{describe_direction(metric)})", header, tuple(rows)))
         return made + [curves.tabulate_values(self.grouped[0].label) for curves in self.budgets]
 
     @cached_property
@@ -253,68 +265,78 @@ class Report:
                 found[item] = found.get(item, 0) + 1
         return TextTable("Versions", ("", "version", "runs"), tuple((*item, str(n)) for item, n in found.items()))
 
-    def participation(self, width: float = NARROW) -> bytes | None:
+    def draw_participation(self, width: float = NARROW) -> bytes | None:
         """Return a PNG of the participation in each group's first seed. Identical schedules are drawn once."""
         drawn: list[tuple[str, dict[str, Any]]] = []
         clients = {row.run: row.num_clients for row in self.rows}
         for group in self.grouped:
             run = group.by_seed[min(group.by_seed)]
-            found = blocks(self.store, run, clients[run], first=1, last=10**9, rows=100, columns=240)
+            found = compute_block_rates(self.store, run, clients[run], first=1, last=10**9, rows=100, columns=240)
             if found["share"] and found not in [other for _, other in drawn]:
                 drawn.append((group.label, found))
         if not drawn:
             return None
         alone = len(drawn) == 1
-        return presence([("" if alone else label, found) for label, found in drawn[:PICTURED]], width)
+        return draw_participation_heat_maps(
+            [("" if alone else label, found) for label, found in drawn[:PICTURED]], width
+        )
 
-    def clusters(self, width: float = NARROW) -> bytes | None:
+    def draw_clusters(self, width: float = NARROW) -> bytes | None:
         """Return a PNG of the cluster assignments in each group's first seed, or None if no run has clusters."""
         runs = {group.label: group.by_seed[min(group.by_seed)] for group in self.grouped}
-        drawn = [(label, found) for label, run in runs.items() if (found := memberships(self.store, run)) is not None]
-        return clusters(drawn[:PICTURED], width) if drawn else None
+        drawn = [
+            (label, found)
+            for label, run in runs.items()
+            if (found := read_cluster_assignments(self.store, run)) is not None
+        ]
+        return draw_clusters(drawn[:PICTURED], width) if drawn else None
 
-    def html(self) -> str:
+    def to_html(self) -> str:
         """Return the report as a self-contained HTML page."""
-        first, sections = self.grouped[0], [Section.of(table) for table in self.tables]
+        first, sections = self.grouped[0], [PageSection.from_table(table) for table in self.tables]
         pictures = (
-            ("Participation", "Clients by rounds; dark cells mark participation", self.participation()),
-            ("Cluster membership", "Clients by rounds, colored by cluster", self.clusters()),
+            ("Participation", "Clients by rounds; dark cells mark participation", self.draw_participation()),
+            ("Cluster membership", "Clients by rounds, colored by cluster", self.draw_clusters()),
         )
         for title, description, picture in pictures:
             if picture is not None:
                 source = base64.b64encode(picture).decode("ascii")
                 image = f'<img alt="{description}" src="data:image/png;base64,{source}">'
                 about = f'class="wide" tabindex="0" role="region" aria-label="{title}"'
-                sections.append(Section(title, f"<div {about}>{image}</div>"))
+                sections.append(PageSection(title, f"<div {about}>{image}</div>"))
         text = f"<pre>{escape(first.runs[0].scenario)}</pre>"
-        sections += [Section.of(table, folded=True) for table in (self.setup, self.provenance, self.versions)]
-        sections.append(Section(f"Resolved scenario of {first.label}, seed {first.runs[0].seed}", text, folded=True))
+        sections += [
+            PageSection.from_table(table, folded=True) for table in (self.setup, self.provenance, self.versions)
+        ]
+        sections.append(
+            PageSection(f"Resolved scenario of {first.label}, seed {first.runs[0].seed}", text, folded=True)
+        )
         return page(self.title, self.panels, sections)
 
-    def figure(self, kind: Literal["pdf", "svg"]) -> bytes:
+    def to_vector_figure(self, kind: Literal["pdf", "svg"]) -> bytes:
         """Return the curves and paired differences as a vector figure for a paper."""
         if not self.panels:
             raise ScenarioError("these runs have no metrics to plot")
-        return figure(visible(self.title), self.panels, kind)
+        return render_vector_figure(escape_control_characters(self.title), self.panels, kind)
 
-    def png(self) -> bytes:
+    def to_png(self) -> bytes:
         """Return the report as one PNG with the curves, participation, tables and provenance."""
-        pictures = [draw(visible(self.title), self.panels)] if self.panels else []
-        width = _width(pictures[0]) if pictures else NARROW
-        others = [one for one in (self.participation(width), self.clusters(width)) if one is not None]
+        pictures = [draw(escape_control_characters(self.title), self.panels)] if self.panels else []
+        width = _read_png_width(pictures[0]) if pictures else NARROW
+        others = [one for one in (self.draw_participation(width), self.draw_clusters(width)) if one is not None]
         right = [*self.tables, self.provenance] if width > NARROW else [self.provenance]
         left = [self.setup] if width > NARROW else [self.setup, *self.tables]
         return _stack_pictures([*pictures, *others, _draw_tables(left, right, width)])
 
 
-def report(store: Store, rows: Sequence[RunRow], title: str | None = None) -> Report:
+def build_report(store: Store, rows: Sequence[RunRow], title: str | None = None) -> Report:
     """Return the report on the runs in `rows`, which must not be empty. The default title is their common name."""
     if not rows:
         raise ScenarioError("a report needs at least one run")
     return Report(store, tuple(rows), title or common_name(row.name for row in rows) or f"{len(rows)} runs")
 
 
-def _cut(text: str, most: int = 48) -> str:
+def _truncate(text: str, most: int = 48) -> str:
     return text if len(text) <= most else text[: most - 1] + "…"
 
 
@@ -324,7 +346,7 @@ def _draw_tables(left: Sequence[TextTable], right: Sequence[TextTable], width: f
     beside = width > NARROW and 0.2 + LETTER * longest < SECOND * width
     columns = [_list_table_lines(left), _list_table_lines(right)] if beside else [_list_table_lines([*left, *right])]
     height = LINE * max(map(len, columns)) + 0.2
-    figure = blank(width, height)
+    figure = create_figure(width, height)
     for column, lines in enumerate(columns):
         for place, (text, bold) in enumerate(lines):
             figure.text(
@@ -338,7 +360,7 @@ def _draw_tables(left: Sequence[TextTable], right: Sequence[TextTable], width: f
                 fontweight="bold" if bold else "normal",
                 family="sans-serif" if bold else "monospace",
             )
-    return saved(figure)
+    return render_png(figure)
 
 
 LINE, LETTER = 0.19, 0.066
@@ -352,11 +374,11 @@ def _list_table_lines(tables: Sequence[TextTable]) -> list[tuple[str, bool]]:
     found: list[tuple[str, bool]] = []
     for table in tables:
         title, *rest = table.as_text().splitlines()
-        found += [(title, True), *((_cut(line, 140), False) for line in rest), ("", False)]
+        found += [(title, True), *((_truncate(line, 140), False) for line in rest), ("", False)]
     return found
 
 
-def _width(picture: bytes) -> float:
+def _read_png_width(picture: bytes) -> float:
     """Return the width of a PNG in inches, read from its header."""
     return int.from_bytes(picture[16:20], "big") / DPI
 

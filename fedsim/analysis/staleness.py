@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.bands import band
+from fedsim.analysis.bands import compute_band
 from fedsim.analysis.figures import Panel
 
 KEY = "staleness"
@@ -21,5 +21,5 @@ def build_staleness_panels(summaries: Mapping[str, Iterable[Mapping[str, Any]]])
         if percentiles:
             steps = np.unique(np.concatenate(percentiles))
             shares = [(steps, np.searchsorted(one[1:], steps, side="right") / 100) for one in percentiles]
-            curves[label] = band(shares).within(0.0, 1.0)
+            curves[label] = compute_band(shares).clip_to_range(0.0, 1.0)
     return [Panel("share of updates with at most this staleness", curves, "share", over=KEY)] if curves else []

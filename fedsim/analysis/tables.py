@@ -8,7 +8,7 @@ from html import escape
 from math import isfinite
 from typing import Any
 
-from fedsim.analysis.paired import Difference, Interval
+from fedsim.analysis.paired import ConfidenceInterval, PairedDifference
 
 
 @dataclass(frozen=True)
@@ -36,12 +36,12 @@ class TextTable:
         return f"<table><caption>{escape(self.title)}</caption><tr>{head}</tr>{body}</table>"
 
 
-def scrollable(html: str) -> str:
+def make_scrollable(html: str) -> str:
     """Wrap HTML so that wide tables scroll inside a notebook cell."""
     return f"<div style='overflow-x:auto'>{html}</div>"
 
 
-def number(value: float, form: str) -> str:
+def format_number(value: float, form: str) -> str:
     """Format a number, or return a dash if it is not finite."""
     return f"{value:{form}}" if isfinite(value) else "–"
 
@@ -61,19 +61,21 @@ def describe_final_values(last: int, averaged: int) -> str:
     return f"mean of the last {averaged} evaluations" + (f", although {last} were requested" if averaged < last else "")
 
 
-def format_with_interval(found: Interval) -> str:
+def format_with_interval(found: ConfidenceInterval) -> str:
     """Format a mean and the half-width of its interval.
 
     >>> nan = float("nan")
-    >>> format_with_interval(Interval(0.5, 0.4, 0.6, 5)), format_with_interval(Interval(0.5, nan, nan, 1))
-    ('0.5 ± 0.1', '0.5')
+    >>> format_with_interval(ConfidenceInterval(0.5, 0.4, 0.6, 5))
+    '0.5 ± 0.1'
+    >>> format_with_interval(ConfidenceInterval(0.5, nan, nan, 1))
+    '0.5'
     """
     if not isfinite(found.mean):
         return "–"
     return f"{found.mean:.4g} ± {found.half:.2g}" if isfinite(found.half) else f"{found.mean:.4g}"
 
 
-def format_difference(found: Difference, form: str = ".3g") -> str:
+def format_difference(found: PairedDifference, form: str = ".3g") -> str:
     """Format a mean difference with its confidence interval."""
     if not isfinite(found.mean):
         return "–"

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.paired import t_interval
 from fedsim.analysis.tables import TextTable, describe_final_values, format_axis_value, format_with_interval
-from fedsim.metrics.registry import called, direction, higher_is_better
+from fedsim.metrics.registry import describe_direction, get_display_name, higher_is_better
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -23,7 +23,7 @@ CSV = "tuning.csv"
 
 
 @dataclass(frozen=True)
-class Tried:
+class TuningResult:
     """One grid point: a method, its settings by dotted key, and the result of each seed (NaN if unfinished)."""
 
     label: str
@@ -55,25 +55,25 @@ class Tuning:
     share: float | None
     axes: Mapping[str, tuple[Any, ...]]
     seeds: tuple[int, ...]
-    tried: tuple[Tried, ...]
+    tried: tuple[TuningResult, ...]
     kept: Mapping[tuple[str, str], str] = field(default_factory=dict)
     last: int = 1
     averaged: int = 1
 
     @cached_property
-    def picked(self) -> dict[str, Tried]:
+    def picked(self) -> dict[str, TuningResult]:
         """The best grid point of each tuned method, by label."""
-        found: dict[str, Tried] = {}
+        found: dict[str, TuningResult] = {}
         for one in self.tried:
-            if one.label not in found or self._score(one) > self._score(found[one.label]):
+            if one.label not in found or self._get_score(one) > self._get_score(found[one.label]):
                 found[one.label] = one
         return found
 
-    def _score(self, one: Tried) -> float:
+    def _get_score(self, one: TuningResult) -> float:
         mean = sum(one.results) / len(one.results)
         return (mean if higher_is_better(self.metric) else -mean) if isfinite(mean) else float("-inf")
 
-    def edges(self, one: Tried) -> tuple[str, ...]:
+    def find_keys_at_edge(self, one: TuningResult) -> tuple[str, ...]:
         """Return the keys for which a grid point has the smallest or largest value tried. A wider grid may help."""
         return tuple(
             key
@@ -83,27 +83,27 @@ class Tuning:
             and value in (min(self.axes[key]), max(self.axes[key]))
         )
 
-    def mark(self, one: Tried) -> str:
+    def describe_point(self, one: TuningResult) -> str:
         """Return a grid point's note in the table: whether it was picked, and whether it lies at the grid's edge."""
         if self.picked[one.label] is not one:
             return ""
-        if self._score(one) == float("-inf"):
+        if self._get_score(one) == float("-inf"):
             return "picked, although every setting had an unfinished run"
-        edges = self.edges(one)
+        edges = self.find_keys_at_edge(one)
         return f"picked; at the edge of {', '.join(edges)}" if edges else "picked"
 
     @property
     def criterion(self) -> str:
         """A description of the tuning metric and the data it was measured on."""
         on = "the objective itself" if self.share is None else f"{self.share:.3g} of the training examples, held out"
-        return f"{called(self.metric)} on {on}"
+        return f"{get_display_name(self.metric)} on {on}"
 
     @property
     def sentences(self) -> list[str]:
         """One line for each method's picked setting, and one for each key that was not tuned."""
         found = []
         for label, one in self.picked.items():
-            more = self.mark(one).removeprefix("picked").lstrip(";, ")
+            more = self.describe_point(one).removeprefix("picked").lstrip(";, ")
             found.append(f"picked for {label}: {one.words}" + (f" ({more})" if more else ""))
         return [*found, *(f"{key} not tuned for {label}: {why}" for (label, key), why in self.kept.items())]
 
@@ -114,15 +114,15 @@ class Tuning:
             (
                 one.label,
                 *(format_axis_value(one.values[key]) if key in one.values else "" for key in keys),
-                format_with_interval(t_interval(list(one.results))) if self._score(one) > float("-inf") else "–",
-                self.mark(one),
+                format_with_interval(t_interval(list(one.results))) if self._get_score(one) > float("-inf") else "–",
+                self.describe_point(one),
             )
             for one in self.tried
         ]
         others = dict.fromkeys(label for label, _ in self.kept if label not in self.picked)
         rows += [(label, *("" for _ in keys), "", "not tuned") for label in others]
         end, seeds = describe_final_values(self.last, self.averaged), ", ".join(map(str, self.seeds))
-        title = f"tuning: {self.criterion} ({end}{direction(self.metric)}; seeds {seeds})"
+        title = f"tuning: {self.criterion} ({end}{describe_direction(self.metric)}; seeds {seeds})"
         return TextTable(title, ("", *keys, "mean ± 95 %", ""), tuple(rows))
 
     @property
@@ -138,7 +138,7 @@ class Tuning:
                 "metric": self.metric,
                 "value": value,
                 "picked": self.picked[one.label] is one,
-                "edge": self.picked[one.label] is one and bool(self.edges(one)),
+                "edge": self.picked[one.label] is one and bool(self.find_keys_at_edge(one)),
             }
             for one in self.tried
             for seed, value in zip(self.seeds, one.results, strict=True)
@@ -152,7 +152,7 @@ class Tuning:
                 "values": dict(one.values),
                 "results": one.results,
                 "picked": self.picked[one.label] is one,
-                "edges": self.edges(one),
+                "edges": self.find_keys_at_edge(one),
             }
             for one in self.tried
         ]

@@ -22,15 +22,15 @@ from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.gossip.node import PeerNode
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientData
-from fedsim.strategies.peers.mixing import Rows
-from fedsim.system.remote_folder import called
+from fedsim.strategies.peers.mixing import MixingRows
+from fedsim.system.remote_folder import call_node_method
 
 
 class PeerHost:
     """The gossip nodes of one host, which share a trainer and an evaluator."""
 
     def __init__(self, plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> None:
-        numerics.pin(plan.device)
+        numerics.pin_numerics(plan.device)
         pickling.register()
         peers = plan.peers
         assert peers is not None, "a gossip host needs `plan.peers`"
@@ -75,10 +75,10 @@ class PeerHost:
                 values, clients, offer = node.train(asked["round"], arrays["clients"])
                 vectors = {"clients": clients}
             case "merge":
-                rows = Rows(**{field.name: arrays[field.name] for field in fields(Rows)})
+                rows = MixingRows(**{field.name: arrays[field.name] for field in fields(MixingRows)})
                 values = node.merge(asked["round"], rows, (arrays["kept"], arrays["uses"]), received)
             case "total":
-                offer = node.total()
+                offer = node.sum_models()
             case "judge":
                 values, vectors = node.evaluate_models(arrays["clients"], received)
         return pack(action, {"node": node.index, **values}, **vectors), offer
@@ -86,4 +86,4 @@ class PeerHost:
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on each node of this host that is a key of `arguments`. Return the results by node."""
         mine = ((index, node) for index, node in self.nodes.items() if index in arguments)
-        return {index: called(node, method, arguments[index]) for index, node in mine}
+        return {index: call_node_method(node, method, arguments[index]) for index, node in mine}

@@ -13,7 +13,7 @@ _EPSILON = 1e-9  # 0.3 / 0.1 is slightly below 3
 
 
 @dataclass(frozen=True)
-class Placement:
+class GpuPlacement:
     """The hosts of a GPU run.
 
     Attributes
@@ -30,11 +30,17 @@ class Placement:
     idle: int
 
 
-def capacity(machines: Sequence[Machine], gpus_per_host: float, resources: Mapping[str, float] | None = None) -> int:
+def count_fitting_hosts(
+    machines: Sequence[Machine], gpus_per_host: float, resources: Mapping[str, float] | None = None
+) -> int:
     """Return how many hosts fit. A host cannot span two machines, and a fraction cannot span two GPUs.
 
-    >>> capacity([{"GPU": 2}], 0.6), capacity([{"GPU": 3}, {"GPU": 3}], 2), capacity([{"GPU": 4, "CPU": 2}], 1)
-    (2, 2, 2)
+    >>> count_fitting_hosts([{"GPU": 2}], 0.6)
+    2
+    >>> count_fitting_hosts([{"GPU": 3}, {"GPU": 3}], 2)
+    2
+    >>> count_fitting_hosts([{"GPU": 4, "CPU": 2}], 1)
+    2
     """
     total = 0
     for machine in machines:
@@ -45,7 +51,7 @@ def capacity(machines: Sequence[Machine], gpus_per_host: float, resources: Mappi
     return total
 
 
-def place(
+def place_hosts(
     machines: Sequence[Machine],
     nodes: int,
     hosts: int | None = None,
@@ -54,7 +60,7 @@ def place(
     resources: Mapping[str, float] | None = None,
     class_hosts: int = 0,
     spread: bool = True,
-) -> Placement:
+) -> GpuPlacement:
     """Place the hosts of a run on the GPUs of some machines.
 
     Parameters
@@ -70,25 +76,30 @@ def place(
 
     Examples
     --------
-    >>> place([{"GPU": 1}], nodes=4, gpus_per_host=1)
+    >>> place_hosts([{"GPU": 1}], nodes=4, gpus_per_host=1)
     Placement(hosts=1, reserved=1, share=1.0, idle=0)
-    >>> place([{"GPU": 2}], nodes=4, hosts=2, gpus_per_host=0.5)
+    >>> place_hosts([{"GPU": 2}], nodes=4, hosts=2, gpus_per_host=0.5)
     Placement(hosts=2, reserved=1.0, share=0.5, idle=0)
-    >>> place([{"GPU": 8}], nodes=4)
+    >>> place_hosts([{"GPU": 8}], nodes=4)
     Placement(hosts=4, reserved=1.0, share=1.0, idle=4)
     """
     if hosts is None:
         each = gpus_per_host or 1
-        hosts = max(1, min(capacity(machines, each, resources), capacity(machines, each) - class_hosts))
+        hosts = max(
+            1, min(count_fitting_hosts(machines, each, resources), count_fitting_hosts(machines, each) - class_hosts)
+        )
     hosts = min(hosts, nodes)
     total = hosts + class_hosts
     reserved = gpus_per_host
     if not gpus_per_host or (spread and gpus_per_host < 1):
         for sharing in range(1, total + 1):
             fraction = floor(10_000 / sharing) / 10_000  # Ray counts in units of 0.0001
-            if capacity(machines, fraction) >= total and capacity(machines, fraction, resources) >= hosts:
+            if (
+                count_fitting_hosts(machines, fraction) >= total
+                and count_fitting_hosts(machines, fraction, resources) >= hosts
+            ):
                 break
         reserved = max(gpus_per_host, fraction)
     gpus = sum(floor(machine.get("GPU", 0)) for machine in machines)
     used = total * int(reserved) if reserved >= 1 else -(-total // floor(1 / reserved + _EPSILON))
-    return Placement(hosts, reserved, min(1.0, gpus_per_host or reserved), max(0, gpus - used))
+    return GpuPlacement(hosts, reserved, min(1.0, gpus_per_host or reserved), max(0, gpus - used))

@@ -1,4 +1,4 @@
-"""The base classes of all back ends: Flower's `Grid` interface over a fixed set of numbered nodes."""
+"""The base classes of all back ends: Flower's `TuningGrid` interface over a fixed set of numbered nodes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ Work = Mapping[int, Task] | Sequence[Message]
 
 
 @dataclass(frozen=True)
-class Sent:
+class SentWork:
     """The work that a grid has accepted; `collect` takes it. `tasks` is None if the work was sent as messages."""
 
     ids: Sequence[str] = ()
@@ -39,7 +39,7 @@ class Sent:
 
 
 @dataclass(frozen=True)
-class Collected:
+class CollectedReplies:
     """The nodes' replies, and each host's working time (empty if there was no work).
 
     `seconds` is this run's share of the time, if the clients of several runs trained in one batch.
@@ -56,7 +56,7 @@ def as_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
 
 
 class FixedGrid(Grid):
-    """A Flower `Grid` over `num_nodes` nodes that are always connected and have consecutive ids."""
+    """A Flower `TuningGrid` over `num_nodes` nodes that are always connected and have consecutive ids."""
 
     _run_id: ClassVar[int] = 1
 
@@ -117,15 +117,15 @@ class NodeGrid(FixedGrid):
         self._sent: dict[str, Message] = {}
         self._count = 0
 
-    def send_work(self, work: Work) -> Sent:
+    def send_work(self, work: Work) -> SentWork:
         """Send a round's work to the nodes, without waiting for the replies."""
         assert not isinstance(work, Mapping), "only a `near` grid accepts tasks"
-        return Sent(list(self.push_messages(work)))
+        return SentWork(list(self.push_messages(work)))
 
-    def collect(self, sent: Sent) -> Collected:
+    def collect(self, sent: SentWork) -> CollectedReplies:
         """Wait for the replies to the work that was sent, and return them with the hosts' timings."""
-        replies = self._replies(sent.ids)
-        return Collected(replies, dict(self.host_seconds) if replies else {})
+        replies = self._collect_replies(sent.ids)
+        return CollectedReplies(replies, dict(self.host_seconds) if replies else {})
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Send messages and return their ids."""
@@ -144,9 +144,11 @@ class NodeGrid(FixedGrid):
 
     def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
         """Wait for the replies to some messages; return them in the order of the ids."""
-        return cast(list[Message], self._replies(message_ids))  # Only fedsim's tasks are answered with a `Reply`.
+        return cast(
+            list[Message], self._collect_replies(message_ids)
+        )  # Only fedsim's tasks are answered with a `Reply`.
 
-    def _replies(self, message_ids: Iterable[str]) -> list[Message | Reply]:
+    def _collect_replies(self, message_ids: Iterable[str]) -> list[Message | Reply]:
         wanted = [message_id for message_id in message_ids if message_id in self._sent]
         contents = self.gather(wanted)
         found: list[Message | Reply] = []
@@ -178,7 +180,7 @@ class NodeGrid(FixedGrid):
 
     def device_name(self) -> str:
         """Return `cpu`, or the model names of the hosts' GPUs."""
-        return gpu.name() if self.device == "cuda" else "cpu"
+        return gpu.get_gpu_name() if self.device == "cuda" else "cpu"
 
     @abstractmethod
     def close(self) -> None:
@@ -208,7 +210,7 @@ class NodeGrid(FixedGrid):
     def replace_lost(self) -> None:
         """Replace the lost hosts with new, empty ones, and drop all pending work."""
 
-    def hurry(self, limit_s: float) -> None:
+    def limit_waiting(self, limit_s: float) -> None:
         """From now on, wait at most `limit_s` seconds for any host."""
 
 

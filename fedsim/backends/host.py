@@ -16,17 +16,17 @@ import numpy as np
 
 from fedsim.clients import numerics
 from fedsim.clients.buffered import BufferedNode
-from fedsim.clients.custom.kernel import Carried, Opens
-from fedsim.clients.custom.states import States
-from fedsim.clients.delivery import Delivery, Faults
+from fedsim.clients.custom.kernel import CustomWorkFactory, CustomWorkInputs
+from fedsim.clients.custom.states import ClientStateStore
+from fedsim.clients.delivery import Faults, UpdateDelivery
 from fedsim.clients.device import CPU, ArrayDevice
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.formats import MemoryType
 from fedsim.clients.gossip.node import PeerPlan
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.stream import Streams
+from fedsim.clients.kernels.stream import LaneBatcher
 from fedsim.clients.memory import Memory
-from fedsim.clients.node import Node, finished, lanes
+from fedsim.clients.node import Node, collect_lanes, finish_tasks
 from fedsim.clients.personal.state import PERSONAL
 from fedsim.clients.personal.trainer import PersonalTrainer, create_trainer
 from fedsim.clients.personal_evaluation import LAST_SEEN
@@ -35,7 +35,7 @@ from fedsim.clients.uplink import UplinkPlan
 from fedsim.core import ClientData, ClientHalf, LocalWork, PersonalMethod, Reply, Task
 from fedsim.core.sums import DELTA
 from fedsim.models.lora import find_lora
-from fedsim.system.remote_folder import called
+from fedsim.system.remote_folder import call_node_method
 from fedsim.task import LearningTask
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class HostPlan:
     faults: Faults | None = None
     peers: PeerPlan | None = None
     task: LearningTask | None = None
-    foreign: Opens | None = None
+    foreign: CustomWorkFactory | None = None
     uplink: UplinkPlan | None = None
     deterministic: bool = True
     gpu_share: float = 1.0
@@ -93,12 +93,12 @@ class Host:
     """The nodes of one host, which share a trainer."""
 
     def __init__(self, plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> None:
-        numerics.pin()  # MKL fixes its code path at the first matrix product, so this must come first.
+        numerics.pin_numerics()  # MKL fixes its code path at the first matrix product, so this must come first.
         self.plan = plan
         self.num_examples = data.num_examples
         self._data = data
         self._proximal: dict[float, Trainer] = {}
-        self.streams = Streams()
+        self.streams = LaneBatcher()
         self.trainer = self._build_trainer(plan.work)
         device, kernel = ArrayDevice(plan.device), self.trainer.plan.kernel
         # Custom training and the quadratic problem take and return NumPy arrays, so their updates stay on the CPU.
@@ -112,11 +112,11 @@ class Host:
             index: (BufferedNode if plan.buffered else Node)(
                 index,
                 self._create_node_trainer(index),
-                self.memories(index) | self._create_last_seen(index),
+                self.create_memories(index) | self._create_last_seen(index),
                 plan.faults,
                 plan.work.timeout_s,
                 halves=plan.halves,
-                states=None if plan.foreign is None else States(),
+                states=None if plan.foreign is None else ClientStateStore(),
                 uplink=plan.uplink,
                 device=self.device,
                 evaluator=evaluator,
@@ -143,7 +143,7 @@ class Host:
         size = self.trainer.layout.total
         return {LAST_SEEN: Memory(size, path=path, device=self.device)} if self.plan.last_seen else {}
 
-    def memories(self, node: int) -> dict[str, Memory]:
+    def create_memories(self, node: int) -> dict[str, Memory]:
         """Create the empty memories of a node, by name."""
         plan, size = self.plan, self.trainer.layout.size
         if plan.memory is None:
@@ -170,14 +170,14 @@ class Host:
         layout = self.trainer.layout
         instruction = stock_messages.decode(content, layout)
         states = self.nodes[client].states
-        begins = None if states is None else Carried(states.open(instruction.round))
-        trainer, limit = self._trainer(instruction.proximal_mu), self.plan.work.timeout_s
+        begins = None if states is None else CustomWorkInputs(states.open(instruction.round))
+        trainer, limit = self._get_trainer(instruction.proximal_mu), self.plan.work.timeout_s
         personal = self.nodes[client].memories.get(PERSONAL)
         if personal is not None and isinstance(trainer, PersonalTrainer):
             personal.open(instruction.round)
             trainer = trainer.with_memory(personal)
-        params = self.device.cached("model", instruction.params)
-        delivery = Delivery(
+        params = self.device.put_cached("model", instruction.params)
+        delivery = UpdateDelivery(
             trainer, self.plan.faults, params, np.array([client]), instruction.round, timeout_s=limit, foreign=begins
         )
         delivered: list[LaneResult] = []
@@ -197,7 +197,7 @@ class Host:
         examples = lane.examples[0] if isinstance(self.plan.foreign, AppWork) else self.num_examples[client]
         return stock_messages.encode(layout, instruction, delta, int(examples), float(lane.losses[0]), buffers)
 
-    def _trainer(self, proximal_mu: float | None) -> Trainer:
+    def _get_trainer(self, proximal_mu: float | None) -> Trainer:
         """Return a trainer for the mu that FedProx sent in its message. None means the scenario's value."""
         if proximal_mu is None or proximal_mu == self.plan.work.proximal_mu:
             return self.trainer
@@ -229,14 +229,14 @@ class Host:
         return [records.encode_reply(reply) for reply in replies], perf_counter() - began, {}
 
     def _train_tasks(self, tasks: Sequence[tuple[int, Task]]) -> list[Reply]:
-        turns = [self.nodes[node].begin(task) for node, task in tasks]
+        turns = [self.nodes[node].begin_task(task) for node, task in tasks]
         # Train the lanes of all nodes in one pass; each node then sums its own results.
-        return list(finished(turns, self.streams.train(lanes(turns))))
+        return list(finish_tasks(turns, self.streams.train(collect_lanes(turns))))
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method on each node of this host that is a key of `arguments`. Return the results by node."""
         mine = ((index, node) for index, node in self.nodes.items() if index in arguments)
-        return {index: called(node, method, arguments[index]) for index, node in mine}
+        return {index: call_node_method(node, method, arguments[index]) for index, node in mine}
 
 
 def _decode_task(content: RecordDict) -> Task:

@@ -26,8 +26,8 @@ def create_host(plan: HostPlan, data: ClientData, nodes: Sequence[int]) -> Host 
     if plan.device == "cpu":
         with gpu.hidden_on_cpu(plan.device):  # a Flower app may choose its device when it is imported
             return _create(plan, data, nodes)
-    gpu.require()
-    with gpu.explained("while loading the model and the data"):
+    gpu.require_cuda()
+    with gpu.explaining_gpu_errors("while loading the model and the data"):
         numerics.configure_gpu(deterministic=plan.deterministic)
         # The lane length changes the rounding, so it follows the GPU's total memory and never its free memory.
         lane_bytes = int(min(LANE_BYTES["cuda"], gpu.total_bytes() // 2) * plan.gpu_share)

@@ -1,7 +1,7 @@
 """The base class of the grids whose nodes run in host processes. Each host gets one call per round and replies once.
 
 Results must be bitwise identical to those of the serial grid. Hosts therefore run the same `Host` class, replies hold
-one sum per node, and nothing depends on the order in which replies arrive. A subclass provides a `Backend`, which
+one sum per node, and nothing depends on the order in which replies arrive. A subclass provides a `HostBackend`, which
 starts the hosts and sends calls to them.
 """
 
@@ -48,12 +48,12 @@ class NodeJob:
     calls: list[tuple[Any, ...]]
     reference: Any = None
 
-    def clients(self) -> list[tuple[tuple[Any, ...], Ids]]:
+    def iterate_task_clients(self) -> list[tuple[tuple[Any, ...], Ids]]:
         """Return each call that holds a fedsim task, together with the task's clients."""
         return [(call, records.clients(call[1])) for call in self.calls if records.is_task(call[1])]
 
 
-class Backend(Protocol):
+class HostBackend(Protocol):
     """Starts, calls and replaces the hosts of a run."""
 
     limit_s: float | None
@@ -98,7 +98,7 @@ def host_name(host: int, nodes: Sequence[int]) -> str:
     return f"host-{host} (node{'s' if len(nodes) > 1 else ''} {', '.join(map(str, nodes))})"
 
 
-def lighter(plan: HostPlan, hosts: int) -> str:
+def suggest_memory_savings(plan: HostPlan, hosts: int) -> str:
     """Return a hint that lists the scenario keys that reduce a host's memory use."""
     work = plan.work
     parts = [f"engine.hosts (now {hosts})", f"client.lane (now {work.lane})"]
@@ -139,7 +139,7 @@ class HostedGrid(NodeGrid):
     """
 
     kind: str
-    hosts: Backend
+    hosts: HostBackend
 
     def __init__(
         self,
@@ -244,7 +244,7 @@ class HostedGrid(NodeGrid):
         """Mark the clients that crashed their host in this round, so that their nodes skip them."""
         struck = self._crashed.get(job.round)
         if struck:
-            marked = [(node, records.strike(asked, struck), *more) for node, asked, *more in job.calls]
+            marked = [(node, records.mark_clients_failed(asked, struck), *more) for node, asked, *more in job.calls]
             job.calls = marked
 
     def gather(self, message_ids: Sequence[str]) -> dict[str, RecordDict]:
@@ -266,23 +266,25 @@ class HostedGrid(NodeGrid):
     def _collect(self, job: NodeJob) -> Any:
         while True:
             try:
-                answer = self.hosts.wait(job.reference, job.host, f"train in round {job.round}", self._limit(job))
+                answer = self.hosts.wait(
+                    job.reference, job.host, f"train in round {job.round}", self._compute_time_limit(job)
+                )
                 return self.whole(job, answer)
             except LostError as lost:
-                self._replace(job, lost)
+                self._replace_host(job, lost)
                 if self.stateful:
                     del self._jobs[job.host]  # Already replaced; `replace_lost` must wait only for the other hosts.
                     raise HostLostError(f"{lost}, and with it its clients' memories") from lost
                 self._mark_crashed(job)
                 job.reference = self.send(job)
 
-    def _limit(self, job: NodeJob) -> float | None:
+    def _compute_time_limit(self, job: NodeJob) -> float | None:
         """Return a job's time limit. It lets the host time out slow clients itself, first by lane and then singly."""
-        if self.timeout_s is None or not job.clients():
+        if self.timeout_s is None or not job.iterate_task_clients():
             return None
-        return GRACE_S + 3 * self.timeout_s * sum(len(clients) for _, clients in job.clients())
+        return GRACE_S + 3 * self.timeout_s * sum(len(clients) for _, clients in job.iterate_task_clients())
 
-    def _replace(self, job: NodeJob, lost: LostError) -> None:
+    def _replace_host(self, job: NodeJob, lost: LostError) -> None:
         """Replace a lost host. If it is lost repeatedly, search for the clients that cause it.
 
         Raises
@@ -292,18 +294,21 @@ class HostedGrid(NodeGrid):
         self.emptied = self.stateful
         self._losses[job.host, job.round] += 1
         attempts = self._losses[job.host, job.round]
-        self._report(str(lost), lost.kind, job)
+        self._report_notice(str(lost), lost.kind, job)
         self.hosts.replace(job.host)
-        self._report(f"{self.hosts.name(job.host)} was replaced ({attempts} of {ATTEMPTS})", "retry", job)
+        self._report_notice(f"{self.hosts.name(job.host)} was replaced ({attempts} of {ATTEMPTS})", "retry", job)
         # A timeout would happen again on a retry, so search for its cause at once.
         if attempts < ATTEMPTS and lost.kind != "timeout":
             return
         found = self._find_culprits(job)
         for client, (kind, text) in found.items():
-            self._report(f"client {client}: {kind}: {text}", "culprit", job)
+            self._report_notice(f"client {client}: {kind}: {text}", "culprit", job)
         if not found and attempts >= ATTEMPTS:
             error = CapacityError if lost.kind == "out-of-memory" else ClusterLostError
-            who = ", ".join(str(client) for _, clients in job.clients() for client in clients) or "all of its nodes"
+            who = (
+                ", ".join(str(client) for _, clients in job.iterate_task_clients() for client in clients)
+                or "all of its nodes"
+            )
             text = f"round {job.round}: a host was lost {attempts} times while it trained clients {who}: {lost}"
             raise error(text) from lost
         if found:
@@ -315,7 +320,7 @@ class HostedGrid(NodeGrid):
         """Train a job's clients one by one as a trial, and return those that crash the host or time out."""
         found: dict[int, tuple[str, str]] = {}
         limit = None if self.timeout_s is None else GRACE_S + self.timeout_s
-        for call, clients in job.clients():
+        for call, clients in job.iterate_task_clients():
             for client in clients.tolist():
                 reference = self.alone(job, call, client)
                 try:
@@ -333,7 +338,7 @@ class HostedGrid(NodeGrid):
                     self.hosts.replace(job.host)  # The next client needs a running host.
         return found
 
-    def _report(self, text: str, kind: str, job: NodeJob) -> None:
+    def _report_notice(self, text: str, kind: str, job: NodeJob) -> None:
         self.notice(text, kind=kind, host=f"host-{job.host}", round=job.round)
 
     def replace_lost(self) -> None:
@@ -344,9 +349,9 @@ class HostedGrid(NodeGrid):
         for host, job in sorted(jobs.items()):
             try:
                 # A host handles calls in order, so the next call would have to wait for this one anyway.
-                self.hosts.wait(job.reference, host, "finish", self._limit(job))
+                self.hosts.wait(job.reference, host, "finish", self._compute_time_limit(job))
             except LostError as lost:
-                self._report(str(lost), lost.kind, job)
+                self._report_notice(str(lost), lost.kind, job)
                 self._lost.add(host)
             except FedsimError:
                 continue  # The round is abandoned, so errors of its clients no longer matter.
@@ -382,7 +387,7 @@ class HostedGrid(NodeGrid):
         """Return the first node of each host."""
         return [nodes[0] for nodes in self.nodes_of if nodes]
 
-    def hurry(self, limit_s: float) -> None:
+    def limit_waiting(self, limit_s: float) -> None:
         """Limit every later wait for a host to `limit_s` seconds."""
         self.hosts.limit_s = limit_s
 

@@ -15,14 +15,14 @@ from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 _KINDS: tuple[type[Any], ...] = (ArrayRecord, ConfigRecord, MetricRecord, RecordDict)
 
 
-def _rebuild(kind: int, content: dict[str, Any]) -> Any:
+def _rebuild_object(kind: int, content: dict[str, Any]) -> Any:
     record = _KINDS[kind]()
     record.__dict__["_data"].update(content)
     return record
 
 
 def _reduce_record(record: Any) -> tuple[Any, ...]:
-    return _rebuild, (_KINDS.index(type(record)), dict(record.__dict__["_data"]))
+    return _rebuild_object, (_KINDS.index(type(record)), dict(record.__dict__["_data"]))
 
 
 def register() -> None:

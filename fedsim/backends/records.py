@@ -16,7 +16,7 @@ from fedsim.backends import arrays
 from fedsim.core import Failure, Reply, Task
 from fedsim.core.client_hooks import NOTHING, Order
 from fedsim.core.messages import Assignment, BufferedWork
-from fedsim.core.sums import restored
+from fedsim.core.sums import restore_request
 
 MODEL = "model"
 TASK = "task"
@@ -29,7 +29,7 @@ WORDS = "words"
 RAW = "raw"
 
 
-def model(given: ArrayRecord, order: Order) -> ArrayRecord:
+def build_model_record(given: ArrayRecord, order: Order) -> ArrayRecord:
     """Return the record of a round's large arrays: the parameters and the vectors that the order broadcasts."""
     if not order.shared:
         return given
@@ -105,7 +105,7 @@ def clients(asked: Task | RecordDict) -> npt.NDArray[np.int64]:
     return decode_task(asked).trainees if "buffered" in words else columns[0].view(np.int64)
 
 
-def strike(asked: Task | RecordDict, struck: Mapping[int, tuple[str, str]]) -> Task | RecordDict:
+def mark_clients_failed(asked: Task | RecordDict, struck: Mapping[int, tuple[str, str]]) -> Task | RecordDict:
     """Return a copy of a task that marks clients as failed, so that they are not trained again.
 
     `struck` maps a client to the kind and message of its failure. Other Flower messages are returned unchanged.
@@ -126,7 +126,7 @@ def decode_task(content: RecordDict) -> Task:
     words, block = _read_header_and_columns(content)
     columns = iter(block)
     clients = next(columns).view(np.int64)
-    sums = {name: restored(options, columns) for name, *options in words["sums"]}
+    sums = {name: restore_request(options, columns) for name, *options in words["sums"]}
     order = NOTHING
     if "order" in words:
         shared = {name.removeprefix(SHARED): each.numpy() for name, each in model.items() if name.startswith(SHARED)}

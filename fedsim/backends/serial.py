@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 
 from flwr.app import Message, RecordDict
 
-from fedsim.backends.grid import Collected, NodeGrid, Sent, Work
+from fedsim.backends.grid import CollectedReplies, NodeGrid, SentWork, Work
 from fedsim.backends.host import HostPlan, Publications
 from fedsim.backends.host_factory import create_host
-from fedsim.clients.node import Turn, finished, lanes
+from fedsim.clients.node import StartedTask, collect_lanes, finish_tasks
 from fedsim.core import ClientData
 
 
@@ -28,22 +28,22 @@ class SerialGrid(NodeGrid):
         self._waiting: dict[str, tuple[int, RecordDict]] = {}
         self._published: Publications = {}
 
-    def send_work(self, work: Work) -> Sent:
+    def send_work(self, work: Work) -> SentWork:
         """Accept a round's work. It is done in `collect`."""
-        return Sent(tasks=work) if isinstance(work, Mapping) else super().send_work(work)
+        return SentWork(tasks=work) if isinstance(work, Mapping) else super().send_work(work)
 
-    def begin(self, sent: Sent) -> list[Turn]:
+    def begin(self, sent: SentWork) -> list[StartedTask]:
         """Start the tasks that were sent, so that their clients can train in one batch with those of other runs."""
-        return [self.host.nodes[node].begin(task) for node, task in (sent.tasks or {}).items()]
+        return [self.host.nodes[node].begin_task(task) for node, task in (sent.tasks or {}).items()]
 
-    def collect(self, sent: Sent) -> Collected:
+    def collect(self, sent: SentWork) -> CollectedReplies:
         """Do the work that was sent, and return the replies with the time it took."""
         if sent.tasks is None:
             return super().collect(sent)
         began = perf_counter()
         turns = self.begin(sent)
-        replies = list(finished(turns, self.host.streams.train(lanes(turns))))
-        return Collected(replies, {"serial": perf_counter() - began} if replies else {})
+        replies = list(finish_tasks(turns, self.host.streams.train(collect_lanes(turns))))
+        return CollectedReplies(replies, {"serial": perf_counter() - began} if replies else {})
 
     def submit(self, batch: dict[str, Message]) -> None:
         """Queue Flower messages until `gather` is called."""

@@ -41,7 +41,7 @@ class SharedArrayRef:
 class SharedMemory:
     """A shared memory segment that this process writes and other processes read.
 
-    >>> shared, reader = SharedMemory(), Reader()
+    >>> shared, reader = SharedMemory(), SharedMemoryReader()
     >>> first, second = shared.write([np.arange(3.0), np.zeros((2, 2), np.float32)])
     >>> reader.read(first).tolist(), reader.read(second).shape
     ([0.0, 1.0, 2.0], (2, 2))
@@ -84,7 +84,7 @@ class SharedMemory:
         self._memory = mmap.mmap(self._file, 0)
 
 
-class Reader:
+class SharedMemoryReader:
     """Reads the shared memory of other processes, mapping each segment only once."""
 
     def __init__(self) -> None:
@@ -110,11 +110,11 @@ class Reader:
         size = int(np.prod(posted.shape, dtype=np.int64))
         return np.frombuffer(memory, np.dtype(posted.dtype), size, posted.offset).reshape(posted.shape)
 
-    def forget(self, process: int) -> None:
+    def unmap_segment(self, process: int) -> None:
         """Drop the mapping of a process's segment."""
         self._mapped.pop(process, None)
 
 
-def available() -> bool:
+def has_shared_memory() -> bool:
     """Return whether this system supports anonymous shared memory."""
     return hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd")

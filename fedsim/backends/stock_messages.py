@@ -26,7 +26,7 @@ def named_arrays(layout: Layout, params: Parameters) -> ArrayRecord:
 
 
 @dataclass(frozen=True)
-class Instruction:
+class StockInstruction:
     """The instruction that a built-in Flower strategy sends to a client: the model (d + b,) and extra settings.
 
     `proximal_mu` comes from FedProx, and `clipping_norm` from the privacy wrappers that clip on the client side.
@@ -38,7 +38,7 @@ class Instruction:
     clipping_norm: float | None = None
 
 
-def decode(content: RecordDict, layout: Layout) -> Instruction:
+def decode(content: RecordDict, layout: Layout) -> StockInstruction:
     """Decode the instruction in a message."""
     (model,) = (record for name, record in content.array_records.items() if name != BUFFERS)
     (config,) = content.config_records.values()
@@ -48,12 +48,12 @@ def decode(content: RecordDict, layout: Layout) -> Instruction:
     params = layout.flatten({name: array.numpy() for name, array in model.items()})
     if BUFFERS in content:
         params = np.concatenate([params, content.array_records[BUFFERS][BUFFERS].numpy()])
-    return Instruction(int(str(config[ROUND])), params, mu, norm)
+    return StockInstruction(int(str(config[ROUND])), params, mu, norm)
 
 
 def encode(
     layout: Layout,
-    instruction: Instruction,
+    instruction: StockInstruction,
     delta: Parameters,
     examples: int,
     loss: float,

@@ -18,9 +18,9 @@ from typing import TextIO, cast
 import click
 
 from fedsim.cli import completion
-from fedsim.cli.commands import Commands
+from fedsim.cli.commands import LazyCommandGroup
 from fedsim.core import CapacityError, DiskError, FedsimError
-from fedsim.system.signals import Stopped, listener
+from fedsim.system.signals import Stopped, get_stop_signals
 from fedsim.system.terminal import EscapingStream
 
 COMMANDS: dict[str, tuple[str, str]] = {
@@ -59,7 +59,7 @@ WRITE_FAILURES = (errno.ENOSPC, errno.EDQUOT, errno.EIO)
 """The error numbers with which writing to stdout fails on a full or faulty disk."""
 
 
-def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
+def _print_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
     if wanted:
         from importlib.metadata import version
 
@@ -67,7 +67,7 @@ def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
         ctx.exit()
 
 
-_commands = Commands(
+_commands = LazyCommandGroup(
     COMMANDS,
     name="fedsim",
     help="A reproducible federated learning simulator for intermittent client participation.",
@@ -79,7 +79,7 @@ _commands = Commands(
             is_flag=True,
             is_eager=True,
             expose_value=False,
-            callback=_version,
+            callback=_print_version,
             help="Print the version and exit.",
         ),
         *completion.options(),
@@ -118,7 +118,7 @@ def _run_command(args: Sequence[str] | None) -> int:
     if exit_code is not None:
         return exit_code
     try:
-        with listener().caught():
+        with get_stop_signals().handling():
             with _commands.make_context("fedsim", list(sys.argv[1:] if args is None else args)) as context:
                 _commands.invoke(context)
             sys.stdout.flush()  # Flush inside `try`, so that a broken pipe is handled below.

@@ -15,12 +15,12 @@ from typer.core import TyperArgument, TyperCommand
 from typer.models import ArgumentInfo
 
 from fedsim.core import ScenarioError
-from fedsim.system.files import possible
+from fedsim.system.files import check_path
 
 Table = Mapping[str, tuple[str, str]]
 
 
-class Commands(click.Group):
+class LazyCommandGroup(click.Group):
     """A command group defined by a table of name -> (`module:function`, help summary)."""
 
     def __init__(self, table: Table, **options: Any) -> None:
@@ -36,7 +36,7 @@ class Commands(click.Group):
         if cmd_name not in self.table:
             return None
         module, function = self.table[cmd_name][0].split(":")
-        return _command(cmd_name, getattr(import_module(module), function))
+        return _build_command(cmd_name, getattr(import_module(module), function))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -75,7 +75,7 @@ class _PlainCommand(TyperCommand):
             if path is not None and isinstance(parameter.type, click.Path):
                 name = parameter.opts[0] if isinstance(parameter, click.Option) else parameter.make_metavar(ctx)
                 try:
-                    possible(Path(path), name)
+                    check_path(Path(path), name)
                 except ScenarioError as error:
                     problems.append(str(error))
         if problems:
@@ -104,7 +104,7 @@ class _PlainCommand(TyperCommand):
     examples: Sequence[str] = ()
 
 
-def _command(name: str, function: Callable[..., Any]) -> click.Command:
+def _build_command(name: str, function: Callable[..., Any]) -> click.Command:
     app = typer.Typer(add_completion=False, rich_markup_mode=None)
     text, _, examples = (getdoc(function) or "").partition("\n\nExamples\n--------\n")
     app.command(name, cls=_PlainCommand, help=text)(function)

@@ -22,8 +22,8 @@ _THIS = "current"
 def options() -> list[click.Option]:
     """Return the two completion options. Each takes a shell name, and uses the current shell by default."""
     return [
-        _option("--install-completion", "Install tab completion for the current shell, or for SHELL."),
-        _option("--show-completion", "Print the completion script."),
+        _build_option("--install-completion", "Install tab completion for the current shell, or for SHELL."),
+        _build_option("--show-completion", "Print the completion script."),
     ]
 
 
@@ -38,7 +38,7 @@ def answer_request(commands: click.Command) -> int | None:
     return shell_complete(commands, {}, "fedsim", VARIABLE, asked)
 
 
-def _option(name: str, text: str) -> click.Option:
+def _build_option(name: str, text: str) -> click.Option:
     return click.Option(
         [name],
         type=click.Choice([*SHELLS, _THIS]),

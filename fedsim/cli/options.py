@@ -19,10 +19,10 @@ class Device(StrEnum):
 DeviceOption = Annotated[Device | None, typer.Option(help="The training device; auto uses a GPU if one is available.")]
 
 
-def overrides(settings: list[str] | None, device: Device | None) -> list[str]:
+def collect_overrides(settings: list[str] | None, device: Device | None) -> list[str]:
     """Return the `--set` options followed by the one that `--device` stands for.
 
-    >>> overrides(["rounds=5"], Device.cuda)
+    >>> collect_overrides(["rounds=5"], Device.cuda)
     ['rounds=5', 'engine.device=cuda']
     """
     return [*(settings or []), *([] if device is None else [f"engine.device={device}"])]

@@ -8,7 +8,7 @@ from typing import Annotated, ClassVar, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Le
 
-from fedsim.core.codec import INDEX_BYTES, VALUE_BYTES, Codec, Row, coordinates, too_many
+from fedsim.core.codec import INDEX_BYTES, VALUE_BYTES, Codec, Row, count_kept_entries, too_many
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,7 +26,7 @@ class RandK(Codec):
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
         """Return the sampled entries times d/k, and zeros elsewhere."""
-        size, kept = len(vector), coordinates(self.k, len(vector))
+        size, kept = len(vector), count_kept_entries(self.k, len(vector))
         if kept >= size:
             return vector
         drawn = chance.choice(size, kept, replace=False, shuffle=False)  # the order does not matter
@@ -36,16 +36,16 @@ class RandK(Codec):
 
     def nbytes(self, size: int) -> int:
         """Return 8 k, or 4 d if all entries are kept, because then no indices are needed."""
-        kept = coordinates(self.k, size)
+        kept = count_kept_entries(self.k, size)
         return VALUE_BYTES * size if kept >= size else (VALUE_BYTES + INDEX_BYTES) * kept
 
     def whole(self, size: int) -> bool:
         """Return whether k = d."""
-        return coordinates(self.k, size) >= size
+        return count_kept_entries(self.k, size) >= size
 
     def variance(self, size: int) -> float:
         """Return d/k - 1."""
-        return size / coordinates(self.k, size) - 1.0
+        return size / count_kept_entries(self.k, size) - 1.0
 
     def fits(self, size: int) -> str | None:
         """Return an error message if k exceeds the vector's size, else None."""

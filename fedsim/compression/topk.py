@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Le
 
-from fedsim.core.codec import INDEX_BYTES, VALUE_BYTES, Codec, Row, coordinates, too_many
+from fedsim.core.codec import INDEX_BYTES, VALUE_BYTES, Codec, Row, count_kept_entries, too_many
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +28,7 @@ class TopK(Codec):
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
         """Return the k largest entries, and zeros elsewhere."""
-        kept = coordinates(self.k, len(vector))
+        kept = count_kept_entries(self.k, len(vector))
         if kept >= len(vector):
             return vector
         sizes = np.abs(vector)
@@ -40,16 +40,16 @@ class TopK(Codec):
 
     def nbytes(self, size: int) -> int:
         """Return 8 k, or 4 d if all entries are kept, because then no indices are needed."""
-        kept = coordinates(self.k, size)
+        kept = count_kept_entries(self.k, size)
         return VALUE_BYTES * size if kept >= size else (VALUE_BYTES + INDEX_BYTES) * kept
 
     def whole(self, size: int) -> bool:
         """Return whether k = d."""
-        return coordinates(self.k, size) >= size
+        return count_kept_entries(self.k, size) >= size
 
     def contraction(self, size: int) -> float:
         """Return k/d."""
-        return coordinates(self.k, size) / size
+        return count_kept_entries(self.k, size) / size
 
     def fits(self, size: int) -> str | None:
         """Return an error message if k exceeds the vector's size, else None."""

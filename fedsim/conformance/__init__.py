@@ -53,7 +53,7 @@ CLAIMED: tuple[Law, ...] = (
 )
 """The checks for a drift correction, limited to the properties that it claims."""
 PROCESS_LAWS = (
-    processes.repeats,
+    processes.check_repeatable,
     processes.order_does_not_matter,
     processes.ids_are_clients,
     processes.touches_no_generator,

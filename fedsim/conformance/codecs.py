@@ -14,7 +14,7 @@ from fedsim.core.codec import Codec, Row
 DRAWS, SIZE, DEVIATIONS = 4000, 12, 5.0
 
 
-def _vectors(size: int = SIZE) -> list[Row]:
+def _build_test_vectors(size: int = SIZE) -> list[Row]:
     drawn = rng.stream(1, "codec laws").standard_normal((3, size))
     return [*drawn.astype(np.float32), np.linspace(-1.0, 1.0, size, dtype=np.float32) ** 3]
 
@@ -25,7 +25,7 @@ def _read(codec: Codec, vector: Row, draw: int) -> Row:
 
 def is_keyed(codec: Codec) -> Verdict:
     """Keyed: the same random key gives bitwise identical output, and the input vector is not modified."""
-    for vector in _vectors():
+    for vector in _build_test_vectors():
         given = vector.copy()
         one, two = (np.array(codec.code(given, rng.stream(2, "codec laws", 7))) for _ in range(2))
         if one.shape != vector.shape:
@@ -43,7 +43,7 @@ def is_finite(codec: Codec) -> Verdict:
     if zeros.any():
         return Verdict("is_finite", False, f"zeros are read as {zeros.tolist()}")
     for scale in (1e-30, 1.0, 1e15):
-        read = _read(codec, _vectors()[0] * np.float32(scale), 1)
+        read = _read(codec, _build_test_vectors()[0] * np.float32(scale), 1)
         if not np.isfinite(read).all():
             return Verdict("is_finite", False, f"at {scale:g}: {read.tolist()}")
     return Verdict("is_finite", True, "sizes 1e-30 to 1e15")
@@ -61,12 +61,12 @@ def passes_whole_vectors(codec: Codec) -> Verdict:
     """Whole: if the codec claims to be lossless for a length, the decoded vector is bitwise identical."""
     if not codec.whole(SIZE):
         return not_applicable("passes_whole_vectors", f"the codec is lossy for vectors of length {SIZE}")
-    same = all(_read(codec, vector, 1).tobytes() == vector.tobytes() for vector in _vectors())
+    same = all(_read(codec, vector, 1).tobytes() == vector.tobytes() for vector in _build_test_vectors())
     return Verdict("passes_whole_vectors", same, "4 vectors")
 
 
 @dataclass(frozen=True)
-class _Moments:
+class _DrawStatistics:
     """Statistics of many draws: the largest bias in standard errors; E ||C(x) - x||^2 / ||x||^2 and its error."""
 
     off: float
@@ -74,20 +74,20 @@ class _Moments:
     error: float
 
 
-def _moments(codec: Codec, vector: Row) -> _Moments:
+def _measure_draws(codec: Codec, vector: Row) -> _DrawStatistics:
     reads = np.stack([_read(codec, vector, draw) for draw in range(DRAWS)]).astype(np.float64)
     spread = reads.std(axis=0, ddof=1) / sqrt(DRAWS)
     gap = np.abs(reads.mean(axis=0) - vector)
     off = float((gap / np.maximum(spread, 1e-6 * np.abs(vector).max())).max())
     losses = ((reads - vector) ** 2).sum(axis=1) / float((vector.astype(np.float64) ** 2).sum())
-    return _Moments(off, float(losses.mean()), float(losses.std() / sqrt(DRAWS)))
+    return _DrawStatistics(off, float(losses.mean()), float(losses.std() / sqrt(DRAWS)))
 
 
 def is_unbiased_where_claimed(codec: Codec) -> Verdict:
     """Unbiased: over 4,000 draws, the mean decoded vector is within 5 standard errors of the input in every entry."""
     if not codec.unbiased:
         return not_applicable("is_unbiased_where_claimed", "does not claim it")
-    worst = max(_moments(codec, vector).off for vector in _vectors())
+    worst = max(_measure_draws(codec, vector).off for vector in _build_test_vectors())
     return Verdict("is_unbiased_where_claimed", worst < DEVIATIONS, f"{worst:.2f} standard errors at worst")
 
 
@@ -99,7 +99,7 @@ def has_its_variance(codec: Codec) -> Verdict:
         return not_applicable("has_its_variance", "the codec states no error bound")
     if delta is not None and not 0 < delta <= 1:
         return Verdict("has_its_variance", False, f"delta {delta:g}")
-    found = [_moments(codec, vector) for vector in _vectors()]
+    found = [_measure_draws(codec, vector) for vector in _build_test_vectors()]
     excess = max(one.loss - DEVIATIONS * one.error for one in found)
     return Verdict(
         "has_its_variance",

@@ -6,7 +6,16 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.conformance.play import Moment, Problem, Verdict, before, bernoulli, not_applicable, one_by_one, play
+from fedsim.conformance.play import (
+    Moment,
+    Problem,
+    Verdict,
+    build_hook_inputs,
+    draw_bernoulli_cohorts,
+    not_applicable,
+    one_by_one,
+    play,
+)
 from fedsim.core import Rule
 from fedsim.core.client_hooks import Trained
 
@@ -20,9 +29,9 @@ def reaches_the_optimum(rule: Rule, problem: Problem | None = None) -> Verdict:
     FedAvg fails it even with full participation: it converges to 2.9142857 instead of 3.
     """
     problem, seen, holds = problem or Problem(), [], True
-    worlds = {"Bernoulli 0.5": bernoulli(ROUNDS, 2, 0.5, 7), "one random client": one_by_one(ROUNDS, 2, 7)}
+    worlds = {"Bernoulli 0.5": draw_bernoulli_cohorts(ROUNDS, 2, 0.5, 7), "one random client": one_by_one(ROUNDS, 2, 7)}
     for name, cohorts in worlds.items():
-        last = _last(rule, problem, cohorts)
+        last = _simulate_to_end(rule, problem, cohorts)
         with np.errstate(invalid="ignore", over="ignore"):
             off = float(np.abs(last.params - problem.optimum).max())
         holds &= bool(off < NEAR)
@@ -47,7 +56,7 @@ def off_is_the_rule(rule: Rule) -> Verdict:
         )
     if rule.correction is None:
         return not_applicable("off", "the correction is the rule's own")
-    cohorts = [*bernoulli(12, 2, 0.5, 3), [], [0, 1]]
+    cohorts = [*draw_bernoulli_cohorts(12, 2, 0.5, 3), [], [0, 1]]
     without = replace(rule, correction=None)
     turned = replace(rule, correction=replace(correction, **{correction.off: 0.0}))
     ends = [[now.params for now in play(one, Problem(), cohorts)] for one in (without, turned)]
@@ -76,7 +85,7 @@ def rows_are_apart(rule: Rule) -> Verdict:
     if correction is None or correction.idle:
         return not_applicable("rows", "there is no correction" if correction is None else "clients do nothing for it")
     *_, now = play(rule, problem, [[0], [1], [0, 1]])
-    _, lane = before(rule, problem, now, everybody)
+    _, lane = build_hook_inputs(rule, problem, now, everybody)
     delta = np.array([[0.25], [-1.5]])
     steps = np.full(2, problem.steps)
     made = correction.remember(lane, Trained(delta, steps, steps * lane.rate))
@@ -99,7 +108,7 @@ def rows_are_apart(rule: Rule) -> Verdict:
     return Verdict("rows", off == 0.0, f"shifts, starts and memories are at most {off:.1e} apart")
 
 
-def _last(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> Moment:
+def _simulate_to_end(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> Moment:
     with np.errstate(invalid="ignore", over="ignore"):  # a wrong correction may diverge
         *_, last = play(rule, problem, cohorts)
     return last
@@ -108,7 +117,7 @@ def _last(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> Moment:
 def controls_are_means(rule: Rule) -> Verdict:
     """*means*: after every round, the correction's running mean equals the weighted mean of the stored vectors."""
     correction, problem, worst = rule.corrected_by(), Problem(), 0.0
-    cohorts = [*bernoulli(60, 2, 0.5, 3), *one_by_one(60, 2, 3)]
+    cohorts = [*draw_bernoulli_cohorts(60, 2, 0.5, 3), *one_by_one(60, 2, 3)]
     weights, reported = problem.population.weights, False
     for now in play(rule, problem, cohorts):
         means = {} if correction is None else correction.memory_means(now.correction)
@@ -126,7 +135,7 @@ def first_round_is_the_rules(rule: Rule) -> Verdict:
     problem, correction, everybody = Problem(), rule.corrected_by(), np.arange(2)
     if correction is None:
         return not_applicable("first round", "there is no correction")
-    _, lane = before(rule, problem, next(iter(play(rule, problem, []))), everybody)
+    _, lane = build_hook_inputs(rule, problem, next(iter(play(rule, problem, []))), everybody)
     given = correction.begin(lane)
     shift = 0.0 if given.shift is None else float(np.abs(given.shift).max())
     away = 0.0 if given.start is None else float(np.abs(given.start - problem.start).max())

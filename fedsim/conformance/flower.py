@@ -23,7 +23,7 @@ CENTERS = np.random.default_rng(2).normal(size=(CLIENTS, 5)).astype(np.float32)
 SHAPES = {"a": (3,), "b": (2, 1)}
 
 
-class _Here(Grid):
+class _ClientListGrid(Grid):
     """A grid that only lists its clients. The checks answer the strategy's messages directly."""
 
     def set_run(self, run: Any) -> None:
@@ -50,7 +50,7 @@ class _Here(Grid):
 
 
 @contextmanager
-def quiet() -> Iterator[None]:
+def silenced_flower_log() -> Iterator[None]:
     """Silence Flower's log, except for errors."""
     logger, before = logging.getLogger("flwr"), logging.getLogger("flwr").level
     logger.setLevel(logging.ERROR)
@@ -67,7 +67,7 @@ def _isolate_global_state() -> Iterator[None]:
     identity = TaskIdentity._task_id, TaskIdentity._run_id, TaskIdentity._node_id  # the public ones raise when unset
     TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, 1, 1
     try:
-        with quiet():
+        with silenced_flower_log():
             yield
     finally:
         TaskIdentity._task_id, TaskIdentity._run_id, TaskIdentity._node_id = identity
@@ -84,7 +84,7 @@ def _flatten_record(record: ArrayRecord) -> Vector:
     return np.concatenate([record[name].numpy().ravel() for name in SHAPES]).astype(np.float64)
 
 
-def _replies(messages: Iterable[Message]) -> list[Message]:
+def _build_replies(messages: Iterable[Message]) -> list[Message]:
     """Return the clients' replies: each moves a third of the way to its optimum, without clipping."""
     found = []
     for message in sorted(messages, key=lambda one: one.metadata.dst_node_id):
@@ -107,23 +107,25 @@ def _run_rounds(made: Makes, order: Callable[[list[Message]], list[Message]] = l
             random.seed(round)
             np.random.seed(round)  # noqa: NPY002
             messages = list(
-                strategy.configure_train(round, _build_array_record(params), ConfigRecord({"lr": 0.1}), _Here())
+                strategy.configure_train(
+                    round, _build_array_record(params), ConfigRecord({"lr": 0.1}), _ClientListGrid()
+                )
             )
-            replies = [] if round == empty else order(_replies(messages))
+            replies = [] if round == empty else order(_build_replies(messages))
             averaged, _ = strategy.aggregate_train(round, replies)
             found.append(averaged)
             params = params if averaged is None else _flatten_record(averaged)
     return found
 
 
-def _end(found: list[Any]) -> Vector:
+def _get_final_model(found: list[Any]) -> Vector:
     there = [one for one in found if one is not None]
     return _flatten_record(there[-1]) if there else np.zeros(5)
 
 
-def repeats(made: Makes) -> Verdict:
+def check_repeatable(made: Makes) -> Verdict:
     """*repeatable*: with the same replies and global seeds, a new instance gives bitwise identical results."""
-    one, other = _end(_run_rounds(made)), _end(_run_rounds(made))
+    one, other = _get_final_model(_run_rounds(made)), _get_final_model(_run_rounds(made))
     same = one.tobytes() == other.tobytes()
     return Verdict("repeatable", same, f"two runs of {ROUNDS} rounds are {float(np.abs(one - other).max()):.1e} apart")
 
@@ -144,7 +146,10 @@ def keeps_shapes(made: Makes) -> Verdict:
 
 def order_of_replies(made: Makes) -> Verdict:
     """*order*: the order of the replies affects only rounding."""
-    one, other = _end(_run_rounds(made)), _end(_run_rounds(made, order=lambda replies: replies[::-1]))
+    one, other = (
+        _get_final_model(_run_rounds(made)),
+        _get_final_model(_run_rounds(made, order=lambda replies: replies[::-1])),
+    )
     off = float(np.abs(one - other).max())
     return Verdict("order", off < NEAR, f"with the replies reversed, the model differs by {off:.1e}")
 
@@ -153,7 +158,7 @@ def writes_to_nothing(made: Makes) -> Verdict:
     """*pure*: the strategy modifies neither the model nor the replies that it receives."""
     with _isolate_global_state():
         strategy, model = made(), _build_array_record(np.zeros(5))
-        replies = _replies(strategy.configure_train(1, model, ConfigRecord({"lr": 0.1}), _Here()))
+        replies = _build_replies(strategy.configure_train(1, model, ConfigRecord({"lr": 0.1}), _ClientListGrid()))
         before = [_flatten_record(one.content.array_records["arrays"]).tobytes() for one in replies]
         strategy.aggregate_train(1, replies)
     after = [one.content.array_records.get("arrays") for one in replies]
@@ -165,11 +170,11 @@ def writes_to_nothing(made: Makes) -> Verdict:
 
 def survives_an_empty_round(made: Makes) -> Verdict:
     """*empty rounds*: the strategy handles a round without replies, and the model stays finite."""
-    end = _end(_run_rounds(made, empty=2))
+    end = _get_final_model(_run_rounds(made, empty=2))
     return Verdict(
         "empty rounds", bool(np.isfinite(end).all()), f"nobody in round 2; ended at {np.round(end, 4).tolist()}"
     )
 
 
-FLOWER_LAWS = (repeats, writes_to_nothing, keeps_shapes, order_of_replies, survives_an_empty_round)
+FLOWER_LAWS = (check_repeatable, writes_to_nothing, keeps_shapes, order_of_replies, survives_an_empty_round)
 """The checks for a Flower strategy."""

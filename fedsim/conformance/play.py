@@ -126,11 +126,11 @@ def play(
         now = Moment(0, params, rule.start(start, people), own, empty, np.zeros(people.num_clients, bool))
         yield now
     for clients in cohorts:
-        now = _round(rule, correction, halves, problem, now, np.array(clients, np.int64))
+        now = _simulate_round(rule, correction, halves, problem, now, np.array(clients, np.int64))
         yield now
 
 
-def before(rule: Rule, problem: Problem, now: Moment, clients: Ids) -> tuple[Order, Before]:
+def build_hook_inputs(rule: Rule, problem: Problem, now: Moment, clients: Ids) -> tuple[Order, Before]:
     """Return what the server sends in the round after `now`, and what the clients know before they train."""
     cohort, correction = Cohort(now.round + 1, clients), rule.corrected_by()
     order = rule.order(now.rule, cohort)
@@ -148,7 +148,7 @@ def before(rule: Rule, problem: Problem, now: Moment, clients: Ids) -> tuple[Ord
     )
 
 
-def _round(
+def _simulate_round(
     rule: Rule, correction: Correction | None, halves: list[ClientHalf], problem: Problem, now: Moment, clients: Ids
 ) -> Moment:
     cohort = Cohort(now.round + 1, clients)
@@ -158,7 +158,7 @@ def _round(
             AHEAD, 0.0
         )
         now = replace(now, memories={**now.memories, OWN_MODEL: models})
-    order, lane = before(rule, problem, now, clients)
+    order, lane = build_hook_inputs(rule, problem, now, clients)
     made = _run_clients(halves, problem, clients, lane, order)
     statistics = {"clients": float(len(clients)), "steps": float(len(clients) * problem.steps)}
     who = replace(cohort, statistics=statistics)
@@ -176,7 +176,7 @@ def _round(
     seen[clients] = True
     if rule.trains_offline:
         absent = np.setdiff1d(np.arange(len(seen)), clients)
-        lane = before(rule, problem, now, absent)[1]
+        lane = build_hook_inputs(rule, problem, now, absent)[1]
         for name, rows in _run_clients(halves, problem, absent, lane, Order()).items():
             if name in memories and name != DELTA:
                 memories[name][absent] = rows
@@ -212,7 +212,7 @@ def _train(problem: Problem, params: Vector, clients: Ids, given: list[Given], p
     return deltas
 
 
-def bernoulli(rounds: int, clients: int, p: float, seed: int) -> list[list[int]]:
+def draw_bernoulli_cohorts(rounds: int, clients: int, p: float, seed: int) -> list[list[int]]:
     """Return cohorts in which each client takes part with probability p."""
     drawn = np.random.default_rng(seed).random((rounds, clients)) < p
     return [np.flatnonzero(row).tolist() for row in drawn]

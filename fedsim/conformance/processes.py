@@ -27,7 +27,7 @@ def _draw_cohorts(process: Process, rounds: range = range(1, ROUNDS + 1)) -> lis
     return [process.cohort(round).tolist() for round in rounds]
 
 
-def repeats(build: Builds) -> Verdict:
+def check_repeatable(build: Builds) -> Verdict:
     """*repeatable*: two processes with the same seed give the same cohorts, whatever the global random state."""
     state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
     try:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from fedsim.conformance.play import Moment, Problem, Verdict, bernoulli, play
+from fedsim.conformance.play import Moment, Problem, Verdict, draw_bernoulli_cohorts, play
 from fedsim.core import Rule
-from fedsim.core.state import UnsavableError, flatten, packed, restore
+from fedsim.core.state import UnsavableError, flatten, pack_state, restore
 
 COHORTS = [[0], [], [1], [0, 1], [], [1], [0, 1], [0]]
 
@@ -40,10 +40,10 @@ def writes_to_nothing(rule: Rule) -> Verdict:
 def keys_are_fixed(rule: Rule) -> Verdict:
     """*fixed keys*: in every round, the state has the names and dtypes that `start` gave it. Arrays may grow."""
     moments = list(play(rule, Problem(), COHORTS))
-    first = _keys(moments[0])
+    first = _hash_state_arrays(moments[0])
     for now in moments:
-        if _keys(now) != first:
-            other = sorted(set(_keys(now).items()) ^ set(first.items()))
+        if _hash_state_arrays(now) != first:
+            other = sorted(set(_hash_state_arrays(now).items()) ^ set(first.items()))
             return Verdict("fixed keys", holds=False, seen=f"after round {now.round}, these arrays changed: {other}")
     return Verdict("fixed keys", holds=True, seen=f"{len(first)} arrays")
 
@@ -53,7 +53,7 @@ def goes_on_from_its_state(rule: Rule) -> Verdict:
     whole = list(play(rule, Problem(), COHORTS))
     half, first = whole[4], whole[0]
     try:
-        saved = {name: array.copy() for name, array in packed((half.rule, half.correction)).items()}
+        saved = {name: array.copy() for name, array in pack_state((half.rule, half.correction)).items()}
     except UnsavableError as error:
         return Verdict("resumes", holds=False, seen=f"no checkpoint can hold the state: {error}")
     state, own = restore((first.rule, first.correction), saved)
@@ -66,7 +66,7 @@ def goes_on_from_its_state(rule: Rule) -> Verdict:
 def survives_empty_rounds(rule: Rule) -> Verdict:
     """*empty rounds*: the model stays finite through 20 rounds without participants."""
     with np.errstate(invalid="ignore", over="ignore"):
-        *_, last = play(rule, Problem(), [[0], [1], *[[]] * 20, *bernoulli(20, 2, 0.5, 5)])
+        *_, last = play(rule, Problem(), [[0], [1], *[[]] * 20, *draw_bernoulli_cohorts(20, 2, 0.5, 5)])
     finite = bool(np.isfinite(last.params).all())
     return Verdict("empty rounds", finite, f"ended at {last.params.tolist()}")
 
@@ -76,5 +76,5 @@ def _convert_state_to_bytes(now: Moment) -> dict[str, bytes]:
     return {name: array.tobytes() for name, array in flatten(parts).items()}
 
 
-def _keys(now: Moment) -> dict[str, str]:
+def _hash_state_arrays(now: Moment) -> dict[str, str]:
     return {name: str(array.dtype) for name, array in flatten((now.rule, now.correction)).items()}

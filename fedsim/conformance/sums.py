@@ -11,7 +11,7 @@ import numpy as np
 
 from fedsim.conformance.play import Moment, Problem, Verdict, not_applicable, play
 from fedsim.core import Cohort, Rule
-from fedsim.core.coefficients import coefficients, swapped
+from fedsim.core.coefficients import compute_coefficients, replace_array
 from fedsim.core.contracts import Ids
 from fedsim.core.sums import DELTA, Asked, ClientDots, ClientRows, Vector
 
@@ -20,23 +20,23 @@ CHANCES = (1.0, 0.3, 0.5, 0.9, 0.2)
 NEAR = 1e-9
 
 
-def five() -> Problem:
+def build_five_client_problem() -> Problem:
     """Return a problem with five different clients in three dimensions."""
     drawn = np.random.default_rng(11)
     centers, curvature = drawn.normal(size=(5, 3)), drawn.uniform(0.5, 2.0, size=5)
     return Problem(centers, curvature, probabilities=np.array(CHANCES))
 
 
-def _asked(rule: Rule) -> list[tuple[Moment, Any]]:
+def _pair_states_with_cohorts(rule: Rule) -> list[tuple[Moment, Any]]:
     """Return the states of a simulation, each with the cohort of the next round."""
-    moments = list(play(rule, five(), COHORTS))
+    moments = list(play(rule, build_five_client_problem(), COHORTS))
     return [(now, np.array(clients, np.int64)) for now, clients in zip(moments, COHORTS, strict=False)]
 
 
 def adds_up(rule: Rule) -> Verdict:
     """*adds up*: every requested sum has the same value however the clients are split over nodes."""
     worst, count = 0.0, 0
-    for now, clients in _asked(rule):
+    for now, clients in _pair_states_with_cohorts(rule):
         sums: Mapping[str, Any] = rule.ask(now.rule, Cohort(now.round + 1, clients))
         names = {*now.memories, *(one.of for one in sums.values() if isinstance(one, Asked))}
         made = {name: np.ones_like(now.memories[DELTA])[clients] * (clients[:, None] + 0.3) for name in names}
@@ -52,12 +52,12 @@ def adds_up(rule: Rule) -> Verdict:
                 continue  # a sum over all stored updates: each node sums the ones it holds
             count += 1
             whole = one.compute(clients, made, now.memories)
-            split = sum(_part(one, clients, made, now, node) for node in range(3))
+            split = sum(_compute_node_sum(one, clients, made, now, node) for node in range(3))
             worst = max(worst, float(np.abs(whole - split).max()))
     return Verdict("adds up", worst < NEAR, f"{count} sums over three nodes are at most {worst:.1e} off the whole")
 
 
-def _part(one: Any, clients: Ids, made: dict[str, Vector], now: Moment, node: int) -> Vector:
+def _compute_node_sum(one: Any, clients: Ids, made: dict[str, Vector], now: Moment, node: int) -> Vector:
     here = np.flatnonzero(clients % 3 == node)
     cut = {name: None if (v := getattr(one, name, None)) is None else v[here] for name in ("fresh", "stale", "weights")}
     some = replace(one, **{name: value for name, value in cut.items() if value is not None})
@@ -68,7 +68,7 @@ def _part(one: Any, clients: Ids, made: dict[str, Vector], now: Moment, node: in
 def stands_alone(rule: Rule) -> Verdict:
     """*who replies*: a client's coefficient does not depend on which other clients are selected or reply."""
     compared = 0
-    for now, clients in _asked(rule):
+    for now, clients in _pair_states_with_cohorts(rule):
         round = now.round + 1
         for left_out in clients.tolist():
             rest = np.flatnonzero(clients != left_out)
@@ -106,11 +106,11 @@ def moves_by_its_coefficients(rule: Rule) -> Verdict:
         return not_applicable("linear", "not claimed (`linear`)")
     if rule.corrected_by() is not None:
         return not_applicable("linear", "checked only for a rule without a correction")
-    problem, worst = five(), 0.0
+    problem, worst = build_five_client_problem(), 0.0
     weights, moments = problem.population.weights, list(play(rule, problem, COHORTS))
     for now, after, clients in zip(moments, moments[1:], COHORTS, strict=False):
         cohort = Cohort(after.round, np.array(clients, np.int64))
-        used = coefficients(rule, now.rule, cohort, weights)
+        used = compute_coefficients(rule, now.rule, cohort, weights)
         expected = used.fresh @ after.memories[DELTA][cohort.clients]
         if used.stale is not None:
             expected = expected + used.stale @ now.memories[DELTA]
@@ -125,12 +125,12 @@ def is_unbiased(rule: Rule) -> Verdict:
         return not_applicable("unbiased", "not claimed (`unbiased`)")
     if not rule.linear:
         return not_applicable("unbiased", "checked only for linear rules")
-    people, drawn = five().population, np.random.default_rng(5)
+    people, drawn = build_five_client_problem().population, np.random.default_rng(5)
     deltas, memories = drawn.normal(size=(2, 5, 3))
     state = rule.start(np.zeros(3, np.float32), people)
     held = rule.memory_mean(state)
     if held is not None:
-        state = swapped(state, held, people.weights @ memories)
+        state = replace_array(state, held, people.weights @ memories)
     mean = np.zeros(3)
     for present in product([0, 1], repeat=5):
         clients = np.flatnonzero(present)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 
 from fedsim.conformance.play import Problem, Verdict, not_applicable, play
-from fedsim.conformance.sums import COHORTS, five
+from fedsim.conformance.sums import COHORTS, build_five_client_problem
 from fedsim.core import Rule
 from fedsim.core.sums import Vector
 
@@ -18,7 +18,7 @@ RENAMED = np.array([3, 0, 4, 1, 2])
 
 def names_do_not_matter(rule: Rule) -> Verdict:
     """*names*: renumbering the clients does not change the model."""
-    problem = five()
+    problem = build_five_client_problem()
     assert problem.probabilities is not None
     other = replace(
         problem,
@@ -35,7 +35,7 @@ def place_does_not_matter(rule: Rule) -> Verdict:
     """*translation*: shifting the problem by 8 shifts the model by 8, because a rule sees only differences."""
     if rule.corrected_by() is not None:
         return not_applicable("translation", "checked only for a rule without a correction")
-    problem = five()
+    problem = build_five_client_problem()
     other = replace(problem, centers=problem.centers + 8.0, start=problem.start + 8.0)
     off = _compute_max_difference(
         _compute_trajectory(rule, problem, COHORTS) + 8.0, _compute_trajectory(rule, other, COHORTS)
@@ -48,7 +48,7 @@ def size_does_not_matter(rule: Rule) -> Verdict:
     if not rule.linear or rule.corrected_by() is not None:
         why = "checked only for linear rules" if not rule.linear else "checked only for a rule without a correction"
         return not_applicable("scale", why)
-    problem = five()
+    problem = build_five_client_problem()
     other = replace(problem, centers=2.0 * problem.centers, start=2.0 * problem.start)
     off = _compute_max_difference(
         2.0 * _compute_trajectory(rule, problem, COHORTS), _compute_trajectory(rule, other, COHORTS)

@@ -13,18 +13,18 @@ from fedsim.conformance.play import Verdict, not_applicable
 
 
 @dataclass(frozen=True)
-class Done:
+class TrainingResult:
     """The result of one client's training: its update (d,) and its serialized state."""
 
     delta: npt.NDArray[np.float32]
     state: bytes | None
 
 
-Trains = Callable[[Sequence[int], int, Mapping[int, bytes]], Mapping[int, Done]]
+Trains = Callable[[Sequence[int], int, Mapping[int, bytes]], Mapping[int, TrainingResult]]
 
 
 @dataclass(frozen=True)
-class Bench:
+class TrainingFixture:
     """A test fixture for local training.
 
     Attributes
@@ -42,27 +42,29 @@ class Bench:
     clients: tuple[int, ...]
 
 
-def _kept(done: Mapping[int, Done]) -> dict[int, bytes]:
+def _collect_states(done: Mapping[int, TrainingResult]) -> dict[int, bytes]:
     return {client: one.state for client, one in done.items() if one.state is not None}
 
 
-def _convert_results_to_bytes(done: Mapping[int, Done]) -> dict[int, tuple[bytes, bytes | None]]:
+def _convert_results_to_bytes(done: Mapping[int, TrainingResult]) -> dict[int, tuple[bytes, bytes | None]]:
     return {client: (one.delta.tobytes(), one.state) for client, one in done.items()}
 
 
-def _compare_results(law: str, one: Mapping[int, Done], other: Mapping[int, Done], what: str) -> Verdict:
+def _compare_results(
+    law: str, one: Mapping[int, TrainingResult], other: Mapping[int, TrainingResult], what: str
+) -> Verdict:
     left, right = _convert_results_to_bytes(one), _convert_results_to_bytes(other)
     differ = [client for client in left if left[client] != right[client]]
     return Verdict(law, not differ, f"{what}: {len(differ)} of {len(left)} clients differ")
 
 
-def is_seeded(bench: Bench) -> Verdict:
+def is_seeded(bench: TrainingFixture) -> Verdict:
     """*seeded*: two runs of the same round give bitwise identical results."""
     one, other = (bench.open()(bench.clients, 1, {}) for _ in range(2))
     return _compare_results("seeded", one, other, "two runs")
 
 
-def ignores_generators(bench: Bench) -> Verdict:
+def ignores_generators(bench: TrainingFixture) -> Verdict:
     """*generators*: the training neither depends on the global random state nor changes it."""
     state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
     try:
@@ -80,32 +82,32 @@ def ignores_generators(bench: Bench) -> Verdict:
     return Verdict("generators", verdict.holds and not moved, f"{verdict.seen}; moved: {'yes' if moved else 'no'}")
 
 
-def has_a_shape(bench: Bench) -> Verdict:
+def has_a_shape(bench: TrainingFixture) -> Verdict:
     """*shape*: every update has one finite number per parameter."""
     done = bench.open()(bench.clients, 1, {})
     good = all(one.delta.shape == (bench.size,) and bool(np.isfinite(one.delta).all()) for one in done.values())
     return Verdict("shape", good, f"{len(done)} deltas of shape ({bench.size},)")
 
 
-def goes_on_from_its_state(bench: Bench) -> Verdict:
+def goes_on_from_its_state(bench: TrainingFixture) -> Verdict:
     """*resumes*: client state that is saved and restored in another host continues with identical results."""
     here = bench.open()
-    kept = _kept(here(bench.clients, 1, {}))
+    kept = _collect_states(here(bench.clients, 1, {}))
     straight = here(bench.clients, 2, kept)
     elsewhere = bench.open()(bench.clients, 2, {client: bench.again(state) for client, state in kept.items()})
     return _compare_results("resumes", straight, elsewhere, "round 2 elsewhere")
 
 
-def keeps_what_it_was_given(bench: Bench) -> Verdict:
+def keeps_what_it_was_given(bench: TrainingFixture) -> Verdict:
     """*keeps*: repeating a round with the same client state gives the same result."""
     here = bench.open()
-    kept = _kept(here(bench.clients, 1, {}))
+    kept = _collect_states(here(bench.clients, 1, {}))
     if not kept:
         return not_applicable("keeps", "its clients keep nothing")
     return _compare_results("keeps", here(bench.clients, 2, kept), here(bench.clients, 2, kept), "the same round twice")
 
 
-def ignores_other_clients(bench: Bench) -> Verdict:
+def ignores_other_clients(bench: TrainingFixture) -> Verdict:
     """*company*: a client's result does not depend on which other clients train on the same host."""
     together = bench.open()(bench.clients, 1, {})
     alone = {client: bench.open()((client,), 1, {})[client] for client in bench.clients}

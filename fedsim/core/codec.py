@@ -77,11 +77,17 @@ class Codec(ABC):
         return None
 
 
-def coordinates(k: float, size: int) -> int:
+def count_kept_entries(k: float, size: int) -> int:
     """Return how many of `size` entries to keep. An int `k` is a count, and a float is a fraction.
 
-    >>> coordinates(3, 10), coordinates(0.25, 10), coordinates(1.0, 10), coordinates(0.001, 10)
-    (3, 3, 10, 1)
+    >>> count_kept_entries(3, 10)
+    3
+    >>> count_kept_entries(0.25, 10)
+    3
+    >>> count_kept_entries(1.0, 10)
+    10
+    >>> count_kept_entries(0.001, 10)
+    1
     """
     return k if isinstance(k, int) else max(1, floor(k * size + 0.5))  # `round` would round halves to even
 

@@ -37,7 +37,7 @@ class Coefficients:
         return self if self.stale is None or factors is None else replace(self, stale=self.stale * factors)
 
 
-def coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector) -> Coefficients:
+def compute_coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector) -> Coefficients:
     """Return the coefficients of this round's update, before the server optimizer.
 
     This takes O(|S|) memory, or O(|S| + N) if the rule stores updates.
@@ -54,7 +54,9 @@ def coefficients(rule: Rule, state: Any, cohort: Cohort, weights: Vector) -> Coe
     width = present + (len(weights) if rule.remembers else 0)
     mean = rule.memory_mean(state)
     if mean is not None:
-        state = swapped(state, mean, np.concatenate([np.zeros(present), weights]))  # H = sum_i a_i h_i, as coefficients
+        state = replace_array(
+            state, mean, np.concatenate([np.zeros(present), weights])
+        )  # H = sum_i a_i h_i, as coefficients
     sums = {name: _sum_unit_vectors(asked, cohort, width) for name, asked in rule.ask(state, cohort).items()}
     _, update = rule.step(state, cohort, sums)
     found = np.zeros(width) if update is None else update
@@ -89,11 +91,11 @@ def _sum_unit_vectors(asked: Asked, cohort: Cohort, width: int) -> Vector:
     return found
 
 
-def swapped(state: T, old: Vector, new: Vector) -> T:
+def replace_array(state: T, old: Vector, new: Vector) -> T:
     """Return a copy of `state` in which the array `old`, matched by identity, is replaced by `new`.
 
     >>> mean = np.zeros(2)
-    >>> swapped({"count": 1, "inner": ((), mean)}, mean, np.ones(3))
+    >>> replace_array({"count": 1, "inner": ((), mean)}, mean, np.ones(3))
     {'count': 1, 'inner': ((), array([1., 1., 1.]))}
     """
     found: T | None = _replace_array(state, old, new)

@@ -17,7 +17,7 @@ Value = bool | int | float | str
 
 
 @dataclass(frozen=True)
-class Project:
+class FlowerProject:
     """A Flower app as declared in `pyproject.toml`: its folder, the reference to its ClientApp, and its options."""
 
     folder: Path
@@ -31,7 +31,7 @@ class Project:
         found = (path for path in (place.with_name(f"{place.name}.py"), place / "__init__.py") if path.is_file())
         return next(found, None)
 
-    def sources(self) -> dict[str, Path]:
+    def read_sources(self) -> dict[str, Path]:
         """Return the source files that identify the app, keyed by their paths relative to its folder.
 
         These are `pyproject.toml`, the modules next to it, the app's packages, and any modules that the ClientApp
@@ -43,8 +43,8 @@ class Project:
         packages += [first] if first.is_dir() and first not in packages else []  # a package may lack __init__.py
         found = [self.folder / PROJECT, *self.folder.glob("*.py")]
         found += [path for package in packages for path in _python_files(package)]
-        loader = resolve_name("fedsim.plugins.loader:Folder")  # by name, because core imports no package above it
-        found += [Path(one.path) for one in loader(str(self.folder)).closure(module).values() if one.path]
+        loader = resolve_name("fedsim.plugins.loader:ModuleFolder")  # by name, because core imports no package above it
+        found += [Path(one.path) for one in loader(str(self.folder)).collect_sources(module).values() if one.path]
         return {path.relative_to(self.folder).as_posix(): path for path in sorted(found)}
 
 
@@ -63,7 +63,7 @@ def _python_files(folder: Path) -> Iterator[Path]:
             yield path
 
 
-def read_project(folder: Path) -> Project:
+def read_project(folder: Path) -> FlowerProject:
     """Read the Flower app in a folder.
 
     Raises
@@ -79,7 +79,7 @@ def read_project(folder: Path) -> Project:
         raise ValueError(f"{folder / PROJECT} names no ClientApp; set tool.flwr.app.components.clientapp") from error
     except (tomllib.TOMLDecodeError, OSError, UnicodeDecodeError) as error:
         raise ValueError(f"{folder / PROJECT}: {error}") from error
-    return Project(folder, client, dict(_flatten_options(app.get("config", {}))))
+    return FlowerProject(folder, client, dict(_flatten_options(app.get("config", {}))))
 
 
 def _flatten_options(options: Mapping[str, Any], before: str = "") -> Iterator[tuple[str, Value]]:

@@ -19,7 +19,7 @@ class NewerFormatError(ScenarioError):
 
 
 @dataclass(frozen=True)
-class Format:
+class VersionedFormat:
     """A stored format. Its version starts at 1, and each migration raises it by one.
 
     Attributes
@@ -27,7 +27,7 @@ class Format:
     name : what error messages call the format.
     migrations : the first turns version 1 into version 2, the second turns 2 into 3, and so on.
 
-    >>> table = Format("table", (lambda old: {**old, "unit": "s"},))
+    >>> table = VersionedFormat("table", (lambda old: {**old, "unit": "s"},))
     >>> table.version, table.upgrade({"format": 1}, "a.json")
     (2, {'format': 2, 'unit': 's'})
     """

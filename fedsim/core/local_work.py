@@ -193,7 +193,7 @@ class LocalWork:
 
     def inputs(self, folder: str) -> Mapping[str, Mapping[str, Path]]:
         """Return the Flower app's source files, which are part of the run's identity."""
-        return {} if self.app is None else {"app": read_project(place_of(self.app, folder)).sources()}
+        return {} if self.app is None else {"app": read_project(place_of(self.app, folder)).read_sources()}
 
     @property
     def epochs(self) -> int | None:

@@ -6,9 +6,9 @@ There are three vectorized tools, none of which has global state:
   adding a client does not change the other clients' draws.
 - `bits` is a counter-based hash of arrays (SplitMix64's finalizer, applied to each coordinate). Entry (i, j) depends
   only on the key, i and j, so any subset of clients can be drawn on its own.
-- `toss` makes one Bernoulli draw per client and round, by comparing a uniform number with p. The first 32 bits decide
-  all but one in 2**32 comparisons, and 53 more bits are drawn only for ties. This is exact, and takes half the time of
-  drawing doubles.
+- `draw_round_uniforms` makes one Bernoulli draw per client and round, by comparing a uniform number with p. The first
+  32 bits decide all but one in 2**32 comparisons, and 53 more bits are drawn only for ties. This is exact, and takes
+  half the time of drawing doubles.
 
 Philox: Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011. SplitMix64: Steele, Lea and Flood,
 "Fast splittable pseudorandom number generators", OOPSLA 2014.
@@ -69,11 +69,11 @@ def stream(seed: int, purpose: str, *numbers: int) -> np.random.Generator:
     >>> bool((stream(1, "example", 7).random(3) == stream(1, "example", 7).random(5)[:3]).all())
     True
     """
-    key: Any = _Key(digest(seed, purpose, *numbers))  # NumPy accepts any ISeedSequence, despite its type hints
+    key: Any = _PhiloxKey(digest(seed, purpose, *numbers))  # NumPy accepts any ISeedSequence, despite its type hints
     return np.random.Generator(np.random.Philox(key))
 
 
-class _Key(ISeedSequence):
+class _PhiloxKey(ISeedSequence):
     """Passes a key to Philox. With `key=`, Philox would first read entropy from the system and then discard it."""
 
     def __init__(self, key: int) -> None:
@@ -164,14 +164,14 @@ _TWO_32 = float(2**32)
 
 
 @dataclass(frozen=True, eq=False)
-class Chances:
+class BernoulliThresholds:
     """Probabilities, (N,) or scalar, as thresholds for 32 random bits: p = (whole + rest) / 2**32, 0 <= rest <= 1."""
 
     whole: npt.NDArray[np.uint32]
     rest: npt.NDArray[np.float64]
 
     @classmethod
-    def of(cls, probabilities: npt.NDArray[np.float64] | float) -> Chances:
+    def from_probabilities(cls, probabilities: npt.NDArray[np.float64] | float) -> BernoulliThresholds:
         """Split probabilities in [0, 1]; p = 1 becomes (2**32 - 1) + 1."""
         scaled = np.asarray(probabilities, dtype=np.float64) * _TWO_32
         whole = np.minimum(np.floor(scaled), _TWO_32 - 1)
@@ -179,13 +179,13 @@ class Chances:
 
 
 @dataclass(frozen=True, eq=False)
-class Toss:
+class RoundUniforms:
     """One uniform number per client for one round. It can be compared with several sets of probabilities."""
 
     key: tuple[int, str, int]
     bits: npt.NDArray[np.uint32]
 
-    def below(self, chances: Chances) -> Mask:
+    def below(self, chances: BernoulliThresholds) -> Mask:
         """Return an (N,) mask of the clients whose number is below their probability."""
         heads: Mask = self.bits < chances.whole
         close = np.flatnonzero(self.bits == chances.whole)
@@ -199,8 +199,8 @@ class Toss:
 
 
 @lru_cache(maxsize=1)  # batched runs with the same seed make the same call in a row
-def toss(seed: int, purpose: str, round: int, size: int) -> Toss:
+def draw_round_uniforms(seed: int, purpose: str, round: int, size: int) -> RoundUniforms:
     """Draw a round's uniform numbers for `size` clients. A client's number does not depend on `size`."""
     raw = stream(seed, purpose, round).bit_generator.random_raw((size + 1) // 2)
     # Each 64-bit word gives two draws. The byte order is fixed, so that all platforms agree.
-    return Toss((seed, purpose, round), np.asarray(raw, dtype="<u8").view("<u4")[:size])
+    return RoundUniforms((seed, purpose, round), np.asarray(raw, dtype="<u8").view("<u4")[:size])

@@ -44,7 +44,7 @@ class Moments:
 
 
 @dataclass(frozen=True)
-class Counted:
+class CountedMoments:
     """Moment estimates and the number of updates that they include."""
 
     moments: Moments

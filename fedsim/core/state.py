@@ -1,7 +1,7 @@
 """Convert a state to named arrays and back, without pickle.
 
-A checkpoint holds the result of `packed`: the arrays from `flatten`, and a JSON outline of how they are nested. With
-the outline, a state can be restored even if its structure has changed since the run began. The outline contains no
+A checkpoint holds the result of `pack_state`: the arrays from `flatten`, and a JSON outline of how they are nested.
+With the outline, a state can be restored even if its structure has changed since the run began. The outline contains no
 module names, so a class can move without breaking stored checkpoints.
 """
 
@@ -34,7 +34,7 @@ class UnsavableError(TypeError):
     """A state contains a value that cannot be saved in a checkpoint."""
 
 
-class Growing(ABC):
+class VariableSizeState(ABC):
     """Base class of state dataclasses whose number of nested dataclasses can change during a run."""
 
     @abstractmethod
@@ -90,7 +90,7 @@ def _is_long(value: Any) -> bool:
     return type(value) is int and not -(2**63) <= value < 2**64
 
 
-def packed(state: Any) -> Arrays:
+def pack_state(state: Any) -> Arrays:
     """Convert a state to arrays from which `restore` can rebuild it.
 
     Raises
@@ -112,7 +112,10 @@ def _build_outline(value: Any, prefix: str) -> Any:
         parts = {name: _build_outline(part, _join(prefix, name)) for name, part in _iterate_children(value) or ()}
         return ["fields", parts, type(value).__qualname__]
     if isinstance(value, Mapping):
-        return ["mapping", [[_key(key, prefix), _build_outline(value[key], _join(prefix, str(key)))] for key in value]]
+        return [
+            "mapping",
+            [[_parse_key(key, prefix), _build_outline(value[key], _join(prefix, str(key)))] for key in value],
+        ]
     if isinstance(value, tuple | list):
         kind = "tuple" if isinstance(value, tuple) else "list"
         return [kind, [_build_outline(part, _join(prefix, str(place))) for place, part in enumerate(value)]]
@@ -125,7 +128,7 @@ def _build_outline(value: Any, prefix: str) -> Any:
     raise UnsavableError(f"{prefix or 'it'} is a {type(value).__name__}{what}")
 
 
-def _key(key: Any, prefix: str) -> str | int:
+def _parse_key(key: Any, prefix: str) -> str | int:
     if isinstance(key, str):
         return key
     if isinstance(key, int | np.integer):
@@ -134,7 +137,7 @@ def _key(key: Any, prefix: str) -> str | int:
 
 
 def restore(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: Sequence[str] = ()) -> T:
-    """Rebuild a state from the arrays of `packed`.
+    """Rebuild a state from the arrays of `pack_state`.
 
     Parameters
     ----------
@@ -142,7 +145,7 @@ def restore(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: Sequen
         were added after the arrays were stored. For arrays without an outline, it supplies the whole structure.
     modules : the modules in which to look first for a dataclass that `template` does not contain.
 
-    >>> restore({"n": 0}, packed({"n": 7, "seen": [3]}))
+    >>> restore({"n": 0}, pack_state({"n": 7, "seen": [3]}))
     {'n': 7, 'seen': [3]}
     >>> restore({"n": 0}, flatten({"n": 7}))
     {'n': 7}
@@ -162,7 +165,7 @@ def _restore_value(
     def child(like: Any, part: Any, name: object) -> Any:
         return _restore_value(like, part, arrays, _join(prefix, str(name)), find)
 
-    if isinstance(template, Growing):
+    if isinstance(template, VariableSizeState):
         head = f"{prefix}." if prefix else ""
         template = template.shaped({n.removeprefix(head): one for n, one in arrays.items() if n.startswith(head)})
         outline = outline if OUTLINE in arrays else _build_outline(template, prefix)

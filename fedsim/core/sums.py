@@ -2,8 +2,8 @@
 
 `LinearSum` and `Dot` request sums, so that no client's vector travels. `ClientRows` and `ClientDots` request one row
 per client. Each request knows its serialized form, how a node adds a batch of clients to it, how the nodes' replies are
-combined, and its value when all vectors are at hand. `plan` decides which requests are sent, `share` splits them by
-node, and `reduce` combines the nodes' replies.
+combined, and its value when all vectors are at hand. `plan_sums` decides which requests are sent, `select_node_share`
+splits them by node, and `reduce` combines the nodes' replies.
 
 Vectors have names. `delta` is a client's update, and its memory h_i is the last update that the client sent. Client
 hooks (`fedsim.core.client_hooks`) can produce other vectors, such as SCAFFOLD's `control`, and store them under the
@@ -50,7 +50,7 @@ _Rows = npt.NDArray[Any]
 
 
 @dataclass(frozen=True)
-class Terms:
+class BatchContribution:
     """What a batch of C clients contributes to the sums of its node.
 
     Attributes
@@ -158,7 +158,7 @@ class LinearSum(_Summed):
 
     @property
     def options(self) -> list[Any]:
-        """Everything but the coefficients, as JSON values. `restored` puts both together again."""
+        """Everything but the coefficients, as JSON values. `restore_request` puts both together again."""
         return [self.stale is not None, self.stored, self.of, self.over]
 
     def length(self, size: int, buffers: int = 0) -> int:
@@ -195,7 +195,7 @@ class LinearSum(_Summed):
         plain = self.of == DELTA and self.over == "cohort" and self.stale is None and not (coarse and self.stored)
         return float(self.fresh[0]) if plain and self.fresh[0] != 0 and np.all(self.fresh == self.fresh[0]) else None
 
-    def add(self, total: Vector | None, terms: Terms) -> Vector | None:
+    def add(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
         """Add a batch of clients to a node's running total, in place, and return it. None is the empty total."""
         here = terms.places[self.over]
         total = add_rows(total, self.fresh[here], terms.rounded(self.of) if self.stored else terms.vectors[self.of])
@@ -289,7 +289,7 @@ class Dot(_Summed):
     def uniform_weight(self, *, coarse: bool) -> None:
         """Return None: the result is not a multiple of sum_S delta_i."""
 
-    def add(self, total: Vector | None, terms: Terms) -> Vector | None:
+    def add(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
         """Add a batch to a node's running total client by client, so that the size of batches does not matter."""
         seen, products = _compute_products(terms, self.one, self.other)
         total = np.zeros(1) if total is None else total
@@ -303,7 +303,7 @@ class Dot(_Summed):
         return np.array([self.weights @ (one * other).sum(axis=1)])
 
 
-def _compute_products(terms: Terms, one: str, other: str) -> tuple[_Ids, Vector]:
+def _compute_products(terms: BatchContribution, one: str, other: str) -> tuple[_Ids, Vector]:
     """Return positions in the batch (k,) and <one_i, other_i> there (k,). Clients without a needed h_i are left out."""
     deltas = rows = terms.vectors[DELTA]
     seen = np.arange(len(deltas))
@@ -375,7 +375,7 @@ class ClientRows(_PerClient):
             return False
         return all(map(np.array_equal, self.coefficients, other.coefficients))
 
-    def add(self, total: Total, terms: Terms) -> Total:
+    def add(self, total: Total, terms: BatchContribution) -> Total:
         """Append the selected rows of a batch to a node's running total."""
         here = slice(None) if self.selected is None else np.flatnonzero(self.selected[terms.places["cohort"]])
         return self._append_rows(total, terms.clients[here], terms.vectors[self.of][here])
@@ -445,7 +445,7 @@ class ClientDots(_PerClient):
             return False
         return np.array_equal(self.weights, other.weights)
 
-    def add(self, total: Total, terms: Terms) -> Total:
+    def add(self, total: Total, terms: BatchContribution) -> Total:
         """Append the terms of a batch to a node's running total."""
         seen, products = _compute_products(terms, self.one, self.other)
         rows = np.zeros((len(terms.clients), 1))
@@ -483,7 +483,7 @@ class StoredRows:
         """Return the request itself, because it is the same for all clients."""
         return self
 
-    def add(self, total: Total, terms: Terms) -> Total:
+    def add(self, total: Total, terms: BatchContribution) -> Total:
         """Append the memories of a batch to a node's running total."""
         seen, rows = terms.memories[DELTA]
         return self.add_absent(total, terms.clients[seen], seen, rows)
@@ -508,11 +508,11 @@ Sent = Asked | StoredRows
 """A request that a node can receive."""
 
 
-def restored(options: Sequence[Any], coefficients: Iterator[Vector]) -> Sent:
+def restore_request(options: Sequence[Any], coefficients: Iterator[Vector]) -> Sent:
     """Rebuild a request from its `options`, taking its `coefficients` from an iterator.
 
     >>> request = LinearSum(np.ones(1), np.zeros(1), of="control")
-    >>> restored(request.options, iter(request.coefficients)).same(request, coarse=True)
+    >>> restore_request(request.options, iter(request.coefficients)).same(request, coarse=True)
     True
     """
     if options[0] == "stored":
@@ -542,7 +542,7 @@ def add_rows(total: Vector | None, coefficients: Vector, rows: _Rows) -> Vector:
     return total
 
 
-def zeros(asked: Mapping[str, Asked], size: int, buffers: int = 0) -> dict[str, Vector]:
+def create_zero_sums(asked: Mapping[str, Asked], size: int, buffers: int = 0) -> dict[str, Vector]:
     """Return each request's result without clients, for a model with `size` parameters and `buffers` buffer entries."""
     return {name: one.combine([], size, buffers) for name, one in asked.items()}
 
@@ -567,7 +567,7 @@ class SumPlan:
     source: Mapping[str, str]
     cohort: tuple[str, float] | None
 
-    def asked(self, sums: Sums) -> tuple[dict[str, Vector], dict[str, Vector]]:
+    def split_by_requester(self, sums: Sums) -> tuple[dict[str, Vector], dict[str, Vector]]:
         """Return the sums of the rule and those of its correction, by the names that each gave them."""
         rule: dict[str, Vector] = {}
         correction: dict[str, Vector] = {}
@@ -588,7 +588,7 @@ class SumPlan:
         return sum(not name.startswith((LOST, UNSENT)) for name in names)
 
 
-def plan(asked: Mapping[str, Asked], size: int, *, coarse: bool, variance: bool) -> SumPlan:
+def plan_sums(asked: Mapping[str, Asked], size: int, *, coarse: bool, variance: bool) -> SumPlan:
     """Decide which requests to send for a cohort of `size` clients.
 
     Parameters
@@ -624,7 +624,7 @@ def by_node(clients: _Ids, num_nodes: int, *, everywhere: bool = False) -> list[
     return [(node, order[first:end]) for node, (first, end) in enumerate(pairwise(ends)) if everywhere or end > first]
 
 
-def share(asked: Sent, places: _Ids, everyone: _Ids) -> Sent:
+def select_node_share(asked: Sent, places: _Ids, everyone: _Ids) -> Sent:
     """Return a node's part of a request, given its clients' `places` in the cohort and all its clients."""
     return asked.at(everyone if asked.over == "all memories" else places)
 
@@ -653,10 +653,10 @@ def add(one: Statistics, other: Statistics) -> dict[str, float]:
     return dict(one) | {name: one.get(name, 0) + value for name, value in other.items()}
 
 
-def total(parts: Iterable[Statistics]) -> dict[str, float]:
+def add_exactly(parts: Iterable[Statistics]) -> dict[str, float]:
     """Add many statistics with correct rounding, so that the result does not depend on their order.
 
-    >>> total([{"x": 1e100}, {"x": 1.0}, {"x": -1e100}])
+    >>> add_exactly([{"x": 1e100}, {"x": 1.0}, {"x": -1e100}])
     {'x': 1.0}
     """
     found: dict[str, list[float]] = {}

@@ -16,9 +16,9 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.plain import LATER
-from fedsim.data.partitioned import Partitioned, apart, hold_out, partition_pool
+from fedsim.data.partitioned import Partitioned, hold_out, hold_out_per_client, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
-from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.reading.normalise import Normalise, normalize_data
 
 _IMAGES = 1797
 
@@ -59,17 +59,17 @@ class Digits:
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the images from scikit-learn's data file. Importing the package itself would take seconds."""
-        table = _table(_bundled_file())
+        table = _load_table(_bundled_file())
         x = table[:, :64].astype(np.uint8).reshape(-1, 1, 8, 8)
         y = table[:, 64].copy()
         train = hold_out(y, self.test_fraction, seed)
         # Pixel values range from 0 to 16.
         partitioned = partition_pool(x, y, self.partition, self.clients, 10, seed=seed, train=train, divisor=16.0)
-        return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
 
 @cache
-def _table(file: Path) -> npt.NDArray[np.int64]:
+def _load_table(file: Path) -> npt.NDArray[np.int64]:
     """Return the pixels and the label of every image, (1797, 65). The result is cached for the seeds of a study."""
     with gzip.open(file, "rt") as lines:
         return np.loadtxt(lines, delimiter=",", dtype=np.int64)

@@ -16,14 +16,14 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import Reads, place_of
 from fedsim.core.config.plain import LATER
 from fedsim.data.lazy import with_reader
-from fedsim.data.lazy_datasets import numbered
-from fedsim.data.partitioned import Partitioned, apart
+from fedsim.data.lazy_datasets import index_datasets
+from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import Array, partition_arrays
 from fedsim.data.reading.conversion import announce_rows
-from fedsim.data.reading.frames import Columns
-from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.reading.frames import ColumnNames
+from fedsim.data.reading.normalise import Normalise, normalize_data
 from fedsim.plugins.dataset_cache import counted_together
 from fedsim.plugins.errors import InvalidPluginError
 
@@ -96,9 +96,9 @@ class Hub:
         source = FederatedDataset(dataset=name, subset=self.subset, partitioners={}, shuffle=False)
         owner = self.partition.column if isinstance(self.partition, Natural) else None
         columns = {"x": self.features, "y": self.labels} | ({} if owner is None else {owner: owner})
-        splits = {"train": _split(source, name, self.train, columns.values())}
+        splits = {"train": _load_split(source, name, self.train, columns.values())}
         if self.test is not None:
-            splits["test"] = _split(source, name, self.test, (self.features, self.labels))
+            splits["test"] = _load_split(source, name, self.test, (self.features, self.labels))
         divisor = 255.0 if _is_image(splits["train"], self.features) else 1.0
         partitioned = partial(
             partition_arrays,
@@ -108,22 +108,24 @@ class Hub:
             seed=seed,
         )
         if self.lazy:
-            named = Columns(label=self.labels, features=(self.features,))
+            named = ColumnNames(label=self.labels, features=(self.features,))
             try:
-                rows, reader = numbered(splits, named, owner, f"data.path: {name}")
+                rows, reader = index_datasets(splits, named, owner, f"data.path: {name}")
             except InvalidPluginError as error:
                 raise ScenarioError(f"data.path: {name}: {error}") from error
-            data = apart(partitioned(rows.arrays, name, divisor=1.0, texts=rows.texts), self.test_per_client, seed)
+            data = hold_out_per_client(
+                partitioned(rows.arrays, name, divisor=1.0, texts=rows.texts), self.test_per_client, seed
+            )
             return with_reader(data, reader, seed, divisor=divisor, normalise=self.normalise)
         with counted_together():
             arrays = _load_columns(splits["train"], columns)
             if "test" in splits:
                 arrays |= _load_columns(splits["test"], {"x_test": self.features, "y_test": self.labels})
         data = partitioned(arrays, name, divisor=divisor, tokens=self.normalise is None)
-        return normalised(apart(data, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_per_client(data, self.test_per_client, seed), self.normalise)
 
 
-def _split(source: Any, name: str, split: str, columns: Iterable[str]) -> Any:
+def _load_split(source: Any, name: str, split: str, columns: Iterable[str]) -> Any:
     """Return a split of the dataset `name`, after checking that it has the columns."""
     try:
         table = source.load_split(split)

@@ -36,7 +36,7 @@ class ExampleError(ScenarioError):
     """An example cannot be read. This stops the run, because no client is at fault."""
 
 
-class Reader(Protocol):
+class ExampleReader(Protocol):
     """Reads the features of single examples. It is pickled and sent to the hosts."""
 
     @property
@@ -67,7 +67,7 @@ class LazyArray:
     divisor, mean, std : the features are (x / divisor - mean) / std.
     """
 
-    reader: Reader
+    reader: ExampleReader
     rows: Ints
     read_shape: tuple[int, ...]
     example_shape: tuple[int, ...]
@@ -112,7 +112,7 @@ class LazyArray:
         x = _allocate_aligned((len(rows), *self.example_shape), self.dtype)
         with self.reader.reading():
             for place, (row, key) in enumerate(zip(rows.tolist(), (keys >> np.uint64(1)).tolist(), strict=True)):
-                one = self._checked(self.reader.read(row, key, training=training), row)
+                one = self._check_example(self.reader.read(row, key, training=training), row)
                 x[place] = np.moveaxis(one, -1, 0) if self.channels_last else one
                 if one.dtype.kind == "f" and not np.isfinite(x[place]).all():
                     raise ExampleError(f"{self.reader.describe(row)} holds NaN or infinite numbers; fix or remove it")
@@ -124,7 +124,7 @@ class LazyArray:
             x /= self.std
         return x
 
-    def _checked(self, one: Array, row: int) -> Array:
+    def _check_example(self, one: Array, row: int) -> Array:
         if one.shape != self.read_shape:
             text = f"has shape {one.shape}, but the first example has {self.read_shape}; give all examples one size"
             raise ExampleError(f"{self.reader.describe(row)} {text}")
@@ -174,7 +174,7 @@ def row_numbers(start: int, stop: int) -> Ints:
 
 def with_reader(
     numbered: Partitioned,
-    reader: Reader,
+    reader: ExampleReader,
     seed: int,
     *,
     divisor: float | None,
@@ -223,7 +223,7 @@ def _allocate_aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> Array:
 def _normalize_channels(x: LazyArray, how: Normalise, training: Ints) -> LazyArray:
     channels = x.example_shape[0]
     if not isinstance(how, Statistics):
-        mean, std = _statistics(x, np.sort(training))
+        mean, std = _measure_channels(x, np.sort(training))
     elif len(how.mean) == channels:
         mean, std = np.array(how.mean), np.array(how.std)
     else:
@@ -232,15 +232,15 @@ def _normalize_channels(x: LazyArray, how: Normalise, training: Ints) -> LazyArr
     return replace(x, mean=mean.astype(np.float32).reshape(shape), std=std.astype(np.float32).reshape(shape))
 
 
-def _statistics(x: LazyArray, training: Ints) -> tuple[Array, Array]:
+def _measure_channels(x: LazyArray, training: Ints) -> tuple[Array, Array]:
     """Return the mean and the standard deviation of each channel over a seeded sample of the training examples."""
     sample = rng.stream(x.seed, "lazy.statistics").permutation(training)[:MEASURED_EXAMPLES]
-    means, variances = (np.array(column) for column in zip(*_moments(x, sample), strict=True))
+    means, variances = (np.array(column) for column in zip(*_iterate_moments(x, sample), strict=True))
     mean, std = means.mean(axis=0), np.sqrt(variances.mean(axis=0) + means.var(axis=0))
     return mean, np.where(std > np.finfo(np.float32).eps * np.abs(mean), std, 1.0)  # A constant channel is not scaled.
 
 
-def _moments(x: LazyArray, sample: Ints) -> Iterator[tuple[Array, Array]]:
+def _iterate_moments(x: LazyArray, sample: Ints) -> Iterator[tuple[Array, Array]]:
     for index in sample:
         values = x[index].astype(np.float64).reshape(x.example_shape[0], -1)
         yield values.mean(axis=1), values.var(axis=1)

@@ -13,12 +13,12 @@ import numpy as np
 
 from fedsim.core import FedsimError
 from fedsim.data.lazy import Array, ExampleError, row_numbers
-from fedsim.data.reading.conversion import GivenArrays, checked_columns, feature_columns, given, split_item
-from fedsim.data.reading.frames import CLIENT, Columns
+from fedsim.data.reading.conversion import GivenArrays, checked_columns, convert_dataset, feature_columns, split_item
+from fedsim.data.reading.frames import CLIENT, ColumnNames
 from fedsim.plugins.content_hash import as_array, is_hub, is_items
 from fedsim.plugins.errors import InvalidPluginError, format_error
 from fedsim.plugins.loader import Source
-from fedsim.plugins.randomness import lent, no_unseeded, seed_generators
+from fedsim.plugins.randomness import borrowed_generators, no_unseeded, seed_generators
 from fedsim.plugins.reference import Sources, of_object
 
 log = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ class HubRows:
     image : whether the features are an `Image` column, which is returned with channels first.
     """
 
-    def __init__(self, table: Any, columns: Columns) -> None:
+    def __init__(self, table: Any, columns: ColumnNames) -> None:
         self.transformed = table.format["type"] == "custom"
         if not self.transformed:
             table = table.select_columns(list(columns.features or table.column_names)).with_format("numpy")
@@ -75,8 +75,8 @@ class DatasetReader:
     def __getstate__(self) -> dict[str, Any]:
         # A host needs the source files of the user's classes before it can unpickle the datasets.
         code = Sources(self.code)
-        for kind in dict.fromkeys(type(part) for dataset in self.datasets for part in _parts(dataset)):
-            code.update(of_object(kind).sources() if kind is not HubRows else {})
+        for kind in dict.fromkeys(type(part) for dataset in self.datasets for part in _walk_datasets(dataset)):
+            code.update(of_object(kind).collect_sources() if kind is not HubRows else {})
         return {"_code": code, **vars(self), "code": {}}  # Entries are unpickled in this order.
 
     def add(self, dataset: Any, targets: Array) -> dict[str, Array]:
@@ -93,7 +93,7 @@ class DatasetReader:
         if not self.uses_global_generators:
             yield
             return
-        with lent(), no_unseeded():
+        with borrowed_generators(), no_unseeded():
             yield
 
     def read(self, row: int, key: int, *, training: bool) -> Array:
@@ -131,7 +131,9 @@ class DatasetReader:
         return number, row - self.starts[number]
 
 
-def numbered(found: Any, columns: Columns, owner: str | None, source: str) -> tuple[GivenArrays, DatasetReader]:
+def index_datasets(
+    found: Any, columns: ColumnNames, owner: str | None, source: str
+) -> tuple[GivenArrays, DatasetReader]:
     """Return the targets and row numbers of a user's datasets, and the reader of those rows.
 
     Parameters
@@ -159,11 +161,11 @@ def numbered(found: Any, columns: Columns, owner: str | None, source: str) -> tu
             raise InvalidPluginError(f"the Dataset {type(value).__name__} is empty")
         return _add_hub(reader, value, columns, owner) if is_hub(value) else _add_items(reader, value, columns, owner)
 
-    arrays = given(replaced(found), Columns(), owner or CLIENT)
+    arrays = convert_dataset(replaced(found), ColumnNames(), owner or CLIENT)
     return replace(arrays, natural=arrays.natural or columns.client is not None), reader
 
 
-def _add_hub(reader: DatasetReader, table: Any, columns: Columns, owner: str | None) -> dict[str, Array]:
+def _add_hub(reader: DatasetReader, table: Any, columns: ColumnNames, owner: str | None) -> dict[str, Array]:
     client = columns.client or owner
     if reader.datasets and client not in table.column_names:  # A test split needs no client IDs.
         client = None
@@ -187,8 +189,8 @@ def _add_hub(reader: DatasetReader, table: Any, columns: Columns, owner: str | N
     return arrays if client is None else arrays | {owner or CLIENT: np.asarray(read[client])}
 
 
-def _add_items(reader: DatasetReader, dataset: Any, columns: Columns, owner: str | None) -> dict[str, Array]:
-    if columns != Columns():
+def _add_items(reader: DatasetReader, dataset: Any, columns: ColumnNames, owner: str | None) -> dict[str, Array]:
+    if columns != ColumnNames():
         raise InvalidPluginError("`label`, `features` and `client` name columns, and a Dataset has none; remove them")
     targets = _find_per_item_attribute(dataset, "targets")
     if targets is None:
@@ -221,13 +223,13 @@ def _find_per_item_attribute(dataset: Any, name: str) -> Array | None:
     return None
 
 
-def _parts(dataset: Any) -> Iterator[Any]:
+def _walk_datasets(dataset: Any) -> Iterator[Any]:
     """Yield a dataset and the datasets that it wraps."""
     yield dataset
     held = getattr(dataset, "__dict__", {})
     for inner in (held.get("dataset"), *(many if isinstance(many := held.get("datasets"), list) else ())):
         if is_items(inner):
-            yield from _parts(inner)
+            yield from _walk_datasets(inner)
 
 
 def _same_target(found: Array, expected: Array) -> bool:

@@ -14,7 +14,7 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
-from fedsim.data.partitioned import Partitioned, apart
+from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import (
@@ -29,8 +29,8 @@ from fedsim.data.reading.arrays import (
     scale_problems,
 )
 from fedsim.data.reading.contents import first_broken, like_bytes
-from fedsim.data.reading.headers import UNREADABLE, headers
-from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.reading.headers import UNREADABLE, read_array_headers
+from fedsim.data.reading.normalise import Normalise, normalize_data
 from fedsim.data.reading.targets import drop_masked_labels, no_target
 
 
@@ -75,7 +75,7 @@ class Npz:
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if the file is missing or damaged, and for each invalid array."""
         wrong = list(self._header_problems(folder))
-        yield from wrong or _broken(place_of(self.path, folder))
+        yield from wrong or _find_nonfinite_arrays(place_of(self.path, folder))
 
     def _header_problems(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield the problems that the headers of the arrays show."""
@@ -90,7 +90,7 @@ class Npz:
 
     def _array_problems(self, path: Path) -> Iterator[tuple[str, str]]:
         try:
-            found = headers(path)
+            found = read_array_headers(path)
         except UNREADABLE as error:
             yield "path", f"{path} cannot be read: {error}"
             return
@@ -107,7 +107,7 @@ class Npz:
         if not path.is_file() or not is_zipfile(path) or self.layout is not None:
             return
         try:
-            found = headers(path)
+            found = read_array_headers(path)
         except UNREADABLE:  # `problems_in` reports it.
             return
         for name in ("x", "x_test"):
@@ -122,7 +122,7 @@ class Npz:
         if self.divide_by is not None or self.normalise is not None or any(self._header_problems(folder)):
             return
         path = place_of(self.path, folder)
-        for name, held in headers(path).items():
+        for name, held in read_array_headers(path).items():
             if name in ("x", "x_test") and not (tokens and held.dtype == np.int64) and like_bytes(path, name):
                 text = f"{path}: {name} holds whole numbers from 0 to 255 ({held.dtype}), as images do: write"
                 yield "divide_by", f"{text} `divide_by: 255` to train on [0, 1], or `divide_by: 1` to leave them so"
@@ -150,12 +150,12 @@ class Npz:
             seed=seed,
             tokens=self.normalise is None,
         )
-        return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
 
-def _broken(path: Path) -> Iterator[tuple[str, str]]:
+def _find_nonfinite_arrays(path: Path) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for each array with a value that is not a finite float32."""
-    for name in headers(path):
+    for name in read_array_headers(path):
         found = first_broken(path, name) if name in ("x", "y", "x_test", "y_test") else None
         if found is not None:
             text = no_target(name, *found) if name.startswith("y") else not_finite(name, found[0])

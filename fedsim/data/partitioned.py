@@ -12,7 +12,7 @@ from fedsim.core import Examples, ScenarioError
 from fedsim.core.data import Answers, Inputs
 from fedsim.core.input_fields import InputFields
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import NOBODY, Ints, group
+from fedsim.data.partitions.assignment import NOBODY, Ints, group_by_owner
 from fedsim.data.partitions.config import Dealing
 
 Features = npt.NDArray[np.float32] | npt.NDArray[np.uint8] | npt.NDArray[np.int64]
@@ -101,7 +101,7 @@ class Partitioned:
     def take(self, index: Ints) -> Examples:
         """Return some rows of the pool in new arrays, scaled and normalized."""
         x = _cast_inputs(self.x[index], self.divisor)
-        return Examples(standardised(x, self.mean, self.std), self.y[index])
+        return Examples(standardize(x, self.mean, self.std), self.y[index])
 
     @property
     def own_test(self) -> Partitioned | None:
@@ -122,7 +122,7 @@ class Partitioned:
         return counts if clients is None else counts[clients]
 
 
-def pool(
+def build_partitioned(
     x: Features,
     y: Answers,
     owners: Ints,
@@ -137,7 +137,7 @@ def pool(
 
     If `test` is None, the rows that are not in `train` form the test set. The result's arrays are read-only.
     """
-    order, offsets = group(owners, clients)
+    order, offsets = group_by_owner(owners, clients)
     if train is not None:
         order = train[order]
     if test is None:
@@ -164,12 +164,14 @@ def partition_pool(
     test: tuple[Features, Answers] | None = None,
     divisor: float = 1.0,
 ) -> Partitioned:
-    """Divide the `train` rows (default: all) among the clients with a partition; see `pool` for the rest."""
+    """Divide the `train` rows (default: all) among the clients with a partition; see `build_partitioned`."""
     rows = np.arange(len(y)) if train is None else train
     labels: Any = y if train is None else y[train]
     owners = partition.owners(labels, clients, seed)
     seen = partition.relabelled(labels, owners, clients, seed)
-    if test is None:  # Not left to `pool`, because training examples without an owner must not become test examples.
+    if (
+        test is None
+    ):  # Not left to `build_partitioned`, because training examples without an owner must not become test examples.
         held_out = np.ones(len(y), bool)
         held_out[rows] = False
         test = x[held_out], y[held_out]
@@ -179,7 +181,7 @@ def partition_pool(
     used = owners != NOBODY
     if not used.all():
         train, owners = rows[used], owners[used]
-    return pool(x, y, owners, clients, classes, train=train, test=test, divisor=divisor)
+    return build_partitioned(x, y, owners, clients, classes, train=train, test=test, divisor=divisor)
 
 
 def hold_out(labels: Ints, fraction: float, seed: int) -> Ints:
@@ -198,7 +200,7 @@ def hold_out(labels: Ints, fraction: float, seed: int) -> Ints:
     return np.sort(order[kept])
 
 
-def apart(data: Partitioned, fraction: float | None, seed: int) -> Partitioned:
+def hold_out_per_client(data: Partitioned, fraction: float | None, seed: int) -> Partitioned:
     """Hold out floor(n_i * fraction) of each client's examples as its own test set. None leaves the data unchanged.
 
     Raises
@@ -250,7 +252,7 @@ def hold_out_within(owners: Ints, fraction: float, seed: int, key: str = "test_f
     return np.sort(order[kept])
 
 
-def standardised(x: Inputs, mean: npt.NDArray[np.float32] | None, std: npt.NDArray[np.float32] | None) -> Inputs:
+def standardize(x: Inputs, mean: npt.NDArray[np.float32] | None, std: npt.NDArray[np.float32] | None) -> Inputs:
     """Return (x - mean) / std in float32, or x itself if `mean` or `std` is None."""
     return x if mean is None or std is None else (x - mean) / std
 

@@ -31,7 +31,7 @@ def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    order = _order(summary)
+    order = _sort_clients(summary)
     bars = min(len(order), _MOST_BARS)
     edges = np.linspace(0, len(order), bars + 1).round().astype(np.int64)
     shares = np.add.reduceat(summary.shares[order], edges[:-1]) / np.diff(edges)[:, None]
@@ -74,7 +74,7 @@ def draw(summary: DataSummary, title: str, subtitle: str) -> bytes:
     return file.getvalue()
 
 
-def _order(summary: DataSummary) -> npt.NDArray[np.int64]:
+def _sort_clients(summary: DataSummary) -> npt.NDArray[np.int64]:
     """Sort the clients by their most frequent label, and then by descending share of that label."""
     shares = summary.shares
     return np.lexsort((-shares.max(axis=1), shares.argmax(axis=1)))

@@ -18,23 +18,30 @@ from annotated_types import Ge, Gt, Lt, MinLen
 from fedsim.core import ClientData, ScenarioError
 from fedsim.core.config.accepted import is_accepted
 from fedsim.core.config.plain import LATER
-from fedsim.data.lazy import Reader, with_reader
-from fedsim.data.lazy_datasets import numbered
-from fedsim.data.partitioned import Partitioned, apart, split_own_test
+from fedsim.data.lazy import ExampleReader, with_reader
+from fedsim.data.lazy_datasets import index_datasets
+from fedsim.data.partitioned import Partitioned, hold_out_per_client, split_own_test
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.quadratic import QuadraticData
 from fedsim.data.reading.arrays import Layout, channels_first, partition_arrays
-from fedsim.data.reading.conversion import ARRAYS, GivenArrays, given
+from fedsim.data.reading.conversion import ARRAYS, GivenArrays, convert_dataset
 from fedsim.data.reading.dict_inputs import is_dict_of_inputs, pack_dict_inputs
-from fedsim.data.reading.frames import CLIENT, Columns
-from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.reading.frames import CLIENT, ColumnNames
+from fedsim.data.reading.normalise import Normalise, normalize_data
 from fedsim.data.reading.targets import drop_masked_labels
 from fedsim.data.seeded_rows import SeededRows
 from fedsim.plugins.content_hash import is_array, is_dataset, is_frame
 from fedsim.plugins.errors import InvalidPluginError, running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig, made, options_of, refuse, takes_any_keyword
+from fedsim.plugins.extension_point import (
+    ExtensionPoint,
+    PluginConfig,
+    build_mismatch_error,
+    build_plugin_config,
+    options_of,
+    takes_any_keyword,
+)
 from fedsim.plugins.reference import PluginRef
 
 GIVEN = ("seed", "folder", "clients", "test_fraction")
@@ -82,7 +89,7 @@ class CustomData(ABC):
         return self.clients
 
     @abstractmethod
-    def found(self, seed: int, folder: str) -> Any:
+    def call_user_code(self, seed: int, folder: str) -> Any:
         """Call the user's code and return its result."""
 
     def load(self, seed: int, folder: str = ".") -> ClientData:
@@ -91,11 +98,11 @@ class CustomData(ABC):
         with running_user_code(
             str(self.plugin_ref.text), seed
         ):  # A Dataset also runs user code while its items are read.
-            data = to_client_data(self, self.plugin_ref, self.found(seed, folder), seed)
+            data = to_client_data(self, self.plugin_ref, self.call_user_code(seed, folder), seed)
             idle = np.flatnonzero(np.asarray(data.num_examples) == 0)
         if len(idle) and not is_accepted():
             text = f"client {idle[0]} has no examples to train on; leave it out"
-            raise ScenarioError(f"data.dataset: {_source(self.plugin_ref)}: {text}")
+            raise ScenarioError(f"data.dataset: {_describe_source(self.plugin_ref)}: {text}")
         return data
 
 
@@ -106,25 +113,25 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, found: Any, seed: 
     ------
     ScenarioError : the result holds no examples, its arrays are inconsistent, or the section's keys do not fit it.
     """
-    source = _source(plugin_ref)
+    source = _describe_source(plugin_ref)
     if hasattr(found, "rows") and hasattr(found, "num_clients"):
         lacking = [name for name in OWN if not hasattr(found, name)]
         if lacking:
             text = f"is client data without {' and '.join(lacking)}; see fedsim.core.ClientData"
             raise ScenarioError(f"data.dataset: {source}: {text}")
         return _make_rows_reproducible(_own_clients(config, plugin_ref, found), plugin_ref, seed)
-    columns = Columns(**{name: _get_setting(config, name) for name in COLUMNS})
+    columns = ColumnNames(**{name: _get_setting(config, name) for name in COLUMNS})
     owner = config.partition.column if isinstance(config.partition, Natural) else None
     try:
         if _get_setting(config, "lazy"):
-            rows, reader = numbered(found, columns, owner, f"data.dataset: {source}")
-            return _partition_lazy_data(config, source, rows, replace(reader, code=plugin_ref.sources()), seed)
+            rows, reader = index_datasets(found, columns, owner, f"data.dataset: {source}")
+            return _partition_lazy_data(config, source, rows, replace(reader, code=plugin_ref.collect_sources()), seed)
         found, input_fields = pack_dict_inputs(found, columns)
         if input_fields is not None:
             return replace(_partition_dict_inputs(config, source, found, owner, seed), input_fields=input_fields)
-        examples = given(found, columns, owner or CLIENT)
+        examples = convert_dataset(found, columns, owner or CLIENT)
         examples = replace(examples, arrays=channels_first(examples.arrays, _get_setting(config, "layout")))
-        return normalised(_partition_examples(config, source, examples, seed), config.normalise)
+        return normalize_data(_partition_examples(config, source, examples, seed), config.normalise)
     except InvalidPluginError as error:
         place = "" if plugin_ref.place == str(plugin_ref.text) else f"{plugin_ref.place}: "
         raise ScenarioError(f"data.dataset: {plugin_ref.text}: {place}{error}") from error
@@ -138,10 +145,12 @@ def _partition_dict_inputs(config: CustomData, source: str, packed: Any, owner: 
     for key in ("divide_by", "normalise", "layout"):
         if _get_setting(config, key) is not None:
             raise ScenarioError(f"data.{key}: cannot be applied to inputs that are a dict; prepare them in {source}")
-    return _partition_examples(config, source, given(packed, Columns(), owner or CLIENT), seed)
+    return _partition_examples(config, source, convert_dataset(packed, ColumnNames(), owner or CLIENT), seed)
 
 
-def _partition_lazy_data(config: CustomData, source: str, rows: GivenArrays, reader: Reader, seed: int) -> ClientData:
+def _partition_lazy_data(
+    config: CustomData, source: str, rows: GivenArrays, reader: ExampleReader, seed: int
+) -> ClientData:
     """Partition row numbers, which must not be scaled, and attach the reader of the features."""
     partitioned = _partition_examples(replace(config, divide_by=None, normalise=None), source, rows, seed)
     last = _get_setting(config, "layout") == "channels_last"
@@ -156,7 +165,7 @@ def _make_rows_reproducible(data: ClientData, plugin_ref: PluginRef, seed: int) 
         return data
     seeded = SeededRows(data, seed)
     if not is_accepted():
-        seeded.check_repeatable(_source(plugin_ref))
+        seeded.check_repeatable(_describe_source(plugin_ref))
     return seeded
 
 
@@ -196,7 +205,7 @@ def _own_clients(config: CustomData, plugin_ref: PluginRef, found: ClientData) -
     if not isinstance(found, Partitioned):
         text = f"applies only to arrays, but {plugin_ref.text} returns ClientData; leave it out"
         raise ScenarioError(f"data.normalise: {text}")
-    return normalised(found, config.normalise)
+    return normalize_data(found, config.normalise)
 
 
 def _get_option_names(config: CustomData) -> set[str]:
@@ -204,7 +213,7 @@ def _get_option_names(config: CustomData) -> set[str]:
     return {option.name for option in getattr(config, "passed", ())}
 
 
-def _source(plugin_ref: PluginRef) -> str:
+def _describe_source(plugin_ref: PluginRef) -> str:
     """Return the name of the dataset in messages: its reference and the line that defines it."""
     text = str(plugin_ref.text)
     return text if plugin_ref.place == text else f"{text} ({plugin_ref.place})"
@@ -245,7 +254,7 @@ def _partition_examples(config: CustomData, source: str, one: GivenArrays, seed:
     )
     if marks is not None:
         return split_own_test(pooled, ~marks[pooled.order])  # The mask is indexed by row of the pool.
-    return apart(pooled, config.test_per_client, seed)
+    return hold_out_per_client(pooled, config.test_per_client, seed)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -255,7 +264,7 @@ class _KeywordData(CustomData):
     lazy: bool = field(default=False, metadata={"internal": True})
 
 
-def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class of `data: {dataset: ...}` for a user's function, class or examples."""
     target = plugin_ref.target
     whole = is_dataset(target) or isinstance(target, Mapping | list | tuple) or not callable(target)
@@ -266,13 +275,13 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         # A Dataset is read item by item, so fedsim does not call its `load` method.
         loads = isinstance(target, type) and not (hasattr(target, "__getitem__") and hasattr(target, "__len__"))
         method = inspect.getattr_static(target, "load", None) if loads else None
-        if inspect.isfunction(method) and _arguments(method, dict.fromkeys(GIVEN), None) is None:
+        if inspect.isfunction(method) and _find_load_arguments(method, dict.fromkeys(GIVEN), None) is None:
             text = f"has load{inspect.signature(method)}; it may take {', '.join(GIVEN)}"
-            raise refuse(extension_point, plugin_ref, text)
+            raise build_mismatch_error(extension_point, plugin_ref, text)
     elif is_dataset(target) or isinstance(target, Mapping | list | tuple) or hasattr(target, "rows"):
         options, named = (), frozenset()
     else:
-        raise refuse(extension_point, plugin_ref)
+        raise build_mismatch_error(extension_point, plugin_ref)
 
     def found(self: Any, seed: int, folder: str) -> Any:
         given = {"seed": seed, "folder": folder, "clients": self.clients, "test_fraction": self.test_fraction}
@@ -283,7 +292,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
             return made_of
         load = getattr(made_of, "load", None)
         if callable(load):
-            values, by_name = _arguments(load, given) or ((), {})
+            values, by_name = _find_load_arguments(load, given) or ((), {})
             return load(*values, **by_name)
         if isinstance(target, type) and callable(made_of):
             return made_of()
@@ -292,7 +301,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
             return {k: v for k, v in given.items() if v is not None and (k != "test" or np.ndim(v))}
         return made_of
 
-    return made(
+    return build_plugin_config(
         extension_point,
         plugin_ref,
         "dataset",
@@ -303,7 +312,9 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     )
 
 
-def _arguments(load: Any, given: Mapping[str, Any], *own: None) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+def _find_load_arguments(
+    load: Any, given: Mapping[str, Any], *own: None
+) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
     """Return the positional and keyword arguments for a `load` method, or None if its signature does not fit.
 
     The method gets the values that it names. If its parameters have other names, it gets the seed and the folder.
@@ -317,30 +328,33 @@ def _arguments(load: Any, given: Mapping[str, Any], *own: None) -> tuple[tuple[A
     return None
 
 
-def takes(value: Any) -> bool:
+def holds_examples(value: Any) -> bool:
     """Return whether a Python value holds examples: arrays, tables or datasets, pooled or per client."""
     if isinstance(value, list):
         return (
             bool(value)
             and all(isinstance(part, Mapping | tuple) or is_dataset(part) for part in value)
-            and (all(map(takes, value)))
+            and (all(map(holds_examples, value)))
         )
     if isinstance(value, tuple):
         if len(value) in (2, 4) and all(map(is_dict_of_inputs, value[::2])):
             return True
         return len(value) in (2, 4) and (
-            all(is_array(part) or is_frame(part) for part in value) or (len(value) == 2 and all(map(takes, value)))
+            all(is_array(part) or is_frame(part) for part in value)
+            or (len(value) == 2 and all(map(holds_examples, value)))
         )
     if isinstance(value, Mapping):
         holds_arrays = {"x", "y"} <= {*value} or "input_ids" in value
-        return "dataset" not in value and (holds_arrays or ("train" in value and takes(value["train"])))
+        return "dataset" not in value and (holds_arrays or ("train" in value and holds_examples(value["train"])))
     return is_dataset(value)
 
 
-def beside(value: Any) -> tuple[str, ...]:
+def get_partitioning_keys(value: Any) -> tuple[str, ...]:
     """Return the partitioning keys that stay in effect when examples without client IDs replace the section."""
     return (
-        () if _has_clients(value) or not takes(value) else ("clients", "partition", "test_fraction", "test_per_client")
+        ()
+        if _has_clients(value) or not holds_examples(value)
+        else ("clients", "partition", "test_fraction", "test_per_client")
     )
 
 
@@ -354,8 +368,8 @@ def _has_clients(value: Any) -> bool:
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.datasets",
     "a dataset: examples, or a function, class or dataclass that gives them",
-    config,
-    takes,
-    beside,
+    build_config_class,
+    holds_examples,
+    get_partitioning_keys,
 )
 """The extension point of `data: {dataset: ...}`."""

@@ -17,8 +17,8 @@ import numpy.typing as npt
 from fedsim.core import ClientData, Examples, ScenarioError, rng
 from fedsim.plugins.content_hash import as_array
 from fedsim.plugins.errors import format_error
-from fedsim.plugins.randomness import UnseededError, generator_states, keyed, no_unseeded
-from fedsim.plugins.reference import carried
+from fedsim.plugins.randomness import UnseededError, generator_states, no_unseeded, seeded_from_key
+from fedsim.plugins.reference import attach_sources
 
 Integers = npt.NDArray[np.int64]
 _CHECKED = 16
@@ -43,17 +43,17 @@ class SeededRows:
 
     def __getstate__(self) -> dict[str, Any]:
         # A host needs the source of the user's class before it can unpickle the data.
-        return {**vars(self), "_data": carried(self._data)}
+        return {**vars(self), "_data": attach_sources(self._data)}
 
     def rows(self, clients: Integers, positions: Integers) -> Examples:
         """Return examples as `ClientData.rows` does. Each example always gets the same random draws."""
         examples, drew = self._gather(clients, positions)
         if not drew:
             return examples
-        x, y = _copied(examples)
+        x, y = _copy_examples(examples)
         for (row, column), position in np.ndenumerate(positions):
-            with keyed(self._key, 1, int(clients[row]), int(position)):
-                one = self._rows(clients[row : row + 1], np.array([[position]]))
+            with seeded_from_key(self._key, 1, int(clients[row]), int(position)):
+                one = self._call_rows(clients[row : row + 1], np.array([[position]]))
             x[row, column], y[row, column] = one.x[0, 0], one.y[0, 0]
         return Examples(x, y)
 
@@ -65,23 +65,23 @@ class SeededRows:
         examples, drew = self._gather(clients, positions.reshape(len(clients), -1))
         if not drew:
             return examples
-        (x, y), width = _copied(examples), positions.shape[2]
+        (x, y), width = _copy_examples(examples), positions.shape[2]
         for row, step in np.argwhere(sizes).tolist():
             size = sizes[row, step]
-            with keyed(self._key, 2, round, int(clients[row]), first + step):
-                batch = self._rows(clients[row : row + 1], positions[row, step, :size][None])
+            with seeded_from_key(self._key, 2, round, int(clients[row]), first + step):
+                batch = self._call_rows(clients[row : row + 1], positions[row, step, :size][None])
             padded, columns = np.minimum(np.arange(width), size - 1), slice(step * width, (step + 1) * width)
             x[row, columns], y[row, columns] = batch.x[0, padded], batch.y[0, padded]
         return Examples(x, y)
 
-    def _rows(self, clients: Integers, positions: Integers) -> Examples:
+    def _call_rows(self, clients: Integers, positions: Integers) -> Examples:
         return _as_examples(self._data.rows(clients, positions), "rows()")
 
     def _gather(self, clients: Integers, positions: Integers) -> tuple[Examples, bool]:
         """Call `rows()` once, and return the examples and whether it used a global generator."""
-        with keyed(self._key, 0):
+        with seeded_from_key(self._key, 0):
             before = generator_states()
-            examples = self._rows(clients, positions)
+            examples = self._call_rows(clients, positions)
             return examples, generator_states() != before
 
     def check_repeatable(self, source: str) -> None:
@@ -129,7 +129,7 @@ def _as_examples(value: Any, name: str) -> Examples:
     return Examples(x, y)
 
 
-def _copied(examples: Examples) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
+def _copy_examples(examples: Examples) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
     return np.array(examples.x), np.array(examples.y)
 
 

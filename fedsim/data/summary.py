@@ -73,7 +73,7 @@ class DataSummary:
         return distance
 
 
-def summarise(data: ClientData) -> DataSummary:
+def summarize_labels(data: ClientData) -> DataSummary:
     """Count the labels of every client, or of 1,000 evenly spaced clients if the data is generated on demand."""
     everyone = np.arange(data.num_clients)
     if not isinstance(data, SyntheticData):

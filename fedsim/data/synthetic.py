@@ -14,7 +14,7 @@ from annotated_types import Ge
 
 from fedsim.core import Examples
 from fedsim.core.rng import bits, digest, uniforms
-from fedsim.data.partitioned import Partitioned, pool
+from fedsim.data.partitioned import Partitioned, build_partitioned
 from fedsim.data.partitions.assignment import Ints
 
 Floats = npt.NDArray[np.float64]
@@ -93,11 +93,11 @@ class Synthetic:
 
     def load(self, seed: int, folder: str = ".") -> SyntheticData | Partitioned:
         """Return the data: in memory if it is small, and generated on demand otherwise. The values are the same."""
-        counts = _sizes(self, seed)
+        counts = _draw_client_sizes(self, seed)
         data = SyntheticData(self, seed, counts, _test_split(self, seed))
         counts.setflags(write=False)
         held = int(counts.sum()) * (4 * self.dimension + 8)
-        return materialise(data) if held <= _HELD_BYTES else data
+        return materialize(data) if held <= _HELD_BYTES else data
 
 
 @dataclass(frozen=True)
@@ -157,33 +157,35 @@ class SyntheticData:
         """
         ids = np.arange(self.num_clients) if clients is None else clients
         counts = np.zeros((len(ids), self.num_classes), np.int64)
-        for places, positions, mask in _blocks(self.num_examples[ids]):
+        for places, positions, mask in _iterate_blocks(self.num_examples[ids]):
             y = _generate_examples(self.law, self.seed, ids[places], positions).y
             flat = (np.arange(len(places))[:, None] * self.num_classes + y)[mask]
             counts[places] += np.bincount(flat, minlength=len(places) * self.num_classes).reshape(len(places), -1)
         return counts
 
 
-def materialise(data: SyntheticData) -> Partitioned:
+def materialize(data: SyntheticData) -> Partitioned:
     """Return the same data with every example held in memory."""
     counts, total = data.num_examples, int(data.num_examples.sum())
     starts = np.cumsum(counts) - counts
     x = np.empty((total, data.law.dimension), np.float32)
     y = np.empty(total, np.int64)
-    for places, positions, mask in _blocks(counts):
+    for places, positions, mask in _iterate_blocks(counts):
         rows = _generate_examples(data.law, data.seed, places, positions)
         index = (starts[places][:, None] + positions)[mask]
         x[index], y[index] = rows.x[mask], rows.y[mask]
     owners = np.repeat(np.arange(data.num_clients), counts)
     assert data.test is not None
-    return pool(x, y, owners, data.num_clients, data.num_classes, test=(data.test.x, data.test.y))
+    return build_partitioned(x, y, owners, data.num_clients, data.num_classes, test=(data.test.x, data.test.y))
 
 
-def _sizes(law: Synthetic, seed: int) -> Ints:
+def _draw_client_sizes(law: Synthetic, seed: int) -> Ints:
     """Return the clients' sizes (N,). The size of client i depends only on (seed, i)."""
     if not isinstance(law.examples, Lognormal):
         return np.full(law.clients, law.examples, np.int64)
-    z = _quantiles()[(uniforms(digest(seed, "synthetic.size"), np.arange(law.clients)) * 2**16).astype(np.int64)]
+    z = _compute_normal_quantiles()[
+        (uniforms(digest(seed, "synthetic.size"), np.arange(law.clients)) * 2**16).astype(np.int64)
+    ]
     return np.floor(np.exp(law.examples.mean + law.examples.sigma * z)).astype(np.int64) + law.examples.min
 
 
@@ -210,7 +212,7 @@ def _generate_examples(
     for start in range(0, len(clients), step):
         part = slice(start, start + step)
         means, models = _draw_client_models(law, seed, clients[part])
-        _fill(law, key, clients[part], positions[part], means, models, x[part], y[part])
+        _fill_block(law, key, clients[part], positions[part], means, models, x[part], y[part])
     return Examples(x, y)
 
 
@@ -227,7 +229,7 @@ def _draw_client_models(law: Synthetic, seed: int, clients: Ints) -> tuple[Float
     return means, models.reshape(len(clients), law.dimension + 1, law.classes)
 
 
-def _fill(
+def _fill_block(
     law: Synthetic,
     key: int,
     clients: Ints,
@@ -254,18 +256,18 @@ def _draw_normals(key: int, at: Any, size: int) -> Floats:
     coordinates = [np.asarray(c)[..., None] for c in (at if isinstance(at, tuple) else (at,))]
     words = bits(key, *coordinates, np.arange(-(-size // 4)))
     quarters = np.ascontiguousarray(words).view(np.uint16)  # Each 64-bit word gives four draws.
-    return _quantiles()[quarters[..., :size]]
+    return _compute_normal_quantiles()[quarters[..., :size]]
 
 
 @cache
-def _quantiles() -> Floats:
+def _compute_normal_quantiles() -> Floats:
     """Return the 2**16 midpoint quantiles of N(0, 1), as float32 values so that every machine has the same."""
     upper = [NormalDist().inv_cdf((k + 0.5) / 2**16) for k in range(2**15, 2**16)]
     half = np.array(upper, dtype=np.float32).astype(np.float64)
     return np.concatenate([-half[::-1], half])
 
 
-def _blocks(counts: Ints) -> Iterator[tuple[Ints, Ints, npt.NDArray[np.bool_]]]:
+def _iterate_blocks(counts: Ints) -> Iterator[tuple[Ints, Ints, npt.NDArray[np.bool_]]]:
     """Yield blocks that cover all examples, smallest clients first: (clients (C,), positions (C, B), mask (C, B))."""
     order = np.argsort(counts, kind="stable")
     start = 0

@@ -13,20 +13,20 @@ from annotated_types import Ge, Gt, Len, Lt, MinLen
 
 from fedsim.core import Examples, ScenarioError
 from fedsim.core.config.accepted import began_in_old_release, is_accepted
-from fedsim.core.config.inputs import InputFile, InputPath, content, place_of
+from fedsim.core.config.inputs import InputFile, InputPath, hash_input, place_of
 from fedsim.core.config.plain import LATER
-from fedsim.data.partitioned import Partitioned, apart
+from fedsim.data.partitioned import Partitioned, hold_out_per_client
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
 from fedsim.data.reading.arrays import partition_arrays
-from fedsim.data.reading.frames import CLIENT, Columns
-from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.reading.frames import CLIENT, ColumnNames
+from fedsim.data.reading.normalise import Normalise, normalize_data
 from fedsim.data.reading.table_0_2 import read_as_release_0_2
 from fedsim.data.reading.table_columns import (
     FEW_VALUES,
     ColumnError,
-    Label,
+    LabelColumn,
     LabelValue,
     Missing,
     ParsedTable,
@@ -34,7 +34,6 @@ from fedsim.data.reading.table_columns import (
     has_few_values,
     is_nearly_unique,
 )
-from fedsim.data.reading.table_columns import listed as listed
 from fedsim.data.reading.table_encoding import EncodedTable, encode
 from fedsim.data.reading.table_file import open_table
 from fedsim.data.reading.table_texts import attach_texts
@@ -168,7 +167,7 @@ class Table:
         """Read the files, and yield (key, message) if they cannot be used."""
         try:
             if not is_accepted():
-                self._parsed(folder)
+                self._parse_table(folder)
         except ColumnError as error:
             yield error.key, error.message
 
@@ -177,7 +176,7 @@ class Table:
         if self.divide_by is not None or self.normalise is not None or is_accepted():
             return
         try:
-            columns = [one.values[:1000] for one in self._parsed(folder).features if one.categories is None]
+            columns = [one.values[:1000] for one in self._parse_table(folder).features if one.categories is None]
         except ColumnError:  # `problems_in` reports it.
             return
         x = np.array(columns)
@@ -188,7 +187,7 @@ class Table:
     def warnings_in(self, folder: str, seed: int, answers: str | None = None) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for dropped columns and rows, and for likely mistakes. See `load` for the parameters."""
         with suppress(ScenarioError):  # Validation or the run reports it.
-            table = self._parsed(folder)
+            table = self._parse_table(folder)
             yield from table.warnings
             label = table.label
             if self.label is None:
@@ -201,11 +200,11 @@ class Table:
                     text = f"the {count:,} whole numbers in the column {label.name!r} are classes"
                     yield "label", f"{text}; for regression, set `task: {{loss: mse}}`"
             if label.texts is not None or answers != "numbers":  # Regression targets need not occur in training.
-                yield from (("label", text) for text in target_warnings(self._split(table, seed, folder, answers)))
+                yield from (("label", text) for text in target_warnings(self._split_rows(table, seed, folder, answers)))
 
     def used_columns(self, folder: str) -> tuple[tuple[str, ...], dict[str, str]]:
         """Return the names of the feature columns, and the reason for each column that is not used."""
-        table = self._parsed(folder)
+        table = self._parse_table(folder)
         return tuple(one.name for one in table.features), dict(table.dropped)
 
     def load(self, seed: int, folder: str = ".", answers: str | None = None) -> Partitioned:
@@ -224,10 +223,10 @@ class Table:
         """
         if began_in_old_release():
             return self._load_as_release_0_2(seed, folder)
-        table = self._parsed(folder)
+        table = self._parse_table(folder)
         if len(table.features) * table.num_main_rows > MAX_CACHED_CELLS:
             _last_parsed.clear()
-        split = self._split(table, seed, folder, answers)
+        split = self._split_rows(table, seed, folder, answers)
         ids = None
         if table.client is not None and table.client.texts is not None:
             ids = tuple(table.client.texts[int(index)] for index in np.unique(table.client.values))
@@ -242,13 +241,13 @@ class Table:
             array.setflags(write=False)
         data = replace(split, x=x[: table.num_main_rows], test=test, divisor=divisor)
         encoded = EncodedTable(**vars(data), label=table.label.name, encodings=encodings, client_ids=ids)
-        return normalised(encoded, self.normalise)
+        return normalize_data(encoded, self.normalise)
 
     @property
     def _named_features(self) -> tuple[str, ...]:
         return () if self.features is None or self.features == "all" else tuple(self.features)
 
-    def _parsed(self, folder: str) -> ParsedTable:
+    def _parse_table(self, folder: str) -> ParsedTable:
         """Return the parsed table. Raise ColumnError for any problem."""
         given = {"path": self.path, "test_path": self.test_path}
         paths = {key: place_of(path, folder) for key, path in given.items() if path is not None}
@@ -259,7 +258,7 @@ class Table:
         dialect = Dialect(self.encoding, self.delimiter, self.sheet, tuple(self.columns) or None)
         features = self._named_features or self.features
         options = (self.label, self.client, features, self.missing, self.rename_labels or {}, self.text_columns)
-        hashes = [content(InputFile(("data", key), "", path)).sha256 for key, path in paths.items()]
+        hashes = [hash_input(InputFile(("data", key), "", path)).sha256 for key, path in paths.items()]
         identity = repr((paths, hashes, dialect, self.decimal, options, is_accepted()))
         table = _last_parsed.get(identity)
         if table is None:
@@ -273,7 +272,7 @@ class Table:
                 raise _column_error(error, paths["path"]) from None
         return table
 
-    def _split(self, table: ParsedTable, seed: int, folder: str, answers: str | None) -> Partitioned:
+    def _split_rows(self, table: ParsedTable, seed: int, folder: str, answers: str | None) -> Partitioned:
         """Split and partition the rows. Each example's only feature is its row index, because encoding comes later."""
         label, main = table.label, table.num_main_rows
         rows, y, texts = np.arange(len(label.values))[:, None], label.values, None
@@ -288,9 +287,9 @@ class Table:
         if self.label is None and self.client is None and getattr(self.partition, "by_label", False):
             advice = "use iid or quantity, or name a `client` column"
             raise ScenarioError(f"data.partition.kind: {self.partition.kind} needs a `label` column; {advice}")
-        return self._partition(arrays, seed, folder, numbers=numbers, texts=texts, divisor=1.0)
+        return self._partition_rows(arrays, seed, folder, numbers=numbers, texts=texts, divisor=1.0)
 
-    def _partition(self, arrays: dict[str, Any], seed: int, folder: str, **options: Any) -> Partitioned:
+    def _partition_rows(self, arrays: dict[str, Any], seed: int, folder: str, **options: Any) -> Partitioned:
         pooled = partition_arrays(
             arrays,
             str(place_of(self.path, folder)),
@@ -300,16 +299,16 @@ class Table:
             seed=seed,
             **options,
         )
-        return apart(pooled, self.test_per_client, seed)
+        return hold_out_per_client(pooled, self.test_per_client, seed)
 
     def _load_as_release_0_2(self, seed: int, folder: str) -> Partitioned:
-        columns = Columns(self.label, self._named_features or None, self.client)
+        columns = ColumnNames(self.label, self._named_features or None, self.client)
         arrays, numbers = read_as_release_0_2(place_of(self.path, folder), columns)
         texts = None
         if arrays["y"].dtype.kind == "U":
             texts, arrays["y"] = np.unique(arrays["y"], return_inverse=True)
-        data = self._partition(arrays, seed, folder, numbers=numbers, texts=texts, divisor=self.divide_by or 1.0)
-        return normalised(data, self.normalise)
+        data = self._partition_rows(arrays, seed, folder, numbers=numbers, texts=texts, divisor=self.divide_by or 1.0)
+        return normalize_data(data, self.normalise)
 
 
 class _ColumnNames(tuple[str, ...]):
@@ -321,7 +320,7 @@ class _ColumnNames(tuple[str, ...]):
         return self.table.used_columns(folder)
 
 
-def _is_regression(label: Label, answers: str | None) -> bool:
+def _is_regression(label: LabelColumn, answers: str | None) -> bool:
     """Return whether the label column holds regression targets."""
     if label.texts is not None:
         return False

@@ -15,7 +15,7 @@ from fedsim.core import ScenarioError
 from fedsim.core.config.accepted import began_in_old_release, is_accepted
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.windows import Ints, Windows, numbered
+from fedsim.data.reading.windows import Ints, Windows, encode_characters
 from fedsim.tabular.decoding import decode, read_bytes
 from fedsim.tabular.errors import ReadError
 
@@ -66,7 +66,7 @@ class Text:
         for key, message in self.problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
         path = place_of(self.path, folder)
-        parts, size = (self._ids if self._holds_ids else self._characters)(path)
+        parts, size = (self._read_token_ids if self._holds_ids else self._read_character_tokens)(path)
         if self.clients not in (None, len(parts)):
             raise ScenarioError(
                 f"data.clients: {self.clients} given, but {path} has {len(parts)} parts with {self.client!r} between "
@@ -78,7 +78,7 @@ class Text:
     def _holds_ids(self) -> bool:
         return self.path.lower().endswith(".npy")
 
-    def _characters(self, path: Path) -> tuple[list[Ints], int]:
+    def _read_character_tokens(self, path: Path) -> tuple[list[Ints], int]:
         """Return the tokens of each client, and the vocabulary size."""
         text = _read_text(path)
         if self.client is not None and self.client not in text and not is_accepted():
@@ -88,10 +88,10 @@ class Text:
         texts = [part for part in texts if part]
         if not texts:
             raise ScenarioError(f"data.path: {path} is empty")
-        tokens, size = numbered(texts)
-        return tokens if self.client else self._shared(tokens[0]), size
+        tokens, size = encode_characters(texts)
+        return tokens if self.client else self._split_evenly(tokens[0]), size
 
-    def _ids(self, path: Path) -> tuple[list[Ints], int]:
+    def _read_token_ids(self, path: Path) -> tuple[list[Ints], int]:
         try:
             ids: npt.NDArray[Any] = np.load(path, allow_pickle=False)
         except (OSError, ValueError, EOFError) as error:
@@ -101,9 +101,9 @@ class Text:
             raise ScenarioError(f"data.path: {path} should hold token ids, whole numbers of shape (n,), got {got}")
         if ids.min() < 0:
             raise ScenarioError(f"data.path: {path}: token ids start at 0, but the smallest is {ids.min()}")
-        return self._shared(ids.astype(np.int64)), int(ids.max()) + 1
+        return self._split_evenly(ids.astype(np.int64)), int(ids.max()) + 1
 
-    def _shared(self, tokens: Ints) -> list[Ints]:
+    def _split_evenly(self, tokens: Ints) -> list[Ints]:
         """Return parts of the same length, to within one token."""
         assert self.clients is not None, "`problems` requires it"
         ends = np.arange(1, self.clients) * len(tokens) // self.clients

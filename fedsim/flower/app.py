@@ -38,8 +38,8 @@ def apps(folder: Path) -> tuple[ServerApp, ClientApp]:
         _run(_load_scenario(folder, *_read_run_config(context)), grid, context)
 
     return server_app, NodeApp(
-        lambda context: _host(folder, *_read_run_config(context)),
-        lambda context: _experiment(folder, *_read_run_config(context)).inputs,
+        lambda context: _create_host(folder, *_read_run_config(context)),
+        lambda context: _load_experiment(folder, *_read_run_config(context)).inputs,
     )
 
 
@@ -58,13 +58,13 @@ def _load_scenario(folder: Path, name: str, overrides: str) -> Scenario:
 
 
 @lru_cache(maxsize=1)
-def _experiment(folder: Path, name: str, overrides: str) -> Experiment:
+def _load_experiment(folder: Path, name: str, overrides: str) -> Experiment:
     return build(_load_scenario(folder, name, overrides))
 
 
 @lru_cache(maxsize=1)
-def _host(folder: Path, name: str, overrides: str) -> Host:
-    experiment = _experiment(folder, name, overrides)
+def _create_host(folder: Path, name: str, overrides: str) -> Host:
+    experiment = _load_experiment(folder, name, overrides)
     return Host(experiment.host_plan(), experiment.data, range(experiment.num_nodes))
 
 

@@ -138,18 +138,18 @@ class ServerSide(RuleStrategy):
     """A Flower strategy that applies a rule to the full models that clients return. See `strategy`."""
 
     def __init__(self, rule: Rule, population: Population, choose: Callable[[int], Ids], evaluation: FedAvg) -> None:
-        super().__init__(rule, population, self._connected, 1, variance=False)
+        super().__init__(rule, population, self._select_connected, 1, variance=False)
         self._choose, self._evaluation = choose, evaluation
         self._numbers: dict[int, int] = {}
         self._present: set[int] = set()
-        self._model: _Model | None = None
+        self._model: _ModelLayout | None = None
         self._node: Node | None = None
 
     def summary(self) -> None:
         """Log which rule this is."""
         log(INFO, "\t└──> fedsim's %s over %d clients", self.rule, self.population.num_clients)
 
-    def _connected(self, round: int) -> Ids:
+    def _select_connected(self, round: int) -> Ids:
         """Return a round's participants: the sampled clients that are connected."""
         return np.array([client for client in self._choose(round).tolist() if client in self._present], np.int64)
 
@@ -159,9 +159,9 @@ class ServerSide(RuleStrategy):
         """Ask the clients that take part to train, as FedAvg would."""
         self._update_connected(grid, wait=self._model is None)
         if self._model is None or server_round == 1:  # `start` may be called again, with other arrays
-            self._model = _Model.of(arrays)
+            self._model = _ModelLayout.from_arrays(arrays)
             self.layout, self.buffers = self._model.layout, self._model.layout.buffers.size
-            self.begin(self._model.flat(arrays))
+            self.begin(self._model.flatten(arrays))
             names = (DELTA,) if self.remember else ()
             size = self.layout.size
             # No training happens here, and `_ReceivedUpdates` has the only parts of a Trainer that a node uses.
@@ -240,14 +240,14 @@ def _number_of(grid: Grid, node: int, taken: Mapping[int, int], count: int) -> i
 
 
 @dataclass(frozen=True)
-class _Model:
+class _ModelLayout:
     """The layout of a model's arrays in one vector: trainable parameters first, then buffers."""
 
     layout: Layout
     dtypes: Mapping[str, np.dtype[Any]]
 
     @classmethod
-    def of(cls, record: ArrayRecord) -> _Model:
+    def from_arrays(cls, record: ArrayRecord) -> _ModelLayout:
         """Return the layout of a model."""
         held = {name: array.numpy() for name, array in record.items()}
         kept = {name: values for name, values in held.items() if name.rpartition(".")[2] in STATISTICS}
@@ -262,7 +262,7 @@ class _Model:
         layout, buffers = self.layout, self.layout.buffers
         return dict(zip(layout.names + buffers.names, layout.shapes + buffers.shapes, strict=True))
 
-    def flat(self, record: ArrayRecord) -> Parameters:
+    def flatten(self, record: ArrayRecord) -> Parameters:
         """Return a model as one vector (d + b,)."""
         parts = [record[name].numpy().astype(np.float32).reshape(-1) for name in self._shapes]
         joined: Parameters = np.concatenate(parts)
@@ -278,7 +278,7 @@ class _Model:
                 return None, f"the reply's array {name} is missing or does not have the shape {shape}"
         if not any(EXAMPLES in record for record in content.metric_records.values()):
             return None, f"the reply's metrics do not hold {EXAMPLES!r}"
-        flat = self.flat(found[0])
+        flat = self.flatten(found[0])
         return (flat, "") if np.isfinite(flat).all() else (None, "the reply's arrays are not finite")
 
     def record(self, params: Parameters) -> ArrayRecord:

@@ -9,9 +9,9 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Problem
-from fedsim.tabular.cells import Dialect, candidates, matching_columns, read_cells
+from fedsim.tabular.cells import Dialect, find_split_candidates, matching_columns, read_cells
 from fedsim.tabular.errors import raise_problems
-from fedsim.tabular.header import SAMPLE_ROWS, name_key, trimmed
+from fedsim.tabular.header import SAMPLE_ROWS, drop_trailing_empty, name_key
 from fedsim.tabular.records import ANY_DELIMITER, Record, is_blank
 
 HEADERS = (("source", "target"), ("from", "to"), ("src", "dst"), ("u", "v"))
@@ -35,12 +35,12 @@ def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDAr
     """
     edges: list[list[int]] = []
     problems: list[Problem] = []
-    for line, fields in _rows(path):
+    for line, fields in _read_rows(path):
         if not strict and len(fields) < 2:
             continue
         numbers = [float(field.replace(",", ".")) for field in fields[:2] if _ID.fullmatch(field)]
         ids = [int(number) for number in numbers if number.is_integer()]
-        wrong = _problem(fields if strict else fields[:2], ids, num_clients)
+        wrong = _check_row(fields if strict else fields[:2], ids, num_clients)
         if wrong is None:
             edges.append(ids)
         else:
@@ -49,11 +49,11 @@ def read_edges(path: Path, num_clients: int, *, strict: bool = True) -> npt.NDAr
     return np.array(edges, np.int64).reshape(-1, 2)
 
 
-def _rows(path: Path) -> list[Record]:
+def _read_rows(path: Path) -> list[Record]:
     """Return the rows below the titles and the header: two ids each, followed by a weight if there is one."""
     sheets = [
-        [(line, fields) for line, cells in one.records() if (fields := _fields(cells))]
-        for one in candidates(path, Dialect(delimiter=ANY_DELIMITER))
+        [(line, fields) for line, cells in one.records() if (fields := _split_fields(cells))]
+        for one in find_split_candidates(path, Dialect(delimiter=ANY_DELIMITER))
     ]
     rows = max(sheets, key=lambda found: sum(bool(_ID.fullmatch(fields[0])) for _, fields in found))
     # Titles and the header have no number among their first two fields.
@@ -68,11 +68,11 @@ def _rows(path: Path) -> list[Record]:
     return rows
 
 
-def _fields(cells: list[str]) -> list[str]:
+def _split_fields(cells: list[str]) -> list[str]:
     if is_blank(cells) or cells[0].startswith(("#", "```")):
         return []
-    fields = trimmed([cell.strip() for cell in cells])
-    return trimmed([*fields[:-1], fields[-1].removesuffix("{}")])
+    fields = drop_trailing_empty([cell.strip() for cell in cells])
+    return drop_trailing_empty([*fields[:-1], fields[-1].removesuffix("{}")])
 
 
 def _named_rows(path: Path, ends: tuple[str, str]) -> list[Record]:
@@ -81,11 +81,14 @@ def _named_rows(path: Path, ends: tuple[str, str]) -> list[Record]:
     source, target, weight = (matching_columns(cells.names, name)[:1] for name in (*ends, "weight"))
     if not (source and target):
         return []
-    rows = zip(*map(cells.column, source + target + weight), strict=True)
-    return [(int(line), trimmed([cell.strip() for cell in row])) for line, row in zip(cells.lines, rows, strict=True)]
+    rows = zip(*map(cells.get_column, source + target + weight), strict=True)
+    return [
+        (int(line), drop_trailing_empty([cell.strip() for cell in row]))
+        for line, row in zip(cells.lines, rows, strict=True)
+    ]
 
 
-def _problem(fields: list[str], ids: list[int], num_clients: int) -> str | None:
+def _check_row(fields: list[str], ids: list[int], num_clients: int) -> str | None:
     """Return what is wrong with a row, or None if it is an edge."""
     given = " ".join(fields)
     given = repr(given if len(given) <= 60 else f"{given[:60]}...")

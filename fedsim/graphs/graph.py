@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError, World, rng
-from fedsim.core.config.inputs import content, files_of
+from fedsim.core.config.inputs import files_of, hash_input
 from fedsim.core.contracts import Ids
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class Graph:
         """The number of neighbors that each client sends to, (N,)."""
         return np.bincount(self.senders, minlength=self.num_clients)
 
-    def where(self, kept: npt.NDArray[np.bool_]) -> Graph:
+    def select_arcs(self, kept: npt.NDArray[np.bool_]) -> Graph:
         """Return the subgraph of the arcs selected by the mask `kept` (E,)."""
         return Graph(self.num_clients, self.receivers[kept], self.senders[kept])
 
@@ -63,22 +63,24 @@ class Graph:
         return int(nx.number_connected_components(graph))
 
 
-def directed(num_clients: int, receivers: Ids, senders: Ids) -> Graph:
+def build_directed(num_clients: int, receivers: Ids, senders: Ids) -> Graph:
     """Build a graph from arcs in any order. Self-loops and duplicates are dropped."""
     codes = np.unique((receivers * num_clients + senders)[receivers != senders])  # one sortable number per arc
     return Graph(num_clients, *np.divmod(codes, max(1, num_clients)))
 
 
-def undirected(num_clients: int, pairs: npt.NDArray[np.int64]) -> Graph:
+def build_undirected(num_clients: int, pairs: npt.NDArray[np.int64]) -> Graph:
     """Build a graph from edges (E, 2). Each edge becomes two arcs."""
-    return directed(num_clients, np.concatenate([pairs[:, 0], pairs[:, 1]]), np.concatenate([pairs[:, 1], pairs[:, 0]]))
+    return build_directed(
+        num_clients, np.concatenate([pairs[:, 0], pairs[:, 1]]), np.concatenate([pairs[:, 1], pairs[:, 0]])
+    )
 
 
 def from_networkx(graph: nx.Graph[Any]) -> Graph:
     """Convert a networkx graph. Its nodes, in sorted order, become clients 0, 1, 2, ..."""
     place = {node: number for number, node in enumerate(sorted(graph))}
     pairs = [(place[a], place[b]) for a, b in graph.edges]
-    return undirected(len(place), np.array(pairs, np.int64).reshape(-1, 2))
+    return build_undirected(len(place), np.array(pairs, np.int64).reshape(-1, 2))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,12 +116,14 @@ class Topology(ABC):
         """
         number = round if self.changes else 0
         # Hash the input files here only if the caller has not done so.
-        held = world.content or "".join(content(file).sha256 for file in files_of(self, world.folder))
-        return _graph(self, world.seed, world.num_clients, world.folder, held, number, allow_disconnected)
+        held = world.content or "".join(hash_input(file).sha256 for file in files_of(self, world.folder))
+        return _draw_graph(self, world.seed, world.num_clients, world.folder, held, number, allow_disconnected)
 
 
 @lru_cache(maxsize=8)
-def _graph(topology: Topology, seed: int, num_clients: int, folder: str, held: str, number: int, anyhow: bool) -> Graph:
+def _draw_graph(
+    topology: Topology, seed: int, num_clients: int, folder: str, held: str, number: int, anyhow: bool
+) -> Graph:
     """Draw a graph. `held` is the hash of its input file, so that the cache misses when the file changes."""
     world = World(seed, num_clients, folder=folder)
     if topology.sparse:

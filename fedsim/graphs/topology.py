@@ -14,7 +14,7 @@ from fedsim.core import ScenarioError, World, rng
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.tagged import Tagged
 from fedsim.graphs.edge_list import read_edges
-from fedsim.graphs.graph import Graph, Problems, Topology, directed, from_networkx, undirected
+from fedsim.graphs.graph import Graph, Problems, Topology, build_directed, build_undirected, from_networkx
 
 Count = Annotated[int, Ge(1)]
 Probability = Annotated[float, Ge(0), Le(1)]
@@ -68,7 +68,9 @@ class Complete(Topology):
     def draw(self, world: World, key: int) -> Graph:
         """Return all arcs."""
         everyone = np.arange(world.num_clients, dtype=np.int64)
-        return directed(world.num_clients, *(ends.ravel() for ends in np.meshgrid(everyone, everyone, indexing="ij")))
+        return build_directed(
+            world.num_clients, *(ends.ravel() for ends in np.meshgrid(everyone, everyone, indexing="ij"))
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -280,7 +282,7 @@ class Edges(Topology):
     def draw(self, world: World, key: int) -> Graph:
         """Return the graph."""
         # Validation rejects weights in a new run. A stored run of release 0.1 may have them.
-        return undirected(world.num_clients, self._read(world, strict=False))
+        return build_undirected(world.num_clients, self._read(world, strict=False))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -300,7 +302,7 @@ class OnePeerExponential(Topology):
         count = world.num_clients
         hops = max(1, (count - 1).bit_length())
         everyone = np.arange(count, dtype=np.int64)
-        return directed(count, everyone, (everyone - (1 << (key - 1) % hops)) % max(1, count))
+        return build_directed(count, everyone, (everyone - (1 << (key - 1) % hops)) % max(1, count))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -315,7 +317,7 @@ class RandomMatching(Topology):
     def draw(self, world: World, key: int) -> Graph:
         """Return the pairs of round `key`."""
         order = rng.stream(world.seed, "topology", key).permutation(world.num_clients).astype(np.int64)
-        return undirected(world.num_clients, order[: len(order) // 2 * 2].reshape(-1, 2))
+        return build_undirected(world.num_clients, order[: len(order) // 2 * 2].reshape(-1, 2))
 
 
 AnyTopology = Annotated[

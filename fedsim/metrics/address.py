@@ -9,7 +9,7 @@ from sqlalchemy.exc import ArgumentError
 
 from fedsim.core.config.inputs import place_of
 from fedsim.core.errors import ScenarioError
-from fedsim.system.files import possible
+from fedsim.system.files import check_path
 
 
 def parse(store: str | Path, start: str = "") -> URL:
@@ -28,7 +28,7 @@ def parse(store: str | Path, start: str = "") -> URL:
     if not str(store).strip():
         raise ScenarioError(f"metrics.store: is empty; {allowed}")
     if isinstance(store, Path) or "://" not in store:
-        return URL.create("sqlite", database=_file(store, start))
+        return URL.create("sqlite", database=_resolve_file(store, start))
     try:
         url = make_url(store)
     except (ArgumentError, ValueError) as error:
@@ -40,11 +40,11 @@ def parse(store: str | Path, start: str = "") -> URL:
         raise ScenarioError(f"metrics.store: the database type {kind!r} is not supported; {allowed}")
     if url.database in (None, "", ":memory:"):
         raise ScenarioError(f"metrics.store: an in-memory database would be lost when the run ends; {allowed}")
-    return url.set(database=_file(str(url.database), start))
+    return url.set(database=_resolve_file(str(url.database), start))
 
 
-def _file(path: str | Path, start: str) -> str:
-    return str(possible(place_of(path, start).absolute(), "metrics.store"))
+def _resolve_file(path: str | Path, start: str) -> str:
+    return str(check_path(place_of(path, start).absolute(), "metrics.store"))
 
 
 def file_of(url: URL) -> Path | None:
@@ -52,7 +52,7 @@ def file_of(url: URL) -> Path | None:
     return Path(str(url.database)) if url.get_backend_name() == "sqlite" else None
 
 
-def shown(url: URL) -> str:
+def hide_password(url: URL) -> str:
     """Return the address for display, without the password."""
     file = file_of(url)
     return url.render_as_string(hide_password=True).replace("+psycopg", "") if file is None else str(file)

@@ -13,7 +13,7 @@ from fedsim.core.config.tagged import OneOf
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics import sinks
 from fedsim.plugins.errors import running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, made, options_of, refuse
+from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error, build_plugin_config, options_of
 from fedsim.plugins.reference import PluginRef
 
 if TYPE_CHECKING:
@@ -32,17 +32,19 @@ def _plugin_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> ty
     if not callable(target) or not (
         callable(getattr(target, "open", None)) or callable(getattr(target, "write", None))
     ):
-        raise refuse(extension_point, plugin_ref)
+        raise build_mismatch_error(extension_point, plugin_ref)
     options, named = options_of(extension_point, plugin_ref, without=("run_folder",))
 
     def opened(self: Any, run_folder: Path) -> Any:
-        from fedsim.metrics.sinks.base import whole
+        from fedsim.metrics.sinks.base import wrap_as_sink
 
         with running_user_code(str(plugin_ref.text)):
             sink = target(**dict.fromkeys(named, run_folder), **self.options())
-            return whole(sink.open(run_folder) if hasattr(sink, "open") else sink)
+            return wrap_as_sink(sink.open(run_folder) if hasattr(sink, "open") else sink)
 
-    return made(extension_point, plugin_ref, "kind", SinkConfig, options=options, methods={"open": opened})
+    return build_plugin_config(
+        extension_point, plugin_ref, "kind", SinkConfig, options=options, methods={"open": opened}
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,10 +83,10 @@ class MetricsConfig:
             except ScenarioError as error:
                 yield "store", str(error).removeprefix("metrics.store: ")
         if self.service is not None:
-            from fedsim.metrics.sinks.remote import split
+            from fedsim.metrics.sinks.remote import parse_address
 
             try:
-                split(self.service)
+                parse_address(self.service)
             except ScenarioError as error:
                 yield "service", str(error).removeprefix("metrics.service: ")
         elif self.token_env is not None:
@@ -101,6 +103,6 @@ class MetricsConfig:
 
         opened = [sink.open(run_folder) for sink in self.sinks]
         if self.service is not None:
-            token = remote.secret(self.token_env)
+            token = remote.read_token(self.token_env)
             opened.append(remote.HttpSink(self.service, run_folder / remote.SPOOL, token=token))
         return opened

@@ -4,28 +4,28 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedsim.system.terminal import visible
+from fedsim.system.terminal import escape_control_characters
 
 if TYPE_CHECKING:
     import pandas as pd
 
 
-def harmless(text: str) -> str:
+def escape_formula(text: str) -> str:
     """Escape a text field so that a spreadsheet does not treat it as a formula. Do not use it for numbers.
 
-    >>> harmless("=1+1"), harmless("fedavg")
+    >>> escape_formula("=1+1"), escape_formula("fedavg")
     ("'=1+1", 'fedavg')
     """
     guarded = f"'{text}" if text.startswith(("=", "+", "-", "@", "\t", "\r")) else text
     # Some readers end a line at an unquoted carriage return. Other control characters would act on a terminal.
-    return visible(guarded.replace("\r", " "))
+    return escape_control_characters(guarded.replace("\r", " "))
 
 
 def escape_text_cells(frame: pd.DataFrame) -> pd.DataFrame:
-    """Return a copy of a table with all text cells and column names escaped by `harmless`."""
+    """Return a copy of a table with all text cells and column names escaped by `escape_formula`."""
 
     def cell(value: object) -> object:
-        return harmless(value) if isinstance(value, str) else value
+        return escape_formula(value) if isinstance(value, str) else value
 
     texts = {name: frame[name].map(cell) for name in frame.columns if frame[name].dtype.kind not in "biuf"}
     return frame.assign(**texts).rename(columns=cell)

@@ -34,7 +34,7 @@ def to_json(event: Event) -> str:
         value = getattr(event, field.name)
         if field.name == "vectors":
             value = {name: array_to_json(vector) for name, vector in value.items()}
-        content[field.name] = plain(value)
+        content[field.name] = to_json_types(value)
     return json.dumps(content, allow_nan=False, separators=(",", ":"))
 
 
@@ -58,14 +58,14 @@ def from_plain(content: Any) -> Event:
         raise ValueError(f"not a {kind.__name__}: {error}") from error
 
 
-def plain(value: Any) -> Any:
+def to_json_types(value: Any) -> Any:
     """Convert nested mappings, sequences and NumPy values to types that strict JSON supports."""
     if isinstance(value, Mapping):
-        return {str(key): plain(item) for key, item in value.items()}
+        return {str(key): to_json_types(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [plain(item) for item in value]
+        return [to_json_types(item) for item in value]
     if isinstance(value, np.ndarray | np.generic):
-        return plain(value.tolist())
+        return to_json_types(value.tolist())
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
     return value if value is None or isinstance(value, bool | int | float | str) else str(value)

@@ -179,7 +179,7 @@ class Metric:
         return self.unit == "bytes" or (self.unit == "s" and not self.reproducible)
 
 
-def family(
+def define_tagged_metric(
     name: str,
     unit: str,
     meaning: str,
@@ -250,11 +250,11 @@ def per_cluster_metrics(metric: TaskMetric) -> tuple[Metric, ...]:
     )
     bounds: Any = {"signed": metric.signed, "most": metric.most}
     return tuple(
-        family(called, metric.unit, text, metric.better, CLUSTERS, **bounds, title=title)
+        define_tagged_metric(called, metric.unit, text, metric.better, CLUSTERS, **bounds, title=title)
         for called, text, title in variants
     )
 
 
-def timing(name: str, meaning: str, *, column: bool = True, when: Facts = ()) -> Metric:
+def define_timing_metric(name: str, meaning: str, *, column: bool = True, when: Facts = ()) -> Metric:
     """Return a metric of wall-clock seconds."""
     return Metric(name, "s", meaning, when=when, column=column, reproducible=False)

@@ -19,14 +19,14 @@ NOTE = ".run.json"
 """The file in a run folder that records what is being run and where it was started."""
 
 
-class Beginning(NamedTuple):
+class StartFolders(NamedTuple):
     """The working directory and the run folder at the start of a run, both absolute."""
 
     working: str
     run: str
 
     @classmethod
-    def of(cls, run_folder: Path, home: Path | None = None) -> Beginning:
+    def of(cls, run_folder: Path, home: Path | None = None) -> StartFolders:
         """Return the recorded paths, or the current ones for a new run or an old run without this record.
 
         `home` is the final location of the run folder, if the run is being written somewhere else.
@@ -38,13 +38,13 @@ class Beginning(NamedTuple):
             return cls(os.getcwd(), os.path.abspath(home or run_folder))
 
 
-def output(path: str, run_folder: Path) -> Path:
+def resolve_output_path(path: str, run_folder: Path) -> Path:
     """Return the absolute location of an output path in a run's scenario."""
-    began = Beginning.of(run_folder)
-    return moved(place_of(path, began.working), began.run, run_folder)
+    began = StartFolders.of(run_folder)
+    return locate_moved_path(place_of(path, began.working), began.run, run_folder)
 
 
-def moved(path: Path, before: str, run_folder: Path) -> Path:
+def locate_moved_path(path: Path, before: str, run_folder: Path) -> Path:
     """Return the current location of a path that was recorded when the run folder was at `before`.
 
     If the run folder has moved, return the path at the same position relative to it, provided that this path exists.
@@ -66,8 +66,8 @@ def resolve_run_store(run_folder: Path, given: str | None, home: Path | None = N
 
     if given is None:
         return str((home or run_folder.absolute().parent) / "fedsim.db")
-    file = file_of(parse(given, Beginning.of(run_folder).working))
-    return given if file is None else str(output(str(file), run_folder))
+    file = file_of(parse(given, StartFolders.of(run_folder).working))
+    return given if file is None else str(resolve_output_path(str(file), run_folder))
 
 
 def store_of(run_folder: Path, summary: Mapping[str, Any]) -> str | None:
@@ -80,5 +80,5 @@ def store_of(run_folder: Path, summary: Mapping[str, Any]) -> str | None:
     file = file_of(parse(noted))
     if file is None:
         return noted
-    place = moved(file, str(summary.get("folder") or os.path.abspath(run_folder)), run_folder)
+    place = locate_moved_path(file, str(summary.get("folder") or os.path.abspath(run_folder)), run_folder)
     return str(place) if place.is_file() else None

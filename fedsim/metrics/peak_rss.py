@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from fedsim.system.portable import has_children, parents, peak_of
+from fedsim.system.portable import has_children, peak_of, read_parent_pids
 
 
 def peak_rss_bytes(pid: int | None = None) -> int:
@@ -14,15 +14,15 @@ def peak_rss_bytes(pid: int | None = None) -> int:
     counted,
     so call this before the hosts shut down.
     """
-    return sum(map(peak_of, family(os.getpid() if pid is None else pid)))
+    return sum(map(peak_of, list_process_tree(os.getpid() if pid is None else pid)))
 
 
-def family(root: int) -> set[int]:
+def list_process_tree(root: int) -> set[int]:
     """Return the ids of a process and of its living descendants."""
     found = {root}
     if root == os.getpid() and not has_children():  # Scanning all processes can take longer than a short run.
         return found
-    known = parents()
+    known = read_parent_pids()
     while more := {child for child, parent in known.items() if parent in found} - found:
         found |= more
     return found

@@ -57,7 +57,7 @@ class Recorder:
         if a sink did not finish in time.
         """
         deadline = time.monotonic() + timeout_s
-        barriers = [thread.barrier() for thread in self._threads]
+        barriers = [thread.add_barrier() for thread in self._threads]
         return all(barrier.wait(max(0.0, deadline - time.monotonic())) for barrier in barriers)
 
     def close(self, timeout_s: float = 10.0) -> bool:
@@ -72,7 +72,7 @@ class Recorder:
         return all([*(thread.join(began + max(timeout_s, thread.patience_s)) for thread in self._threads)])
 
 
-class _Stop:
+class _EndOfQueue:
     """The marker that ends a queue."""
 
 
@@ -81,7 +81,7 @@ class _SinkThread:
 
     def __init__(self, sink: Sink) -> None:
         self._sink, self.patience_s = sink, sink.patience_s
-        self._queue: queue.SimpleQueue[Event | threading.Event | _Stop] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[Event | threading.Event | _EndOfQueue] = queue.SimpleQueue()
         self._hurry = threading.Event()
         self._batch: list[Event] = []
         self._broken = False
@@ -96,7 +96,7 @@ class _SinkThread:
         if self._queue.qsize() >= BATCH:
             self._hurry.set()
 
-    def barrier(self) -> threading.Event:
+    def add_barrier(self) -> threading.Event:
         passed = threading.Event()
         if self._stopped:
             passed.set()
@@ -108,7 +108,7 @@ class _SinkThread:
     def stop(self) -> None:
         if not self._stopped:
             self._stopped = True
-            self._queue.put(_Stop())
+            self._queue.put(_EndOfQueue())
             self._hurry.set()
 
     def join(self, deadline: float) -> bool:
@@ -118,7 +118,7 @@ class _SinkThread:
         # The sink may have written its current batch already. Repeating it is safe, because events are idempotent.
         left = [
             *self._batch,
-            *(item for item in _drain_queue(self._queue) if not isinstance(item, threading.Event | _Stop)),
+            *(item for item in _drain_queue(self._queue) if not isinstance(item, threading.Event | _EndOfQueue)),
         ]
         log.warning("%s did not finish in time; %d events were not delivered to it", self._sink.called, len(left))
         if left:
@@ -129,25 +129,25 @@ class _SinkThread:
         while True:
             items = self._gather()
             # Stored on `self`, so that `join` can rescue the batch if the sink hangs.
-            self._batch = [item for item in items if not isinstance(item, threading.Event | _Stop)]
+            self._batch = [item for item in items if not isinstance(item, threading.Event | _EndOfQueue)]
             if self._batch:
                 self._call_safely(lambda: self._sink.write(self._batch))
                 self._batch = []
             for item in items:
                 if isinstance(item, threading.Event):  # Release barriers only after the write; `flush` relies on this.
                     item.set()
-            if any(isinstance(item, _Stop) for item in items):
+            if any(isinstance(item, _EndOfQueue) for item in items):
                 break
             self._call_safely(self._sink.tick)
         self._call_safely(self._sink.close)
 
-    def _gather(self) -> list[Event | threading.Event | _Stop]:
+    def _gather(self) -> list[Event | threading.Event | _EndOfQueue]:
         """Wait for an item, then briefly for more, so that the thread wakes once per batch and not once per event."""
         try:
             first = self._queue.get(timeout=1.0)
         except queue.Empty:
             return []
-        if not isinstance(first, threading.Event | _Stop):  # Do not delay a caller of `flush` or `close`.
+        if not isinstance(first, threading.Event | _EndOfQueue):  # Do not delay a caller of `flush` or `close`.
             self._hurry.wait(self._sink.interval_s)
         self._hurry.clear()
         return [first, *_drain_queue(self._queue)]
@@ -168,8 +168,8 @@ class _SinkThread:
 
 
 def _drain_queue(
-    source: queue.SimpleQueue[Event | threading.Event | _Stop],
-) -> list[Event | threading.Event | _Stop]:
+    source: queue.SimpleQueue[Event | threading.Event | _EndOfQueue],
+) -> list[Event | threading.Event | _EndOfQueue]:
     items = []
     while True:
         try:

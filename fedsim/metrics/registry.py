@@ -12,7 +12,7 @@ from fedsim.metrics import measured
 from fedsim.metrics.measured import SUBJECTS
 from fedsim.metrics.metric import Fact, Metric, per_client_metrics, per_cluster_metrics, task_test_metric
 from fedsim.plugins.suggestions import did_you_mean
-from fedsim.task.metrics import brought, known
+from fedsim.task.metrics import brought, find_configured_metric
 
 METRICS: dict[str, Metric] = {}
 """The registered metrics by name, in the column order of rounds.csv. A task may define further metrics."""
@@ -51,10 +51,10 @@ def register(metric: Metric) -> Metric:
     return metric
 
 
-def find(name: str) -> Metric:
+def find_metric(name: str) -> Metric:
     """Return the metric that a reported name belongs to: `probe_variance.fedvarp` -> `probe_variance`.
 
-    >>> find("probe_variance.fedvarp").unit
+    >>> find_metric("probe_variance.fedvarp").unit
     'norm^2'
     """
     metric = metric_of(name)
@@ -71,26 +71,26 @@ def metric_of(name: str) -> Metric | None:
     """
     base = name.split(".", 1)[0]
     parts = _TASK_METRIC_NAME.fullmatch(base)
-    metric = None if parts is None else known(str(parts[parts.lastindex or 0]))
+    metric = None if parts is None else find_configured_metric(str(parts[parts.lastindex or 0]))
     task_metrics = (
         () if metric is None else (task_test_metric(metric), *per_client_metrics(metric), *per_cluster_metrics(metric))
     )
     return next((one for one in task_metrics if one.name == base), None) or METRICS.get(base)
 
 
-def reported(name: str) -> Metric:
+def get_metric_or_placeholder(name: str) -> Metric:
     """Return the metric for a name found in a stored run, or a placeholder if this process does not know it.
 
-    >>> reported("test_hits").better, reported("test_hits").words
+    >>> get_metric_or_placeholder("test_hits").better, get_metric_or_placeholder("test_hits").words
     (None, 'test hits')
     """
     return metric_of(name) or Metric(name.split(".", 1)[0], "1", "a custom metric of the run", signed=True)
 
 
-def unknown(name: str, *others: str) -> str | None:
+def check_metric_name(name: str, *others: str) -> str | None:
     """Return an error message if `name` is not a metric, else None. It suggests a close metric or one of `others`.
 
-    >>> unknown("test_acuracy")
+    >>> check_metric_name("test_acuracy")
     "'test_acuracy' is not a metric; did you mean 'test_accuracy'?"
     """
     if metric_of(name) is not None:
@@ -106,7 +106,7 @@ def check_rankable(name: str) -> str | None:
     """
     metric = metric_of(name)
     if metric is None or metric.better is not None:
-        return unknown(name)
+        return check_metric_name(name)
     if metric.name not in METRICS:
         return f"{name} does not say which way is better; give the metric an attribute `better`, 'higher' or 'lower'"
     return f"{name} cannot be used to rank runs, because neither higher nor lower is better; choose another metric"
@@ -132,27 +132,33 @@ def format_unit(name: str) -> str:
     >>> format_unit("update_variance"), format_unit("virtual_s"), format_unit("test_accuracy")
     ('norm²', 's', '')
     """
-    unit = reported(name).unit
+    unit = get_metric_or_placeholder(name).unit
     return "" if unit in ("1", "0/1") else unit.replace("^2", "²")
 
 
-def called(name: str) -> str:
+def get_display_name(name: str) -> str:
     """Return a metric's display name. The tag `this`, which stands for the run's own strategy, is omitted.
 
-    >>> called("test_accuracy"), called("virtual_s"), called("probe_variance.this"), called("probe_variance.fedvarp")
-    ('test accuracy', 'simulated time (s)', 'variance of the applied update', 'variance of the applied update, fedvarp')
+    >>> get_display_name("test_accuracy")
+    'test accuracy'
+    >>> get_display_name("virtual_s")
+    'simulated time (s)'
+    >>> get_display_name("probe_variance.this")
+    'variance of the applied update'
+    >>> get_display_name("probe_variance.fedvarp")
+    'variance of the applied update, fedvarp'
     """
-    words, tag = reported(name).words, name.partition(".")[2]
+    words, tag = get_metric_or_placeholder(name).words, name.partition(".")[2]
     return words if tag in ("", "this") else f"{words}, {tag}"
 
 
-def bounds(name: str) -> tuple[float, float]:
+def get_metric_bounds(name: str) -> tuple[float, float]:
     """Return the least and the greatest value that a metric can have.
 
-    >>> bounds("test_accuracy"), bounds("test_loss"), bounds("weight_bias")
+    >>> get_metric_bounds("test_accuracy"), get_metric_bounds("test_loss"), get_metric_bounds("weight_bias")
     ((0.0, 1.0), (0.0, inf), (-inf, inf))
     """
-    metric = reported(name)
+    metric = get_metric_or_placeholder(name)
     return -inf if metric.signed else 0.0, metric.most
 
 
@@ -165,7 +171,7 @@ def check_target_range(name: str, target: float) -> str | None:
     'test_loss is never below 0: it never reaches -1'
     >>> check_target_range("test_accuracy", 0.9)
     """
-    low, high = bounds(name)
+    low, high = get_metric_bounds(name)
     if (low, high) == (0, 1) and not low <= target <= high:
         return f"{name} is a fraction between 0 and 1: it never reaches {target:g}"
     if target > high:
@@ -180,7 +186,7 @@ def check(names: Iterable[str]) -> None:
     for name in names:
         metric = METRICS.get(name)
         if metric is None or metric.tagged:
-            find(name)
+            find_metric(name)
 
 
 def columns(names: Iterable[str]) -> tuple[str, ...]:
@@ -189,7 +195,7 @@ def columns(names: Iterable[str]) -> tuple[str, ...]:
     >>> columns(["test_loss", "cohort_size", "probe_variance.fedvarp"])
     ('round', 'cohort_size', 'test_loss')
     """
-    wanted = {metric.name for metric in map(find, names) if metric.column} | {"round"}
+    wanted = {metric.name for metric in map(find_metric, names) if metric.column} | {"round"}
     return _in_order(wanted)
 
 
@@ -212,13 +218,13 @@ def appearing(facts: Iterable[Fact], told: Iterable[str] = ()) -> tuple[str, ...
     return _in_order(there | {name for name in told if (metric := metric_of(name)) is not None and not metric.tagged})
 
 
-def direction(name: str) -> str:
+def describe_direction(name: str) -> str:
     """Return a title suffix that says which direction is better, or an empty string if neither is.
 
-    >>> direction("test_accuracy"), direction("params_norm")
+    >>> describe_direction("test_accuracy"), describe_direction("params_norm")
     ('; higher is better', '')
     """
-    better = reported(name).better
+    better = get_metric_or_placeholder(name).better
     return f"; {better} is better" if better else ""
 
 
@@ -228,7 +234,7 @@ def higher_is_better(name: str) -> bool:
     >>> higher_is_better("test_accuracy"), higher_is_better("node_accuracy_std"), higher_is_better("test_loss")
     (True, False, False)
     """
-    return reported(name).better == "higher"
+    return get_metric_or_placeholder(name).better == "higher"
 
 
 def collect() -> None:

@@ -15,24 +15,24 @@ from functools import cache
 from pathlib import Path
 
 from fedsim.core.errors import DiskError
-from fedsim.metrics.registry import find
+from fedsim.metrics.registry import find_metric
 from fedsim.metrics.scalars_csv import SCALARS, ScalarsCsv
-from fedsim.system.files import atomic_write, reporting_disk_errors, unwritable
+from fedsim.system.files import atomic_write, build_write_error, reporting_disk_errors
 
 
 @cache
-def _counts(columns: tuple[str, ...]) -> frozenset[str]:
+def _find_count_columns(columns: tuple[str, ...]) -> frozenset[str]:
     """Return the columns that hold counts."""
-    return frozenset(name for name in columns if find(name).whole)
+    return frozenset(name for name in columns if find_metric(name).whole)
 
 
-def line(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
+def format_row(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
     """Format one row: counts as integers, and floats in the shortest form that parses back to the same value.
 
-    >>> line(("cohort_size", "num_late", "test_loss"), {"cohort_size": 3.0, "test_loss": 2.0})
+    >>> format_row(("cohort_size", "num_late", "test_loss"), {"cohort_size": 3.0, "test_loss": 2.0})
     '3,,2.0'
     """
-    cells, counts = [], _counts(columns)
+    cells, counts = [], _find_count_columns(columns)
     for name in columns:
         number = float(values[name]) if name in values else None
         if number is None:
@@ -45,7 +45,7 @@ def line(columns: tuple[str, ...], values: Mapping[str, float]) -> str:
 
 
 class RoundsCsv:
-    """Writer of rounds.csv during a run. It continues an existing file; call `cut` to return to an earlier round.
+    """Writer of rounds.csv during a run. It continues an existing file; call `truncate` to return to an earlier round.
 
     Before a checkpoint of round r is committed, `sync` must have returned and `written` must be at least r.
     """
@@ -61,7 +61,7 @@ class RoundsCsv:
         """The last round whose row is in the file."""
         self.scalars = ScalarsCsv(self._path.with_name(SCALARS))
         """The writer of scalars.csv, which is truncated and synced together with this file."""
-        self.cut(None)
+        self.truncate(None)
 
     def __enter__(self) -> RoundsCsv:
         return self
@@ -69,10 +69,10 @@ class RoundsCsv:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def cut(self, round: int | None) -> None:
+    def truncate(self, round: int | None) -> None:
         """Atomically truncate the file to rows 1..round (None: all complete rows). Rows after a gap are dropped too."""
         if round is not None:
-            self.scalars.cut(round)
+            self.scalars.truncate(round)
         rows = self._read()
         keep = 0
         for number, row in enumerate(rows, start=1):
@@ -115,7 +115,7 @@ class RoundsCsv:
             self._file.close()
             self._file = open(self._path, "a+b", buffering=0)  # noqa: SIM115 - lives as long as the run
         except OSError as error:
-            raise unwritable(self._path, error) from error
+            raise build_write_error(self._path, error) from error
         return True
 
     def add(self, round: int, values: Mapping[str, float], *, awaits_evaluation: bool = False) -> None:
@@ -124,7 +124,7 @@ class RoundsCsv:
         self._waiting[round] = (dict(values), awaits_evaluation)
         self._write()
 
-    def evaluated(self, round: int, values: Mapping[str, float]) -> None:
+    def add_evaluation(self, round: int, values: Mapping[str, float]) -> None:
         """Add the evaluation that a round is waiting for. Round 0, the initial model, has no row and is ignored."""
         if round == 0:
             return
@@ -154,7 +154,7 @@ class RoundsCsv:
             self.written += 1
             del self._waiting[self.written]
             values = found[0] | {"round": self.written}
-            lines.append(line(self._columns, values))
+            lines.append(format_row(self._columns, values))
         if lines:
             left = memoryview(("\n".join(lines) + "\n").encode())
             self._size += len(left)
@@ -162,7 +162,7 @@ class RoundsCsv:
                 while left:  # On a full disk, one write is partial and only the next one fails.
                     left = left[self._file.write(left) :]
             except OSError as error:
-                raise unwritable(self._path, error) from error
+                raise build_write_error(self._path, error) from error
 
     def _read(self) -> list[dict[str, str]]:
         with reporting_disk_errors(self._path):

@@ -34,7 +34,7 @@ class ScalarsCsv:
                 # In append mode, `tell` returns the file's length.
                 file.write("".join(lines if file.tell() else [HEADER, *lines]))
 
-    def cut(self, round: int) -> None:
+    def truncate(self, round: int) -> None:
         """Keep the lines of rounds 1..round only."""
         if self._path.exists():
             with reporting_disk_errors(self._path):

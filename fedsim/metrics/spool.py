@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from fedsim.core.formats import KEY, Format
+from fedsim.core.formats import KEY, VersionedFormat
 from fedsim.metrics.event_json import from_json, to_json
 from fedsim.metrics.events import Event
 from fedsim.system.files import sync_folder
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 SPOOL = "spool.jsonl"
 """Name of the spool inside a run folder."""
-SPOOL_FORMAT = Format("spool")
+SPOOL_FORMAT = VersionedFormat("spool")
 HEADER_START = b'{"spool":'
 """How the first line starts. The format version follows."""
 
@@ -67,7 +67,7 @@ class Spool:
         """Whether there are undelivered events."""
         return self._file is not None or self.path.exists()
 
-    def intended(self) -> str:
+    def read_target_address(self) -> str:
         """Return the address of the store that the events are meant for, or '' if the file has no header."""
         with open(self.path, "rb") as file:
             first = file.readline()
@@ -101,11 +101,11 @@ class Spool:
             with self._mutex:
                 if not self.waiting:
                     return count
-                lines, end = self._next()
+                lines, end = self._read_next_lines()
                 if not lines:
                     self._remove()
                     return count
-            events = list(self._decoded(lines))  # outside the lock: a slow store must not hold up `append`
+            events = list(self._decode_lines(lines))  # outside the lock: a slow store must not hold up `append`
             if events:
                 write(events)
             count += len(events)
@@ -142,7 +142,7 @@ class Spool:
         self._file, self._delivered = file, 0
         return file
 
-    def _next(self) -> tuple[list[bytes], int]:
+    def _read_next_lines(self) -> tuple[list[bytes], int]:
         file = self._open(create=False)
         lines: list[bytes] = []
         end = self._delivered
@@ -158,7 +158,7 @@ class Spool:
                     break
         return lines, end
 
-    def _decoded(self, lines: Sequence[bytes]) -> Iterator[Event]:
+    def _decode_lines(self, lines: Sequence[bytes]) -> Iterator[Event]:
         for line in lines:
             try:
                 yield from_json(line)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import ScenarioError
-from fedsim.metrics.event_json import plain
+from fedsim.metrics.event_json import to_json_types
 from fedsim.metrics.events import STATUSES
 from fedsim.metrics.peak_rss import peak_rss_bytes
 from fedsim.system.files import atomic_write
@@ -47,7 +47,7 @@ def write_summary(path: str | Path, summary: Mapping[str, Any]) -> dict[str, Any
     missing = REQUIRED - summary.keys()
     assert not missing, f"a summary needs {sorted(missing)}"
     assert summary["status"] in STATUSES, f"{summary['status']} is not a valid status"
-    content = _encode_with_checksum(plain(summary))
+    content = _encode_with_checksum(to_json_types(summary))
     atomic_write(path, content)
     return {**summary, SEAL: json.loads(content)[SEAL]}
 

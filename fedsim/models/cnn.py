@@ -50,7 +50,7 @@ class Cnn(Network):
         """
         from torch import nn
 
-        from fedsim.models.modules.pooling import halve
+        from fedsim.models.modules.pooling import pool_and_relu
 
         channels, side, dense = self.channels, self.kernel, self.dense
         first, height, width = image_shape(self.name, input_shape, self.smallest_side)
@@ -68,10 +68,10 @@ class Cnn(Network):
             def forward(self, x: Tensor) -> Tensor:
                 h = x
                 for convolution in self.convolutions:
-                    h = halve(convolution(h))
+                    h = pool_and_relu(convolution(h))
                 h = h.flatten(1)
                 for depth, layer in enumerate(self.dense):
-                    h = layer(h.relu() if depth else h)  # `halve` has already applied the first ReLU.
+                    h = layer(h.relu() if depth else h)  # `pool_and_relu` has already applied the first ReLU.
                 return h
 
         return CnnModule()

@@ -13,7 +13,7 @@ from fedsim.core.config.plain import LATER
 from fedsim.core.contracts import Parameters
 from fedsim.models.lora import Lora, find_lora
 from fedsim.models.lora.factors import factor_suffix
-from fedsim.models.starting import Init, Weights, drawn
+from fedsim.models.starting import Init, Weights, draw_initial_parameters
 
 if TYPE_CHECKING:
     from torch import nn
@@ -138,7 +138,7 @@ class Network(Model):
         """Draw the initial parameters (d,) as `init` says, or return None to use the module's own values."""
         if isinstance(self.init, Weights) or self.init == "module":
             return None
-        return drawn(self.init, layout, seed, *numbers, own=own)
+        return draw_initial_parameters(self.init, layout, seed, *numbers, own=own)
 
 
 @dataclass(frozen=True, kw_only=True)

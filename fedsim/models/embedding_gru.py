@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from fedsim.models.config import Width
-from fedsim.models.sequences import Sequence
+from fedsim.models.sequences import SequenceModel
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
 
 @dataclass(frozen=True, kw_only=True)
-class EmbeddingGru(Sequence):
+class EmbeddingGru(SequenceModel):
     """A token embedding, one GRU layer and a linear output layer, for next-token prediction.
 
     Cho et al., "Learning phrase representations using RNN encoder-decoder", EMNLP 2014, eq. 5 to 8. As in PyTorch, the

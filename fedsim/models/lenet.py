@@ -37,7 +37,7 @@ class LeNet(Network):
         """Return the network: (B, channels, H, W) -> logits (B, C)."""
         from torch import nn
 
-        from fedsim.models.modules.pooling import halve
+        from fedsim.models.modules.pooling import pool_and_relu
 
         channels, height, width = image_shape(self.name, input_shape, self.smallest_side)
         padding = 2 if self.padded else 0
@@ -55,8 +55,8 @@ class LeNet(Network):
                 self.output = nn.Linear(84, num_outputs)
 
             def forward(self, x: Tensor) -> Tensor:
-                h = halve(self.conv1(x))
-                h = halve(self.conv2(h))
+                h = pool_and_relu(self.conv1(x))
+                h = pool_and_relu(self.conv2(h))
                 h = self.dense1(h.flatten(1)).relu()
                 logits: Tensor = self.output(self.dense2(h).relu())
                 return logits

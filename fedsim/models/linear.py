@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.models.config import Network
-from fedsim.models.mlp import layered
+from fedsim.models.mlp import build_mlp
 
 if TYPE_CHECKING:
     from torch import nn
@@ -21,4 +21,4 @@ class Linear(Network):
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Return one linear layer: (B, *input_shape) -> logits (B, C)."""
-        return layered(input_shape, [], num_outputs)
+        return build_mlp(input_shape, [], num_outputs)

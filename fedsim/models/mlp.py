@@ -25,10 +25,10 @@ class Mlp(Network):
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
         """Return the layers: (B, *input_shape) -> logits (B, C)."""
-        return layered(input_shape, self.hidden, num_outputs)
+        return build_mlp(input_shape, self.hidden, num_outputs)
 
 
-def layered(input_shape: tuple[int, ...], hidden: Sequence[int], num_outputs: int) -> nn.Module:
+def build_mlp(input_shape: tuple[int, ...], hidden: Sequence[int], num_outputs: int) -> nn.Module:
     """Return linear layers with ReLU between them, on the flattened example: (B, *input_shape) -> logits (B, C)."""
     from torch import nn
 

@@ -13,7 +13,14 @@ from typing import TYPE_CHECKING, Any, Literal
 from fedsim.models.config import OwnModule
 from fedsim.models.lora import Lora
 from fedsim.plugins.errors import PluginError, running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig, made, options_of, refuse, takes_any_keyword
+from fedsim.plugins.extension_point import (
+    ExtensionPoint,
+    PluginConfig,
+    build_mismatch_error,
+    build_plugin_config,
+    options_of,
+    takes_any_keyword,
+)
 from fedsim.plugins.reference import PluginRef
 
 if TYPE_CHECKING:
@@ -33,20 +40,20 @@ class _KeywordModule(OwnModule):
     save: Literal["all", "trainable"] = field(default="all", metadata={"internal": True})
 
 
-def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class for `model: {name: ...}` from a user's callable or module."""
     if not callable(plugin_ref.target):
-        raise refuse(extension_point, plugin_ref)
+        raise build_mismatch_error(extension_point, plugin_ref)
     ready = _is_module(plugin_ref.target)
     options, named = ((), frozenset[str]()) if ready else options_of(extension_point, plugin_ref, without=SHAPES)
 
     def module(self: Any, input_shape: tuple[int, ...], num_classes: int) -> nn.Module:
         from torch import nn
 
-        from fedsim.models.modules.sharing import overlapping
+        from fedsim.models.modules.sharing import find_shared_memory
 
         if ready:
-            if groups := overlapping(plugin_ref.target):
+            if groups := find_shared_memory(plugin_ref.target):
                 raise PluginError(
                     f"{plugin_ref.text}: {' and '.join(name for name, _ in groups[0])} share memory, and a copy of the "
                     "module would not; pass the class or a function that builds the module, instead of an instance"
@@ -65,7 +72,9 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     # A module with `**kwargs` received these keys before fedsim had them, and still does.
     options = tuple(replace(option, loose=False) if option.name in YIELDED else option for option in options)
     base = _KeywordModule if not ready and takes_any_keyword(plugin_ref.target) else OwnModule
-    return made(extension_point, plugin_ref, "name", base, options=options, methods={"module": module}, yields=YIELDED)
+    return build_plugin_config(
+        extension_point, plugin_ref, "name", base, options=options, methods={"module": module}, yields=YIELDED
+    )
 
 
 def _get_options(config: PluginConfig) -> dict[str, Any]:
@@ -78,5 +87,7 @@ def _is_module(target: Any) -> bool:
     return any(cls.__module__ == "torch.nn.modules.module" for cls in type(target).__mro__)
 
 
-EXTENSION_POINT = ExtensionPoint("fedsim.models", "a model: a class or function that returns a torch.nn.Module", config)
+EXTENSION_POINT = ExtensionPoint(
+    "fedsim.models", "a model: a class or function that returns a torch.nn.Module", build_config_class
+)
 """The extension point for `model: {name: ...}`."""

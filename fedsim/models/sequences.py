@@ -10,7 +10,7 @@ from fedsim.models.config import Network, Width
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sequence(Network):
+class SequenceModel(Network):
     """A model whose inputs are sequences of token ids."""
 
     tokens: ClassVar[bool] = True

@@ -17,7 +17,7 @@ from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.contracts import Parameters
 
 Init = Literal["glorot", "xavier", "torch", "module", "kaiming", "kaiming_hidden", "caffe_xavier"]
-"""The initialization schemes that `drawn` describes, and `module` for the module's own seeded initialization."""
+"""The schemes of `draw_initial_parameters`, and `module` for the module's own seeded initialization."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,7 +37,9 @@ class Weights:
             raise ScenarioError(f"model.init.file: {self.file} cannot be read: {error.strerror}") from error
 
 
-def drawn(law: Init, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None) -> Parameters:
+def draw_initial_parameters(
+    law: Init, layout: Layout, seed: int, *numbers: int, own: Parameters | None = None
+) -> Parameters:
     """Draw the initial parameters (d,) from (seed, numbers). In gossip, `numbers` holds the node.
 
     - `glorot`, also called `xavier` (Glorot and Bengio 2010, eq. 16): weights U(-b, b) with

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from fedsim.models.config import Width
-from fedsim.models.sequences import Sequence
+from fedsim.models.sequences import SequenceModel
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
 
 @dataclass(frozen=True, kw_only=True)
-class TransformerTiny(Sequence):
+class TransformerTiny(SequenceModel):
     """A causal pre-norm transformer with learned positions and no dropout, for next-token prediction.
 
     This is the decoder of Vaswani et al., "Attention is all you need", NeurIPS 2017, section 3, without the encoder.

@@ -25,10 +25,11 @@ class AuthorsPace(Pace):
     """Select the authors' step rule. `last` is required, and `epsilon` is already divided by the cohort size."""
 
 
-class Pacing:
+class AdaptiveRates:
     """The learning rate factors of A clients during one round. Clients that have finished are the last rows.
 
-    For every step, call `follow`, take the step, `stretch` it by the returned factors, and then call `observe`.
+    For every step, call `compute_factors`, take the step, `scale_steps` it by the returned factors, and then call
+    `observe`.
     """
 
     def __init__(self, pace: Pace, first: float) -> None:
@@ -37,7 +38,7 @@ class Pacing:
         self._before: Tensor | None = None
         self._last: Tensor | None = None
 
-    def follow(self, gradients: Sequence[Tensor]) -> Tensor:
+    def compute_factors(self, gradients: Sequence[Tensor]) -> Tensor:
         """Return the factors (A,) on the round's learning rate for the step with these gradients (A, *shape)."""
         import torch
 
@@ -80,7 +81,7 @@ def in_rows(stacked: Tensor) -> Tensor:
     return stacked.flatten(1) if stacked.ndim > 1 else stacked.unsqueeze(1)
 
 
-def stretch(before: Sequence[Tensor], weights: Sequence[Tensor], factor: Tensor) -> None:
+def scale_steps(before: Sequence[Tensor], weights: Sequence[Tensor], factor: Tensor) -> None:
     """Scale each client's step from `before` to `weights` (A, *shape) by `factor` (A,), in place."""
     for old, new in zip(before, weights, strict=True):
         each = factor.to(new.dtype).view(-1, *[1] * (new.ndim - 1))

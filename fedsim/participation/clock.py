@@ -16,7 +16,7 @@ from fedsim.core.rng import Mask, digest, uniforms
 
 
 @dataclass(frozen=True, eq=False)
-class Arrivals:
+class RoundArrivals:
     """The outcome for the clients selected in a round. Each client is in exactly one array; ids are ascending.
 
     Attributes
@@ -34,7 +34,7 @@ class Arrivals:
 
 
 @dataclass(frozen=True, eq=False)
-class Clock:
+class VirtualClock:
     """The virtual clock of a population of devices. Speeds have shape (N,); results depend only on (seed, round).
 
     `size` is the number of replies that a round needs, if the process selects a fixed number of clients.
@@ -76,12 +76,12 @@ class Clock:
         """Return the random factor exp(jitter z) of each client's time."""
         return np.exp(self.jitter * _draw_normals(self.seed, round, clients))
 
-    def wanted(self, num_invited: int) -> int:
+    def count_needed_replies(self, num_invited: int) -> int:
         """Return how many replies end a round: `size`, or else floor(invited / invite), and at least one.
 
-        >>> Clock(1, *[np.ones(20)] * 3, invite=1.3).wanted(13)
+        >>> VirtualClock(1, *[np.ones(20)] * 3, invite=1.3).count_needed_replies(13)
         10
-        >>> Clock(1, *[np.ones(20)] * 3, invite=1.3, size=10).wanted(11)  # two of those invited are away
+        >>> VirtualClock(1, *[np.ones(20)] * 3, invite=1.3, size=10).count_needed_replies(11)  # two are absent
         10
         """
         if self.size is not None:
@@ -89,7 +89,7 @@ class Clock:
         # Round before truncating, because 33 / 1.1 is 29.999...
         return min(num_invited, max(1, int(round(num_invited / self.invite, 9))))
 
-    def realise(
+    def simulate_arrivals(
         self,
         round: int,
         invited: Ids,
@@ -97,7 +97,7 @@ class Clock:
         bytes_down: npt.ArrayLike,
         bytes_up: npt.ArrayLike,
         silent: Mask | None = None,
-    ) -> Arrivals:
+    ) -> RoundArrivals:
         """Decide whose replies count. Ties go to the smaller id, and a reply exactly at the deadline counts.
 
         `silent` masks the invited clients whose reply never arrives. They are returned in `kept`, so that the engine
@@ -108,15 +108,15 @@ class Clock:
         order = np.lexsort((invited, needed))
         gone = np.zeros(len(invited), bool) if silent is None else silent & in_time
         order = order[(in_time & ~gone)[order]]
-        first = order[: self.wanted(len(invited))]
+        first = order[: self.count_needed_replies(len(invited))]
         kept = gone.copy()
         kept[first] = True
         # The last reply that counts ends the round. With too few replies, the server waits until the deadline.
-        if len(first) == self.wanted(len(invited)) or self.deadline_s is None:
+        if len(first) == self.count_needed_replies(len(invited)) or self.deadline_s is None:
             seconds = float(needed[first].max(initial=0.0))
         else:
             seconds = self.deadline_s
-        return Arrivals(invited[kept], invited[~in_time], invited[in_time & ~kept], seconds)
+        return RoundArrivals(invited[kept], invited[~in_time], invited[in_time & ~kept], seconds)
 
 
 def _draw_normals(seed: int, round: int, clients: Ids) -> Vector:

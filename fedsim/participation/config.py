@@ -91,14 +91,14 @@ class Participation(ABC):
             text = f"must not exceed the number of clients ({world.num_clients}), got {self.select.size}"
             yield "select.size", text
         if isinstance(self.modulate, Modulation) and self.modulate.needs_probabilities:
-            yield from self._unfit(self.modulate, world)
+            yield from self._check_modulation(self.modulate, world)
 
     def misfits(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for every option that does not fit the clients, including `modulate` and `select`."""
         yield from self.problems_in(world)
         yield from self.modifier_problems_in(world)
 
-    def _unfit(self, modulation: Modulation, world: World) -> Iterator[tuple[str, str]]:
+    def _check_modulation(self, modulation: Modulation, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if the modulation does not fit the p_i. Randomly drawn p_i are checked at run time."""
         try:
             found = self.bare(world)
@@ -119,7 +119,7 @@ class Participation(ABC):
             raise ScenarioError("\n".join(f"participation.{key}: {message}" for key, message in found))
 
 
-def prefixed(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+def prefix_problems(key: str, problems: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
     """Yield the problems of a nested section, with `key` prepended to their keys."""
     return ((f"{key}.{inner}", message) for inner, message in problems)
 

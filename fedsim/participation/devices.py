@@ -11,12 +11,12 @@ import numpy as np
 from annotated_types import Ge, Gt, Le
 
 from fedsim.core import Process, ScenarioError, World
-from fedsim.core.config.explicit_keys import Written
+from fedsim.core.config.explicit_keys import TracksExplicitKeys
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
 from fedsim.core.contracts import Vector
 from fedsim.participation import fedscale
-from fedsim.participation.clock import Clock
+from fedsim.participation.clock import VirtualClock
 from fedsim.participation.config import Participation
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.select import Select
@@ -28,7 +28,7 @@ _SPEEDS = ("steps_per_s", "up_bytes_per_s", "down_bytes_per_s")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Devices(Written):
+class Devices(TracksExplicitKeys):
     """The clients' compute speed and bandwidth, and how the server handles stragglers.
 
     Each speed is a number, a list with one entry per client, or a distribution (`law`). Alternatively, all three come
@@ -63,7 +63,7 @@ class Devices(Written):
         """Return how many clients the server invites to get `size` replies."""
         return ceil(round(self.invite * size, 9))  # Round first, because 1.1 * 50 is 55.00000000000001
 
-    def clock(self, world: World) -> Clock:
+    def clock(self, world: World) -> VirtualClock:
         """Return the virtual clock. Raise ScenarioError if the speeds do not fit the number of clients."""
         found = [*self.problems(), *self._length_problems(world)]
         if found:
@@ -74,11 +74,13 @@ class Devices(Written):
             else [resolve_speeds(getattr(self, name), world.seed, name, world.num_clients) for name in _SPEEDS]
         )
         steps, up, down = speeds
-        return Clock(world.seed, steps, up, down, deadline_s=self.deadline_s, invite=self.invite, jitter=self.jitter)
+        return VirtualClock(
+            world.seed, steps, up, down, deadline_s=self.deadline_s, invite=self.invite, jitter=self.jitter
+        )
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for invalid options, apart from those that depend on the number of clients."""
-        given = {name for name in _SPEEDS if self.wrote(name)}
+        given = {name for name in _SPEEDS if self.was_set(name)}
         if len(given) == len(_SPEEDS):  # A stored scenario lists all three, at their defaults.
             given = set()
         for name in _SPEEDS:
@@ -116,7 +118,7 @@ class Devices(Written):
         if fedscale.is_pickled(path):
             if self.batch_size is None:
                 raise ScenarioError(f"devices.batch_size: {self._batch_problem(True)}")
-            return fedscale.speeds(path, world.num_clients, self.batch_size)
+            return fedscale.read_speeds(path, world.num_clients, self.batch_size)
         table = read_table(path, ("client", *_SPEEDS), self.decimal)
         given = table.columns["client"]
         _, places = np.unique(given, return_index=True)
@@ -128,7 +130,7 @@ class Devices(Written):
         ]
         for name in _SPEEDS:
             problems += table.problems_where(table.columns[name] <= 0, name, lambda row: "must be positive")
-        table.refuse(problems)
+        table.raise_problems(problems)
         absent = np.setdiff1d(np.arange(world.num_clients), given.astype(np.int64))
         if absent.size:
             raise ScenarioError(f"{table.path}: has no line for client {absent[0]} ({absent.size} clients are missing)")
@@ -136,7 +138,9 @@ class Devices(Written):
         return [table.columns[name][order] for name in _SPEEDS]
 
 
-def environment(participation: Participation, devices: Devices | None, world: World) -> tuple[Process, Clock | None]:
+def build_environment(
+    participation: Participation, devices: Devices | None, world: World
+) -> tuple[Process, VirtualClock | None]:
     """Return the process that invites clients, and the clock that decides whose reply counts (None without devices).
 
     Over-selection enlarges a `uniform` or selected cohort here, so a schedule lists the invited clients.

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from fedsim.core import ClientData, LocalWork, Process
 from fedsim.core.contracts import Ids
 from fedsim.core.rng import Mask
-from fedsim.participation.clock import Arrivals, Clock
+from fedsim.participation.clock import RoundArrivals, VirtualClock
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class Attendance:
 
     round: int
     scheduled: Ids
-    arrivals: Arrivals | None
+    arrivals: RoundArrivals | None
     model_bytes: int
 
     @property
@@ -53,7 +53,7 @@ class Environment:
     """
 
     process: Process
-    clock: Clock | None
+    clock: VirtualClock | None
     steps: Ids
     model_bytes: int
     up_bytes: int | None = None
@@ -61,14 +61,14 @@ class Environment:
     beside: Callable[[int], tuple[int, int] | None] = lambda round: (0, 0)
     _last: Attendance | None = field(default=None, init=False, repr=False)
 
-    def attend(self, round: int) -> Attendance:
+    def compute_attendance(self, round: int) -> Attendance:
         """Return the attendance of a round. The last result is cached, because each round is requested repeatedly."""
         if self._last is None or self._last.round != round:
             scheduled, arrivals = self.process.cohort(round), None
             if self.clock is not None:
                 silent = None if self.silent is None else self.silent(round, scheduled)
                 sent = self.count_message_bytes(round)
-                arrivals = self.clock.realise(round, scheduled, self.steps[scheduled], *sent, silent)
+                arrivals = self.clock.simulate_arrivals(round, scheduled, self.steps[scheduled], *sent, silent)
             self._last = Attendance(round, scheduled, arrivals, self.model_bytes)
         return self._last
 
@@ -86,9 +86,9 @@ class Environment:
         """Add a round to the schedule's hash. It covers the invited clients, so client failures do not change it."""
         running.update(attendance.scheduled)
 
-    def present(self, round: int) -> Ids:
+    def get_participants(self, round: int) -> Ids:
         """Return the clients whose replies count in a round, ascending."""
-        return self.attend(round).present
+        return self.compute_attendance(round).present
 
 
 def local_steps(work: LocalWork, data: ClientData) -> Ids:

@@ -19,7 +19,7 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Ids, Vector
-from fedsim.system.safe_pickle import unpickled, word
+from fedsim.system.safe_pickle import decode_key, load_safe_pickle
 
 TRAINING = 3.0
 """The cost of a training step in forward passes. The backward pass costs two."""
@@ -34,7 +34,7 @@ def is_pickled(path: Path) -> bool:
         return False
 
 
-def windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Vector, Vector]:
+def read_windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Vector, Vector]:
     """Return the client, start and end of each half-open window, and each client's cycle length (N,).
 
     By default, there is one client per device.
@@ -43,8 +43,8 @@ def windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Ve
     rows: list[tuple[int, float, float]] = []
     lengths, problems = np.ones(len(entries)), []
     for client, (name, held) in enumerate(entries):
-        start, end = (_numbers(held.get(key)) for key in ("active", "inactive"))
-        finish = _numbers([held.get("finish_time")])
+        start, end = (_to_finite_vector(held.get(key)) for key in ("active", "inactive"))
+        finish = _to_finite_vector([held.get("finish_time")])
         if start is None or end is None or finish is None:
             problems.append(f"entry {name!r} has no numbers `active`, `inactive` and `finish_time`")
         elif len(start) != len(end) or (start < 0).any() or (end < start).any() or not finish[0] > 0:
@@ -60,12 +60,12 @@ def windows(path: Path, num_clients: int | None = None) -> tuple[Ids, Vector, Ve
     return np.array(owners, np.int64), np.array(starts), np.array(ends), lengths
 
 
-def speeds(path: Path, num_clients: int, batch_size: int) -> list[Vector]:
+def read_speeds(path: Path, num_clients: int, batch_size: int) -> list[Vector]:
     """Return the steps, uploaded bytes and downloaded bytes per second, each of shape (N,)."""
     entries = _read_device_entries(path, num_clients)
     found, problems = np.ones((len(entries), 2)), []
     for client, (name, held) in enumerate(entries):
-        pair = _numbers([held.get("computation"), held.get("communication")])
+        pair = _to_finite_vector([held.get("computation"), held.get("communication")])
         if pair is None or not (pair > 0).all():
             problems.append(f"entry {name!r} has no positive numbers `computation` and `communication`")
         else:
@@ -78,16 +78,18 @@ def speeds(path: Path, num_clients: int, batch_size: int) -> list[Vector]:
 
 def _read_device_entries(path: Path, num_clients: int | None) -> Sequence[tuple[str, dict[str, Any]]]:
     try:
-        content = unpickled(path.read_bytes())
+        content = load_safe_pickle(path.read_bytes())
     except Exception as error:
         raise ScenarioError(f"{path}: cannot be read as a device file of FedScale: {error}") from error
     if not isinstance(content, dict) or not content or not all(isinstance(one, dict) for one in content.values()):
         raise ScenarioError(f"{path}: is not a FedScale device file: expected a mapping with a mapping for each device")
-    devices = [(word(name), {word(key): value for key, value in held.items()}) for name, held in content.items()]
+    devices = [
+        (decode_key(name), {decode_key(key): value for key, value in held.items()}) for name, held in content.items()
+    ]
     return [devices[client % len(devices)] for client in range(len(devices) if num_clients is None else num_clients)]
 
 
-def _numbers(values: object) -> Vector | None:
+def _to_finite_vector(values: object) -> Vector | None:
     """Return the values as a vector if they are all finite numbers, and None otherwise."""
     try:
         found = np.asarray(values, dtype=np.float64)
@@ -98,10 +100,10 @@ def _numbers(values: object) -> Vector | None:
 
 def _raise_problems(path: Path, problems: Sequence[str]) -> None:
     if problems:
-        raise ScenarioError("\n".join(_messages(path, list(dict.fromkeys(problems)))))
+        raise ScenarioError("\n".join(_format_problems(path, list(dict.fromkeys(problems)))))
 
 
-def _messages(path: Path, problems: Sequence[str], most: int = 20) -> Iterator[str]:
+def _format_problems(path: Path, problems: Sequence[str], most: int = 20) -> Iterator[str]:
     yield from (f"{path}: {problem}" for problem in problems[:most])
     if len(problems) > most:
         yield f"{path}: ... and {len(problems) - most} more"

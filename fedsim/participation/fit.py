@@ -13,7 +13,7 @@ import numpy.typing as npt
 from fedsim.core import Process, ScenarioError, World
 from fedsim.core.contracts import Vector
 from fedsim.participation.config import Participation
-from fedsim.participation.fedscale import is_pickled, windows
+from fedsim.participation.fedscale import is_pickled, read_windows
 from fedsim.participation.modulations.sine import Sine
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.cyclic import Cyclic
@@ -29,7 +29,7 @@ MOST_ROUNDS, LONGEST, LOOKED_AT = 100_000, 500, 200
 
 
 @dataclass(frozen=True)
-class Fitted:
+class FittedProcess:
     """A fitted participation process.
 
     Attributes
@@ -44,7 +44,7 @@ class Fitted:
     errors: Mapping[str, float]
 
 
-def markov(there: Presence) -> Fitted:
+def fit_markov(there: Presence) -> FittedProcess:
     """Fit one two-state Markov chain to all clients, by maximum likelihood given the first round.
 
     A = P(away -> present) and D = P(present -> away) are the observed transition frequencies, and p = A / (A + D). The
@@ -61,10 +61,10 @@ def markov(there: Presence) -> Fitted:
     p_error = hypot(fall * rise_error, rise * fall_error) / (rise + fall) ** 2
     config = Markov(probabilities=p, activation=rise)
     yaml = f"{{kind: markov, probabilities: {p:.6g}, activation: {rise:.6g}}}"
-    return Fitted(config, yaml, {"p": p_error, "activation": rise_error})
+    return FittedProcess(config, yaml, {"p": p_error, "activation": rise_error})
 
 
-def cyclic(there: Presence) -> Fitted:
+def fit_cyclic(there: Presence) -> FittedProcess:
     """Fit periodic availability by least squares: choose the period with the fewest mismatched client-rounds.
 
     For each period L, all clients get the observed share on / L, and each client gets its best offset. The error is the
@@ -81,7 +81,7 @@ def cyclic(there: Presence) -> Fitted:
     period, on = int(periods[place]), found[place][1]
     config = Cyclic(probabilities=on / period, period=period)
     yaml = f"{{kind: cyclic, probabilities: {on / period:.6g}, period: {period}}}"
-    return Fitted(config, yaml, {"share of client-rounds that differ": float(misfits[place])})
+    return FittedProcess(config, yaml, {"share of client-rounds that differ": float(misfits[place])})
 
 
 def _measure_period_misfit(there: Presence, period: int) -> tuple[float, int]:
@@ -100,7 +100,7 @@ def _measure_period_misfit(there: Presence, period: int) -> tuple[float, int]:
     return float((there.sum() - best.sum()) / (rounds * clients)), on
 
 
-def sine(there: Presence) -> Fitted:
+def fit_sine(there: Presence) -> FittedProcess:
     """Fit p (a sin(2 pi t / P) + 1 - a) to the shares present, by least squares: linear in p a and p (1 - a) given P.
 
     P is the period with the smallest sum of squares. Standard errors are those of the linear fit.
@@ -124,7 +124,7 @@ def sine(there: Presence) -> Fitted:
         "p": hypot(*errors),
         "amplitude": hypot(level * errors[0], swing * errors[1]) / (swing + level) ** 2,
     }
-    return Fitted(config, yaml, standard_errors)
+    return FittedProcess(config, yaml, standard_errors)
 
 
 def _fit_sine_wave(share: Vector, period: int) -> tuple[float, tuple[float, float], tuple[float, float]]:
@@ -138,10 +138,14 @@ def _fit_sine_wave(share: Vector, period: int) -> tuple[float, tuple[float, floa
     return squares, (float(found[0]), float(found[1])), (float(errors[0]), float(errors[1]))
 
 
-KINDS: Mapping[str, Callable[[Presence], Fitted]] = {"markov": markov, "cyclic": cyclic, "sine": sine}
+KINDS: Mapping[str, Callable[[Presence], FittedProcess]] = {
+    "markov": fit_markov,
+    "cyclic": fit_cyclic,
+    "sine": fit_sine,
+}
 
 
-def presence(process: Process, rounds: int) -> Presence:
+def sample_availability(process: Process, rounds: int) -> Presence:
     """Return the availability matrix (rounds, N) of rounds 1..`rounds`."""
     there = np.zeros((rounds, process.num_clients), bool)
     for round in range(1, rounds + 1):
@@ -149,7 +153,7 @@ def presence(process: Process, rounds: int) -> Presence:
     return there
 
 
-def recorded(path: Path, round_s: float | None = None) -> tuple[Presence, str]:
+def read_trace_availability(path: Path, round_s: float | None = None) -> tuple[Presence, str]:
     """Return the availability matrix (rounds, N) of a trace, and a description of how it was read.
 
     A trace is a CSV file with client,start_s,end_s, FedScale's availability file, or a file from `fedsim schedule`. By
@@ -159,13 +163,13 @@ def recorded(path: Path, round_s: float | None = None) -> tuple[Presence, str]:
         if round_s is not None:
             raise ScenarioError("--round-s: applies only to traces in seconds, not to a schedule file; leave it out")
         saved = read_schedule(path)
-        return presence(SavedProcess(saved), saved.rounds), f"{saved.rounds:,} rounds of a schedule"
+        return sample_availability(SavedProcess(saved), saved.rounds), f"{saved.rounds:,} rounds of a schedule"
     if is_pickled(path):
-        owners, start, end, lengths = windows(path)
+        owners, start, end, lengths = read_windows(path)
         clients, length, times = int(owners.max()) + 1, float(lengths.max()), np.floor(np.concatenate([start, end]))
     else:
         table = read_table(path, ("client", "start_s", "end_s"))
-        table.refuse([])
+        table.raise_problems([])
         clients = max(int(table.columns["client"].max()) + 1, 1)
         Trace(file=str(path.absolute()), round_s=1.0).process(World(0, clients))  # reports every invalid line
         times = np.concatenate([table.columns["start_s"], table.columns["end_s"]])
@@ -178,17 +182,17 @@ def recorded(path: Path, round_s: float | None = None) -> tuple[Presence, str]:
         text = f"the trace of {length:g} s has {rounds:,} rounds of {round_s:g} s; 4 to {MOST_ROUNDS:,} can be fitted"
         raise ScenarioError(f"--round-s: {text}")
     config = Trace(file=str(path.absolute()), round_s=round_s)
-    return presence(config.process(World(0, clients)), rounds), f"{rounds:,} rounds of {round_s:g} s"
+    return sample_availability(config.process(World(0, clients)), rounds), f"{rounds:,} rounds of {round_s:g} s"
 
 
-def fitted(kind: str, there: Presence) -> Fitted:
+def fit_process(kind: str, there: Presence) -> FittedProcess:
     """Fit a process of the given kind. Raise ScenarioError if the kind is unknown or the trace does not allow a fit."""
     if kind not in KINDS:
         raise ScenarioError(f"--kind: must be one of {', '.join(KINDS)}, got {kind!r}")
     return KINDS[kind](there)
 
 
-def draw(path: Path, title: str, there: Presence, found: Fitted, seed: int = 0) -> None:
+def draw(path: Path, title: str, there: Presence, found: FittedProcess, seed: int = 0) -> None:
     """Save a figure that compares the trace with a sample of the fitted process: availability and cohort sizes."""
     from io import BytesIO
 
@@ -199,7 +203,7 @@ def draw(path: Path, title: str, there: Presence, found: Fitted, seed: int = 0) 
     from fedsim.system.files import atomic_write
 
     rounds, clients = there.shape
-    again = presence(found.config.process(World(seed, clients)), rounds)
+    again = sample_availability(found.config.process(World(seed, clients)), rounds)
     figure = Figure(figsize=(12, 6.5), layout="constrained")
     FigureCanvasAgg(figure)
     figure.suptitle(title, parse_math=False)

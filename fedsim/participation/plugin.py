@@ -11,8 +11,8 @@ import numpy as np
 from fedsim.core import World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation.config import Participation
-from fedsim.plugins.errors import PluginError, guarded, running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, made, options_of, refuse
+from fedsim.plugins.errors import PluginError, running_user_code, wrap_user_method
+from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error, build_plugin_config, options_of
 from fedsim.plugins.reference import PluginRef
 
 CHECKED = ("problems", "problems_in", "nobody_comes")
@@ -34,12 +34,14 @@ class CustomProcess:
             found = np.asarray(self.inner.cohort(round))
         ids = np.unique(found)
         if found.ndim != 1 or (found.size and found.dtype.kind not in "iu"):
-            raise self._wrong(f"cohort({round}) must be a list of client ids, got {found.dtype} of shape {found.shape}")
+            raise self._build_error(
+                f"cohort({round}) must be a list of client ids, got {found.dtype} of shape {found.shape}"
+            )
         if ids.size != found.size:
-            raise self._wrong(f"cohort({round}) names a client twice")
+            raise self._build_error(f"cohort({round}) names a client twice")
         if ids.size and not (ids[0] >= 0 and ids[-1] < self.num_clients):
             outside = ids[0] if ids[0] < 0 else ids[-1]
-            raise self._wrong(f"cohort({round}): client {outside} does not exist (0 to {self.num_clients - 1})")
+            raise self._build_error(f"cohort({round}): client {outside} does not exist (0 to {self.num_clients - 1})")
         return ids.astype(np.int64)
 
     @property
@@ -49,7 +51,7 @@ class CustomProcess:
             known = getattr(self.inner, "probabilities", None)
             found = None if known is None else np.asarray(known, dtype=np.float64)
         if found is not None and (found.shape != (self.num_clients,) or not ((found > 0) & (found <= 1)).all()):
-            raise self._wrong(f"probabilities must be {self.num_clients} numbers in (0, 1], or None")
+            raise self._build_error(f"probabilities must be {self.num_clients} numbers in (0, 1], or None")
         return found
 
     @property
@@ -66,18 +68,18 @@ class CustomProcess:
             value = self.inner.expected(round)
             found = None if value is None else np.asarray(value, dtype=np.float64)
         if found is not None and (found.shape != (self.num_clients,) or not ((found >= 0) & (found <= 1)).all()):
-            raise self._wrong(f"expected({round}) must be {self.num_clients} numbers in [0, 1], or None")
+            raise self._build_error(f"expected({round}) must be {self.num_clients} numbers in [0, 1], or None")
         return found
 
     @property
     def _expects(self) -> bool:
         return callable(getattr(self.inner, "expected", None))
 
-    def _wrong(self, text: str) -> PluginError:
+    def _build_error(self, text: str) -> PluginError:
         return PluginError(f"{self.text}: {self.place}: {text}")
 
 
-def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class for `participation: {kind: ...}` from a user's class, function or object."""
     target = plugin_ref.target
     if isinstance(target, type) and callable(getattr(target, "process", None)):
@@ -87,7 +89,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     elif inspect.isroutine(target):
         options, named = options_of(extension_point, plugin_ref, without=("world",))
         if not named:
-            raise refuse(
+            raise build_mismatch_error(
                 extension_point,
                 plugin_ref,
                 "is a function; it is called with `world` and returns an object with cohort(round)",
@@ -95,7 +97,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     elif not isinstance(target, type) and callable(getattr(target, "cohort", None) or getattr(target, "process", None)):
         options, named = (), frozenset()
     else:
-        raise refuse(extension_point, plugin_ref)
+        raise build_mismatch_error(extension_point, plugin_ref)
     method = "cohort" if callable(getattr(target, "cohort", None)) else "process"
     expected = ("round",) if method == "cohort" else ("world",)
     if not inspect.isroutine(target):
@@ -107,7 +109,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         world = _shorten_seed(world)
         with running_user_code(str(plugin_ref.text), world.seed):
             given = dict.fromkeys(named, world)
-            inner = target(**given, **self.options()) if builds else plugin_ref.fresh()
+            inner = target(**given, **self.options()) if builds else plugin_ref.copy_target()
             if not hasattr(inner, "cohort") and hasattr(inner, "process"):
                 inner = inner.process(world)
         if not callable(getattr(inner, "cohort", None)):
@@ -115,9 +117,9 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         return CustomProcess(world.num_clients, inner, str(plugin_ref.text), place, world.seed)
 
     if isinstance(target, type) and issubclass(target, Participation):
-        own = {"process": Participation.process, "bare": _checked(target, plugin_ref)}
-        return made(extension_point, plugin_ref, "kind", target, methods=own, guard=CHECKED)
-    return made(
+        own = {"process": Participation.process, "bare": _check_plugin(target, plugin_ref)}
+        return build_plugin_config(extension_point, plugin_ref, "kind", target, methods=own, guard=CHECKED)
+    return build_plugin_config(
         extension_point,
         plugin_ref,
         "kind",
@@ -133,9 +135,9 @@ def _shorten_seed(world: World) -> World:
     return replace(world, seed=world.seed % 2**63)
 
 
-def _checked(target: Any, plugin_ref: PluginRef) -> Any:
+def _check_plugin(target: Any, plugin_ref: PluginRef) -> Any:
     written = target.bare if target.process is Participation.process else target.process
-    build, place = guarded(written, str(plugin_ref.text)), plugin_ref.place
+    build, place = wrap_user_method(written, str(plugin_ref.text)), plugin_ref.place
 
     def process(self: Any, world: World) -> CustomProcess:
         world = _shorten_seed(world)
@@ -150,7 +152,7 @@ def _check_call(extension_point: ExtensionPoint, plugin_ref: PluginRef, name: st
         inspect.signature(method).bind(*([None] if isinstance(plugin_ref.target, type) else []), *arguments)
     except TypeError:
         given = inspect.signature(method)
-        raise refuse(
+        raise build_mismatch_error(
             extension_point, plugin_ref, f"has {name}{given}; it is called with ({', '.join(arguments)})"
         ) from None
 
@@ -158,6 +160,6 @@ def _check_call(extension_point: ExtensionPoint, plugin_ref: PluginRef, name: st
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.processes",
     "a process: a class with cohort(round), whose constructor takes `world`",
-    config,
+    build_config_class,
 )
 """The extension point for `participation.kind`."""

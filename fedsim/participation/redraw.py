@@ -34,7 +34,7 @@ REFUSED = (Schedule, Trace)
 """The processes that replay a fixed history, and so have no alternative cohorts."""
 
 
-def redraws(config: Participation, world: World, faults: Faults | None = None) -> Callable[[int, int], Ids]:
+def make_cohort_sampler(config: Participation, world: World, faults: Faults | None = None) -> Callable[[int, int], Ids]:
     """Return a function (round, draw) -> cohort. Clients with an injected fault are left out.
 
     Raises
@@ -42,7 +42,7 @@ def redraws(config: Participation, world: World, faults: Faults | None = None) -
     ScenarioError : the process replays a fixed history.
     """
     _refuse_histories(config)
-    law = settled(config, world)
+    law = fix_one_time_draws(config, world)
 
     def cohort(round: int, draw: int) -> Ids:
         seed = digest(world.seed, "probe", round, draw) % 2**63  # the range of a scenario's seed
@@ -60,7 +60,7 @@ def _refuse_histories(config: Participation) -> None:
             _refuse_histories(part)
 
 
-def settled(config: Participation, world: World, *, chained: bool = False) -> Participation:
+def fix_one_time_draws(config: Participation, world: World, *, chained: bool = False) -> Participation:
     """Return the config with its one-time draws (p_i, graphs) fixed, so that another seed changes only the cohorts.
 
     Unless `chained` is set, Markov chains become Bernoulli processes, which have the same distribution in one round.
@@ -76,7 +76,7 @@ def settled(config: Participation, world: World, *, chained: bool = False) -> Pa
             replace(config, probabilities=_convert_to_tuple(resolve(config.probabilities, world))) if drawn else config
         )
     if isinstance(config, Separation):
-        return replace(config, of=settled(config.of, part_of(world, 0), chained=True))
+        return replace(config, of=fix_one_time_draws(config.of, part_of(world, 0), chained=True))
     if isinstance(config, Walk):
         graph = config.topology.graph(world, 0)
         once = graph.receivers < graph.senders
@@ -84,17 +84,19 @@ def settled(config: Participation, world: World, *, chained: bool = False) -> Pa
         return replace(config, topology=Edges(pairs=tuple(map(tuple, pairs))))
     if isinstance(config, Groups):
         inner = config.inner(world)
-        parts = (settled(group.process, w, chained=chained) for group, w in zip(config.groups, inner, strict=True))
+        parts = (
+            fix_one_time_draws(group.process, w, chained=chained) for group, w in zip(config.groups, inner, strict=True)
+        )
         groups = (replace(group, process=part) for group, part in zip(config.groups, parts, strict=True))
         return replace(config, groups=tuple(groups))
     if isinstance(config, AllOf):
         inner = config.inner(world)
-        parts = (settled(part, w, chained=chained) for part, w in zip(config.processes, inner, strict=True))
+        parts = (fix_one_time_draws(part, w, chained=chained) for part, w in zip(config.processes, inner, strict=True))
         return replace(config, processes=tuple(parts))
     return config
 
 
-def independent(config: Participation, world: World) -> Vector | None:
+def get_independent_probabilities(config: Participation, world: World) -> Vector | None:
     """Return p_i (N,) if clients take part independently of each other in a round, otherwise None."""
     if config.modified:
         return None

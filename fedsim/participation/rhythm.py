@@ -1,6 +1,6 @@
 """Participation probabilities of periodic processes: the mean of p_i(t) over one period.
 
-A process whose `probabilities` hold in every round has `period = 1`. A periodic process has a longer `period` and a
+A process whose `probabilities` hold in every round has `period = 1`. A periodic process has a longer `get_period` and a
 method `expected(round)`, which returns P(i in S_t) given the run's one-time draws, such as each client's offset. For a
 process with neither, the probabilities of single rounds are unknown.
 """
@@ -18,34 +18,40 @@ LONGEST, MOST = 100_000, 200_000_000
 """The limits on rounds, and on rounds times clients, for computing the mean. They keep it to about 20 seconds."""
 
 
-def period(process: Process) -> int | None:
+def get_period(process: Process) -> int | None:
     """Return the period of a process's p_i(t) in rounds, or None if it is unknown."""
     found: int | None = getattr(process, "period", None)
     return found
 
 
-def common(periods: list[int | None]) -> int | None:
+def compute_common_period(periods: list[int | None]) -> int | None:
     """Return the least common multiple of the periods, or None if one of them is unknown."""
     known = [one for one in periods if one is not None]
     return lcm(*known) if len(known) == len(periods) else None
 
 
-def expected(process: Process, round: int) -> Vector | None:
+def get_round_probabilities(process: Process, round: int) -> Vector | None:
     """Return p_i(t) of a round (N,), None when it is not known."""
     value = getattr(process, "expected", None)
     if value is None:
-        return process.probabilities if period(process) == 1 else None
+        return process.probabilities if get_period(process) == 1 else None
     found: Vector | None = value(round)
     return found
 
 
-def apart(periods: list[int | None]) -> bool:
+def are_periods_independent(periods: list[int | None]) -> bool:
     """Return whether the mean of a product of factors with these periods equals the product of their means.
 
     This holds if the periods are pairwise coprime, or if at most one factor varies.
 
-    >>> apart([1, 20, 7]), apart([20, 15]), apart([1, None, 1]), apart([20, None])
-    (True, False, True, False)
+    >>> are_periods_independent([1, 20, 7])
+    True
+    >>> are_periods_independent([20, 15])
+    False
+    >>> are_periods_independent([1, None, 1])
+    True
+    >>> are_periods_independent([20, None])
+    False
     """
     known = [one for one in periods if one is not None]
     if len(known) < len(periods):
@@ -53,17 +59,17 @@ def apart(periods: list[int | None]) -> bool:
     return lcm(*known) == prod(known)
 
 
-def mean(process: Process, closed: Vector | None = None) -> Vector | None:
+def compute_mean_probabilities(process: Process, closed: Vector | None = None) -> Vector | None:
     """Return the mean of p_i(t) over a period (N,), or None if it is unknown or too slow to compute.
 
     `closed` is the closed form for uncorrelated factors. Where it agrees, it is used, because it has no rounding error.
     """
-    rounds = period(process)
+    rounds = get_period(process)
     if rounds is None or rounds > LONGEST or rounds * process.num_clients > MOST:
         return None
     total = np.zeros(process.num_clients)
     for round in range(1, rounds + 1):
-        found = expected(process, round)
+        found = get_round_probabilities(process, round)
         if found is None:
             return None
         total += found
@@ -74,10 +80,10 @@ def mean(process: Process, closed: Vector | None = None) -> Vector | None:
     return np.where((total != np.rint(total)) & np.isclose(counted, closed, rtol=1e-12, atol=0), closed, counted)
 
 
-def certain(cohort: Ids, num_clients: int) -> Vector:
+def cohort_to_probabilities(cohort: Ids, num_clients: int) -> Vector:
     """Return p_i(t) of a deterministic round (N,): 1 for the cohort and 0 for all other clients.
 
-    >>> certain(np.array([0, 2]), 4).tolist()
+    >>> cohort_to_probabilities(np.array([0, 2]), 4).tolist()
     [1.0, 0.0, 1.0, 0.0]
     """
     found = np.zeros(num_clients)

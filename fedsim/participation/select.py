@@ -67,13 +67,13 @@ class SelectedProcess:
     @property
     def period(self) -> int | None:
         """Rounds after which the process repeats, None when that is not known."""
-        return rhythm.period(self.inner)
+        return rhythm.get_period(self.inner)
 
     def expected(self, round: int) -> Vector | None:
         """Return p_i(t) (N,), or None if the set of available clients is random."""
         if self._fixed is not None:
             return self.probabilities
-        there = rhythm.expected(self.inner, round)
+        there = rhythm.get_round_probabilities(self.inner, round)
         if there is None or not ((there == 0) | (there == 1)).all():
             return None
         taken: Vector = there * min(1.0, self.size / max(there.sum(), 1))  # the probability of being sampled
@@ -85,4 +85,4 @@ class SelectedProcess:
         own = self.inner.probabilities
         if own is not None and self._fixed is not None:
             return np.asarray(own * (min(self.size, self._fixed) / self._fixed), np.float64)
-        return None if own is None else rhythm.mean(self)
+        return None if own is None else rhythm.compute_mean_probabilities(self)

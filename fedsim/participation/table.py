@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from fedsim.core import Problem
 from fedsim.core.contracts import Ids, Vector
-from fedsim.tabular.cells import Cells, matching_columns, read_cells
+from fedsim.tabular.cells import TableCells, matching_columns, read_cells
 from fedsim.tabular.errors import ReadError, raise_problems
 from fedsim.tabular.numbers import DecimalMark, NumberParser
 
@@ -42,7 +42,7 @@ class CsvTable:
         rows: list[int] = np.flatnonzero(wrong).tolist()
         return [Problem(str(self.path), int(self.lines[row]), 1, key, message(row)) for row in rows]
 
-    def refuse(self, problems: list[Problem]) -> None:
+    def raise_problems(self, problems: list[Problem]) -> None:
         """Raise a ScenarioError with these problems and the unread rows, if there are any."""
         raise_problems(self.path, [*self.unread, *problems])
 
@@ -50,8 +50,8 @@ class CsvTable:
 def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None = None) -> CsvTable:
     """Read the columns `names` of a table, in any format that `fedsim.tabular` reads. Other columns are ignored.
 
-    Rows with a cell that is not a finite number are left out and kept in `unread`, so that `refuse` can report them
-    together with the caller's own checks.
+    Rows with a cell that is not a finite number are left out and kept in `unread`, so that `raise_problems` can report
+    them together with the caller's own checks.
 
     Raises
     ------
@@ -78,14 +78,14 @@ def read_table(path: Path, names: tuple[str, ...], decimal: DecimalMark | None =
 
 
 def _row_problems(
-    cells: Cells, places: dict[str, int], columns: dict[str, Vector], ragged: dict[int, int]
+    cells: TableCells, places: dict[str, int], columns: dict[str, Vector], ragged: dict[int, int]
 ) -> list[Problem]:
     file, width = str(cells.path), len(cells.names)
     problems = [
         Problem(file, int(cells.lines[row]), 1, "", f"has {count} fields instead of {width}")
         for row, count in ragged.items()
     ]
-    texts = [cells.column(place) for place in range(max(places.values()) + 1)]
+    texts = [cells.get_column(place) for place in range(max(places.values()) + 1)]
     for name, place in places.items():
         for row in np.flatnonzero(~np.isfinite(columns[name])).tolist():
             if row not in ragged:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fedsim.core.personal import PersonalMethod
-from fedsim.plugins.extension_point import ExtensionPoint, derived, made
+from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
 
 CALLED = ("problems", "select_private", "start")
@@ -12,8 +12,8 @@ CALLED = ("problems", "select_private", "start")
 
 def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's class and return its config class for `personal: {method: ...}`."""
-    cls = derived(extension_point, plugin_ref, PersonalMethod, "a method has no abstract methods")
-    return made(extension_point, plugin_ref, "method", cls, guard=CALLED)
+    cls = check_subclass(extension_point, plugin_ref, PersonalMethod, "a method has no abstract methods")
+    return build_plugin_config(extension_point, plugin_ref, "method", cls, guard=CALLED)
 
 
 EXTENSION_POINT = ExtensionPoint(

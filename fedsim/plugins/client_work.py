@@ -8,7 +8,7 @@ from typing import Any
 
 from fedsim.core.client_work import ARGUMENTS, CLIENT, SHARED, ClientWork
 from fedsim.plugins.errors import running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, made, options_of, refuse
+from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error, build_plugin_config, options_of
 from fedsim.plugins.reference import PluginRef
 
 
@@ -20,18 +20,18 @@ def find_optional_arguments(train: Callable[..., object], *, unbound: bool = Fal
     return [*([SHARED] if SHARED in names else []), *([CLIENT] if CLIENT in further else [])]
 
 
-def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class for `client: {work: {name: ...}}` from a user's class."""
     target, train = plugin_ref.target, getattr(plugin_ref.target, "train", None)
     if inspect.isroutine(target) or not callable(train):
-        raise refuse(extension_point, plugin_ref)
+        raise build_mismatch_error(extension_point, plugin_ref)
     signature = inspect.signature(train)
     more = dict.fromkeys(find_optional_arguments(train, unbound=isinstance(target, type)))
     try:
         # None for self, where the function is not bound yet
         signature.bind(*([None] if isinstance(target, type) else []), *ARGUMENTS, **more)
     except TypeError:
-        raise refuse(
+        raise build_mismatch_error(
             extension_point, plugin_ref, f"has train{signature}; it is called with ({', '.join(ARGUMENTS)})"
         ) from None
     options, _ = options_of(extension_point, plugin_ref) if isinstance(target, type) else ((), None)
@@ -42,10 +42,10 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
 
     own = {"build": build, "restores": callable(getattr(target, "restore", None))}
     own["personalizes"] = callable(getattr(target, "personalize", None))
-    return made(extension_point, plugin_ref, "name", ClientWork, options=options, methods=own)
+    return build_plugin_config(extension_point, plugin_ref, "name", ClientWork, options=options, methods=own)
 
 
 EXTENSION_POINT = ExtensionPoint(
-    "fedsim.client_work", f"local work: a class with train({', '.join(ARGUMENTS)})", config
+    "fedsim.client_work", f"local work: a class with train({', '.join(ARGUMENTS)})", build_config_class
 )
 """The extension point for `client.work`."""

@@ -10,9 +10,9 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.plugins.dataset_cache import Pairs, counted_together, recall, remember
+from fedsim.plugins.dataset_cache import CachedItems, cache_items, counted_together, get_cached_items
 from fedsim.plugins.object_hash import holds_generator, inside_of
-from fedsim.plugins.randomness import generator_states, keyed
+from fedsim.plugins.randomness import generator_states, seeded_from_key
 
 SAMPLED_ITEMS = 16
 """How many items of a lazy dataset are hashed."""
@@ -66,7 +66,7 @@ def digest_of(target: Any) -> str:
         if inside and inside == inside_of(target):
             return digest
     found = sha256()
-    with keyed(0), counted_together():  # items may use random transforms
+    with seeded_from_key(0), counted_together():  # items may use random transforms
         digest = found.hexdigest()[:16] if _add(found, target) else ""
     if known:
         _known[target] = inside_of(target), digest  # last, because the dataset may have cached items meanwhile
@@ -79,7 +79,7 @@ def sampled_digest_of(target: Any) -> str:
     The hash is empty if the value holds no examples or they cannot be hashed.
     """
     found = sha256()
-    with keyed(0):
+    with seeded_from_key(0):
         sample = _sample(target)
         return found.hexdigest()[:16] if sample is not target and _add(found, sample) else ""
 
@@ -125,10 +125,10 @@ def _add(found: Any, value: Any) -> bool:
 
 def _add_items(found: Any, dataset: Any) -> bool:
     """Add all items of a dataset to a hash, and remember them if reading them again would give the same items."""
-    if (known := recall(dataset)) is not None:
+    if (known := get_cached_items(dataset)) is not None:
         return all(_add(found, (np.asarray(x), y)) for x, y in zip(known.x, known.y, strict=True))
     # The tensors of a TensorDataset are used directly, so a copy would be wasted.
-    pairs = None if hasattr(dataset, "tensors") or holds_generator(dataset) else Pairs(len(dataset))
+    pairs = None if hasattr(dataset, "tensors") or holds_generator(dataset) else CachedItems(len(dataset))
     states = generator_states()
     for place in range(len(dataset)):
         item = dataset[place]
@@ -138,11 +138,11 @@ def _add_items(found: Any, dataset: Any) -> bool:
             pairs = None
     # Random transforms must be drawn again under the run's seed, which is not known yet.
     if pairs is not None and pairs.y and generator_states() == states:
-        remember(dataset, pairs)
+        cache_items(dataset, pairs)
     return True
 
 
-def _try_append_pair(pairs: Pairs, item: Any) -> bool:
+def _try_append_pair(pairs: CachedItems, item: Any) -> bool:
     """Append an item to `pairs` if it is a pair of an array like the earlier ones and a target."""
     if not isinstance(item, tuple | list) or len(item) != 2:
         return False

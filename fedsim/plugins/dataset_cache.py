@@ -25,12 +25,12 @@ LARGE_BYTES = 10**9
 """fedsim warns before it loads more than this from datasets that could be read lazily."""
 
 _planned: ContextVar[list[int] | None] = ContextVar("planned", default=None)
-_cache: WeakKeyDictionary[Any, tuple[str, Pairs]] = WeakKeyDictionary()
+_cache: WeakKeyDictionary[Any, tuple[str, CachedItems]] = WeakKeyDictionary()
 """The items of each dataset, with a hash of the dataset's state when they were read."""
 
 
 @dataclass
-class Pairs:
+class CachedItems:
     """The items (x, y) of a dataset of length `count`, with all features in one preallocated array."""
 
     count: int
@@ -40,7 +40,7 @@ class Pairs:
     def append(self, x: Array, y: Array) -> None:
         """Add the next item. Its features must have the shape of the first item's."""
         if not self.y:
-            announce(self.count * (x.nbytes + y.nbytes))
+            warn_if_large(self.count * (x.nbytes + y.nbytes))
             self.x = np.zeros((self.count, *x.shape), x.dtype)
         elif x.dtype != self.x.dtype:
             self.x = self.x.astype(np.result_type(self.x.dtype, x.dtype), copy=False)
@@ -48,13 +48,13 @@ class Pairs:
         self.y.append(y.copy())  # A view could keep the whole item alive.
 
 
-def remember(dataset: Any, pairs: Pairs) -> None:
-    """Keep the items of a dataset until `forget` is called or the dataset is deleted."""
+def cache_items(dataset: Any, pairs: CachedItems) -> None:
+    """Keep the items of a dataset until `drop_cached_items` is called or the dataset is deleted."""
     with suppress(TypeError):  # The dataset cannot be a weak key.
         _cache[dataset] = inside_of(dataset), pairs
 
 
-def recall(dataset: Any) -> Pairs | None:
+def get_cached_items(dataset: Any) -> CachedItems | None:
     """Return the remembered items of a dataset, or None if there are none or the dataset has changed since."""
     with suppress(TypeError, KeyError):
         state, pairs = _cache[dataset]
@@ -63,7 +63,7 @@ def recall(dataset: Any) -> Pairs | None:
     return None
 
 
-def forget(dataset: Any) -> None:
+def drop_cached_items(dataset: Any) -> None:
     """Drop the remembered items of a dataset."""
     with suppress(TypeError):
         _cache.pop(dataset, None)
@@ -79,7 +79,7 @@ def counted_together() -> Iterator[None]:
         _planned.reset(token)
 
 
-def announce(size: int) -> None:
+def warn_if_large(size: int) -> None:
     """Note that `size` bytes are about to be loaded, and warn if the total passes `LARGE_BYTES`."""
     total = _planned.get() or [0]
     before, total[0] = total[0], total[0] + size

@@ -9,7 +9,7 @@ from functools import wraps
 from typing import Any
 
 from fedsim.core.errors import FedsimError, NonFiniteError
-from fedsim.plugins.randomness import keyed, no_unseeded
+from fedsim.plugins.randomness import no_unseeded, seeded_from_key
 from fedsim.plugins.source_files import is_library
 
 
@@ -67,20 +67,20 @@ def running_user_code(what: str, *key: int) -> Iterator[None]:
     the global generators are seeded with it.
     """
     try:
-        with no_unseeded(), keyed(*key) if key else nullcontext():
+        with no_unseeded(), seeded_from_key(*key) if key else nullcontext():
             yield
     except FedsimError:
         raise
     except Exception as error:
-        raise failed(what, error) from error
+        raise wrap_user_error(what, error) from error
 
 
-def failed(what: str, error: BaseException) -> PluginError:
+def wrap_user_error(what: str, error: BaseException) -> PluginError:
     """Wrap an exception of user code in the error that ends the run."""
     return PluginError(f"{what}: {format_error(error)}", "".join(traceback.format_exception(error)))
 
 
-def guarded(method: Callable[..., Any], what: str) -> Callable[..., Any]:
+def wrap_user_method(method: Callable[..., Any], what: str) -> Callable[..., Any]:
     """Wrap a method of user code so that its exceptions are reported with the user's file and line."""
 
     @wraps(method)

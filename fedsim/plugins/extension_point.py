@@ -24,11 +24,11 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, ClassVar, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 from weakref import WeakValueDictionary
 
-from fedsim.core.config.class_cache import forget
+from fedsim.core.config.class_cache import clear_class_caches
 from fedsim.core.config.inputs import InputPath, Reads, placed
 from fedsim.plugins.entry_points import entry_points
-from fedsim.plugins.errors import InvalidPluginError, format_error, guarded
-from fedsim.plugins.reference import Hashing, Object, PluginRef, find, is_reference, of_object
+from fedsim.plugins.errors import InvalidPluginError, format_error, wrap_user_method
+from fedsim.plugins.reference import Hashing, PluginRef, PythonObject, is_reference, of_object, resolve_reference
 
 T = TypeVar("T")
 UNREADABLE = (NameError, AttributeError, SyntaxError)
@@ -41,7 +41,7 @@ LISTS = (Sequence, Collection, Iterable, set, frozenset)
 
 
 @dataclass(frozen=True)
-class Option:
+class PluginOption:
     """An option of a plugin: a key next to the reference in the scenario."""
 
     name: str
@@ -57,7 +57,7 @@ class PluginConfig:
     plugin_ref: ClassVar[PluginRef]
     extension_point: ClassVar[ExtensionPoint]
     key: ClassVar[str]
-    passed: ClassVar[tuple[Option, ...]] = ()
+    passed: ClassVar[tuple[PluginOption, ...]] = ()
 
     def options(self) -> dict[str, Any]:
         """Return the plugin's options by name, with paths resolved from the scenario's folder."""
@@ -73,7 +73,7 @@ class PluginConfig:
     def __reduce__(self) -> tuple[Any, ...]:
         # Every class with this mixin is a dataclass, but the type checker cannot know that.
         values = {f.name: getattr(self, f.name) for f in fields(self) if f.init and f.name != self.key}  # type: ignore[arg-type]
-        return _revived, (self.extension_point, self.plugin_ref, values)
+        return _rebuild_config, (self.extension_point, self.plugin_ref, values)
 
 
 def given_to(part: object, given: T) -> T:
@@ -81,11 +81,11 @@ def given_to(part: object, given: T) -> T:
     return deepcopy(given) if isinstance(part, PluginConfig) else given
 
 
-def _revived(extension_point: ExtensionPoint, plugin_ref: PluginRef, values: Mapping[str, Any]) -> Any:
+def _rebuild_config(extension_point: ExtensionPoint, plugin_ref: PluginRef, values: Mapping[str, Any]) -> Any:
     return extension_point.config_of(plugin_ref)(**values)
 
 
-def _none(value: Any) -> Collection[str]:
+def _no_keys(value: Any) -> Collection[str]:
     return ()
 
 
@@ -106,17 +106,19 @@ class ExtensionPoint:
     what: str
     config: Callable[[ExtensionPoint, PluginRef], type] = field(repr=False)
     takes: Callable[[Any], bool] | None = field(default=None, repr=False)
-    beside: Callable[[Any], Collection[str]] = field(default=_none, repr=False)
+    beside: Callable[[Any], Collection[str]] = field(default=_no_keys, repr=False)
 
-    def words(self) -> Collection[str]:
+    def list_installed_names(self) -> Collection[str]:
         """Return the names that installed packages have registered."""
         return entry_points(self.group)
 
-    def opens(self, word: Any) -> bool:
+    def is_plugin_name(self, word: Any) -> bool:
         """Return whether a name that is not a built-in refers to a plugin."""
-        return isinstance(word, Object) or (isinstance(word, str) and (is_reference(word) or word in self.words()))
+        return isinstance(word, PythonObject) or (
+            isinstance(word, str) and (is_reference(word) or word in self.list_installed_names())
+        )
 
-    def choose(self, word: Any, folder: str, keys: Sequence[str] = (), hashing: Hashing = "all") -> type:
+    def resolve_config_class(self, word: Any, folder: str, keys: Sequence[str] = (), hashing: Hashing = "all") -> type:
         """Return the config class for a reference or an object; `keys` are the other keys of its section.
 
         `hashing` says how many examples are read to identify an object that is a dataset.
@@ -126,9 +128,11 @@ class ExtensionPoint:
         InvalidPluginError : the plugin does not exist, cannot be imported, or is of the wrong kind.
         """
         plugin_ref = (
-            of_object(word.target, None, hashing) if isinstance(word, Object) else find(word, folder, self.group)
+            of_object(word.target, None, hashing)
+            if isinstance(word, PythonObject)
+            else resolve_reference(word, folder, self.group)
         )
-        return self.config_of(plugin_ref.beside(tuple(keys), folder))
+        return self.config_of(plugin_ref.with_options(tuple(keys), folder))
 
     def config_of(self, plugin_ref: PluginRef) -> type:
         """Return the config class of a plugin. The same class is returned for as long as it is in use."""
@@ -140,7 +144,7 @@ class ExtensionPoint:
         known = (self.group, str(plugin_ref.text), id(plugin_ref.target), tuple(sorted(kept)), files, plugin_ref.folder)
         made = _made.get(known)
         if made is None:
-            forget()
+            clear_class_caches()
             made = _made[known] = self.config(self, plugin_ref)
         return made
 
@@ -158,7 +162,7 @@ def takes_any_keyword(target: Any) -> bool:
         return True
 
 
-def refuse(extension_point: ExtensionPoint, plugin_ref: PluginRef, why: str = "") -> InvalidPluginError:
+def build_mismatch_error(extension_point: ExtensionPoint, plugin_ref: PluginRef, why: str = "") -> InvalidPluginError:
     """Return the error for a plugin that does not fit its extension point."""
     kind = (
         "class"
@@ -171,7 +175,7 @@ def refuse(extension_point: ExtensionPoint, plugin_ref: PluginRef, why: str = ""
     return InvalidPluginError(f"{called} {why}" if why else f"must be {extension_point.what}; {called} is not")
 
 
-def derived(
+def check_subclass(
     extension_point: ExtensionPoint, plugin_ref: PluginRef, bases: type | tuple[type, ...], needs: str
 ) -> type[Any]:
     """Return a user's class after checking that it is a concrete frozen dataclass derived from one of `bases`.
@@ -180,34 +184,36 @@ def derived(
     """
     cls = plugin_ref.target
     if not isinstance(cls, type) or not issubclass(cls, bases):
-        raise refuse(extension_point, plugin_ref)
+        raise build_mismatch_error(extension_point, plugin_ref)
     if not is_dataclass(cls) or (inspect.get_annotations(cls) and "__dataclass_params__" not in cls.__dict__):
-        raise refuse(extension_point, plugin_ref, "needs the decorator @dataclass(frozen=True, kw_only=True)")
+        raise build_mismatch_error(
+            extension_point, plugin_ref, "needs the decorator @dataclass(frozen=True, kw_only=True)"
+        )
     lacking = sorted(getattr(cls, "__abstractmethods__", ()))
     if lacking:
-        raise refuse(extension_point, plugin_ref, f"lacks {' and '.join(lacking)}; {needs}")
+        raise build_mismatch_error(extension_point, plugin_ref, f"lacks {' and '.join(lacking)}; {needs}")
     hints = _resolve_type_hints(cls)
     for one in fields(cls):
-        for kind in _parts(hints.get(one.name)):
+        for kind in _walk_annotation(hints.get(one.name)):
             if isinstance(kind, type) and issubclass(kind, Path | Enum):
                 what = f"has a field {one.name!r} of type {kind.__name__}; this type is not supported here: use str"
-                raise refuse(extension_point, plugin_ref, what)
+                raise build_mismatch_error(extension_point, plugin_ref, what)
     return cls
 
 
-def _parts(annotation: Any) -> Iterator[Any]:
+def _walk_annotation(annotation: Any) -> Iterator[Any]:
     yield annotation
     for part in get_args(annotation):
-        yield from _parts(part)
+        yield from _walk_annotation(part)
 
 
-def made(
+def build_plugin_config(
     extension_point: ExtensionPoint,
     plugin_ref: PluginRef,
     key: str,
     base: type,
     *,
-    options: Sequence[Option] = (),
+    options: Sequence[PluginOption] = (),
     methods: Mapping[str, Any] | None = None,
     guard: Sequence[str] = (),
     yields: Collection[str] = (),
@@ -226,20 +232,20 @@ def made(
     options = [option for option in options if not (option.loose and option.name in own)]
     names = {option.name for option in options}
     if taken := sorted(names & (own - {*yields} | {key})):
-        raise refuse(
+        raise build_mismatch_error(
             extension_point,
             plugin_ref,
             f"has a parameter {taken[0]!r}, which clashes with a key of this section; rename it",
         )
     if taken := sorted(name for name in names - own if name in (methods or {}) or _has_member(base, name)):
-        raise refuse(
+        raise build_mismatch_error(
             extension_point, plugin_ref, f"has a parameter {taken[0]!r}, a name that fedsim reserves here; rename it"
         )
     parts: list[Any] = [(key, WORD, field(default=plugin_ref.text))]
     for option in options:
         default = option.default
         # A factory, because dataclasses reject a list as a default.
-        given = field() if default is MISSING else field(default_factory=partial(_same, default))
+        given = field() if default is MISSING else field(default_factory=partial(_identity, default))
         parts.append((option.name, option.annotation, given))
     namespace: dict[str, Any] = {
         "plugin_ref": plugin_ref,
@@ -252,7 +258,7 @@ def made(
         or f"{extension_point.what.partition(':')[0].capitalize()} of your own.",
         "__module__": base.__module__,
     }
-    namespace |= {name: guarded(getattr(base, name), str(plugin_ref.text)) for name in guard}
+    namespace |= {name: wrap_user_method(getattr(base, name), str(plugin_ref.text)) for name in guard}
     namespace |= methods or {}
     name = (plugin_ref.name or "Plugin").rpartition(".")[2].strip("<>")
     name = name[:1].upper() + name[1:]  # a class name, even if the plugin is a function or a tuple
@@ -262,7 +268,7 @@ def made(
         )
         get_type_hints(cls, include_extras=True)
     except (TypeError, NameError, AttributeError, ValueError) as error:
-        raise refuse(extension_point, plugin_ref, f"cannot be read: {format_error(error)}") from error
+        raise build_mismatch_error(extension_point, plugin_ref, f"cannot be read: {format_error(error)}") from error
     return cls
 
 
@@ -278,13 +284,13 @@ def _get_own_docstring(target: Any) -> str:
     return "" if not text or (is_dataclass(whose) and text.startswith(f"{whose.__name__}(")) else text
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
 def options_of(
     extension_point: ExtensionPoint, plugin_ref: PluginRef, *, without: Collection[str] = (), target: Any = None
-) -> tuple[tuple[Option, ...], frozenset[str]]:
+) -> tuple[tuple[PluginOption, ...], frozenset[str]]:
     """Return the options of a class or function, and which of the names in `without` its signature has.
 
     The options are the fields of a dataclass, or else the parameters of the signature. `without` lists the parameters
@@ -299,7 +305,9 @@ def options_of(
         signature = inspect.signature(target)
         hints = _resolve_type_hints(target)
     except (ValueError, TypeError, NameError) as error:
-        raise refuse(extension_point, plugin_ref, f"has a signature that cannot be read: {error}") from error
+        raise build_mismatch_error(
+            extension_point, plugin_ref, f"has a signature that cannot be read: {error}"
+        ) from error
     found, named, free = [], set(), False
     for name, parameter in signature.parameters.items():
         if parameter.kind is parameter.VAR_KEYWORD:
@@ -310,18 +318,18 @@ def options_of(
             named.add(name)
         elif parameter.kind is parameter.POSITIONAL_ONLY:
             if parameter.default is parameter.empty:
-                raise refuse(
+                raise build_mismatch_error(
                     extension_point, plugin_ref, f"has a parameter {name!r} that cannot be passed as a keyword"
                 )
         else:
             default = _get_parameter_default(target, name, parameter)
-            annotation = _plain(hints.get(name, Path if isinstance(default, Path) else Any))
-            default = default if annotation is Any else _written(default)
+            annotation = _adapt_type_to_yaml(hints.get(name, Path if isinstance(default, Path) else Any))
+            default = default if annotation is Any else _format_default(default)
             if default is MISSING or is_plain(default):
-                found.append(Option(name, annotation, default))
+                found.append(PluginOption(name, annotation, default))
     if free:
         known = {option.name for option in found} | {*without}
-        found += [Option(name, Any, loose=True) for name in plugin_ref.given if name not in known]
+        found += [PluginOption(name, Any, loose=True) for name in plugin_ref.given if name not in known]
     return tuple(found), frozenset(named)
 
 
@@ -377,16 +385,16 @@ def is_plain(value: Any) -> bool:
     )
 
 
-def _written(value: Any) -> Any:
+def _format_default(value: Any) -> Any:
     """Return a default value with its paths as strings, as a scenario file would have them."""
     if isinstance(value, Mapping):
-        return {key: _written(inner) for key, inner in value.items()}
+        return {key: _format_default(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [*map(_written, value)] if isinstance(value, list) else tuple(map(_written, value))
+        return [*map(_format_default, value)] if isinstance(value, list) else tuple(map(_format_default, value))
     return str(value) if isinstance(value, Path) else value
 
 
-def _plain(annotation: Any) -> Any:
+def _adapt_type_to_yaml(annotation: Any) -> Any:
     """Adapt a type to YAML: a path becomes an input file, and a type that YAML cannot express becomes Any."""
     annotation = {list: list[Any], tuple: tuple[Any, ...], dict: Mapping[str, Any]}.get(annotation, annotation)
     return _with_inputs(annotation) if _is_supported_option_type(annotation) else Any

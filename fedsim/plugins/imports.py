@@ -11,15 +11,15 @@ LISTING = ("iter_modules", "walk_packages")
 
 
 @lru_cache(maxsize=1024)
-def imports(text: bytes, here: str) -> tuple[str, ...]:
+def find_imports(text: bytes, here: str) -> tuple[str, ...]:
     r"""Return the dotted names that source code imports, also inside functions. Invalid code imports nothing.
 
     `here` is the package of the module. A relative import is resolved from the top of the folder and keeps one leading
     dot. A name that is computed at run time is returned as its known prefix followed by `*`.
 
-    >>> imports(b"import numpy as np\nfrom ..layers import head", "pkg.sub")
+    >>> find_imports(b"import numpy as np\nfrom ..layers import head", "pkg.sub")
     ('numpy', '.pkg.layers', '.pkg.layers.head')
-    >>> imports(b"import_module(f'{__name__}.{kind}')\nimport_module('nets.' + kind)", "pkg")
+    >>> find_imports(b"import_module(f'{__name__}.{kind}')\nimport_module('nets.' + kind)", "pkg")
     ('.pkg.*', 'nets.*')
     """
     try:
@@ -57,16 +57,16 @@ def _find_dynamic_import(call: ast.Call) -> str:
     function = call.func.attr if isinstance(call.func, ast.Attribute) else getattr(call.func, "id", "")
     given = [*call.args, *(keyword.value for keyword in call.keywords)]
     if function in LISTING and given:
-        return f"{_known(given[:1])[0]}.*"
+        return f"{_evaluate_prefix(given[:1])[0]}.*"
     if function not in BY_NAME or not given:
         return ""
-    name, whole = _known(given[:1])
+    name, whole = _evaluate_prefix(given[:1])
     if name.startswith(".") and function == "import_module":
-        name = _known(given[1:2])[0] + name  # relative to the `package` argument
+        name = _evaluate_prefix(given[1:2])[0] + name  # relative to the `package` argument
     return name if whole else f"{name or '.'}*"
 
 
-def _known(parts: Sequence[ast.expr]) -> tuple[str, bool]:
+def _evaluate_prefix(parts: Sequence[ast.expr]) -> tuple[str, bool]:
     """Return the known prefix of a string expression, and whether that prefix is the whole string.
 
     The module's own name is left out: `__name__ + ".small"` gives the relative name `.small`.
@@ -83,11 +83,11 @@ def _known(parts: Sequence[ast.expr]) -> tuple[str, bool]:
             ):
                 more, whole = ast.unparse(module), True
             case ast.JoinedStr(values=inner):
-                more, whole = _known(inner)
+                more, whole = _evaluate_prefix(inner)
             case ast.FormattedValue(value=value):
-                more, whole = _known([value])
+                more, whole = _evaluate_prefix([value])
             case ast.BinOp(left=left, op=ast.Add(), right=right):
-                more, whole = _known([left, right])
+                more, whole = _evaluate_prefix([left, right])
             case ast.BinOp(left=ast.Constant(value=str(text)), op=ast.Mod()):
                 more, whole = text.partition("%")[0], False
             case ast.Call(func=ast.Attribute(value=ast.Constant(value=str(text)), attr="format")):

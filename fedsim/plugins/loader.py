@@ -21,7 +21,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from fedsim.compat import find_module
-from fedsim.plugins.imports import imports
+from fedsim.plugins.imports import find_imports
 from fedsim.plugins.randomness import no_unseeded
 from fedsim.plugins.source_files import is_installed
 
@@ -90,11 +90,11 @@ class _Finder:
 
     def __init__(self) -> None:
         self.given: dict[str, Source] = {}
-        self.roots: dict[str, Folder] = {}
+        self.roots: dict[str, ModuleFolder] = {}
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
         """Return the spec of a module, or None if it is not user code known to this finder."""
-        source = self._source(name)
+        source = self._find_source(name)
         if source is None:
             return None
         loader: Any = _Loader(name, source)
@@ -103,7 +103,7 @@ class _Finder:
             spec.submodule_search_locations = [source.package]  # becomes the package's `__path__`
         return spec
 
-    def _source(self, name: str) -> Source | None:
+    def _find_source(self, name: str) -> Source | None:
         if name in self.given:
             return self.given[name]
         package, _, rest = name.partition(".")
@@ -146,7 +146,7 @@ def _make_import_function(root: str, beside: str) -> Any:
         level: int = 0,
     ) -> ModuleType:
         first, dot, rest = name.partition(".")
-        own = _own(root, beside, first) if level == 0 else None
+        own = _resolve_local_name(root, beside, first) if level == 0 else None
         if own is not None:
             module = builtins.__import__(f"{own}{dot}{rest}", globals, locals, fromlist or ("__name__",), 0)
             return module if fromlist else sys.modules[own]  # `import a.b` binds a
@@ -169,21 +169,21 @@ class _Importlib(ModuleType):
     def import_module(self, name: str, package: str | None = None) -> ModuleType:
         """Import a module by its name."""
         first, dot, rest = name.partition(".")
-        own = _own(*self._where, first) if first else None  # a relative name begins with its dot
+        own = _resolve_local_name(*self._where, first) if first else None  # a relative name begins with its dot
         return importlib.import_module(name if own is None else f"{own}{dot}{rest}", package)
 
 
-def _own(root: str, beside: str, first: str) -> str | None:
+def _resolve_local_name(root: str, beside: str, first: str) -> str | None:
     """Return the full module name for a bare name in a user folder, or None if the folder has no such module."""
     folder = _finder.roots.get(root.rpartition(".")[2])
     if folder is not None:
-        dotted = folder.meant(first)
-        return dotted and folder.named(dotted)
+        dotted = folder.resolve_bare_name(first)
+        return dotted and folder.get_full_name(dotted)
     near = [f"{root}.{beside}.{first}"] if beside and not _is_installed(first) else []
     return next((name for name in (*near, f"{root}.{first}") if name in _finder.given), None)
 
 
-class Folder:
+class ModuleFolder:
     """A folder from which user modules are imported.
 
     `prefix` is prepended to their names, and is empty for an ordinary import. For `beside`, see `Source`.
@@ -193,17 +193,17 @@ class Folder:
         self.path, self.prefix, self.beside = path, prefix, beside
         self.loaded: dict[str, Source] = {}
 
-    def named(self, dotted: str) -> str:
+    def get_full_name(self, dotted: str) -> str:
         """Return the full name of a module of this folder."""
         return f"{self.prefix}.{dotted}" if self.prefix else dotted
 
-    def has(self, first: str) -> bool:
+    def has_module(self, first: str) -> bool:
         """Return whether this folder has a top-level name. An installed package wins over a plain subfolder."""
         if first == "fedsim":  # a user's folder with this name must not hide fedsim itself
             return False
-        return self._holds(first, first)
+        return self._contains(first, first)
 
-    def _holds(self, dotted: str, first: str) -> bool:
+    def _contains(self, dotted: str, first: str) -> bool:
         base = os.path.join(self.path, *dotted.split("."))
         if os.path.isfile(f"{base}.py") or os.path.isfile(os.path.join(base, "__init__.py")):
             return True
@@ -213,41 +213,41 @@ class Folder:
             and not _is_importable_elsewhere(first)
         )
 
-    def meant(self, first: str) -> str | None:
+    def resolve_bare_name(self, first: str) -> str | None:
         """Return the dotted name of the module in this folder that a bare name refers to, or None."""
         near = f"{self.beside}.{first}"
-        if self.beside and first != "fedsim" and self._holds(near, first) and not _is_installed(first):
+        if self.beside and first != "fedsim" and self._contains(near, first) and not _is_installed(first):
             return near
-        return first if self.has(first) else None
+        return first if self.has_module(first) else None
 
-    def file(self, dotted: str) -> str | None:
+    def find_file(self, dotted: str) -> str | None:
         """Return the file of a module: `a.b` is a/b.py or a/b/__init__.py; a bare folder has none."""
         base = os.path.join(self.path, *dotted.split("."))
         return next((f for f in (os.path.join(base, "__init__.py"), f"{base}.py") if os.path.isfile(f)), None)
 
     def read(self, dotted: str) -> Source | None:
         """Read a module's source and remember it. Return None if there is no such module."""
-        source = self._source(dotted)
+        source = self._read_source(dotted)
         if source is not None and source.path:
             self.loaded[dotted] = source
         return source
 
-    def _source(self, dotted: str) -> Source | None:
-        file, base = self.file(dotted), os.path.join(self.path, *dotted.split("."))
+    def _read_source(self, dotted: str) -> Source | None:
+        file, base = self.find_file(dotted), os.path.join(self.path, *dotted.split("."))
         if file is None:
             return Source("", b"", base) if os.path.isdir(base) else None
         with open(file, "rb") as stream:
             return Source(file, stream.read(), None if file == f"{base}.py" else base, self.beside)
 
-    def changed(self) -> bool:
+    def has_changed(self) -> bool:
         """Return whether any imported file has changed since it was imported."""
-        return bool(self.others())
+        return bool(self.list_changed_files())
 
-    def others(self) -> list[str]:
+    def list_changed_files(self) -> list[str]:
         """Return the files that have changed since they were imported."""
         return [source.path for source in self.loaded.values() if not _is_source_unchanged(source)]
 
-    def closure(self, dotted: str) -> dict[str, Source]:
+    def collect_sources(self, dotted: str) -> dict[str, Source]:
         """Return the sources of a module, and of all it imports from this folder, also inside functions, by name.
 
         The imports are read from the text: nothing is executed.
@@ -256,36 +256,40 @@ class Folder:
         waiting = [*_list_module_and_parents(dotted)]
         while waiting:
             name = waiting.pop()
-            if name not in found and (source := self._source(name)) is not None:
+            if name not in found and (source := self._read_source(name)) is not None:
                 found[name] = source
-                waiting += [part for used in self._used(source, name) for part in _list_module_and_parents(used)]
+                waiting += [
+                    part for used in self._find_local_imports(source, name) for part in _list_module_and_parents(used)
+                ]
         return dict(sorted(found.items()))
 
-    def _used(self, source: Source, dotted: str) -> list[str]:
+    def _find_local_imports(self, source: Source, dotted: str) -> list[str]:
         """Return what a module imports of this folder, by dotted names from its top."""
         found = []
-        for name in imports(source.text, dotted.rpartition(".")[0] if source.package is None else dotted):
+        for name in find_imports(source.text, dotted.rpartition(".")[0] if source.package is None else dotted):
             first, dot, rest = name.partition(".")
             # A relative name starts with a dot. A pattern such as `net_*` has no complete first part.
-            own = self.meant(first) if first and "*" not in first else first
+            own = self.resolve_bare_name(first) if first and "*" not in first else first
             used = "" if own is None else f"{own}{dot}{rest}".lstrip(".")
-            found += self._all(used[:-1]) if used.endswith("*") else [used] if used else []
+            found += self._list_modules(used[:-1]) if used.endswith("*") else [used] if used else []
         return found
 
-    def _all(self, start: str) -> list[str]:
+    def _list_modules(self, start: str) -> list[str]:
         """Return all modules whose names begin with a text, and those inside them."""
         package, dot, begins = start.rpartition(".")
         base = os.path.join(self.path, *package.split("."))
         there = os.listdir(base) if os.path.isdir(base) else []
         names = {n.removesuffix(".py") for n in there if n.startswith(begins) and n != "__init__.py"}
         found = [f"{package}{dot}{name}" for name in sorted(names) if name.isidentifier()]
-        return [name for one in found for name in ([one] if self.file(one) else []) + self._all(f"{one}.")]
+        return [
+            name for one in found for name in ([one] if self.find_file(one) else []) + self._list_modules(f"{one}.")
+        ]
 
     def is_script(self, dotted: str) -> bool:
         """Return whether a module, or one it imports, imports a sibling by bare name, which works only in a script."""
-        known = self.closure(dotted)
-        bare = {name.partition(".")[0] for source in known.values() for name in imports(source.text, "")}
-        return any(self.meant(first) not in (first, None) for first in bare if first)
+        known = self.collect_sources(dotted)
+        bare = {name.partition(".")[0] for source in known.values() for name in find_imports(source.text, "")}
+        return any(self.resolve_bare_name(first) not in (first, None) for first in bare if first)
 
 
 def _is_importable_elsewhere(first: str) -> bool:
@@ -335,49 +339,49 @@ def folder_of(file: str) -> tuple[str, str]:
 
 
 _generations: dict[str, int] = {}
-_current: dict[str, Folder] = {}
+_current: dict[str, ModuleFolder] = {}
 
 
-def opened(path: str, beside: str = "") -> Folder:
-    """Return the `Folder` for a path. If one of its imported files has changed, return a new `Folder`."""
+def open_folder(path: str, beside: str = "") -> ModuleFolder:
+    """Return the `ModuleFolder` for a path. If one of its imported files has changed, return a new `ModuleFolder`."""
     path = os.path.abspath(path)
     place = f"{path}:{beside}" if beside else path
     folder = _current.get(place)
-    if folder is None or folder.changed():
+    if folder is None or folder.has_changed():
         _install_import_hooks()
         # Use a new package name, because objects from the old modules may still exist.
         number = _generations[place] = _generations.get(place, 0) + 1
         words = re.sub(r"\W", "_", os.path.basename(path)) or "root"
         root = f"{words}_{sha256(place.encode()).hexdigest()[:8]}" + (f"_{number}" if number > 1 else "")
-        folder = _current[place] = _finder.roots[root] = Folder(path, f"{PACKAGE}.{root}", beside)
+        folder = _current[place] = _finder.roots[root] = ModuleFolder(path, f"{PACKAGE}.{root}", beside)
     return folder
 
 
-def opened_for(file: str) -> tuple[Folder, str]:
-    """Return the `Folder` from which a file is imported, and the file's dotted name in it.
+def opened_for(file: str) -> tuple[ModuleFolder, str]:
+    """Return the `ModuleFolder` from which a file is imported, and the file's dotted name in it.
 
     A file inside a package may import its siblings as a module does (absolute or relative), or as a script does (by
-    bare name). A script gets a separate `Folder`, because a bare name can mean a different file there.
+    bare name). A script gets a separate `ModuleFolder`, because a bare name can mean a different file there.
     """
     where, dotted = folder_of(file)
     beside = os.path.relpath(os.path.dirname(file), where).replace(os.sep, ".").strip(".")
-    as_script = beside and Folder(where, beside=beside).is_script(dotted)
-    return opened(where, beside if as_script else ""), dotted
+    as_script = beside and ModuleFolder(where, beside=beside).is_script(dotted)
+    return open_folder(where, beside if as_script else ""), dotted
 
 
-def imported(folder: Folder, dotted: str) -> ModuleType:
+def import_from_folder(folder: ModuleFolder, dotted: str) -> ModuleType:
     """Import a module of a folder, once. Its exceptions pass through, and unseeded generators are rejected."""
     with no_unseeded():
-        return importlib.import_module(folder.named(dotted))
+        return importlib.import_module(folder.get_full_name(dotted))
 
 
-def received(sources: Sources) -> None:
+def register_received_sources(sources: Sources) -> None:
     """Make sources that another process sent importable here; a module that can be found anyway is left alone."""
     _install_import_hooks()
     tops = {name.partition(".")[0] for name in sources}
     ours = {top for top in tops if top == PACKAGE or top in _finder.given or not _is_importable_elsewhere(top)}
     for name, source in sources.items():
-        if name in _finder.given or whereabouts(name) is not None or name.partition(".")[0] not in ours:
+        if name in _finder.given or locate_user_module(name) is not None or name.partition(".")[0] not in ours:
             continue
         _finder.given |= {
             above: Source("", b"", package="") for above in _list_module_and_parents(name)[:-1] if above not in sources
@@ -392,7 +396,7 @@ def _install_import_hooks() -> None:
         sys.path_hooks.append(_Listing)
 
 
-def whereabouts(module: str) -> tuple[Folder, str] | None:
+def locate_user_module(module: str) -> tuple[ModuleFolder, str] | None:
     """Return the folder and the dotted name of a module that was imported from a user's files, else None."""
     package, _, rest = module.partition(".")
     root, _, dotted = rest.partition(".")

@@ -22,9 +22,9 @@ def inside_of(target: Any) -> str:
     The hash is valid only in this process, because opaque objects such as open files count by their identity. It is
     empty if the object cannot be inspected.
     """
-    found = _Hash()
+    found = _HashingWriter()
     try:
-        _Teller(found, protocol=PROTOCOL).dump(target)
+        _ComparingPickler(found, protocol=PROTOCOL).dump(target)
     except Exception:  # a user's object can raise anything
         return ""
     return found.sum.hexdigest()
@@ -32,7 +32,7 @@ def inside_of(target: Any) -> str:
 
 def holds_generator(target: Any) -> bool:
     """Return whether an object holds a random generator of Python, NumPy or PyTorch, or cannot be inspected."""
-    finder = _GeneratorFinder(_Hash(), protocol=PROTOCOL)
+    finder = _GeneratorFinder(_HashingWriter(), protocol=PROTOCOL)
     try:
         finder.dump(target)
     except Exception:  # a user's object can raise anything
@@ -40,7 +40,7 @@ def holds_generator(target: Any) -> bool:
     return finder.found
 
 
-class _Hash:
+class _HashingWriter:
     """A file-like object that hashes what is written to it."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class _Hash:
         return len(data)
 
 
-class _Teller(pickle.Pickler):
+class _ComparingPickler(pickle.Pickler):
     """Pickles objects only to compare them, so it also accepts classes and functions that cannot be imported."""
 
     def reducer_override(self, value: Any) -> Any:
@@ -69,7 +69,7 @@ class _Teller(pickle.Pickler):
             return str, (f"{type(value).__qualname__} {id(value)}",)
 
 
-class _GeneratorFinder(_Teller):
+class _GeneratorFinder(_ComparingPickler):
     """Notes whether a pickled object holds a random generator."""
 
     found = False
@@ -98,9 +98,9 @@ def _list_function_dependencies(function: FunctionType) -> Iterator[tuple[str, A
         with suppress(ValueError):  # not filled yet
             yield f"of {name}", cell.cell_contents
     known = function.__globals__
-    yield from ((name, known[name]) for name in sorted(_names(function.__code__)) if name in known)
+    yield from ((name, known[name]) for name in sorted(_collect_global_names(function.__code__)) if name in known)
 
 
-def _names(code: CodeType) -> set[str]:
-    inner = (_names(part) for part in code.co_consts if isinstance(part, CodeType))
+def _collect_global_names(code: CodeType) -> set[str]:
+    inner = (_collect_global_names(part) for part in code.co_consts if isinstance(part, CodeType))
     return {*code.co_names}.union(*inner)

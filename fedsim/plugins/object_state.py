@@ -44,15 +44,15 @@ def fingerprint_state(values: Mapping[str, Any], known: Collection[int] = ()) ->
     >>> one["a"] == other["a"], one["b"] == other["b"]
     (False, True)
     """
-    return {name: _digest(value, known) for name, value in values.items()}
+    return {name: _hash_value(value, known) for name, value in values.items()}
 
 
-def differing(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> list[str]:
+def find_changed_names(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> list[str]:
     """Return the names of the values that are new or have changed."""
     return [name for name, value in after.items() if before.get(name) != value]
 
 
-def behind(owner: Any) -> dict[str, bytes]:
+def hash_module_variables(owner: Any) -> dict[str, bytes]:
     """Return digests of the module variables in the user files that an object or a function depends on."""
     return {
         f"{name} in {file}": one
@@ -70,7 +70,7 @@ def _collect_module_variables(owner: Any) -> Iterator[tuple[str, Mapping[str, An
     waiting, seen = [first], set()
     while waiting:
         name = waiting.pop()
-        if not name or name in seen or is_library(file := _file(name)):
+        if not name or name in seen or is_library(file := _get_module_file(name)):
             continue
         seen.add(name)
         held = dict(vars(sys.modules[name]))
@@ -103,17 +103,17 @@ def is_data(value: Any) -> bool:
 
 def is_own(value: Any) -> bool:
     """Return whether a value's class is written in a file of the user's."""
-    return not is_library(_file(type(value).__module__))
+    return not is_library(_get_module_file(type(value).__module__))
 
 
-def _file(module: str) -> str:
+def _get_module_file(module: str) -> str:
     return getattr(sys.modules.get(module), "__file__", None) or "<none>"
 
 
-def _digest(value: Any, known: Collection[int]) -> bytes:
+def _hash_value(value: Any, known: Collection[int]) -> bytes:
     for fast in (True, False):
-        sink = _Sink()
-        reader = _Reader(sink, known)
+        sink = _HashSink()
+        reader = _StatePickler(sink, known)
         # Without pickle's memo, equal values give equal bytes even if they share parts. Cycles need the memo.
         reader.fast = fast
         try:
@@ -130,7 +130,7 @@ class _LargeError(Exception):
     """A value is too large to hash completely."""
 
 
-class _Sink:
+class _HashSink:
     def __init__(self) -> None:
         self.digest, self.size = blake2b(digest_size=16), 0
 
@@ -141,10 +141,10 @@ class _Sink:
         self.digest.update(data)
 
 
-class _Reader(pickle.Pickler):
+class _StatePickler(pickle.Pickler):
     """A pickler that represents code by its location, and arrays and tensors by a checksum."""
 
-    def __init__(self, sink: _Sink, known: Collection[int]) -> None:
+    def __init__(self, sink: _HashSink, known: Collection[int]) -> None:
         super().__init__(sink, protocol=5)
         self._known, self._torch = known, cast(Any, sys.modules.get("torch"))
         self._read: dict[int, tuple[Any, int]] = {}
@@ -161,19 +161,19 @@ class _Reader(pickle.Pickler):
             place = None if code is None else (code.co_filename, code.co_firstlineno)
             return tuple, ((getattr(value, "__qualname__", value.__name__), place),)
         try:
-            found = self._held(value)
+            found = self._represent_value(value)
         except Exception:  # a lock, an open file
             found = type(value).__qualname__
         return (tuple, ((found,),)) if isinstance(found, str) else found
 
-    def _held(self, value: Any) -> Any:
+    def _represent_value(self, value: Any) -> Any:
         if isinstance(value, np.memmap) and not value.flags.writeable:  # read-only, and possibly huge
             return "mapped"
         if isinstance(value, np.ndarray) and not value.dtype.hasobject:
-            return tuple, ((value.dtype.str, value.shape, self._sum(value)),)
+            return tuple, ((value.dtype.str, value.shape, self._compute_checksum(value)),)
         torch = self._torch
         if torch is not None and isinstance(value, torch.Tensor):
-            return tuple, ((str(value.dtype), tuple(value.shape), self._sum(value)),)
+            return tuple, ((str(value.dtype), tuple(value.shape), self._compute_checksum(value)),)
         if torch is not None and isinstance(value, torch.Generator):
             return tuple, ((_compute_checksum(value.get_state().numpy()),),)
         if torch is not None and isinstance(value, torch.nn.Module):
@@ -182,7 +182,7 @@ class _Reader(pickle.Pickler):
             return tuple, ((kept,),)
         return value.__reduce_ex__(5)
 
-    def _sum(self, value: Any) -> int:
+    def _compute_checksum(self, value: Any) -> int:
         if id(value) not in self._read:
             held = value
             if not isinstance(value, np.ndarray):

@@ -55,7 +55,7 @@ def no_unseeded() -> Iterator[None]:
 
 
 @contextmanager
-def lent() -> Iterator[None]:
+def borrowed_generators() -> Iterator[None]:
     """Restore the global generators of `random`, NumPy and PyTorch (if it is loaded) after this block.
 
     The block holds a lock, because the generators belong to the process and another thread may be evaluating.
@@ -74,16 +74,16 @@ def lent() -> Iterator[None]:
 
 
 @contextmanager
-def keyed(*key: int) -> Iterator[None]:
+def seeded_from_key(*key: int) -> Iterator[None]:
     """Seed the global generators from a key for the duration of a block."""
     number = int(np.random.SeedSequence(key).generate_state(1)[0])
-    with lent():
+    with borrowed_generators():
         seed_generators(number)
         yield
 
 
 def seed_generators(number: int) -> None:
-    """Seed the global generators with a number below 2**63. Call this only inside `lent`."""
+    """Seed the global generators with a number below 2**63. Call this only inside `borrowed_generators`."""
     random.seed(number)
     np.random.seed(number % 2**32)  # noqa: NPY002 - user code draws from the global generator
     if (generator := getattr(sys.modules.get("torch"), "default_generator", None)) is not None:
@@ -99,7 +99,7 @@ def generator_states() -> tuple[Any, ...]:
 
 
 def generators_in_use() -> bool:
-    """Return whether this thread is inside `lent`, so that another thread would wait for the global generators."""
+    """Return whether this thread holds the global generators, so that another thread would have to wait for them."""
     return bool(_one_at_a_time._is_owned())  # type: ignore[attr-defined]
 
 

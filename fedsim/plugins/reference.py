@@ -23,9 +23,18 @@ from fedsim.core.config.inputs import place_of
 from fedsim.plugins.content_hash import digest_of, sampled_digest_of
 from fedsim.plugins.entry_points import entry_points
 from fedsim.plugins.errors import InvalidPluginError, PluginError, format_error
-from fedsim.plugins.loader import Folder, Source, folder_of, imported, opened, opened_for, received, whereabouts
+from fedsim.plugins.loader import (
+    ModuleFolder,
+    Source,
+    folder_of,
+    import_from_folder,
+    locate_user_module,
+    open_folder,
+    opened_for,
+    register_received_sources,
+)
 from fedsim.plugins.source_files import is_installed
-from fedsim.plugins.stale_modules import edited
+from fedsim.plugins.stale_modules import find_edited_files
 from fedsim.plugins.suggestions import did_you_mean
 
 OBJECT = "object"
@@ -36,7 +45,7 @@ Hashing = Literal["all", "sample", "none"]
 """How many of the examples in an object are read to identify it."""
 
 
-class Object:
+class PythonObject:
     """A Python object passed in a scenario in place of a name."""
 
     def __init__(self, target: Any) -> None:
@@ -88,7 +97,7 @@ class PluginRef:
     module: str = ""
     name: str = ""
     given: tuple[str, ...] = ()
-    home: Folder | None = None
+    home: ModuleFolder | None = None
     content: bool = False
     folder: str = "."
 
@@ -105,9 +114,9 @@ class PluginRef:
     @property
     def place(self) -> str:
         """FILE:LINE of its definition, or the reference if the source is unknown."""
-        return defined(self.target) or str(self.text)
+        return locate_definition(self.target) or str(self.text)
 
-    def fresh(self) -> Any:
+    def copy_target(self) -> Any:
         """Return a deep copy of the object, so that one run's changes to it do not affect another run."""
         try:
             return deepcopy(self.target)
@@ -115,30 +124,33 @@ class PluginRef:
             why = f"each run needs a copy of this object, but it cannot be copied ({type(error).__name__}: {error})"
             raise PluginError(f"{self.text}: {why}; pass its class instead") from error
 
-    def beside(self, keys: tuple[str, ...], folder: str) -> PluginRef:
+    def with_options(self, keys: tuple[str, ...], folder: str) -> PluginRef:
         """Return a copy with the other keys of its section, whose relative paths start at `folder`."""
         return replace(self, given=keys, folder=os.path.abspath(folder))
 
-    def sources(self) -> dict[str, Source]:
+    def collect_sources(self) -> dict[str, Source]:
         """Return the sources that another machine needs to import it, as they were imported here."""
         if self.home is None:
             return {}
         known = self.home.loaded  # a file may have been edited since, while the run goes on
         inside = self.module.removeprefix(f"{self.home.prefix}.") if self.home.prefix else self.module
-        return {self.home.named(name): known.get(name, source) for name, source in self.home.closure(inside).items()}
+        return {
+            self.home.get_full_name(name): known.get(name, source)
+            for name, source in self.home.collect_sources(inside).items()
+        }
 
-    def edited(self) -> list[str]:
+    def list_edited_files(self) -> list[str]:
         """Return its files that were edited after an ordinary import. Files loaded from a scenario are reloaded."""
-        return [] if whereabouts(self.module) else edited([str(file) for file in self.files.values()])
+        return [] if locate_user_module(self.module) else find_edited_files([str(file) for file in self.files.values()])
 
     def __reduce__(self) -> tuple[Any, ...]:
         if not self.module:
             return PluginRef, (self.text, self.target, {}, "", "", self.given, None, False, self.folder)
         fields = str(self.text), self.module, self.name, dict(self.files), self.given, self.folder
-        return _arrived, (self.sources(), *fields)
+        return _rebuild_reference, (self.collect_sources(), *fields)
 
 
-def _arrived(
+def _rebuild_reference(
     sources: Mapping[str, Source],
     text: str,
     module: str,
@@ -147,19 +159,19 @@ def _arrived(
     given: tuple[str, ...],
     folder: str,
 ) -> PluginRef:
-    received(sources)
+    register_received_sources(sources)
     target = _resolve_attribute(importlib.import_module(module), name, module)
     return PluginRef(text, target, files, module, name, given, folder=folder)
 
 
-class Carried:
+class ValueWithSources:
     """Wraps a value for another machine with the source of its class. It unpickles as the plain value."""
 
     def __init__(self, value: Any, sources: Mapping[str, Source]) -> None:
         self._value, self._sources = value, sources
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _unpacked, (Sources(self._sources), self._value)
+        return _unwrap_value, (Sources(self._sources), self._value)
 
 
 class Sources(dict[str, Source]):
@@ -170,23 +182,23 @@ class Sources(dict[str, Source]):
 
 
 def _made_known(sources: Mapping[str, Source]) -> None:
-    received(sources)
+    register_received_sources(sources)
 
 
-def _unpacked(_: None, value: Any) -> Any:
+def _unwrap_value(_: None, value: Any) -> Any:
     return value
 
 
-def carried(value: Any) -> Any:
+def attach_sources(value: Any) -> Any:
     """Prepare a value for sending to another machine: add the source of its class if that is user code."""
     cls = type(value)
     if cls.__module__.partition(".")[0] in ("fedsim", "builtins", "numpy"):
         return value
-    sources = of_object(cls).sources()
-    return Carried(value, sources) if sources else value
+    sources = of_object(cls).collect_sources()
+    return ValueWithSources(value, sources) if sources else value
 
 
-def defined(target: Any) -> str:
+def locate_definition(target: Any) -> str:
     """Return FILE:LINE of a class or function, or of an object's class; empty when it has no source."""
     whose = target if inspect.isclass(target) or inspect.isroutine(target) else type(target)
     try:
@@ -208,7 +220,7 @@ def _is_file(path: str) -> bool:
     return path.endswith(".py") or path.startswith(("./", "../", "/", "~"))
 
 
-def find(word: str, folder: str, group: str) -> PluginRef:
+def resolve_reference(word: str, folder: str, group: str) -> PluginRef:
     """Resolve a reference. Files are relative to `folder`, and plain names are looked up in the entry point `group`.
 
     Raises
@@ -242,9 +254,11 @@ def _in_file(word: str, path: str, file: str, name: str) -> PluginRef:
             f"{file}: Python cannot import a file with a dot in its name before .py; rename the file"
         )
     folder, dotted = _import_or_raise(partial(opened_for, file), file)
-    module = _import_or_raise(partial(imported, folder, dotted), file)
+    module = _import_or_raise(partial(import_from_folder, folder, dotted), file)
     target = _resolve_attribute(module, name, file, path)
-    return PluginRef(word, target, _files(folder, dotted, name), folder.named(dotted), name, home=folder)
+    return PluginRef(
+        word, target, _list_source_files(folder, dotted, name), folder.get_full_name(dotted), name, home=folder
+    )
 
 
 def _of_module(word: str, folder: str) -> PluginRef:
@@ -253,20 +267,20 @@ def _of_module(word: str, folder: str) -> PluginRef:
         raise InvalidPluginError(f"{word!r} is not a plugin reference; write ./file.py:Name or package.module:Name")
     top = dotted.partition(".")[0]
     for beside in (folder, os.getcwd()) if top not in sys.modules and not _is_importable(top) else ():
-        if Folder(beside).has(top):
-            local = opened(beside)
-            module = _import_or_raise(partial(imported, local, dotted), word)
+        if ModuleFolder(beside).has_module(top):
+            local = open_folder(beside)
+            module = _import_or_raise(partial(import_from_folder, local, dotted), word)
             return PluginRef(
                 word,
                 _resolve_attribute(module, name, dotted, dotted),
-                _files(local, dotted, name),
-                local.named(dotted),
+                _list_source_files(local, dotted, name),
+                local.get_full_name(dotted),
                 name,
                 home=local,
             )
     module = _import_or_raise(partial(importlib.import_module, dotted), word)
     home = _find_import_root(module)
-    files = _files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
+    files = _list_source_files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
     return PluginRef(word, _resolve_attribute(module, name, dotted, dotted), files, dotted, name, home=home)
 
 
@@ -312,10 +326,10 @@ def _list_folder(folder: str) -> list[str]:
         return []
 
 
-def _files(folder: Folder, dotted: str, name: str) -> dict[str, Path]:
+def _list_source_files(folder: ModuleFolder, dotted: str, name: str) -> dict[str, Path]:
     """Return the files of a module, and of what it imports from its folder, by their names in the folder."""
     found = {}
-    for inside, source in folder.closure(dotted).items():
+    for inside, source in folder.collect_sources(dotted).items():
         if not source.path:  # a folder without `__init__.py`
             continue
         role = Path(source.path).relative_to(folder.path).as_posix()
@@ -323,14 +337,14 @@ def _files(folder: Folder, dotted: str, name: str) -> dict[str, Path]:
     return found
 
 
-def _find_import_root(module: ModuleType) -> Folder | None:
+def _find_import_root(module: ModuleType) -> ModuleFolder | None:
     """Return the import root of a user's module, or None for an installed package or fedsim itself."""
     file = getattr(module, "__file__", None)
     if not file or not file.endswith(".py") or is_installed(file) or module.__name__.startswith("fedsim."):
         return None
     parts = module.__name__.split(".")
     up = len(parts) - (0 if os.path.basename(file) == "__init__.py" else 1)
-    return Folder(str(Path(file).parents[up]))
+    return ModuleFolder(str(Path(file).parents[up]))
 
 
 def _find_package_metadata(dotted: str, name: str) -> dict[str, Path]:
@@ -363,22 +377,27 @@ def of_object(target: Any, text: str | None = None, hashing: Hashing = "all") ->
     if not direct or module is None or "<" in name or not _is_there(module, name, target):
         said = text or _by_content(target, hashing) or f"{OBJECT}:{name}"
         return PluginRef(ObjectText.of(said, target), target, name=name, content=said.startswith((HASHED, SAMPLED)))
-    known = whereabouts(module.__name__)
+    known = locate_user_module(module.__name__)
     if known is not None:
         folder, dotted = known
-        said = text or f"{folder.file(dotted)}:{name}"
+        said = text or f"{folder.find_file(dotted)}:{name}"
         return PluginRef(
-            ObjectText.of(said, target), target, _files(folder, dotted, name), module.__name__, name, home=folder
+            ObjectText.of(said, target),
+            target,
+            _list_source_files(folder, dotted, name),
+            module.__name__,
+            name,
+            home=folder,
         )
     home = _find_import_root(module)
     if module.__name__ == "__main__":
         file = os.path.abspath(str(module.__file__))
         where, dotted = folder_of(file)
-        files = _files(Folder(where), dotted, name)
+        files = _list_source_files(ModuleFolder(where), dotted, name)
         return PluginRef(ObjectText.of(text or f"{file}:{name}", target), target, files, name=name)
     dotted = module.__name__
     said = f"{os.path.abspath(str(module.__file__))}:{name}" if home is not None else f"{dotted}:{name}"
-    files = _files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
+    files = _list_source_files(home, dotted, name) if home is not None else _find_package_metadata(dotted, name)
     return PluginRef(ObjectText.of(text or said, target), target, files, dotted, name, home=home)
 
 

@@ -20,7 +20,7 @@ _seen: WeakKeyDictionary[ModuleType, tuple[Any, bytes]] = WeakKeyDictionary()
 """Each module's source when it was first checked, with its spec, which is replaced on a reload."""
 
 
-def edited(files: Collection[str]) -> list[str]:
+def find_edited_files(files: Collection[str]) -> list[str]:
     """Return those of the given files that were edited after this process imported them."""
     modules = [m for m in list(sys.modules.values()) if isinstance(m, ModuleType)]
     found = (
@@ -39,22 +39,22 @@ def _is_old(module: ModuleType) -> bool:
         return False  # deleted, or on another machine, where it was hashed
     spec, before = _seen.get(module, (None, None))
     if before is not None and spec is module.__spec__:
-        return text != before and _code(text) != _code(before)
-    kept = _kept(module, written, len(text))
-    if kept is not None and kept != _code(text):
+        return text != before and _compile_source(text) != _compile_source(before)
+    kept = _read_cached_code(module, written, len(text))
+    if kept is not None and kept != _compile_source(text):
         return True
     _seen[module] = module.__spec__, text
     return False
 
 
-def _code(text: bytes) -> CodeType | None:
+def _compile_source(text: bytes) -> CodeType | None:
     try:
         return _strip_line_numbers(compile(text, "", "exec", dont_inherit=True))
     except (SyntaxError, ValueError):
         return None
 
 
-def _kept(module: ModuleType, written: int, size: int) -> CodeType | None:
+def _read_cached_code(module: ModuleType, written: int, size: int) -> CodeType | None:
     """Return the code in `__pycache__` from the module's import, if the file has changed since.
 
     Return None if the file's time and size are unchanged, or if Python may not have written the cache.

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from difflib import get_close_matches
 
 
-def closest(given: object, allowed: Iterable[str]) -> str | None:
+def find_closest_name(given: object, allowed: Iterable[str]) -> str | None:
     """Return the allowed word that was probably meant, if any is close."""
     folded = {name.lower().replace("-", "_"): name for name in allowed}
     close = get_close_matches(str(given).lower().replace("-", "_")[:100], folded, n=1, cutoff=0.6)
@@ -19,5 +19,5 @@ def did_you_mean(given: object, allowed: Iterable[str]) -> str:
     >>> did_you_mean("bernouli", ["full", "bernoulli"])
     "; did you mean 'bernoulli'?"
     """
-    close = closest(given, allowed)
+    close = find_closest_name(given, allowed)
     return "" if close is None else f"; did you mean {close!r}?"

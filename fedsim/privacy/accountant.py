@@ -60,12 +60,12 @@ def _one_round(sampling: Sampling, share: float, ratio: float) -> tuple[float, .
     unsampled = [order / (2 * ratio**2) for order in ORDERS]
     if share == 1.0:  # no amplification by sampling
         return tuple(unsampled)
-    bound = _compute_poisson_rdp if sampling == "poisson" else _fixed
+    bound = _compute_poisson_rdp if sampling == "poisson" else _compute_fixed_size_rdp
     # Both bounds are valid, so use the smaller one.
     return tuple(min(bound(order, share, ratio), most) for order, most in zip(ORDERS, unsampled, strict=True))
 
 
-def _choose(order: int, k: Vector) -> Vector:
+def _log_binomial(order: int, k: Vector) -> Vector:
     """Return log C(order, k)."""
     found: Vector = gammaln(order + 1) - gammaln(k + 1) - gammaln(order - k + 1)
     return found
@@ -75,7 +75,9 @@ def _compute_poisson_rdp(order: float, share: float, ratio: float) -> float:
     """Return the RDP of one round under Poisson sampling. Terms are added in log space, because they overflow."""
     if order == int(order):
         k = np.arange(order + 1, dtype=np.float64)
-        terms = _choose(int(order), k) + (order - k) * log1p(-share) + k * log(share) + (k * k - k) / (2 * ratio**2)
+        terms = (
+            _log_binomial(int(order), k) + (order - k) * log1p(-share) + k * log(share) + (k * k - k) / (2 * ratio**2)
+        )
         return float(logsumexp(terms)) / (order - 1)
     # Trapezoid rule in u = z / s. The integrand has its peaks between 0 and a / s and is analytic in a strip of half
     # width pi s, so the error at this spacing is far below float64 rounding.
@@ -86,7 +88,7 @@ def _compute_poisson_rdp(order: float, share: float, ratio: float) -> float:
     return max(0.0, float(logsumexp(density + order * likelihood) - logsumexp(density))) / (order - 1)
 
 
-def _fixed(order: float, share: float, ratio: float) -> float:
+def _compute_fixed_size_rdp(order: float, share: float, ratio: float) -> float:
     """Return the RDP of one round when a fixed number of clients is sampled without replacement."""
     below, fraction = int(order), order - int(order)
     moment = _fixed_log_moment(below, share, ratio)
@@ -100,7 +102,7 @@ def _fixed_log_moment(order: int, share: float, ratio: float) -> float:
     if order == 1:
         return 0.0
     j = np.arange(2, order + 1, dtype=np.float64)
-    terms = _choose(order, j) + j * log(share) + j * (j - 1) / (2 * ratio**2) + log(2)
+    terms = _log_binomial(order, j) + j * log(share) + j * (j - 1) / (2 * ratio**2) + log(2)
     alternating = _compute_log_alternating_sums(ratio)
     for place, one in enumerate(range(3, min(order, TIGHT) + 1), start=1):  # terms[0] belongs to j = 2
         other = log(4) + (alternating[one // 2] + alternating[(one + 1) // 2]) / 2
@@ -124,7 +126,7 @@ def _compute_log_alternating_sums(ratio: float) -> tuple[float, ...]:
         return tuple(found)
 
 
-def epsilon(sampling: Sampling, share: float, ratio: float, rounds: int, delta: float) -> float:
+def compute_epsilon(sampling: Sampling, share: float, ratio: float, rounds: int, delta: float) -> float:
     """Return an upper bound on epsilon after a number of rounds.
 
     Parameters
@@ -137,9 +139,11 @@ def epsilon(sampling: Sampling, share: float, ratio: float, rounds: int, delta: 
 
     Examples
     --------
-    >>> epsilon("poisson", 0.1, 1.0, 0, 1e-5)
+    >>> compute_epsilon("poisson", 0.1, 1.0, 0, 1e-5)
     0.0
-    >>> round(epsilon("poisson", 1.0, 2.0, 1, 1e-5), 3) < round(epsilon("poisson", 1.0, 1.0, 1, 1e-5), 3)
+    >>> round(compute_epsilon("poisson", 1.0, 2.0, 1, 1e-5), 3) < round(
+    ...     compute_epsilon("poisson", 1.0, 1.0, 1, 1e-5), 3
+    ... )
     True
     """
     if rounds == 0:

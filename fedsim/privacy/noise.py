@@ -18,7 +18,7 @@ class SumNoise:
     """Add N(0, deviation^2 I) to the sum of a round. The noise depends only on the seed and the round.
 
     >>> import numpy as np
-    >>> once, again = (SumNoise(1, 2.0).added({"update": np.zeros(3)}, 5)["update"] for _ in range(2))
+    >>> once, again = (SumNoise(1, 2.0).add_noise({"update": np.zeros(3)}, 5)["update"] for _ in range(2))
     >>> bool((once == again).all() and (once != 0).all())
     True
     """
@@ -27,7 +27,7 @@ class SumNoise:
     deviation: float
     """Standard deviation of each entry, in the units of the sum: a parameter times a client's coefficient."""
 
-    def added(self, sums: Sums, round: int) -> Sums:
+    def add_noise(self, sums: Sums, round: int) -> Sums:
         """Return the sum plus the round's noise, drawn and added in float64."""
         ((name, total),) = sums.items()  # only FedAvg supports noise, and it requests one sum
         draws = rng.stream(self.seed, "server noise", round).standard_normal(len(total))

@@ -16,15 +16,26 @@ from pydantic_core import ErrorDetails
 
 from fedsim.core import Problem, ScenarioError, Strategy
 from fedsim.core.config.accepted import is_accepted
-from fedsim.core.config.annotations import arms, inside
+from fedsim.core.config.annotations import get_item_type, get_union_members
 from fedsim.core.config.spelling import field_name
 from fedsim.plugins.errors import InvalidPluginError, PluginError, running_user_code
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
-from fedsim.plugins.reference import Object
-from fedsim.plugins.suggestions import closest
-from fedsim.scenario.messages import describe, did_you_mean, either, show
-from fedsim.scenario.tree import Entry, Items, Keys, Node, Place, Scalar, expand_shorthand, is_broken, nearest, plain
-from fedsim.scenario.types import Key, Shape, keys_of, shape
+from fedsim.plugins.reference import PythonObject
+from fedsim.plugins.suggestions import find_closest_name
+from fedsim.scenario.messages import describe, did_you_mean, format_value, join_with_or
+from fedsim.scenario.tree import (
+    ListNode,
+    MappingEntry,
+    MappingNode,
+    Node,
+    ScalarNode,
+    SourceLocation,
+    expand_shorthand,
+    find_nearest_node,
+    is_broken,
+    to_plain_value,
+)
+from fedsim.scenario.types import AllowedValues, ConfigKey, get_allowed_values, keys_of
 
 INVALID: Final = object()
 """The result for a value that failed validation."""
@@ -39,7 +50,7 @@ Path = tuple[str, ...]
 
 
 @dataclass
-class Findings:
+class ValidationContext:
     """The problems found so far, and the context that validation needs.
 
     Attributes
@@ -56,49 +67,55 @@ class Findings:
     words: bool = False
     """Whether a bare name or a Python object was expanded into a mapping."""
 
-    def written(self, path: Path) -> Path:
+    def to_file_path(self, path: Path) -> Path:
         """Return a key path with the `compare:` index that it has in the file."""
         if path[:1] != ("compare",) or len(path) == 1 or not self.places:
             return path
         return ("compare", str(self.places[int(path[1])]), *path[2:])
 
-    def add(self, place: Place, path: Path, message: str) -> None:
+    def add(self, place: SourceLocation, path: Path, message: str) -> None:
         """Record a problem. At most `MAX_PROBLEMS` are kept, and the last one says so."""
-        path = self.written(path)
+        path = self.to_file_path(path)
         if len(self.problems) == MAX_PROBLEMS - 1:
             message += " (further problems are not listed)"
         if len(self.problems) < MAX_PROBLEMS:
             self.problems.append(Problem(place.file, place.line, place.column, ".".join(path), message))
 
 
-def read(node: Node, annotation: Any, path: Path, key: Place, report: Findings) -> Any:
+def read(node: Node, annotation: Any, path: Path, key: SourceLocation, report: ValidationContext) -> Any:
     """Return the validated value of a node, or INVALID. Missing keys are reported at `key`, the location of its key."""
     if is_broken(node):
         return INVALID
-    allowed = shape(annotation)
+    allowed = get_allowed_values(annotation)
     chosen = allowed.members is not None or allowed.extension_point is not None
-    if chosen and isinstance(node, Scalar) and isinstance(whole := expand_shorthand(node, allowed), Keys):
+    if chosen and isinstance(node, ScalarNode) and isinstance(whole := expand_shorthand(node, allowed), MappingNode):
         node, key, report.words = whole, node.place, True
-    if isinstance(node, Keys) and allowed.members is not None:
-        cls = _choose(node, allowed, path, key, report)
+    if isinstance(node, MappingNode) and allowed.members is not None:
+        cls = _choose_config_class(node, allowed, path, key, report)
         # Assume the likely choice, to report the other problems in the same pass.
         if cls is None and (meant := _with_closest_tag(node, allowed)) is not None:
             return read(meant, annotation, path, key, report)
         return INVALID if cls is None else read_config(node, cls, path, key, report, allowed.members)
-    if isinstance(node, Items) and allowed.item is not None:
+    if isinstance(node, ListNode) and allowed.item is not None:
         return _read_items(node, allowed, path, report)
     if allowed.leaf is not None and not (allowed.structured and _expects_mapping(node, allowed)):
-        value, wrong = read_leaf(plain(node), allowed.leaf)
+        value, wrong = read_leaf(to_plain_value(node), allowed.leaf)
         for below, message in wrong:
-            found = nearest(node, below)
+            found = find_nearest_node(node, below)
             if not is_broken(found):
                 report.add(found.place, (*path, *below), message if below else _with_mapping(message, allowed))
         return INVALID if wrong else value
-    report.add(node.place, path, f"must be {_describe_mapping(allowed, plain(node))}, got {show(plain(node))}")
+    report.add(
+        node.place,
+        path,
+        f"must be {_describe_mapping(allowed, to_plain_value(node))}, got {format_value(to_plain_value(node))}",
+    )
     return INVALID
 
 
-def read_config(node: Keys, cls: type, path: Path, key: Place, report: Findings, others: Mapping[str, type]) -> Any:
+def read_config(
+    node: MappingNode, cls: type, path: Path, key: SourceLocation, report: ValidationContext, others: Mapping[str, type]
+) -> Any:
     """Return a config object, or INVALID if a key is invalid or the config's own `problems()` yields anything."""
     known = keys_of(cls)
     # Only the options of built-in components must be finite.
@@ -106,7 +123,7 @@ def read_config(node: Keys, cls: type, path: Path, key: Place, report: Findings,
         known = {name: replace(key, annotation=Annotated[key.annotation, ANY_NUMBER]) for name, key in known.items()}
     if issubclass(cls, PluginConfig):  # A plugin's config class already holds its reference.
         known = {name: key for name, key in known.items() if name != cls.key}
-        node = Keys({name: entry for name, entry in node.entries.items() if name != cls.key}, node.place)
+        node = MappingNode({name: entry for name, entry in node.entries.items() if name != cls.key}, node.place)
     values, sound = read_keys(node, known, path, key, report, others=others)
     if any(value is INVALID for value in values.values()) or any(
         spec.required and name not in values for name, spec in known.items()
@@ -122,7 +139,7 @@ def read_config(node: Keys, cls: type, path: Path, key: Place, report: Findings,
         found, sound = [("", str(error))], False
     for name, message in found:
         below = tuple(filter(None, name.split(".")))
-        report.add(nearest(node, below).place, (*path, *below), message)
+        report.add(find_nearest_node(node, below).place, (*path, *below), message)
     return config if sound and not found else INVALID
 
 
@@ -131,11 +148,11 @@ def _blame_plugin(cls: type) -> AbstractContextManager[None]:
 
 
 def read_keys(
-    node: Keys,
-    known: Mapping[str, Key],
+    node: MappingNode,
+    known: Mapping[str, ConfigKey],
     path: Path,
-    key: Place,
-    report: Findings,
+    key: SourceLocation,
+    report: ValidationContext,
     *,
     complete: bool = True,
     others: Mapping[str, type] | None = None,
@@ -163,14 +180,14 @@ def read_keys(
 
 
 def _unknown_key_hint(
-    name: str, known: Mapping[str, Key], path: Path, report: Findings, others: Mapping[str, type]
+    name: str, known: Mapping[str, ConfigKey], path: Path, report: ValidationContext, others: Mapping[str, type]
 ) -> str:
     """Return a hint for an unknown key: an option of another choice, a typo, or a key of another section."""
     if (spelling := field_name(name, known)) != name:
         return f"; it is another spelling of {spelling!r}, which is also given"
     choices = [tag for tag, cls in others.items() if name in keys_of(cls)]
     if choices:
-        return f"; it is an option of {either(choices)}"
+        return f"; it is an option of {join_with_or(choices)}"
     hint = did_you_mean(name, known)
     if hint:
         return hint
@@ -182,12 +199,14 @@ def _unknown_key_hint(
 
 def describe_expected(annotation: Any) -> str:
     """Describe the value that a missing key needs."""
-    allowed = shape(annotation)
+    allowed = get_allowed_values(annotation)
     words = [describe(allowed.leaf)] if allowed.leaf is not None else []
-    return f"give {either([*words, *([_describe_mapping(allowed)] if allowed.structured else [])])}"
+    return f"give {join_with_or([*words, *([_describe_mapping(allowed)] if allowed.structured else [])])}"
 
 
-def _choose(node: Keys, allowed: Shape, path: Path, key: Place, report: Findings) -> type | None:
+def _choose_config_class(
+    node: MappingNode, allowed: AllowedValues, path: Path, key: SourceLocation, report: ValidationContext
+) -> type | None:
     """Return the config class that the mapping's tag selects. If there is none, report it and return None."""
     assert allowed.members is not None
     if allowed.key is None:
@@ -199,54 +218,68 @@ def _choose(node: Keys, allowed: Shape, path: Path, key: Place, report: Findings
     tag = node.entries[allowed.key].node
     if is_broken(tag):
         return None
-    given = tag.value if isinstance(tag, Scalar) else None
-    if allowed.extension_point is not None and given not in allowed.members and allowed.extension_point.opens(given):
+    given = tag.value if isinstance(tag, ScalarNode) else None
+    if (
+        allowed.extension_point is not None
+        and given not in allowed.members
+        and allowed.extension_point.is_plugin_name(given)
+    ):
         keys = {name: entry.node for name, entry in node.entries.items() if name != allowed.key}
         return _resolve_plugin_config(given, allowed.extension_point, keys, tag.place, (*path, allowed.key), report)
     if not isinstance(given, str) or given not in allowed.members:
-        words = [*allowed.members, *(allowed.extension_point.words() if allowed.extension_point is not None else ())]
+        words = [
+            *allowed.members,
+            *(allowed.extension_point.list_installed_names() if allowed.extension_point is not None else ()),
+        ]
         hint = (_suggest_alternative(given, allowed) or did_you_mean(given, words)) if isinstance(given, str) else ""
-        message = f"must be one of {', '.join(words)}; got {show(plain(tag))}{hint}"
+        message = f"must be one of {', '.join(words)}; got {format_value(to_plain_value(tag))}{hint}"
         report.add(tag.place, (*path, allowed.key), message)
         return None
     return allowed.members[given]
 
 
-def _suggest_alternative(name: str, allowed: Shape) -> str:
+def _suggest_alternative(name: str, allowed: AllowedValues) -> str:
     """Return a hint from a choice that offers the requested method under another name, or an empty string."""
     hints = (cls.suggest(name) for cls in (allowed.members or {}).values() if hasattr(cls, "suggest"))
     return next((f"; {hint}" for hint in hints if hint), "")
 
 
-def _with_closest_tag(node: Keys, allowed: Shape) -> Keys | None:
+def _with_closest_tag(node: MappingNode, allowed: AllowedValues) -> MappingNode | None:
     """Return the mapping with its misspelled tag replaced by the closest choice, or None if no choice is close."""
     tag = node.entries.get(str(allowed.key))
-    given = plain(tag.node) if tag is not None else None
+    given = to_plain_value(tag.node) if tag is not None else None
     if (
         tag is None
         or not isinstance(given, str)
-        or (allowed.extension_point is not None and allowed.extension_point.opens(given))
+        or (allowed.extension_point is not None and allowed.extension_point.is_plugin_name(given))
     ):
         return None
-    meant = closest(given, allowed.members or ())
+    meant = find_closest_name(given, allowed.members or ())
     if meant is None or _suggest_alternative(given, allowed):
         return None
-    return Keys({**node.entries, str(allowed.key): Entry(tag.key, Scalar(meant, tag.node.place))}, node.place)
+    return MappingNode(
+        {**node.entries, str(allowed.key): MappingEntry(tag.key, ScalarNode(meant, tag.node.place))}, node.place
+    )
 
 
 def _resolve_plugin_config(
-    given: Any, extension_point: ExtensionPoint, keys: Mapping[str, Node], place: Place, path: Path, report: Findings
+    given: Any,
+    extension_point: ExtensionPoint,
+    keys: Mapping[str, Node],
+    place: SourceLocation,
+    path: Path,
+    report: ValidationContext,
 ) -> type | None:
     """Return the config class of a plugin, or report why it does not fit. `keys` are the rest of its section."""
     lazy = getattr(keys.get("lazy"), "value", None) is True
     try:
-        return extension_point.choose(given, report.folder, list(keys), "sample" if lazy else "all")
+        return extension_point.resolve_config_class(given, report.folder, list(keys), "sample" if lazy else "all")
     except InvalidPluginError as error:
         report.add(place, path, str(error))
         return None
 
 
-def _read_items(node: Items, allowed: Shape, path: Path, report: Findings) -> Any:
+def _read_items(node: ListNode, allowed: AllowedValues, path: Path, report: ValidationContext) -> Any:
     values = [
         read(item, allowed.item, (*path, str(number)), item.place, report) for number, item in enumerate(node.items)
     ]
@@ -255,22 +288,22 @@ def _read_items(node: Items, allowed: Shape, path: Path, report: Findings) -> An
         (m.max_length for m in allowed.marks if isinstance(m, (at.MaxLen, at.Len)) if m.max_length), default=None
     )
     if len(values) < shortest:
-        report.add(node.place, path, f"must be a list of at least {shortest}, got {show(plain(node))}")
+        report.add(node.place, path, f"must be a list of at least {shortest}, got {format_value(to_plain_value(node))}")
         return INVALID
     if longest is not None and len(values) > longest:
-        report.add(node.place, path, f"must be a list of at most {longest}, got {show(plain(node))}")
+        report.add(node.place, path, f"must be a list of at most {longest}, got {format_value(to_plain_value(node))}")
         return INVALID
     if any(value is INVALID for value in values):
         return INVALID
     return allowed.sequence(values)
 
 
-def _expects_mapping(node: Node, allowed: Shape) -> bool:
+def _expects_mapping(node: Node, allowed: AllowedValues) -> bool:
     """Return whether the error should describe the mapping, because the only other allowed value is null."""
-    return allowed.leaf is type(None) and not (isinstance(node, Scalar) and node.value is None)
+    return allowed.leaf is type(None) and not (isinstance(node, ScalarNode) and node.value is None)
 
 
-def _with_mapping(message: str, allowed: Shape) -> str:
+def _with_mapping(message: str, allowed: AllowedValues) -> str:
     """Add the allowed mapping to a message that describes only the allowed leaf values."""
     if not allowed.structured or ", got " not in message:
         return message
@@ -278,7 +311,7 @@ def _with_mapping(message: str, allowed: Shape) -> str:
     return f"{start} or {_describe_mapping(allowed)}, got {end}"
 
 
-def _describe_mapping(allowed: Shape, got: Any = None) -> str:
+def _describe_mapping(allowed: AllowedValues, got: Any = None) -> str:
     if allowed.members is None:
         return "a list of mappings"
     if allowed.key is None:
@@ -293,7 +326,7 @@ MAX_REPORTED = 10
 
 
 @lru_cache(maxsize=1024)
-def adapter(annotation: Any) -> TypeAdapter[Any]:
+def build_validator(annotation: Any) -> TypeAdapter[Any]:
     """Return a strict pydantic validator for a leaf type. A type that pydantic does not support accepts anything."""
     try:
         return TypeAdapter(annotation, config=ConfigDict(strict=True, allow_inf_nan=ANY_NUMBER in get_args(annotation)))
@@ -315,22 +348,24 @@ def read_leaf(value: Any, annotation: Any) -> tuple[Any, list[tuple[tuple[str, .
     except TypeError:
         return None, list(_find_unwritable_objects(value))
     try:
-        return adapter(annotation).validate_json(text), []
+        return build_validator(annotation).validate_json(text), []
     except ValidationError as error:
         first = error.errors(include_url=False)
     errors, chosen = first, annotation
     if isinstance(value, (list, dict)):
-        for arm in arms(annotation):
+        for arm in get_union_members(annotation):
             found = _collect_validation_errors(text, arm)
             # Report the errors of the union member that validated deepest into the value.
-            if found and _depth(value, found) > _depth(value, errors if chosen is not annotation else []):
+            if found and _get_error_depth(value, found) > _get_error_depth(
+                value, errors if chosen is not annotation else []
+            ):
                 errors, chosen = found, arm
     return None, _format_errors(value, chosen, errors)
 
 
 def _find_unwritable_objects(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield a message for each Python object in a value that cannot be written to a file."""
-    if isinstance(value, Object):
+    if isinstance(value, PythonObject):
         kinds = "text, numbers, lists, mappings and the configs of its own sections"
         yield path, f"a scenario holds {kinds}; got {value}"
     elif isinstance(value, Mapping):
@@ -343,18 +378,18 @@ def _find_unwritable_objects(value: Any, path: tuple[str, ...] = ()) -> Iterator
 
 def _collect_validation_errors(text: str, annotation: Any) -> list[ErrorDetails]:
     try:
-        adapter(annotation).validate_json(text)
+        build_validator(annotation).validate_json(text)
     except ValidationError as error:
         return error.errors(include_url=False)
     return []
 
 
-def _depth(value: Any, errors: Sequence[ErrorDetails]) -> int:
+def _get_error_depth(value: Any, errors: Sequence[ErrorDetails]) -> int:
     """Return the depth in the value at which a union member first failed. The deepest is probably the intended one."""
-    return min((len(_keys(value, error["loc"])) for error in errors), default=0)
+    return min((len(_get_error_path(value, error["loc"])) for error in errors), default=0)
 
 
-def _keys(value: Any, location: Sequence[int | str]) -> tuple[str, ...]:
+def _get_error_path(value: Any, location: Sequence[int | str]) -> tuple[str, ...]:
     """Return the part of pydantic's error location that exists in the value. The rest names members of unions."""
     keys = []
     for part in location:
@@ -376,27 +411,27 @@ def _is_key(value: Any, part: int | str) -> bool:
 def _format_errors(value: Any, annotation: Any, errors: Sequence[ErrorDetails]) -> list[tuple[tuple[str, ...], str]]:
     found: dict[tuple[str, ...], str] = {}
     for error in errors:
-        keys = _keys(value, error["loc"])
+        keys = _get_error_path(value, error["loc"])
         given, allowed = value, annotation
         for key in keys:
             given = given[int(key)] if isinstance(given, list) else given[key]
-            allowed = inside(allowed, key)
-        found.setdefault(keys, message(given, allowed))
+            allowed = get_item_type(allowed, key)
+        found.setdefault(keys, format_validation_error(given, allowed))
     listed = list(found.items())
     if len(listed) > MAX_REPORTED:
         listed = [*listed[:MAX_REPORTED], ((), f"{len(listed) - MAX_REPORTED} more values here are wrong")]
     return listed
 
 
-def message(given: Any, annotation: Any) -> str:
+def format_validation_error(given: Any, annotation: Any) -> str:
     """Return a message with the allowed values and the given value.
 
     >>> from typing import Literal
-    >>> message("dorp", Literal["fail", "drop"])
+    >>> format_validation_error("dorp", Literal["fail", "drop"])
     "must be 'fail' or 'drop', got 'dorp'; did you mean 'drop'?"
     """
-    words = [word for arm in arms(annotation) for word in get_args(arm) if isinstance(word, str)]
+    words = [word for arm in get_union_members(annotation) for word in get_args(arm) if isinstance(word, str)]
     hint = did_you_mean(given, words) if isinstance(given, str) else ""
     if (isinstance(given, float) and given in (float("inf"), float("-inf"))) or given != given:
         hint = "; it must be finite"
-    return f"must be {describe(annotation)}, got {show(given)}{hint}"
+    return f"must be {describe(annotation)}, got {format_value(given)}{hint}"

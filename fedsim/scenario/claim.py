@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 from annotated_types import Ge, Gt, MinLen
 
 from fedsim.core.config.plain import LATER
-from fedsim.metrics.registry import check_rankable, unknown
+from fedsim.metrics.registry import check_metric_name, check_rankable
 
 ROUNDS = "rounds_to_target"
 """The name of the measure that counts the rounds until the card's target is reached."""
@@ -94,7 +94,7 @@ def check_measure(metric: str, at: At) -> Iterator[tuple[str, str]]:
     if metric == ROUNDS:
         if at is not None:
             yield "at", f"does not apply to {ROUNDS}, which is one number per run; remove it"
-    elif (why := unknown(metric, ROUNDS)) is not None:
+    elif (why := check_metric_name(metric, ROUNDS)) is not None:
         yield "metric", why
     elif at == "best" and (why := check_rankable(metric)) is not None:
         yield "at", why

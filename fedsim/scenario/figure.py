@@ -8,7 +8,7 @@ from typing import Annotated, Literal, get_args
 
 from annotated_types import MinLen
 
-from fedsim.metrics.registry import unknown
+from fedsim.metrics.registry import check_metric_name
 
 ROUND = "round"
 Width = Literal["column", "text"]
@@ -33,5 +33,5 @@ class Figure:
         """Yield (key, message) for each unknown metric."""
         for key, names in (("x", () if self.x == ROUND else (self.x,)), ("y", self.y or ())):
             for name in names:
-                if (why := unknown(name)) is not None:
+                if (why := check_metric_name(name)) is not None:
                     yield key, why

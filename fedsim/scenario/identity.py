@@ -8,7 +8,7 @@ from dataclasses import fields
 from hashlib import sha256
 from typing import Any
 
-from fedsim.core.config.inputs import Input, content, files_of
+from fedsim.core.config.inputs import HashedInput, files_of, hash_input
 from fedsim.core.config.plain import plain_value
 from fedsim.core.errors import ScenarioError
 from fedsim.scenario.scenario import OF_A_STUDY, Scenario
@@ -35,7 +35,7 @@ NOT_HASHED = frozenset(
 """
 
 
-def read_inputs(scenario: Scenario, known: Sequence[Input] = ()) -> tuple[Input, ...]:
+def read_inputs(scenario: Scenario, known: Sequence[HashedInput] = ()) -> tuple[HashedInput, ...]:
     """Return every input file of a scenario with the hash of its content; see `config.inputs.content`.
 
     `known` are the inputs that a stored run recorded.
@@ -46,7 +46,7 @@ def read_inputs(scenario: Scenario, known: Sequence[Input] = ()) -> tuple[Input,
     """
     sections = {f.name: getattr(scenario, f.name) for f in fields(scenario) if f.name not in NOT_HASHED}
     try:
-        found = tuple(content(file, known) for file in files_of(sections, scenario.folder))
+        found = tuple(hash_input(file, known) for file in files_of(sections, scenario.folder))
     except ScenarioError as error:
         raise placed(scenario, error) from error
     # Earlier releases recorded fewer files of a Flower app. Skip the others: using a new file changes a recorded one.
@@ -54,7 +54,7 @@ def read_inputs(scenario: Scenario, known: Sequence[Input] = ()) -> tuple[Input,
     return tuple(one for one in found if not noted or one.key != ("client", "app") or (one.key, one.role) in noted)
 
 
-def scenario_hash(scenario: Scenario, inputs: Sequence[Input] | None = None) -> str:
+def scenario_hash(scenario: Scenario, inputs: Sequence[HashedInput] | None = None) -> str:
     """Return the SHA-256 of everything that can change the result of a round.
 
     Parameters
@@ -64,7 +64,7 @@ def scenario_hash(scenario: Scenario, inputs: Sequence[Input] | None = None) -> 
     return _hash_settings(_hashed_settings(scenario, inputs))
 
 
-def known_hashes(scenario: Scenario, inputs: Sequence[Input]) -> tuple[str, str, str]:
+def known_hashes(scenario: Scenario, inputs: Sequence[HashedInput]) -> tuple[str, str, str]:
     """Return the hashes under which a run of this scenario may be stored. A stored run keeps its hash.
 
     They are the current hash, the hash with files counted by name, and the hash that release 0.1 computed.
@@ -80,7 +80,7 @@ def _hash_settings(settings: Mapping[str, Any]) -> str:
     return sha256(json.dumps(settings, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
-def _hashed_settings(scenario: Scenario, inputs: Sequence[Input] | None) -> dict[str, Any]:
+def _hashed_settings(scenario: Scenario, inputs: Sequence[HashedInput] | None) -> dict[str, Any]:
     plain = plain_value(scenario, later=False)
     # Null sections are left out, so that a new section changes no stored hash.
     mapping = {key: value for key, value in plain.items() if key not in NOT_HASHED and value is not None}
@@ -98,7 +98,7 @@ def _hashed_settings(scenario: Scenario, inputs: Sequence[Input] | None) -> dict
     return mapping
 
 
-def by_content(mapping: dict[str, Any], inputs: Sequence[Input]) -> None:
+def by_content(mapping: dict[str, Any], inputs: Sequence[HashedInput]) -> None:
     """Replace the input paths in `mapping` with the hashes of the files, in place."""
     for one in inputs:
         place, last = holder(mapping, one.key)

@@ -14,36 +14,36 @@ from typing import Any
 from fedsim.core import Problem, ScenarioError
 from fedsim.core.config.accepted import is_accepted
 from fedsim.metrics.registry import check_rankable
-from fedsim.plugins.reference import OBJECT, SAMPLED, Hashing, Object, ObjectText, of_object
-from fedsim.scenario.check import INVALID, Findings, read_keys
+from fedsim.plugins.reference import OBJECT, SAMPLED, Hashing, ObjectText, PythonObject, of_object
+from fedsim.scenario.check import INVALID, ValidationContext, read_keys
 from fedsim.scenario.checks import searches, variants
 from fedsim.scenario.checks.consistency import cross_problems
-from fedsim.scenario.messages import did_you_mean, printable, show
+from fedsim.scenario.messages import did_you_mean, escape_control_characters, format_value
 from fedsim.scenario.raw import (
     Overrides,
-    Raw,
+    RawScenario,
     apply_values,
     input_folder,
     problem_at,
     read_mapping,
     read_scenario,
-    reread,
+    reread_tree,
 )
-from fedsim.scenario.scenario import OF_A_STUDY, Origin, Scenario, Variant
+from fedsim.scenario.scenario import OF_A_STUDY, Scenario, ScenarioOrigin, Variant
 from fedsim.scenario.sections import Processes, Ray, requested_device
 from fedsim.scenario.tree import (
-    Entry,
-    Items,
-    Keys,
+    ListNode,
+    MappingEntry,
+    MappingNode,
     Node,
-    Place,
-    Scalar,
-    exactly,
+    ScalarNode,
+    SourceLocation,
     expand_all_shorthands,
     expand_object,
-    nearest,
+    find_nearest_node,
+    find_node,
 )
-from fedsim.scenario.types import homes, keys_of
+from fedsim.scenario.types import keys_of, map_keys_to_paths
 
 MAX_RUNS = 10_000
 MAX_KEY = 200
@@ -87,8 +87,8 @@ def quick_form(scenario: Scenario) -> Scenario:
     """
     assert scenario.origin is not None, "a card always has an origin"
     origin = scenario.origin
-    raw, written = Raw(origin.file, origin.folder, origin.tree), exactly(origin.tree, ("card", "quick"))
-    if scenario.card is None or not isinstance(written, Keys):
+    raw, written = RawScenario(origin.file, origin.folder, origin.tree), find_node(origin.tree, ("card", "quick"))
+    if scenario.card is None or not isinstance(written, MappingNode):
         return scenario if scenario.card is None else override(scenario, list(scenario.card.quick.items()))
     return _validate(apply_values(raw, [(key, entry.node) for key, entry in written.entries.items()]))
 
@@ -106,13 +106,13 @@ def expand(source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overri
         raw = read_scenario(source, overrides)
     whole = _validate(raw)
     sweep = None if raw.tree is None else raw.tree.entries.get("sweep")
-    if raw.tree is None or whole.sweep is None or sweep is None or not isinstance(sweep.node, Keys):
+    if raw.tree is None or whole.sweep is None or sweep is None or not isinstance(sweep.node, MappingNode):
         return [whole]
     count = prod(len(values) for values in whole.sweep.values())
     if count > MAX_RUNS:
         raise ScenarioError([problem_at(sweep.key, "sweep", f"makes {count:,} runs; at most {MAX_RUNS:,} are allowed")])
-    single = replace(raw, tree=Keys({k: e for k, e in raw.tree.entries.items() if k != "sweep"}, raw.tree.place))
-    axes = {key: entry.node.items for key, entry in sweep.node.entries.items() if isinstance(entry.node, Items)}
+    single = replace(raw, tree=MappingNode({k: e for k, e in raw.tree.entries.items() if k != "sweep"}, raw.tree.place))
+    axes = {key: entry.node.items for key, entry in sweep.node.entries.items() if isinstance(entry.node, ListNode)}
     runs: list[Scenario] = []
     problems: dict[Problem, None] = {}
     for values in product(*axes.values()):
@@ -137,30 +137,30 @@ def _duplicate_values(runs: Sequence[Scenario], axes: Mapping[str, Any], sweep: 
             along = runs[: apart * len(items) : apart]
             for place, run in enumerate(along):
                 if run in along[:place]:
-                    text = f"{show(sweep[key][place])} is there twice, written differently; remove one"
+                    text = f"{format_value(sweep[key][place])} is there twice, written differently; remove one"
                     yield problem_at(items[place].place, f"sweep.{key}.{place}", text)
 
 
-def _reread_with_overrides(scenario: Scenario, overrides: Overrides) -> Raw:
+def _reread_with_overrides(scenario: Scenario, overrides: Overrides) -> RawScenario:
     """Return a scenario's original input with overrides, or its fields if it was modified or has no origin."""
-    if scenario.origin is not None and _validate(reread(scenario.origin, ())) == scenario:
-        return reread(scenario.origin, overrides)
+    if scenario.origin is not None and _validate(reread_tree(scenario.origin, ())) == scenario:
+        return reread_tree(scenario.origin, overrides)
     return read_mapping({key: getattr(scenario, key) for key in keys_of(Scenario)}, overrides, scenario.folder)
 
 
-def _validate(raw: Raw) -> Scenario:
+def _validate(raw: RawScenario) -> Scenario:
     """Validate a tree: first the structure, then each section's own checks, then the checks across sections."""
     if raw.tree is None:
         raise ScenarioError(_sort_problems(raw.problems, raw.file))
-    report = Findings(list(raw.problems), homes(Scenario), input_folder(raw.tree, raw.folder))
+    report = ValidationContext(list(raw.problems), map_keys_to_paths(Scenario), input_folder(raw.tree, raw.folder))
     whole = raw.tree
     # These sections override the others, so bare names must be expanded first.
     if {"compare", "sweep"} & whole.entries.keys():
         whole = expand_all_shorthands(whole, Scenario, report.folder)
     known = keys_of(Scenario)
-    top = whole.place if whole.place.file else Place(raw.file)
-    tree: Keys = whole
-    written: tuple[variants.Written, ...] = ()
+    top = whole.place if whole.place.file else SourceLocation(raw.file)
+    tree: MappingNode = whole
+    written: tuple[variants.RawVariant, ...] = ()
     if "compare" in whole.entries:
         tree, written, report.places = variants.extract_variants(whole, known, report)
     tree, search = searches.extract_search(tree, report) if "sweep" in tree.entries else (tree, None)
@@ -173,9 +173,9 @@ def _validate(raw: Raw) -> Scenario:
     sound["folder"] = os.path.normpath(report.folder)
     for path, message in cross_problems(sound):
         if not is_accepted():
-            report.add(nearest(tree, path).place, path, message)
+            report.add(find_nearest_node(tree, path).place, path, message)
     for path, message in _sweep_problems(sound.get("sweep") or {}, search):
-        report.add(nearest(whole, path).place, path, message)
+        report.add(find_nearest_node(whole, path).place, path, message)
     lines: list[Variant] = []
     # Otherwise, every variant would repeat the scenario's problems.
     if all(problem.key.startswith("compare.") for problem in report.problems):
@@ -191,11 +191,13 @@ def _validate(raw: Raw) -> Scenario:
         sound["sweep"] = None  # Its lists are now part of the search space.
     if report.words:
         whole = expand_all_shorthands(whole, Scenario, report.folder)
-    origin = Origin(file=raw.file, folder=raw.folder, tree=whole, variants=tuple(lines), search=search)
+    origin = ScenarioOrigin(file=raw.file, folder=raw.folder, tree=whole, variants=tuple(lines), search=search)
     return _fill_node_and_host_counts(Scenario(**sound, origin=origin))
 
 
-def _build_variants(raw: Raw, tree: Keys, name: str, written: Sequence[variants.Written]) -> list[Variant]:
+def _build_variants(
+    raw: RawScenario, tree: MappingNode, name: str, written: Sequence[variants.RawVariant]
+) -> list[Variant]:
     """Return each variant under `compare:` as a complete scenario.
 
     Raises ScenarioError with all problems of all variants.
@@ -203,9 +205,9 @@ def _build_variants(raw: Raw, tree: Keys, name: str, written: Sequence[variants.
     found: list[Variant] = []
     problems: dict[Problem, None] = {}
     for one in written:
-        values = [*one.values.items(), ("name", variants.named(name, one))]
+        values = [*one.values.items(), ("name", variants.build_run_name(name, one))]
         try:
-            whole = _validate(apply_values(replace(raw, tree=variants.without(tree, *OF_A_STUDY)), values))
+            whole = _validate(apply_values(replace(raw, tree=variants.remove_sections(tree, *OF_A_STUDY)), values))
         except ScenarioError as error:
             problems.update(dict.fromkeys(replace(p, key=one.key_in_compare(p.key)) for p in error.problems))
         else:
@@ -215,10 +217,10 @@ def _build_variants(raw: Raw, tree: Keys, name: str, written: Sequence[variants.
     return found
 
 
-def _check_search_bounds(raw: Raw, tree: Keys, search: searches.Searched) -> None:
+def _check_search_bounds(raw: RawScenario, tree: MappingNode, search: searches.ParsedSearch) -> None:
     """Raise ScenarioError if a range's bound or a list's value in a search gives an invalid scenario."""
     problems: dict[Problem, None] = {}
-    base = replace(raw, tree=variants.without(tree, *OF_A_STUDY))
+    base = replace(raw, tree=variants.remove_sections(tree, *OF_A_STUDY))
     for key, node in search.ends:
         try:
             _validate(apply_values(base, [(key, node)]))
@@ -241,7 +243,7 @@ def _fill_node_and_host_counts(scenario: Scenario) -> Scenario:
 
 
 def _sweep_problems(
-    sweep: Mapping[str, Any], search: searches.Searched | None
+    sweep: Mapping[str, Any], search: searches.ParsedSearch | None
 ) -> Iterator[tuple[tuple[str, ...], str]]:
     if search is not None:
         sweep = {**sweep, **search.ranges}
@@ -252,10 +254,10 @@ def _sweep_problems(
         first = key.split(".")[0]
         known = [name for name in keys_of(Scenario) if name not in OF_A_STUDY | {"folder"}]
         if first not in known:
-            yield ("sweep", key), f"{show(key)} does not start with a scenario key{did_you_mean(first, known)}"
+            yield ("sweep", key), f"{format_value(key)} does not start with a scenario key{did_you_mean(first, known)}"
     for key, values in sweep.items():
         for place in _find_repeated_positions(values):
-            yield ("sweep", key, str(place)), f"{show(values[place])} is there twice; each value is run once"
+            yield ("sweep", key, str(place)), f"{format_value(values[place])} is there twice; each value is run once"
 
 
 def _find_repeated_positions(values: Sequence[Any]) -> Iterator[int]:
@@ -281,14 +283,17 @@ def _sort_problems(problems: Sequence[Problem], file: str) -> list[Problem]:
         return 2 if problem.column == 0 else 0 if problem.file == file else 1
 
     ordered = sorted(dict.fromkeys(problems), key=lambda p: (rank(p), p.line, p.column))
-    return [replace(p, key=printable(p.key[:MAX_KEY]), message=printable(p.message)) for p in ordered]
+    return [
+        replace(p, key=escape_control_characters(p.key[:MAX_KEY]), message=escape_control_characters(p.message))
+        for p in ordered
+    ]
 
 
 _given: ContextVar[Overrides] = ContextVar("objects", default=())
 
 
 @contextmanager
-def given(values: Overrides) -> Iterator[None]:
+def providing_objects(values: Overrides) -> Iterator[None]:
     """Within this context, resolve references such as `object:Net` to the matching objects in `values`."""
     token = _given.set(values)
     try:
@@ -297,23 +302,24 @@ def given(values: Overrides) -> Iterator[None]:
         _given.reset(token)
 
 
-def _with_objects(raw: Raw) -> Raw:
-    """Replace the `object:` references in a tree with the objects that were passed to `given`."""
+def _with_objects(raw: RawScenario) -> RawScenario:
+    """Replace the `object:` references in a tree with the objects that were passed to `providing_objects`."""
     if raw.tree is None or not _given.get():
         return raw
     tree = _assign_places(raw.tree, ())
-    assert isinstance(tree, Keys)
+    assert isinstance(tree, MappingNode)
     return replace(raw, tree=tree)
 
 
 def _assign_places(node: Node, path: tuple[str, ...]) -> Node:
-    if isinstance(node, Keys):
+    if isinstance(node, MappingNode):
         inside = {
-            name: Entry(entry.key, _assign_places(entry.node, (*path, name))) for name, entry in node.entries.items()
+            name: MappingEntry(entry.key, _assign_places(entry.node, (*path, name)))
+            for name, entry in node.entries.items()
         }
-        return Keys(inside, node.place)
-    if isinstance(node, Items):
-        return Items(
+        return MappingNode(inside, node.place)
+    if isinstance(node, ListNode):
+        return ListNode(
             tuple(_assign_places(item, (*path, str(number))) for number, item in enumerate(node.items)), node.place
         )
     if not isinstance(node.value, str) or not node.value.startswith(f"{OBJECT}:"):
@@ -325,11 +331,11 @@ def _assign_places(node: Node, path: tuple[str, ...]) -> Node:
             hashing: Hashing = "sample" if node.value.startswith(SAMPLED) else "all"
             # The reference must match, or this is a different object.
             if found is not None and str(of_object(found, None, hashing).text) == node.value:
-                return Scalar(ObjectText.of(node.value, found), node.place)
+                return ScalarNode(ObjectText.of(node.value, found), node.place)
     return node
 
 
-def _get_value_at_path(value: Any, path: Sequence[str], place: Place) -> Any:
+def _get_value_at_path(value: Any, path: Sequence[str], place: SourceLocation) -> Any:
     """Return the part of a Python value at a relative key path, or None. A final tag key gives the object itself."""
     if not path:
         return value
@@ -339,6 +345,6 @@ def _get_value_at_path(value: Any, path: Sequence[str], place: Place) -> Any:
     if isinstance(value, list | tuple) and name.isdecimal() and int(name) < len(value):
         return _get_value_at_path(value[int(name)], path[1:], place)
     if len(path) == 1:
-        word = expand_object(Object(value), place, name).entries[name].node
-        return word.value.target if isinstance(word, Scalar) and isinstance(word.value, Object) else None
+        word = expand_object(PythonObject(value), place, name).entries[name].node
+        return word.value.target if isinstance(word, ScalarNode) and isinstance(word.value, PythonObject) else None
     return _get_value_at_path(getattr(value, name), path[1:], place) if hasattr(value, name) else None

@@ -13,10 +13,10 @@ from fedsim.plugins.suggestions import did_you_mean as did_you_mean
 _MAX_TEXT = 60
 
 
-def show(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Return a value as it would be written in YAML, shortened.
 
-    >>> [show(v) for v in (True, None, "x", 1.0, [1, 2], {}, float("nan"))]
+    >>> [format_value(v) for v in (True, None, "x", 1.0, [1, 2], {}, float("nan"))]
     ['true', 'null', "'x'", '1.0', 'a list of 2', 'an empty mapping', '.nan']
     """
     if isinstance(value, bool) or value is None:
@@ -33,10 +33,10 @@ def show(value: Any) -> str:
     return text if len(text) <= _MAX_TEXT else text[:_MAX_TEXT] + "..."
 
 
-def printable(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     r"""Escape control characters, so that text from a file cannot move the terminal's cursor or start a new line.
 
-    >>> printable("a" + chr(27) + "[2J")
+    >>> escape_control_characters("a" + chr(27) + "[2J")
     'a\\x1b[2J'
     """
     if text.isprintable():
@@ -49,10 +49,10 @@ def _format_names(names: Iterable[Any]) -> str:
     return ", ".join(shown[:5]) + (f" and {len(shown) - 5} more" if len(shown) > 5 else "")
 
 
-def either(words: Sequence[str]) -> str:
+def join_with_or(words: Sequence[str]) -> str:
     """Join alternatives with commas and "or".
 
-    >>> either(["a", "b", "c"])
+    >>> join_with_or(["a", "b", "c"])
     'a, b or c'
     """
     return words[0] if len(words) == 1 else f"{', '.join(words[:-1])} or {words[-1]}"
@@ -80,9 +80,9 @@ def describe(annotation: Any, limits: str = "") -> str:
     if origin is Annotated:
         return describe(parts[0], limits + _describe_limits(parts[0], parts[1:]))
     if origin is Literal:
-        return either([show(value) for value in parts])
+        return join_with_or([format_value(value) for value in parts])
     if origin in (Union, UnionType):
-        return either(list(dict.fromkeys(describe(arm, limits) for arm in parts)))
+        return join_with_or(list(dict.fromkeys(describe(arm, limits) for arm in parts)))
     if origin is tuple and parts[-1] is not Ellipsis:
         return f"a list of {len(parts)}: " + ", ".join(describe(part) for part in parts)
     if origin in (tuple, list):
@@ -97,16 +97,20 @@ def _describe_limits(inner: Any, marks: Sequence[Any]) -> str:
 
 
 def _describe_bounds(marks: Sequence[Any]) -> str:
-    low = next((f"of at least {m.ge}" if isinstance(m, at.Ge) else f"above {m.gt}" for m in marks if _low(m)), "")
-    high = next((f"at most {m.le}" if isinstance(m, at.Le) else f"below {m.lt}" for m in marks if _high(m)), "")
+    low = next(
+        (f"of at least {m.ge}" if isinstance(m, at.Ge) else f"above {m.gt}" for m in marks if _is_lower_bound(m)), ""
+    )
+    high = next(
+        (f"at most {m.le}" if isinstance(m, at.Le) else f"below {m.lt}" for m in marks if _is_upper_bound(m)), ""
+    )
     return "".join(f" {word}" for word in (low, "and" if low and high else "", high) if word)
 
 
-def _low(mark: Any) -> bool:
+def _is_lower_bound(mark: Any) -> bool:
     return isinstance(mark, at.Ge | at.Gt)
 
 
-def _high(mark: Any) -> bool:
+def _is_upper_bound(mark: Any) -> bool:
     return isinstance(mark, at.Le | at.Lt)
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core.errors import CapacityError, ScenarioError
-from fedsim.plugins.errors import failed, place_of_error
+from fedsim.plugins.errors import place_of_error, wrap_user_error
 from fedsim.plugins.extension_point import PluginConfig
 from fedsim.plugins.object_hash import inside_of
 from fedsim.plugins.reference import PluginRef
@@ -22,12 +22,12 @@ _had: dict[str, Objects] = {}
 """The objects that each run in this process used. A run can be reused only with the same, unchanged objects."""
 
 
-def foreign(scenario: Scenario) -> dict[str, PluginRef]:
+def find_plugins(scenario: Scenario) -> dict[str, PluginRef]:
     """Return the plugins of a scenario by dotted key."""
     return {key: config.plugin_ref for key, config in _find_plugin_configs(scenario, ())}
 
 
-def classes(scenario: Scenario) -> list[type]:
+def list_plugin_classes(scenario: Scenario) -> list[type]:
     """Return the distinct config classes of a scenario's plugins."""
     return list(dict.fromkeys(type(config) for _, config in _find_plugin_configs(scenario, ())))
 
@@ -47,19 +47,21 @@ def _find_plugin_configs(config: Any, key: tuple[str, ...]) -> Iterator[tuple[st
             yield from _find_plugin_configs(value, (*key, str(number)))
 
 
-def unhashed(scenario: Scenario) -> tuple[str, ...]:
+def list_unhashable_objects(scenario: Scenario) -> tuple[str, ...]:
     """Return "key: name" for each object that the scenario hash cannot cover, because it has no source file."""
-    return tuple(f"{key}: {plugin_ref.name}" for key, plugin_ref in foreign(scenario).items() if not plugin_ref.hashed)
+    return tuple(
+        f"{key}: {plugin_ref.name}" for key, plugin_ref in find_plugins(scenario).items() if not plugin_ref.hashed
+    )
 
 
-def objects(scenario: Scenario) -> list[tuple[str, Any]]:
+def list_python_objects(scenario: Scenario) -> list[tuple[str, Any]]:
     """Return (dotted key, object) for each object that cannot be loaded again from its reference."""
-    return [(key, plugin_ref.target) for key, plugin_ref in foreign(scenario).items() if plugin_ref.needed]
+    return [(key, plugin_ref.target) for key, plugin_ref in find_plugins(scenario).items() if plugin_ref.needed]
 
 
 def objects_of(scenario: Scenario) -> Objects:
     """Return the objects that affect the results but are not covered by the scenario hash. Sinks are excluded."""
-    things = {key: plugin_ref for key, plugin_ref in foreign(scenario).items() if not plugin_ref.hashed}
+    things = {key: plugin_ref for key, plugin_ref in find_plugins(scenario).items() if not plugin_ref.hashed}
     # An id is never reused, because the plugin's config class keeps the object alive.
     held = {
         key: (id(one.target), inside_of(one.target)) for key, one in things.items() if key.split(".")[0] != "metrics"
@@ -67,7 +69,7 @@ def objects_of(scenario: Scenario) -> Objects:
     return tuple((key, *which) for key, which in held.items())
 
 
-def keep(run: str, scenario: Scenario) -> None:
+def record_objects(run: str, scenario: Scenario) -> None:
     """Record the objects of a run that is starting, for `same_objects`."""
     _had[run] = objects_of(scenario)
 
@@ -78,13 +80,13 @@ def same_objects(run: object, scenario: Scenario) -> bool:
     return not now or (now == _had.get(str(run)) and all(inside for _, _, inside in now))
 
 
-def code(scenario: Scenario) -> dict[str, Path]:
+def collect_plugin_sources(scenario: Scenario) -> dict[str, Path]:
     """Return the Python files of a scenario's plugins, keyed by the relative path of their copies in the run folder.
 
     If two different files have the same path, the second is placed in a subfolder named after its scenario key.
     """
     found: dict[str, Path] = {}
-    for key, plugin_ref in foreign(scenario).items():
+    for key, plugin_ref in find_plugins(scenario).items():
         for role, path in plugin_ref.files.items():
             if path.suffix != ".py":
                 continue
@@ -100,9 +102,11 @@ def reject_edited_plugins(scenario: Scenario) -> None:
     read = "was edited since the scenario was read; read it again"
     imported = "was edited since Python imported it; restart Python, or reload it and the modules that import it"
     found: dict[str, None] = {}  # Used as an ordered set.
-    for key, plugin_ref in foreign(scenario).items():
-        found |= {f"{key}: {file}: {read}": None for file in (plugin_ref.home.others() if plugin_ref.home else ())}
-        found |= {f"{key}: {file}: {imported}": None for file in plugin_ref.edited()}
+    for key, plugin_ref in find_plugins(scenario).items():
+        found |= {
+            f"{key}: {file}: {read}": None for file in (plugin_ref.home.list_changed_files() if plugin_ref.home else ())
+        }
+        found |= {f"{key}: {file}: {imported}": None for file in plugin_ref.list_edited_files()}
     if found:
         raise ScenarioError("\n".join(found))
 
@@ -120,10 +124,10 @@ def explain_error(scenario: Scenario, error: Exception) -> Exception:
         too_large = CapacityError(out_of_memory())
         too_large.__cause__ = error
         return too_large
-    place, things = place_of_error(error), foreign(scenario)
+    place, things = place_of_error(error), find_plugins(scenario)
     if not things or not place:
         return error
     whose = (str(t.text) for t in things.values() if any(place.startswith(f"{file}:") for file in t.files.values()))
-    found = failed(next(whose, "user code"), error)
+    found = wrap_user_error(next(whose, "user code"), error)
     found.__cause__ = error
     return found

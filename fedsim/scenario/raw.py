@@ -15,34 +15,34 @@ from pathlib import Path
 from typing import Any, Literal, get_origin
 
 from fedsim.core import Problem, ScenarioError
-from fedsim.core.config.annotations import inside
-from fedsim.core.config.inputs import place_of, reads
+from fedsim.core.config.annotations import get_item_type
+from fedsim.core.config.inputs import get_input_marker, place_of
 from fedsim.core.config.plain import options
 from fedsim.plugins.extension_point import WORD, ExtensionPoint, PluginConfig
-from fedsim.plugins.reference import Object, ObjectText
+from fedsim.plugins.reference import ObjectText, PythonObject
 from fedsim.scenario import yaml_reader as document
-from fedsim.scenario.check import Findings
-from fedsim.scenario.checks.variants import without
-from fedsim.scenario.merge import build_tree, drop_superseded, find_tagged_keys, group_by_depth, overlay, set_null
-from fedsim.scenario.messages import printable, show
-from fedsim.scenario.scenario import OF_A_STUDY, Origin, Scenario
+from fedsim.scenario.check import ValidationContext
+from fedsim.scenario.checks.variants import remove_sections
+from fedsim.scenario.merge import build_tree, drop_superseded, find_tagged_keys, group_by_depth, merge_trees, set_null
+from fedsim.scenario.messages import escape_control_characters, format_value
+from fedsim.scenario.scenario import OF_A_STUDY, Scenario, ScenarioOrigin
 from fedsim.scenario.tree import (
-    Broken,
-    Entry,
-    Items,
-    Keys,
+    ListNode,
+    MappingEntry,
+    MappingNode,
     Node,
-    Place,
-    Scalar,
+    ScalarNode,
     Source,
-    exactly,
+    SourceLocation,
+    UnreadableNode,
     expand_all_shorthands,
+    find_node,
     is_broken,
-    plain,
     plain_python,
     respell_tree,
+    to_plain_value,
 )
-from fedsim.scenario.types import Shape, configs, keys_of, shape
+from fedsim.scenario.types import AllowedValues, get_allowed_values, keys_of, list_config_classes
 
 NO_FILE = "<dict>"
 """The file name shown in errors for a scenario that was given as a mapping."""
@@ -55,22 +55,22 @@ Overrides = Sequence[str | tuple[str, Any]]
 
 
 @dataclass(frozen=True)
-class Raw:
+class RawScenario:
     """A scenario tree before validation. `complete` is False if keys may be missing after a syntax error."""
 
     file: str
     folder: str
-    tree: Keys | None
+    tree: MappingNode | None
     problems: tuple[Problem, ...] = ()
     complete: bool = True
 
 
-def problem_at(place: Place, key: str, message: str) -> Problem:
+def problem_at(place: SourceLocation, key: str, message: str) -> Problem:
     """Return a `Problem` with the file, line and column of `place`."""
     return Problem(place.file, place.line, place.column, key, message)
 
 
-def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> Raw:
+def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> RawScenario:
     """Read a file, merge it with its base, and apply the overrides."""
     file = os.fspath(path)
     folder = os.path.dirname(os.path.abspath(file))
@@ -79,17 +79,17 @@ def read_scenario(path: str | os.PathLike[str], overrides: Overrides) -> Raw:
     return _with_overrides(_with_base(raw), overrides)
 
 
-def read_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str | None) -> Raw:
+def read_mapping(mapping: Mapping[str, Any], overrides: Overrides, folder: str | None) -> RawScenario:
     """Read a mapping, merge it with its base, and apply the overrides."""
-    report = Findings()
-    found = document.Document(_node(mapping, (), report, Scenario), tuple(report.problems))
+    report = ValidationContext()
+    found = document.Document(_to_tree(mapping, (), report, Scenario), tuple(report.problems))
     raw = _require_mapping(found, NO_FILE, os.path.abspath(folder if folder is not None else os.getcwd()))
     return _with_overrides(_with_base(raw), overrides)
 
 
-def reread(origin: Origin, overrides: Overrides) -> Raw:
+def reread_tree(origin: ScenarioOrigin, overrides: Overrides) -> RawScenario:
     """Return the tree that a scenario was read from, with the overrides applied."""
-    return _with_overrides(Raw(origin.file, origin.folder, origin.tree), overrides)
+    return _with_overrides(RawScenario(origin.file, origin.folder, origin.tree), overrides)
 
 
 def _read_file(file: str, source: Source) -> document.Document:
@@ -115,37 +115,37 @@ def _describe_read_error(file: str, error: Exception) -> str:
     return f"cannot be read: {getattr(error, 'strerror', None) or error}"
 
 
-def _require_mapping(found: document.Document, file: str, folder: str) -> Raw:
+def _require_mapping(found: document.Document, file: str, folder: str) -> RawScenario:
     problems = list(found.problems)
     root = found.root
-    if root is None or (isinstance(root, Scalar) and root.value is None):
+    if root is None or (isinstance(root, ScalarNode) and root.value is None):
         if not problems:
             text = "the file is empty; `fedsim new NAME` writes a scenario to start from"
             problems.append(Problem(file, 1, 1, "", text))
-        return Raw(file, folder, None, tuple(problems), found.complete)
-    if not isinstance(root, Keys):
-        text = f"a scenario is a mapping (`name: ...`, `rounds: ...`), got {show(plain(root))}"
-        return Raw(file, folder, None, (*problems, problem_at(root.place, "", text)), found.complete)
-    return Raw(file, folder, root, tuple(problems), found.complete)
+        return RawScenario(file, folder, None, tuple(problems), found.complete)
+    if not isinstance(root, MappingNode):
+        text = f"a scenario is a mapping (`name: ...`, `rounds: ...`), got {format_value(to_plain_value(root))}"
+        return RawScenario(file, folder, None, (*problems, problem_at(root.place, "", text)), found.complete)
+    return RawScenario(file, folder, root, tuple(problems), found.complete)
 
 
-def _with_base(raw: Raw) -> Raw:
+def _with_base(raw: RawScenario) -> RawScenario:
     """Merge the scenario with the base file that `extends:` names."""
     if raw.tree is None or "extends" not in raw.tree.entries:
         return raw
     entry = raw.tree.entries["extends"]
-    tree = Keys({key: e for key, e in raw.tree.entries.items() if key != "extends"}, raw.tree.place)
+    tree = MappingNode({key: e for key, e in raw.tree.entries.items() if key != "extends"}, raw.tree.place)
 
-    def reject(message: str) -> Raw:
+    def reject(message: str) -> RawScenario:
         return replace(
             raw, tree=tree, problems=(*raw.problems, problem_at(entry.node.place, "extends", message)), complete=False
         )
 
-    name = plain(entry.node)
+    name = to_plain_value(entry.node)
     if not isinstance(name, str) or not name:
-        return reject(f"must be the name of a scenario file, got {show(name)}")
+        return reject(f"must be the name of a scenario file, got {format_value(name)}")
     if not name.isprintable():
-        return reject(f"there is no such file: {show(name)}")
+        return reject(f"there is no such file: {format_value(name)}")
     beside = os.path.dirname(raw.file) if raw.file != NO_FILE else raw.folder
     file = os.path.normpath(place_of(name, beside))
     if os.path.realpath(file) == os.path.realpath(raw.file):
@@ -161,87 +161,93 @@ def _with_base(raw: Raw) -> Raw:
         return reject(f"{file} extends another file; only one level is allowed")
     own, theirs = input_folder(raw.tree, raw.folder), input_folder(base.tree, folder)
     below = base.tree if own == theirs else _resolve_paths(base.tree, theirs)
-    report = Findings([*raw.problems, *base.problems], folder=own)
-    merged = overlay(without(below, "folder"), tree, Scenario, report)
-    assert isinstance(merged, Keys)
-    return Raw(raw.file, raw.folder, merged, tuple(report.problems), raw.complete and base.complete)
+    report = ValidationContext([*raw.problems, *base.problems], folder=own)
+    merged = merge_trees(remove_sections(below, "folder"), tree, Scenario, report)
+    assert isinstance(merged, MappingNode)
+    return RawScenario(raw.file, raw.folder, merged, tuple(report.problems), raw.complete and base.complete)
 
 
-def _resolve_paths(tree: Keys, folder: str) -> Keys:
+def _resolve_paths(tree: MappingNode, folder: str) -> MappingNode:
     """Return a base file's tree with its relative input paths resolved against `folder`."""
     tree = expand_all_shorthands(tree, Scenario, folder)
 
     def moved(node: Node, annotation: Any, below: Node | None = None, *, study: bool = False) -> Node:
         """Resolve the paths in `node`, which overrides `below`. In a `study` section, keys can be scenario keys."""
-        if isinstance(node, Keys):
-            there = below.entries if isinstance(below, Keys) else {}
-            together, entries = Keys({**there, **node.entries}, node.place), {}
+        if isinstance(node, MappingNode):
+            there = below.entries if isinstance(below, MappingNode) else {}
+            together, entries = MappingNode({**there, **node.entries}, node.place), {}
             for name, entry in node.entries.items():
                 kind = _find_child_type(annotation, together, name, folder)
                 if study and kind is None:
-                    value = moved(entry.node, _at(tree, folder, name), exactly(tree, name.split(".")))
+                    value = moved(entry.node, _get_type_at(tree, folder, name), find_node(tree, name.split(".")))
                 else:
                     under = there[name].node if name in there else None
-                    value = moved(entry.node, kind or inside(annotation, name), under, study=study)
-                entries[name] = Entry(entry.key, value)
-            return Keys(entries, node.place)
-        if isinstance(node, Items):
-            kinds = (inside(annotation, str(number)) for number in range(len(node.items)))
+                    value = moved(entry.node, kind or get_item_type(annotation, name), under, study=study)
+                entries[name] = MappingEntry(entry.key, value)
+            return MappingNode(entries, node.place)
+        if isinstance(node, ListNode):
+            kinds = (get_item_type(annotation, str(number)) for number in range(len(node.items)))
             # A list where the type allows none holds the values of a sweep.
             items = (
                 moved(item, annotation if kind is Any else kind, below, study=study)
                 for item, kind in zip(node.items, kinds, strict=True)
             )
-            return Items(tuple(items), node.place)
+            return ListNode(tuple(items), node.place)
         if not isinstance(node.value, str) or is_broken(node):
             return node
-        if annotation == WORD or get_origin(annotation) is Literal or shape(annotation).extension_point is not None:
+        if (
+            annotation == WORD
+            or get_origin(annotation) is Literal
+            or get_allowed_values(annotation).extension_point is not None
+        ):
             file, colon, name = node.value.partition(".py:")
-            return Scalar(f"{place_of(f'{file}.py', folder)}:{name}", node.place) if colon else node
-        mark, path = reads(annotation), os.fspath(place_of(node.value, folder))
-        return node if mark is None or (mark.or_name and not os.path.lexists(path)) else Scalar(path, node.place)
+            return ScalarNode(f"{place_of(f'{file}.py', folder)}:{name}", node.place) if colon else node
+        mark, path = get_input_marker(annotation), os.fspath(place_of(node.value, folder))
+        return node if mark is None or (mark.or_name and not os.path.lexists(path)) else ScalarNode(path, node.place)
 
     sections = {
-        name: Entry(entry.key, moved(entry.node, _at(tree, folder, name), study=name in OF_A_STUDY))
+        name: MappingEntry(entry.key, moved(entry.node, _get_type_at(tree, folder, name), study=name in OF_A_STUDY))
         for name, entry in tree.entries.items()
     }
-    return Keys(sections, tree.place)
+    return MappingNode(sections, tree.place)
 
 
-def input_folder(tree: Keys, folder: str) -> str:
+def input_folder(tree: MappingNode, folder: str) -> str:
     """Return the folder for a tree's relative paths: its `folder` key if given, else the folder of its file."""
     given = tree.entries.get("folder")
-    value = plain(given.node) if given is not None else None
+    value = to_plain_value(given.node) if given is not None else None
     return os.path.normpath(place_of(value, folder)) if isinstance(value, str) else folder
 
 
-def _at(tree: Node, folder: str, dotted: str) -> Any:
+def _get_type_at(tree: Node, folder: str, dotted: str) -> Any:
     """Return the type of the value at a dotted key."""
     annotation: Any = Scenario
     for place, name in enumerate(names := dotted.split(".")):
-        above = exactly(tree, names[:place])
-        inner = shape(annotation).item if annotation is not None and name.isdecimal() else None
-        annotation = inner or _find_child_type(annotation, above or Keys({}, tree.place), name, folder)
+        above = find_node(tree, names[:place])
+        inner = get_allowed_values(annotation).item if annotation is not None and name.isdecimal() else None
+        annotation = inner or _find_child_type(annotation, above or MappingNode({}, tree.place), name, folder)
     return annotation
 
 
 def _find_child_type(annotation: Any, node: Node, name: str, folder: str) -> Any:
     """Return the type of the value under a key, or None if unknown. Among several types, prefer an input path."""
-    found = _candidate_types(annotation, node, name, folder) if isinstance(node, Keys) else []
-    return next(filter(reads, found), found[0] if found else None)
+    found = _candidate_types(annotation, node, name, folder) if isinstance(node, MappingNode) else []
+    return next(filter(get_input_marker, found), found[0] if found else None)
 
 
-def _candidate_types(annotation: Any, keys: Keys, name: str, folder: str) -> list[Any]:
+def _candidate_types(annotation: Any, keys: MappingNode, name: str, folder: str) -> list[Any]:
     """Return a key's type in the selected config class or, if that class lacks the key, in all other candidates."""
     if annotation is None:
         return []
-    tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, Scalar)}
-    chosen = shape(annotation).choose(tags, folder)
-    members = [chosen] if chosen and name in keys_of(chosen) else [*(shape(annotation).members or {}).values()]
+    tags = {key: entry.node.value for key, entry in keys.entries.items() if isinstance(entry.node, ScalarNode)}
+    chosen = get_allowed_values(annotation).choose_class(tags, folder)
+    members = (
+        [chosen] if chosen and name in keys_of(chosen) else [*(get_allowed_values(annotation).members or {}).values()]
+    )
     return [keys_of(cls)[name].annotation for cls in members if name in keys_of(cls)]
 
 
-def _with_overrides(raw: Raw, overrides: Overrides) -> Raw:
+def _with_overrides(raw: RawScenario, overrides: Overrides) -> RawScenario:
     """Apply overrides. The value in a text override `a.b=c` is parsed as YAML; a Python value is used as given.
 
     Errors name the override as the user wrote it.
@@ -249,56 +255,58 @@ def _with_overrides(raw: Raw, overrides: Overrides) -> Raw:
     values: list[tuple[str, Node]] = []
     problems = list(raw.problems)
     for number, option in enumerate(overrides, start=1):
-        place = Place(f"--set {_format_override(option)}", number, 0, "--set")
+        place = SourceLocation(f"--set {_format_override(option)}", number, 0, "--set")
         if not isinstance(option, str):
-            report = Findings()
+            report = ValidationContext()
             node = _assign_place(
-                _node(option[1], tuple(option[0].split(".")), report, *_expected_type(raw, option[0])), place
+                _to_tree(option[1], tuple(option[0].split(".")), report, *_expected_type(raw, option[0])), place
             )
             problems.extend(replace(p, file=place.file, line=number, column=0) for p in report.problems)
             values.append((option[0], _keep_section_keys(raw, option[0], node)))
             continue
         dotted, equals, text = option.partition("=")
         if not equals or not dotted.strip():
-            problems.append(problem_at(place, "", f"write it as key=value, for instance seed=2; got {show(option)}"))
+            problems.append(
+                problem_at(place, "", f"write it as key=value, for instance seed=2; got {format_value(option)}")
+            )
             continue
         found = document.read(text.encode("utf-8", "replace"), "--set", "--set")
         if found.problems:
             problems.extend(problem_at(place, dotted.strip(), p.message) for p in found.problems)
             continue
-        values.append((dotted.strip(), _assign_place(found.root or Scalar(None, place), place)))
+        values.append((dotted.strip(), _assign_place(found.root or ScalarNode(None, place), place)))
     raw = replace(raw, problems=tuple(problems))
     return apply_values(raw, drop_superseded(values)) if values else _normalize_key_spellings(raw)
 
 
-def _normalize_key_spellings(raw: Raw) -> Raw:
+def _normalize_key_spellings(raw: RawScenario) -> RawScenario:
     """Replace alternative spellings of keys. This comes after merging, when every section's config class is known."""
     if raw.tree is None:
         return raw
     tree = respell_tree(raw.tree, Scenario, input_folder(raw.tree, raw.folder))
-    assert isinstance(tree, Keys)
+    assert isinstance(tree, MappingNode)
     return replace(raw, tree=tree)
 
 
-def _keep_section_keys(raw: Raw, key: str, node: Node) -> Node:
+def _keep_section_keys(raw: RawScenario, key: str, node: Node) -> Node:
     """Combine an object that replaces a section with the keys of that section that still apply to it."""
     known = keys_of(Scenario).get(key)
-    allowed = shape(known.annotation) if known is not None else Shape()
+    allowed = get_allowed_values(known.annotation) if known is not None else AllowedValues()
     there = raw.tree.entries.get(key) if raw.tree is not None else None
-    if allowed.extension_point is None or not isinstance(node, Scalar) or not isinstance(node.value, Object):
+    if allowed.extension_point is None or not isinstance(node, ScalarNode) or not isinstance(node.value, PythonObject):
         return node
     kept = allowed.extension_point.beside(node.value.target)
-    if there is None or not isinstance(there.node, Keys) or not kept:
+    if there is None or not isinstance(there.node, MappingNode) or not kept:
         return node
     entries = {name: entry for name, entry in there.node.entries.items() if name in kept}
-    return Keys({str(allowed.key): Entry(node.place, node), **entries}, node.place)
+    return MappingNode({str(allowed.key): MappingEntry(node.place, node), **entries}, node.place)
 
 
-def _expected_type(raw: Raw, dotted: str) -> tuple[Any, ExtensionPoint | None]:
+def _expected_type(raw: RawScenario, dotted: str) -> tuple[Any, ExtensionPoint | None]:
     """Return the type at a dotted key, and the extension point if the key is the tag that selects a plugin."""
-    tree, (above, _, last) = raw.tree or Keys({}, Place(raw.file)), dotted.rpartition(".")
-    over = shape(_at(tree, raw.folder, above) if above else Scenario)
-    return _at(tree, raw.folder, dotted), over.extension_point if over.key == last else None
+    tree, (above, _, last) = raw.tree or MappingNode({}, SourceLocation(raw.file)), dotted.rpartition(".")
+    over = get_allowed_values(_get_type_at(tree, raw.folder, above) if above else Scenario)
+    return _get_type_at(tree, raw.folder, dotted), over.extension_point if over.key == last else None
 
 
 def _format_override(option: str | tuple[str, Any]) -> str:
@@ -307,45 +315,47 @@ def _format_override(option: str | tuple[str, Any]) -> str:
     >>> _format_override("metrics.store=postgresql://me:secret@host/runs"), _format_override(("seed", -1))
     ('metrics.store=postgresql://***@host/runs', 'seed=-1')
     """
-    text = option if isinstance(option, str) else f"{option[0]}={show(option[1])}"
+    text = option if isinstance(option, str) else f"{option[0]}={format_value(option[1])}"
     text = re.sub(r"://[^/\s]*@", "://***@", text)
-    return printable(text if len(text) <= MAX_OPTION else f"{text[:MAX_OPTION]}...") or "''"
+    return escape_control_characters(text if len(text) <= MAX_OPTION else f"{text[:MAX_OPTION]}...") or "''"
 
 
 MAX_OPTION = 80
 """The maximum number of characters of an override that a message repeats."""
 
 
-def _assign_place(node: Node, place: Place) -> Node:
-    if isinstance(node, Keys):
-        return Keys({k: Entry(place, _assign_place(e.node, place)) for k, e in node.entries.items()}, place)
-    if isinstance(node, Items):
-        return Items(tuple(_assign_place(item, place) for item in node.items), place)
-    return Scalar(node.value, place)
+def _assign_place(node: Node, place: SourceLocation) -> Node:
+    if isinstance(node, MappingNode):
+        return MappingNode(
+            {k: MappingEntry(place, _assign_place(e.node, place)) for k, e in node.entries.items()}, place
+        )
+    if isinstance(node, ListNode):
+        return ListNode(tuple(_assign_place(item, place) for item in node.items), place)
+    return ScalarNode(node.value, place)
 
 
-def apply_values(raw: Raw, values: Sequence[tuple[str, Node]]) -> Raw:
+def apply_values(raw: RawScenario, values: Sequence[tuple[str, Node]]) -> RawScenario:
     """Return the tree with (dotted key, value) overrides applied.
 
     A mapping that includes its tag, such as `{kind: ray}`, replaces the old value. Other mappings merge with it.
     """
     if raw.tree is None:
         return raw
-    report = Findings(list(raw.problems), folder=input_folder(raw.tree, raw.folder))
+    report = ValidationContext(list(raw.problems), folder=input_folder(raw.tree, raw.folder))
     merged: Node = raw.tree
     for part in group_by_depth(values):
         for dotted, node in part:
-            for place in [*find_tagged_keys(dotted, node, partial(_at, merged, report.folder))]:
+            for place in [*find_tagged_keys(dotted, node, partial(_get_type_at, merged, report.folder))]:
                 merged = set_null(merged, place.split("."))
-        merged = overlay(merged, build_tree(part, report), Scenario, report)
-    assert isinstance(merged, Keys)
+        merged = merge_trees(merged, build_tree(part, report), Scenario, report)
+    assert isinstance(merged, MappingNode)
     return _normalize_key_spellings(replace(raw, tree=merged, problems=tuple(report.problems)))
 
 
 def plain_text(text: str) -> Any:
     """Parse YAML text into plain values. Problems in the text are ignored."""
     root = document.read(text.encode(), "", "--set").root
-    return None if root is None else plain(root)
+    return None if root is None else to_plain_value(root)
 
 
 def as_plain(value: Any, key: str) -> Any:
@@ -355,54 +365,54 @@ def as_plain(value: Any, key: str) -> Any:
     ------
     ScenarioError : the value cannot be part of a scenario. The error names `key`.
     """
-    report = Findings()
-    node = _node(value, (key,), report)
+    report = ValidationContext()
+    node = _to_tree(value, (key,), report)
     if report.problems:
         raise ScenarioError(report.problems)
-    return plain(node)
+    return to_plain_value(node)
 
 
-def _node(
+def _to_tree(
     value: Any,
     path: tuple[str, ...],
-    report: Findings,
+    report: ValidationContext,
     annotation: Any = None,
     extension_point: ExtensionPoint | None = None,
 ) -> Node:
     """Convert a Python value to a tree of type `annotation`. `extension_point` decides which objects are plugins."""
-    place = Place(NO_FILE)
+    place = SourceLocation(NO_FILE)
     if type(value) in PLAIN:
-        return Scalar(value, place)
-    allowed = shape(annotation) if annotation is not None else Shape()
+        return ScalarNode(value, place)
+    allowed = get_allowed_values(annotation) if annotation is not None else AllowedValues()
     extension_point = extension_point or allowed.extension_point
     if isinstance(value, ObjectText):
-        return Scalar(Object(value.target), place)
+        return ScalarNode(PythonObject(value.target), place)
     named = isinstance(value, Mapping) and allowed.key in value
     if extension_point is not None and extension_point.takes is not None and not named and extension_point.takes(value):
-        return Scalar(Object(value), place)
+        return ScalarNode(PythonObject(value), place)
     value = plain_python(value)
     if isinstance(value, str | int | float | None):
-        return Scalar(value, place)
+        return ScalarNode(value, place)
     if len(path) > document.MAX_DEPTH:
         report.add(place, path[:3], f"values are nested more than {document.MAX_DEPTH} deep")
-    elif is_dataclass(value) and (type(value) in configs(Scenario) or isinstance(value, PluginConfig)):
-        return _node(options(value), path, report, annotation)
+    elif is_dataclass(value) and (type(value) in list_config_classes(Scenario) or isinstance(value, PluginConfig)):
+        return _to_tree(options(value), path, report, annotation)
     elif isinstance(value, Mapping):
-        entries: dict[str, Entry] = {}
+        entries: dict[str, MappingEntry] = {}
         for key, inner in value.items():
             if isinstance(key, str):
                 known = type(inner) not in PLAIN and _candidate_types(
-                    annotation, Keys(entries, place), key, report.folder
+                    annotation, MappingNode(entries, place), key, report.folder
                 )
                 word = allowed.extension_point if key == allowed.key else None
                 kind = known[0] if known else None
-                entries[str(key)] = Entry(place, _node(inner, (*path, key), report, kind, word))
+                entries[str(key)] = MappingEntry(place, _to_tree(inner, (*path, key), report, kind, word))
             else:
-                report.add(place, path, f"a key must be text, got {show(key)}")
-        return Keys(entries, place)
+                report.add(place, path, f"a key must be text, got {format_value(key)}")
+        return MappingNode(entries, place)
     elif isinstance(value, Sequence) and not isinstance(value, bytes | bytearray):
-        items = (_node(v, (*path, str(k)), report, allowed.item) for k, v in enumerate(value))
-        return Items(tuple(items), place)
+        items = (_to_tree(v, (*path, str(k)), report, allowed.item) for k, v in enumerate(value))
+        return ListNode(tuple(items), place)
     else:
-        return Scalar(Object(value), place)
-    return Scalar(Broken(), place)
+        return ScalarNode(PythonObject(value), place)
+    return ScalarNode(UnreadableNode(), place)

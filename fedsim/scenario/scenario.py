@@ -15,7 +15,7 @@ from fedsim.core.config.plain import LATER
 from fedsim.core.config.tagged import OneOf
 from fedsim.core.personal import AnyPersonalMethod, PersonalMethod
 from fedsim.data import plugin as foreign_data
-from fedsim.data.reading.validation import validated
+from fedsim.data.reading.validation import use_validation_set
 from fedsim.data.table import Table
 from fedsim.metrics import MetricsConfig
 from fedsim.models import plugin as foreign_models
@@ -25,7 +25,7 @@ from fedsim.participation.devices import Devices
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.full import Full
 from fedsim.scenario.card import Card
-from fedsim.scenario.checks.searches import Searched
+from fedsim.scenario.checks.searches import ParsedSearch
 from fedsim.scenario.figure import Figure
 from fedsim.scenario.sections import (
     DEFAULT_HOSTS,
@@ -41,7 +41,7 @@ from fedsim.scenario.sections import (
     Ray,
     Stop,
 )
-from fedsim.scenario.tree import Keys
+from fedsim.scenario.tree import MappingNode
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.task import LearningTask
 
@@ -63,14 +63,14 @@ class Variant:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Origin:
+class ScenarioOrigin:
     """The input that a scenario was read from, with source locations and without defaults."""
 
     file: str
     folder: str
-    tree: Keys
+    tree: MappingNode
     variants: tuple[Variant, ...] = ()
-    search: Searched | None = None
+    search: ParsedSearch | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,7 +143,7 @@ class Scenario:
     """How the server waits for clients: in synchronous `rounds`, or asynchronously with a buffer (`buffered`)."""
     folder: str = "."
     """The folder that relative input paths are resolved against. The default is the folder of the scenario file."""
-    origin: Origin | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
+    origin: ScenarioOrigin | None = field(default=None, compare=False, repr=False, metadata={"internal": True})
 
     personal: AnyPersonalMethod | None = field(default=None, metadata=LATER)
     """Personalization: each client keeps some layers, or a second model. With null, all clients use the global model.
@@ -185,7 +185,7 @@ class Scenario:
             found = self.data.load(self.seed, self.folder, self.expected_targets)
         else:
             found = self.data.load(self.seed, self.folder)
-        return found if self.validation is None else validated(found, self.validation, self.seed)
+        return found if self.validation is None else use_validation_set(found, self.validation, self.seed)
 
     @property
     def rescales(self) -> bool:

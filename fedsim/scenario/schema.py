@@ -13,11 +13,11 @@ from pydantic import TypeAdapter
 from fedsim.core.config.plain import plain_value
 from fedsim.core.config.spelling import ALIASES, field_name
 from fedsim.plugins.extension_point import ExtensionPoint, PluginConfig
-from fedsim.scenario.check import adapter
-from fedsim.scenario.checks.searches import Range, Search
+from fedsim.scenario.check import build_validator
+from fedsim.scenario.checks.searches import SearchOptions, SearchRange
 from fedsim.scenario.checks.variants import FIXED_IN_VARIANTS, MAX_NAME
 from fedsim.scenario.scenario import Scenario
-from fedsim.scenario.types import Key, Shape, field_texts, first_line, keys_of, shape
+from fedsim.scenario.types import AllowedValues, ConfigKey, field_texts, first_line, get_allowed_values, keys_of
 
 Schema = dict[str, Any]
 Things = Sequence[type]
@@ -56,7 +56,7 @@ def _build_variant_schema(sections: Mapping[str, Schema]) -> Schema:
     """Return the schema of a variant under `compare:`. Its sections contain only the keys that it overrides."""
     own = {key: value for key, value in sections.items() if key not in (*FIXED_IN_VARIANTS, "name")}
     shown = {key: _partial_section(key, value) for key, value in own.items()}
-    strategies = (shape(keys_of(Scenario)["strategy"].annotation).members or {}).values()
+    strategies = (get_allowed_values(keys_of(Scenario)["strategy"].annotation).members or {}).values()
     options = sorted({name for cls in strategies for name in (*keys_of(cls), *_list_aliases(cls))})
     dotted = rf"^({'|'.join(own)})\."
     return {
@@ -72,14 +72,16 @@ def _build_variant_schema(sections: Mapping[str, Schema]) -> Schema:
 
 def _build_search_schema() -> Schema:
     """Return the schema of a search under `sweep:`: the search options, plus a range or list per dotted key."""
-    found = _build_object_schema(Search, {}) | {"title": "search"}
+    found = _build_object_schema(SearchOptions, {}) | {"title": "search"}
     listed = {"type": "array", "minItems": 1}
-    return found | {"additionalProperties": {"anyOf": [_build_object_schema(Range, {}) | {"title": "range"}, listed]}}
+    return found | {
+        "additionalProperties": {"anyOf": [_build_object_schema(SearchRange, {}) | {"title": "range"}, listed]}
+    }
 
 
 def _partial_section(key: str, whole: Schema) -> Schema:
     """Return the schema of a section that overrides another one and may therefore omit any key."""
-    allowed = shape(keys_of(Scenario)[key].annotation)
+    allowed = get_allowed_values(keys_of(Scenario)[key].annotation)
     if not allowed.structured:
         return whole
     words = [] if allowed.spelled is None else ["string"]
@@ -101,7 +103,11 @@ def _build_object_schema(
     texts = field_texts(cls)
     properties: dict[str, Schema] = {}
     for name, key in keys_of(cls).items():
-        found = {"const": key.default} if name == tag else _place(shape(key.annotation), definitions, things)
+        found = (
+            {"const": key.default}
+            if name == tag
+            else _build_key_schema(get_allowed_values(key.annotation), definitions, things)
+        )
         properties[name] = _annotate_schema(found, texts.get(name), key, required=key.required or name == tag)
     required = [name for name, key in keys_of(cls).items() if key.required or name == tag]
     # As patterns, alternative spellings are accepted without being offered twice in completion.
@@ -121,7 +127,7 @@ def _list_aliases(cls: type) -> list[str]:
     return [alias for alias in ALIASES if field_name(alias, keys_of(cls)) != alias]
 
 
-def _annotate_schema(found: Schema, text: str | None, key: Key, *, required: bool) -> Schema:
+def _annotate_schema(found: Schema, text: str | None, key: ConfigKey, *, required: bool) -> Schema:
     """Add the description and the default. Draft 7 ignores keys next to a $ref, so a $ref is wrapped in allOf."""
     extra: Schema = {"description": text} if text else {}
     if not required:
@@ -132,11 +138,11 @@ def _annotate_schema(found: Schema, text: str | None, key: Key, *, required: boo
     return {"allOf": [found], **extra} if "$ref" in found else {**found, **extra}
 
 
-def _place(allowed: Shape, definitions: dict[str, Schema], things: Things = ()) -> Schema:
+def _build_key_schema(allowed: AllowedValues, definitions: dict[str, Schema], things: Things = ()) -> Schema:
     choices: list[Schema] = []
     if allowed.members is not None:
         known = [*allowed.members.values(), *_select_plugin_configs(allowed, things)]
-        members = [_reference(cls, definitions, allowed.key, things) for cls in known]
+        members = [_build_reference(cls, definitions, allowed.key, things) for cls in known]
         if allowed.extension_point is not None and allowed.key is not None:
             members.append(_any_reference(allowed.key, allowed.extension_point, [*allowed.members], things))
         choices.append(members[0] if len(members) == 1 else {"oneOf": members})
@@ -145,11 +151,14 @@ def _place(allowed: Shape, definitions: dict[str, Schema], things: Things = ()) 
         if allowed.otherwise is not None:
             choices.append(_of_default(allowed, definitions, things))
     if allowed.item is not None:
-        items: Schema = {"type": "array", "items": _place(shape(allowed.item), definitions, things)}
+        items: Schema = {
+            "type": "array",
+            "items": _build_key_schema(get_allowed_values(allowed.item), definitions, things),
+        }
         shortest = max((mark.min_length for mark in allowed.marks if hasattr(mark, "min_length")), default=0)
         choices.append({**items, "minItems": shortest} if shortest else items)
     if allowed.leaf is not None:
-        leaf = json.loads(_dump_leaf_schema(adapter(allowed.leaf)))
+        leaf = json.loads(_dump_leaf_schema(build_validator(allowed.leaf)))
         choices.extend(leaf["anyOf"] if set(leaf) == {"anyOf"} else [leaf])
     return choices[0] if len(choices) == 1 else {"anyOf": choices}
 
@@ -160,7 +169,7 @@ def _dump_leaf_schema(validator: TypeAdapter[Any]) -> str:
     return json.dumps(validator.json_schema())
 
 
-def _of_default(allowed: Shape, definitions: dict[str, Schema], things: Things) -> Schema:
+def _of_default(allowed: AllowedValues, definitions: dict[str, Schema], things: Things) -> Schema:
     """Return the schema for the default choice's options, which may be given without its tag."""
     assert allowed.members is not None, "a default is one of several"
     found = _build_object_schema(allowed.members[str(allowed.otherwise)], definitions, allowed.key, things) | {
@@ -171,7 +180,7 @@ def _of_default(allowed: Shape, definitions: dict[str, Schema], things: Things) 
     return found | ({"required": others} if others else {})
 
 
-def _select_plugin_configs(allowed: Shape, things: Things) -> list[type]:
+def _select_plugin_configs(allowed: AllowedValues, things: Things) -> list[type]:
     """Return the plugin config classes that belong to this key's extension point."""
     return [
         cls
@@ -190,7 +199,7 @@ def _any_reference(key: str, extension_point: ExtensionPoint, words: list[str], 
     return {"title": REFERENCE, "description": text, "type": "object", "required": [key], "properties": {key: word}}
 
 
-def _reference(cls: type, definitions: dict[str, Schema], tag: str | None, things: Things = ()) -> Schema:
+def _build_reference(cls: type, definitions: dict[str, Schema], tag: str | None, things: Things = ()) -> Schema:
     name = f"{cls.__module__}.{cls.__qualname__}"
     if issubclass(cls, PluginConfig):
         # A slash would be a separator in a JSON pointer.

@@ -9,7 +9,7 @@ from typing import Any
 from fedsim.core import Problem, ScenarioError
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.text import to_mapping
-from fedsim.scenario.tree import Place, exactly, nearest
+from fedsim.scenario.tree import SourceLocation, find_nearest_node, find_node
 
 
 @dataclass(frozen=True)
@@ -18,7 +18,7 @@ class Sourced:
 
     value: Any
     source: str
-    place: Place | None = None
+    place: SourceLocation | None = None
 
 
 def sources(scenario: Scenario) -> dict[str, Sourced]:
@@ -32,7 +32,7 @@ def sources(scenario: Scenario) -> dict[str, Sourced]:
     """
     found = {}
     for path, value in _iterate_leaves(to_mapping(scenario)):
-        node = exactly(scenario.origin.tree, path) if scenario.origin is not None else None
+        node = find_node(scenario.origin.tree, path) if scenario.origin is not None else None
         found[".".join(path)] = Sourced(value, node.place.source, node.place) if node else Sourced(value, "default")
     return found
 
@@ -59,7 +59,7 @@ def placed(scenario: Scenario, error: ScenarioError) -> ScenarioError:
     for line in str(error).splitlines():
         key, colon, message = line.partition(": ")
         known = bool(colon) and key.split(".")[0] in sections and " " not in key
-        place = nearest(origin.tree, key.split(".")).place if known else origin.tree.place
+        place = find_nearest_node(origin.tree, key.split(".")).place if known else origin.tree.place
         problems.append(
             Problem(
                 place.file or origin.file, place.line, place.column, key if known else "", message if known else line

@@ -13,14 +13,14 @@ import numpy as np
 from fedsim.core.config.plain import options
 from fedsim.core.config.spelling import ALIASES, field_name
 from fedsim.plugins.extension_point import PluginConfig, is_plain
-from fedsim.plugins.reference import Object
-from fedsim.scenario.types import Shape, keys_of, shape
+from fedsim.plugins.reference import PythonObject
+from fedsim.scenario.types import AllowedValues, get_allowed_values, keys_of
 
 Source = Literal["file", "base", "--set", "sweep", "default"]
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class SourceLocation:
     """A source location: the file, the line and column (counted from 1), and the kind of input."""
 
     file: str
@@ -29,67 +29,70 @@ class Place:
     source: Source = "file"
 
 
-class Broken(str):
+class UnreadableNode(str):
     """A placeholder for an unreadable value. It was already reported, so validation skips it."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Scalar:
+class ScalarNode:
     """A string, number, boolean or null, or an object that was passed from Python."""
 
-    value: str | int | float | bool | Object | None
-    place: Place
+    value: str | int | float | bool | PythonObject | None
+    place: SourceLocation
 
 
 @dataclass(frozen=True, slots=True)
-class Items:
+class ListNode:
     """A list."""
 
     items: tuple[Node, ...]
-    place: Place
+    place: SourceLocation
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class MappingEntry:
     """A value in a mapping, with the location of its key."""
 
-    key: Place
+    key: SourceLocation
     node: Node
 
 
 @dataclass(frozen=True, slots=True)
-class Keys:
+class MappingNode:
     """A mapping with string keys."""
 
-    entries: Mapping[str, Entry]
-    place: Place
+    entries: Mapping[str, MappingEntry]
+    place: SourceLocation
 
 
-Node = Scalar | Items | Keys
+Node = ScalarNode | ListNode | MappingNode
 
 
-def plain(node: Node) -> Any:
+def to_plain_value(node: Node) -> Any:
     """Return the value as dicts, lists and scalars, without locations."""
-    if isinstance(node, Scalar):
+    if isinstance(node, ScalarNode):
         return node.value
-    if isinstance(node, Items):
-        return [plain(item) for item in node.items]
-    return {key: plain(entry.node) for key, entry in node.entries.items()}
+    if isinstance(node, ListNode):
+        return [to_plain_value(item) for item in node.items]
+    return {key: to_plain_value(entry.node) for key, entry in node.entries.items()}
 
 
-def nearest(node: Node, path: Sequence[str]) -> Node:
+def find_nearest_node(node: Node, path: Sequence[str]) -> Node:
     """Return the node at `path`, or its closest ancestor that exists.
 
-    >>> tree = Keys({"a": Entry(Place("f", 1, 1), Scalar(3, Place("f", 1, 4)))}, Place("f"))
-    >>> [nearest(tree, path).place.column for path in (["a"], ["a", "b"], ["c"])]
+    >>> tree = MappingNode(
+    ...     {"a": MappingEntry(SourceLocation("f", 1, 1), ScalarNode(3, SourceLocation("f", 1, 4)))},
+    ...     SourceLocation("f"),
+    ... )
+    >>> [find_nearest_node(tree, path).place.column for path in (["a"], ["a", "b"], ["c"])]
     [4, 4, 1]
     """
     for name in path:
-        if isinstance(node, Keys) and name in node.entries:
+        if isinstance(node, MappingNode) and name in node.entries:
             node = node.entries[name].node
-        elif isinstance(node, Items) and name.isdecimal() and int(name) < len(node.items):
+        elif isinstance(node, ListNode) and name.isdecimal() and int(name) < len(node.items):
             node = node.items[int(name)]
         else:
             break
@@ -98,20 +101,20 @@ def nearest(node: Node, path: Sequence[str]) -> Node:
 
 def is_broken(node: Node) -> bool:
     """Return whether a value was reported as unreadable."""
-    return isinstance(node, Scalar) and isinstance(node.value, Broken)
+    return isinstance(node, ScalarNode) and isinstance(node.value, UnreadableNode)
 
 
-def exactly(node: Node, path: Sequence[str]) -> Node | None:
+def find_node(node: Node, path: Sequence[str]) -> Node | None:
     """Return the node at `path`, or None if it does not exist."""
-    found = nearest(node, path)
-    return found if not path or found is not nearest(node, path[:-1]) else None
+    found = find_nearest_node(node, path)
+    return found if not path or found is not find_nearest_node(node, path[:-1]) else None
 
 
-def expand_shorthand(node: Node, allowed: Shape) -> Node:
+def expand_shorthand(node: Node, allowed: AllowedValues) -> Node:
     """Expand a bare name or a Python object into the mapping that it abbreviates. Other nodes are unchanged."""
-    if not isinstance(node, Scalar) or is_broken(node):
+    if not isinstance(node, ScalarNode) or is_broken(node):
         return node
-    if isinstance(node.value, Object):
+    if isinstance(node.value, PythonObject):
         if allowed.extension_point is not None:
             return expand_object(node.value, node.place, str(allowed.key))
         target = node.value.target
@@ -119,11 +122,13 @@ def expand_shorthand(node: Node, allowed: Shape) -> Node:
             return node
         held = {name: _as_written(value) for name, value in options(target).items()}
         return as_node(held, node.place)  # A plugin's options can be dataclasses that the plugin defines.
-    meant = allowed.meant(node.value) if isinstance(node.value, str) else None
+    meant = allowed.expand_bare_name(node.value) if isinstance(node.value, str) else None
     return node if meant is None else as_node(meant, node.place)
 
 
-def respell_keys(node: Keys, allowed: Shape, folder: str, tags: Mapping[str, Any] | None = None) -> Keys:
+def respell_keys(
+    node: MappingNode, allowed: AllowedValues, folder: str, tags: Mapping[str, Any] | None = None
+) -> MappingNode:
     """Replace the alternative spellings among a mapping's own keys with the field names of its config class.
 
     `tags` supplies the tag that selects the class if the mapping lacks it. A key that is given in both spellings is
@@ -131,82 +136,88 @@ def respell_keys(node: Keys, allowed: Shape, folder: str, tags: Mapping[str, Any
     """
     if not ALIASES.keys() & node.entries.keys():
         return node
-    cls = allowed.choose({**_scalars(node), **(tags or {})}, folder)
+    cls = allowed.choose_class({**_collect_scalars(node), **(tags or {})}, folder)
     known = keys_of(cls) if cls is not None else {}
     names = {key: field_name(key, known) for key in node.entries}
-    return Keys({key if names[key] in node.entries else names[key]: e for key, e in node.entries.items()}, node.place)
+    return MappingNode(
+        {key if names[key] in node.entries else names[key]: e for key, e in node.entries.items()}, node.place
+    )
 
 
 def respell_tree(node: Node, annotation: Any, folder: str) -> Node:
     """Apply `respell_keys` to every config in a tree."""
     if not _has_alias(node):
         return node
-    allowed = shape(annotation)
-    if isinstance(node, Items) and allowed.item is not None:
-        return Items(tuple(respell_tree(item, allowed.item, folder) for item in node.items), node.place)
-    if not isinstance(node, Keys) or (cls := allowed.choose(_scalars(node), folder)) is None:
+    allowed = get_allowed_values(annotation)
+    if isinstance(node, ListNode) and allowed.item is not None:
+        return ListNode(tuple(respell_tree(item, allowed.item, folder) for item in node.items), node.place)
+    if not isinstance(node, MappingNode) or (cls := allowed.choose_class(_collect_scalars(node), folder)) is None:
         return node
     known = keys_of(cls)
     entries = {
-        name: Entry(entry.key, respell_tree(entry.node, known[name].annotation, folder)) if name in known else entry
+        name: MappingEntry(entry.key, respell_tree(entry.node, known[name].annotation, folder))
+        if name in known
+        else entry
         for name, entry in respell_keys(node, allowed, folder).entries.items()
     }
-    return Keys(entries, node.place)
+    return MappingNode(entries, node.place)
 
 
 def _has_alias(node: Node) -> bool:
-    if isinstance(node, Keys):
+    if isinstance(node, MappingNode):
         return any(name in ALIASES or _has_alias(entry.node) for name, entry in node.entries.items())
-    return isinstance(node, Items) and any(map(_has_alias, node.items))
+    return isinstance(node, ListNode) and any(map(_has_alias, node.items))
 
 
-def _scalars(node: Keys) -> dict[str, Any]:
+def _collect_scalars(node: MappingNode) -> dict[str, Any]:
     return {key: getattr(entry.node, "value", None) for key, entry in node.entries.items()}
 
 
-def expand_all_shorthands(tree: Keys, annotation: Any, folder: str) -> Keys:
+def expand_all_shorthands(tree: MappingNode, annotation: Any, folder: str) -> MappingNode:
     """Return the tree with every bare name expanded into its mapping, so that every option has a location."""
     found = _expand_recursively(tree, annotation, folder)
-    assert isinstance(found, Keys), "a mapping stays a mapping"
+    assert isinstance(found, MappingNode), "a mapping stays a mapping"
     return found
 
 
 def _expand_recursively(node: Node, annotation: Any, folder: str) -> Node:
-    allowed = shape(annotation)
-    if isinstance(node, Items) and allowed.item is not None:
-        return Items(tuple(_expand_recursively(item, allowed.item, folder) for item in node.items), node.place)
-    if isinstance(node, Scalar) and isinstance(node.value, str):
+    allowed = get_allowed_values(annotation)
+    if isinstance(node, ListNode) and allowed.item is not None:
+        return ListNode(tuple(_expand_recursively(item, allowed.item, folder) for item in node.items), node.place)
+    if isinstance(node, ScalarNode) and isinstance(node.value, str):
         node = expand_shorthand(node, allowed)
-    if not isinstance(node, Keys) or allowed.members is None:
+    if not isinstance(node, MappingNode) or allowed.members is None:
         return node
-    cls = allowed.choose(_scalars(node), folder)
+    cls = allowed.choose_class(_collect_scalars(node), folder)
     known = keys_of(cls) if cls is not None else {}
     inside = dict(node.entries)
     for name, entry in node.entries.items():
-        below = shape(known[name].annotation) if name in known else None
+        below = get_allowed_values(known[name].annotation) if name in known else None
         # Other keys hold leaves, which need no expansion.
         if below is not None and (below.members is not None or below.item is not None):
-            inside[name] = Entry(entry.key, _expand_recursively(entry.node, known[name].annotation, folder))
-    return Keys(inside, node.place)
+            inside[name] = MappingEntry(entry.key, _expand_recursively(entry.node, known[name].annotation, folder))
+    return MappingNode(inside, node.place)
 
 
-def expand_object(given: Object, place: Place, key: str) -> Keys:
+def expand_object(given: PythonObject, place: SourceLocation, key: str) -> MappingNode:
     """Return the mapping for a Python object: the object under `key`, plus its fields if it is a dataclass."""
     target = given.target
     entries = {}
     if is_dataclass(target) and not isinstance(target, type):
         held = {f.name: _as_written(getattr(target, f.name)) for f in fields(target) if f.init and f.name != key}
-        inside = {name: Scalar(Object(held[name]), place) for name in _find_plugin_fields(type(target), held)}
+        inside = {name: ScalarNode(PythonObject(held[name]), place) for name in _find_plugin_fields(type(target), held)}
         if all(name in inside or is_plain(value) for name, value in held.items()):
-            given = Object(type(target))
-            entries = {name: Entry(place, inside.get(name) or as_node(value, place)) for name, value in held.items()}
-    return Keys({key: Entry(place, Scalar(given, place)), **entries}, place)
+            given = PythonObject(type(target))
+            entries = {
+                name: MappingEntry(place, inside.get(name) or as_node(value, place)) for name, value in held.items()
+            }
+    return MappingNode({key: MappingEntry(place, ScalarNode(given, place)), **entries}, place)
 
 
 def _find_plugin_fields(cls: type, held: Mapping[str, Any]) -> Iterator[str]:
     """Yield the fields of a user's class that hold plugins themselves. Those are expanded separately."""
     try:
-        places = {name: shape(key.annotation) for name, key in keys_of(cls).items()}
+        places = {name: get_allowed_values(key.annotation) for name, key in keys_of(cls).items()}
     except (NameError, TypeError):  # Invalid type hints are reported when the class is loaded.
         return
     for name, value in held.items():
@@ -221,15 +232,15 @@ def _find_plugin_fields(cls: type, held: Mapping[str, Any]) -> Iterator[str]:
             yield name
 
 
-def as_node(value: Any, place: Place) -> Node:
+def as_node(value: Any, place: SourceLocation) -> Node:
     """Convert a plain value to a tree in which all nodes have the same location."""
     if is_dataclass(value) and not isinstance(value, type):
         value = options(value)
     if isinstance(value, Mapping):
-        return Keys({name: Entry(place, as_node(inner, place)) for name, inner in value.items()}, place)
+        return MappingNode({name: MappingEntry(place, as_node(inner, place)) for name, inner in value.items()}, place)
     if isinstance(value, list | tuple):
-        return Items(tuple(as_node(inner, place) for inner in value), place)
-    return Scalar(value, place)
+        return ListNode(tuple(as_node(inner, place) for inner in value), place)
+    return ScalarNode(value, place)
 
 
 def _as_written(value: Any) -> Any:

@@ -27,7 +27,7 @@ from fedsim.plugins.extension_point import ExtensionPoint
 
 
 @dataclass(frozen=True)
-class Shape:
+class AllowedValues:
     """The values that a key allows. A union type sets several of these attributes.
 
     Attributes
@@ -56,7 +56,7 @@ class Shape:
     def __post_init__(self) -> None:
         object.__setattr__(self, "structured", self.members is not None or self.item is not None)
 
-    def choose(self, mapping: Mapping[str, Any], folder: str) -> type | None:
+    def choose_class(self, mapping: Mapping[str, Any], folder: str) -> type | None:
         """Return the class that a mapping's tag selects, or None. Plugin paths are resolved against `folder`."""
         if self.members is None:
             return None
@@ -65,35 +65,37 @@ class Shape:
         tag = mapping.get(self.key, self.otherwise)
         if isinstance(tag, str) and tag in self.members:
             return self.members[tag]
-        if self.extension_point is None or not self.extension_point.opens(tag):
+        if self.extension_point is None or not self.extension_point.is_plugin_name(tag):
             return None
         try:
             # Callers only look at the class's keys, so a dataset need not be read for its hash.
-            return self.extension_point.choose(tag, folder, [key for key in mapping if key != self.key], "none")
+            return self.extension_point.resolve_config_class(
+                tag, folder, [key for key in mapping if key != self.key], "none"
+            )
         except InvalidPluginError:  # Validation reports this error.
             return None
 
-    def meant(self, word: Any) -> Mapping[str, Any] | None:
+    def expand_bare_name(self, word: Any) -> Mapping[str, Any] | None:
         """Return the mapping for a bare name, or None. If the key also takes leaves, the name must be known."""
         if self.spelled is None or not isinstance(word, str):
             return None
         known = self.leaf in (None, NoneType) or word in (self.members or {})
         return (
             self.spelled(word)
-            if known or (self.extension_point is not None and self.extension_point.opens(word))
+            if known or (self.extension_point is not None and self.extension_point.is_plugin_name(word))
             else None
         )
 
 
 @dataclass(frozen=True)
-class Otherwise:
+class DefaultTag:
     """An annotation with the tag to assume for a mapping that has none."""
 
     tag: str
 
 
 @dataclass(frozen=True)
-class Key:
+class ConfigKey:
     """The type and default of one config key. It is `required` if it has no default."""
 
     annotation: Any
@@ -106,72 +108,72 @@ class Key:
 
 
 @of_class
-def keys_of(cls: type) -> dict[str, Key]:
+def keys_of(cls: type) -> dict[str, ConfigKey]:
     """Return the keys of a config class, in order."""
     hints = get_type_hints(cls, include_extras=True)
     found = {}
     for f in fields(cls):
         if f.init and not f.metadata.get("internal"):
             factory = None if f.default_factory is MISSING else f.default_factory
-            found[f.name] = Key(
+            found[f.name] = ConfigKey(
                 _mark_default_member(hints[f.name], factory() if factory else f.default), f.default, factory
             )
     return found
 
 
 def _mark_default_member(annotation: Any, default: Any) -> Any:
-    """Return a key's type, annotated with `Otherwise` if its default is a member of a tagged union."""
-    tag = getattr(default, shape(annotation).key or "", None) if is_dataclass(default) else None
-    return Annotated[annotation, Otherwise(tag)] if isinstance(tag, str) else annotation
+    """Return a key's type, annotated with `DefaultTag` if its default is a member of a tagged union."""
+    tag = getattr(default, get_allowed_values(annotation).key or "", None) if is_dataclass(default) else None
+    return Annotated[annotation, DefaultTag(tag)] if isinstance(tag, str) else annotation
 
 
 @lru_cache(maxsize=1024)
-def shape(annotation: Any) -> Shape:
-    """Return the `Shape` of a type annotation.
+def get_allowed_values(annotation: Any) -> AllowedValues:
+    """Return the `AllowedValues` of a type annotation.
 
     >>> from fedsim.optimizers.server import ServerOptimizer
-    >>> sorted(shape(ServerOptimizer | None).members), shape(ServerOptimizer | None).leaf
+    >>> sorted(get_allowed_values(ServerOptimizer | None).members), get_allowed_values(ServerOptimizer | None).leaf
     (['adabelief', 'adagrad', 'adam', 'amplify', 'fedhyper', 'lamb', 'momentum', 'yogi'], <class 'NoneType'>)
     """
     origin = get_origin(annotation)
     if origin is Annotated:
         inner, *marks = get_args(annotation)
         tagged = next((mark for mark in marks if isinstance(mark, Tagged)), None)
-        otherwise = next((mark.tag for mark in marks if isinstance(mark, Otherwise)), None)
+        otherwise = next((mark.tag for mark in marks if isinstance(mark, DefaultTag)), None)
         if tagged is not None:
             place = tagged if isinstance(tagged, OneOf) else OneOf(tagged.key, dict)
             spelled = place.spelled or partial(_expand_name_to_mapping, tagged.key)
-            return Shape(
+            return AllowedValues(
                 tagged.key,
                 tagged.members(inner),
                 extension_point=_extension_point(place),
                 spelled=spelled,
                 otherwise=otherwise,
             )
-        found = shape(inner)
+        found = get_allowed_values(inner)
         if not found.structured:
-            return Shape(leaf=annotation)
+            return AllowedValues(leaf=annotation)
         return replace(found, marks=(*found.marks, *marks), otherwise=otherwise)
     if origin in (Union, UnionType):
-        return reduce(_merge_shapes, (shape(arm) for arm in get_args(annotation)))
+        return reduce(_merge_shapes, (get_allowed_values(arm) for arm in get_args(annotation)))
     if origin in (list, tuple):
         parts = get_args(annotation)
-        if (origin is list or (len(parts) == 2 and parts[1] is Ellipsis)) and shape(parts[0]).structured:
-            return Shape(item=parts[0], sequence=origin)
-        return Shape(leaf=annotation)
+        if (origin is list or (len(parts) == 2 and parts[1] is Ellipsis)) and get_allowed_values(parts[0]).structured:
+            return AllowedValues(item=parts[0], sequence=origin)
+        return AllowedValues(leaf=annotation)
     if isinstance(annotation, type) and is_dataclass(annotation):
-        return Shape(None, {"": annotation})
-    return Shape(leaf=annotation)
+        return AllowedValues(None, {"": annotation})
+    return AllowedValues(leaf=annotation)
 
 
 def _expand_name_to_mapping(key: str, word: str) -> Mapping[str, Any]:
     return {key: word}
 
 
-def _merge_shapes(a: Shape, b: Shape) -> Shape:
+def _merge_shapes(a: AllowedValues, b: AllowedValues) -> AllowedValues:
     assert not (a.members and b.members), "a union of mappings needs one Tagged marker around it"
     leaves = [part.leaf for part in (a, b) if part.leaf is not None]
-    return Shape(
+    return AllowedValues(
         a.key or b.key,
         a.members or b.members,
         a.item if a.item is not None else b.item,
@@ -183,23 +185,23 @@ def _merge_shapes(a: Shape, b: Shape) -> Shape:
     )
 
 
-def below(annotation: Any, mapping: Mapping[str, Any], name: str, folder: str) -> Any:
+def get_value_type(annotation: Any, mapping: Mapping[str, Any], name: str, folder: str) -> Any:
     """Return the type of the value under a mapping's key, or None if it is unknown."""
-    cls = shape(annotation).choose(mapping, folder) if annotation is not None else None
+    cls = get_allowed_values(annotation).choose_class(mapping, folder) if annotation is not None else None
     key = keys_of(cls).get(name) if cls is not None else None
     return key.annotation if key else None
 
 
 @lru_cache(maxsize=8)
-def homes(root: type) -> dict[str, str]:
+def map_keys_to_paths(root: type) -> dict[str, str]:
     """Map each key inside the sections of a config to the first dotted key at which it can appear.
 
     >>> from fedsim.scenario import Scenario
-    >>> homes(Scenario)["lr"], homes(Scenario)["cutoff"]
+    >>> map_keys_to_paths(Scenario)["lr"], map_keys_to_paths(Scenario)["cutoff"]
     ('client.lr', 'strategy.cutoff')
     """
     found: dict[str, str] = {}
-    places = {section: shape(key.annotation) for section, key in keys_of(root).items()}
+    places = {section: get_allowed_values(key.annotation) for section, key in keys_of(root).items()}
     # Untagged sections come first, because their keys exist whatever else is selected.
     for section, allowed in sorted(places.items(), key=lambda item: item[1].key is not None):
         for cls in (allowed.members or {}).values():
@@ -209,12 +211,12 @@ def homes(root: type) -> dict[str, str]:
 
 
 @lru_cache(maxsize=8)
-def configs(root: type) -> frozenset[type]:
+def list_config_classes(root: type) -> frozenset[type]:
     """Return a config class and those of all its sections, at any depth.
 
     >>> from fedsim.scenario import Scenario
     >>> from fedsim.strategies.fedavg import FedAvg
-    >>> FedAvg in configs(Scenario), int in configs(Scenario)
+    >>> FedAvg in list_config_classes(Scenario), int in list_config_classes(Scenario)
     (True, False)
     """
     found: set[type] = set()
@@ -228,7 +230,7 @@ def configs(root: type) -> frozenset[type]:
 
 
 def _list_member_classes(annotation: Any) -> list[type]:
-    allowed = shape(annotation)
+    allowed = get_allowed_values(annotation)
     return [
         *(allowed.members or {}).values(),
         *(_list_member_classes(allowed.item) if allowed.item is not None else []),
@@ -238,7 +240,7 @@ def _list_member_classes(annotation: Any) -> list[type]:
 def first_line(cls: type) -> str:
     """Return the first line of a class's docstring.
 
-    >>> first_line(Otherwise)
+    >>> first_line(DefaultTag)
     'An annotation with the tag to assume for a mapping that has none.'
     """
     return (inspect.getdoc(cls) or "").split("\n", 1)[0]

@@ -15,8 +15,18 @@ from typing import Any
 import yaml
 
 from fedsim.core import Problem
-from fedsim.scenario.messages import show
-from fedsim.scenario.tree import Broken, Entry, Items, Keys, Node, Place, Scalar, Source, plain
+from fedsim.scenario.messages import format_value
+from fedsim.scenario.tree import (
+    ListNode,
+    MappingEntry,
+    MappingNode,
+    Node,
+    ScalarNode,
+    Source,
+    SourceLocation,
+    UnreadableNode,
+    to_plain_value,
+)
 
 MAX_BYTES = 16 * 1024 * 1024
 MAX_DEPTH = 100
@@ -74,16 +84,16 @@ def _forbidden_character(text: str, found: re.Match[str], file: str) -> Problem:
     )
 
 
-class _Stop(Exception):  # noqa: N818  (used for control flow, not as an error)
+class _StopParsing(Exception):  # noqa: N818  (used for control flow, not as an error)
     """Raised to skip the rest of the text."""
 
 
 @dataclass
-class _Open:
+class _OpenCollection:
     """A list or mapping that is still being read. For a mapping, `nodes` alternates keys and values."""
 
     mapping: bool
-    place: Place
+    place: SourceLocation
     anchor: str | None
     nodes: list[Node] = field(default_factory=list)
     size: int = 1
@@ -95,7 +105,7 @@ class _Composer:
         self.file = file
         self.source = source
         self.problems = problems
-        self.open: list[_Open] = []
+        self.open: list[_OpenCollection] = []
         self.anchors: dict[str, tuple[Node, int] | None] = {}
         self.root: Node | None = None
         self.count = 0
@@ -103,95 +113,101 @@ class _Composer:
     def compose(self, text: str) -> Document:
         complete = True
         try:
-            self._follow(yaml.parse(text, Loader=yaml.CSafeLoader))
+            self._process_events(yaml.parse(text, Loader=yaml.CSafeLoader))
         except yaml.MarkedYAMLError as error:
-            self._syntax(error)
+            self._report_syntax_error(error)
             complete = False
-        except _Stop:
+        except _StopParsing:
             complete = False
         if not complete and self.open:
             self.root = self._close(self.open[0])  # The part before the error is still validated.
         return Document(self.root, tuple(self.problems), complete)
 
-    def _follow(self, events: Iterable[Any]) -> None:
+    def _process_events(self, events: Iterable[Any]) -> None:
         documents = 0
         for event in events:
             if isinstance(event, yaml.ScalarEvent):
-                self._add(self._scalar(event), 1, event.anchor)
+                self._add(self._read_scalar(event), 1, event.anchor)
             elif isinstance(event, yaml.CollectionStartEvent):
                 self._start(event)
             elif isinstance(event, yaml.CollectionEndEvent):
                 done = self.open.pop()
                 self._add(self._close(done), done.size, done.anchor)
             elif isinstance(event, yaml.AliasEvent):
-                self._alias(event)
+                self._resolve_alias(event)
             elif isinstance(event, yaml.DocumentStartEvent):
                 documents += 1
                 if documents > 1:
-                    self._report(self._at(event), "a second document starts here; a scenario file holds one")
+                    self._report(self._locate_event(event), "a second document starts here; a scenario file holds one")
                     return
 
-    def _at(self, event: Any) -> Place:
-        return Place(self.file, event.start_mark.line + 1, event.start_mark.column + 1, self.source)
+    def _locate_event(self, event: Any) -> SourceLocation:
+        return SourceLocation(self.file, event.start_mark.line + 1, event.start_mark.column + 1, self.source)
 
-    def _report(self, place: Place, message: str, key: str = "") -> None:
+    def _report(self, place: SourceLocation, message: str, key: str = "") -> None:
         if len(self.problems) < MAX_PROBLEMS:
             self.problems.append(Problem(place.file, place.line, place.column, key, message))
 
-    def _stop(self, place: Place, message: str) -> None:
+    def _stop(self, place: SourceLocation, message: str) -> None:
         self._report(place, message)
-        raise _Stop
+        raise _StopParsing
 
-    def _path(self) -> str:
+    def _format_current_key(self) -> str:
         """Return the dotted key of what is being read."""
         names = []
         for level in self.open:
             last = level.nodes[-1] if level.mapping and len(level.nodes) % 2 else None
             if last is not None or not level.mapping:
-                names.append(str(last.value) if isinstance(last, Scalar) else str(len(level.nodes)))
+                names.append(str(last.value) if isinstance(last, ScalarNode) else str(len(level.nodes)))
         return ".".join(names)
 
-    def _scalar(self, event: Any) -> Scalar:
-        place = self._at(event)
+    def _read_scalar(self, event: Any) -> ScalarNode:
+        place = self._locate_event(event)
         unquoted = event.style is None or event.style == ""
         if event.tag is None or event.tag == "!":
-            return Scalar(resolve(event.value) if unquoted and event.tag is None else event.value, place)
+            return ScalarNode(resolve(event.value) if unquoted and event.tag is None else event.value, place)
         if not self._is_plain(event):
-            return Scalar(Broken(), place)
+            return ScalarNode(UnreadableNode(), place)
         if event.tag.endswith(":str"):
-            return Scalar(event.value, place)
+            return ScalarNode(event.value, place)
         value = resolve(event.value)
         if event.tag.endswith(":float"):
             value = float(value) if isinstance(value, int) else _BARE.get(event.value, value)
-        return Scalar(value, place)
+        return ScalarNode(value, place)
 
     def _is_plain(self, event: Any) -> bool:
         if event.tag in (None, "!") or event.tag in _PLAIN_TAGS:
             return True
         tag = event.tag.replace("tag:yaml.org,2002:", "!!")
-        self._report(self._at(event), f"the tag {tag} is not allowed; a scenario holds plain values", self._path())
+        self._report(
+            self._locate_event(event),
+            f"the tag {tag} is not allowed; a scenario holds plain values",
+            self._format_current_key(),
+        )
         return False
 
     def _start(self, event: Any) -> None:
-        place = self._at(event)
+        place = self._locate_event(event)
         if len(self.open) >= MAX_DEPTH:
             self._stop(place, f"values are nested more than {MAX_DEPTH} deep")
         if event.anchor:
             # Marks it as unfinished: an alias to it from inside would recurse forever.
             self.anchors[event.anchor] = None
         mapping = isinstance(event, yaml.MappingStartEvent)
-        self.open.append(_Open(mapping, place, event.anchor, broken=not self._is_plain(event)))
+        self.open.append(_OpenCollection(mapping, place, event.anchor, broken=not self._is_plain(event)))
 
-    def _alias(self, event: Any) -> None:
-        place = self._at(event)
+    def _resolve_alias(self, event: Any) -> None:
+        place = self._locate_event(event)
         if event.anchor not in self.anchors:
-            self._report(place, f"*{event.anchor} names no anchor; write &{event.anchor} before it", self._path())
-            self._add(Scalar(Broken(), place), 1, None)
+            self._report(
+                place, f"*{event.anchor} names no anchor; write &{event.anchor} before it", self._format_current_key()
+            )
+            self._add(ScalarNode(UnreadableNode(), place), 1, None)
             return
         found = self.anchors[event.anchor]
         if found is None:
-            self._report(place, f"*{event.anchor} would contain itself", self._path())
-            self._add(Scalar(Broken(), place), 1, None)
+            self._report(place, f"*{event.anchor} would contain itself", self._format_current_key())
+            self._add(ScalarNode(UnreadableNode(), place), 1, None)
         else:
             self._add(found[0], found[1], None)
 
@@ -211,47 +227,49 @@ class _Composer:
         if level.size > self.count + MAX_REPEATED:
             self._stop(level.place, f"aliases repeat more than {MAX_REPEATED:,} values here")
 
-    def _close(self, done: _Open) -> Node:
+    def _close(self, done: _OpenCollection) -> Node:
         if done.broken:
-            return Scalar(Broken(), done.place)
+            return ScalarNode(UnreadableNode(), done.place)
         if not done.mapping:
-            return Items(tuple(done.nodes), done.place)
-        entries: dict[str, Entry] = {}
+            return ListNode(tuple(done.nodes), done.place)
+        entries: dict[str, MappingEntry] = {}
         merged: list[Node] = []
         # After a syntax error, the last key can lack a value.
         for key, value in zip(done.nodes[::2], done.nodes[1::2], strict=False):
-            name = self._name(key)
+            name = self._read_key_name(key)
             if name is None:
                 continue
             if name == "<<":
-                merged.extend(value.items if isinstance(value, Items) else [value])
+                merged.extend(value.items if isinstance(value, ListNode) else [value])
             elif name in entries:
                 first = entries[name].key
                 text = f"this key was given already in line {first.line}; a key may be given once"
-                self._report(key.place, text, ".".join(filter(None, [self._path(), name])))
+                self._report(key.place, text, ".".join(filter(None, [self._format_current_key(), name])))
             else:
-                entries[name] = Entry(key.place, value)
+                entries[name] = MappingEntry(key.place, value)
         for source in merged:
-            if isinstance(source, Keys):
+            if isinstance(source, MappingNode):
                 entries = {**source.entries, **entries}  # Explicit keys override merged keys.
             else:
-                self._report(source.place, "`<<` takes a mapping, or a list of mappings", self._path())
-        return Keys(entries, done.place)
+                self._report(source.place, "`<<` takes a mapping, or a list of mappings", self._format_current_key())
+        return MappingNode(entries, done.place)
 
-    def _name(self, key: Node) -> str | None:
-        if isinstance(key, Scalar) and isinstance(key.value, str):
+    def _read_key_name(self, key: Node) -> str | None:
+        if isinstance(key, ScalarNode) and isinstance(key.value, str):
             return key.value
-        text = show(plain(key))
-        self._report(key.place, f"a key must be text, got {text}; quote it if it is meant so", self._path())
+        text = format_value(to_plain_value(key))
+        self._report(
+            key.place, f"a key must be text, got {text}; quote it if it is meant so", self._format_current_key()
+        )
         return None
 
-    def _syntax(self, error: yaml.MarkedYAMLError) -> None:
+    def _report_syntax_error(self, error: yaml.MarkedYAMLError) -> None:
         problem = str(error.problem or error)
         mark, start = error.problem_mark, error.context_mark
         # For these errors, the start of the key or quote is more useful than the place where the parser gave up.
         if problem in ("could not find expected ':'", "found unexpected end of stream") and start:
             mark, start = start, None
-        place = Place(self.file, mark.line + 1, mark.column + 1) if mark else Place(self.file)
+        place = SourceLocation(self.file, mark.line + 1, mark.column + 1) if mark else SourceLocation(self.file)
         if "nesting" in problem:  # Newer parsers have their own depth limit, which they can reach before ours.
             self._report(place, f"values are nested more than {MAX_DEPTH} deep")
             return

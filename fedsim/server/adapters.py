@@ -16,7 +16,7 @@ from fedsim.core.client_hooks import Order
 from fedsim.core.coefficients import Coefficients
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import CARRY
-from fedsim.core.state import packed, restore
+from fedsim.core.state import pack_state, restore
 from fedsim.core.sums import ClientRows, Sent, StoredRows, Sums, Vector
 from fedsim.models.lora.factors import Adapters, find_paused_entries
 from fedsim.models.lora.methods.fedex import bound_error_rank, factorize_error
@@ -142,7 +142,7 @@ class AdapterServer:
         params[: len(paused)][paused] = before.params[: len(paused)][paused]
         if self.rule.server_optimizer is None:
             return replace(after, params=params)
-        old, new = packed(before.optimizer), packed(after.optimizer)
+        old, new = pack_state(before.optimizer), pack_state(after.optimizer)
         slots = (name for name, value in new.items() if value.shape == paused.shape and value.dtype.kind == "f")
         kept = {name: np.where(paused, old[name], new[name]) for name in slots if name in old}
         return replace(after, params=params, optimizer=restore(after.optimizer, new | kept))

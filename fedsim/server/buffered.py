@@ -138,9 +138,9 @@ class BufferedStrategy(RuleStrategy):
     def _invite(self, round: int) -> Cohort:
         return self.cursor.move_to(round).cohort
 
-    def _requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
+    def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
         """Return the requests for the nodes. The server answers those about its own model versions."""
-        asked = super()._requests(state, cohort)
+        asked = super()._build_requests(state, cohort)
         self._lags = {name: one for name, one in asked.items() if isinstance(one, LinearSum) and one.of == LAG}
         return {name: one for name, one in asked.items() if name not in self._lags}
 

@@ -19,13 +19,13 @@ from flwr.serverapp import Grid
 
 from fedsim.backends import arrays as records
 from fedsim.backends.grid import NodeGrid
-from fedsim.clients.sketch import Sketch
+from fedsim.clients.sketch import RandomProjection
 from fedsim.core import Cohort, Diagnostics, Population, Reply
 from fedsim.core.clusters import ClusterRule, Placement, Question
-from fedsim.core.coefficients import Coefficients, swapped
+from fedsim.core.coefficients import Coefficients, replace_array
 from fedsim.core.contracts import Constant, Ids, Parameters, RuleState, Vector
-from fedsim.core.state import SAVED_AS, Growing, flatten, packed, restore
-from fedsim.core.sums import DELTA, by_node, total
+from fedsim.core.state import SAVED_AS, VariableSizeState, flatten, pack_state, restore
+from fedsim.core.sums import DELTA, add_exactly, by_node
 from fedsim.server.coordinator import AdapterResult, Coordinator, RoundResult, ServerState
 from fedsim.server.strategy import RuleStrategy
 
@@ -34,7 +34,7 @@ Adapter = Callable[..., RuleStrategy]
 
 
 @dataclass(frozen=True)
-class Held(Growing):
+class ClusterState(VariableSizeState):
     """The server's state with several models. Checkpoints store the name of this class.
 
     Attributes
@@ -49,12 +49,14 @@ class Held(Growing):
     each: tuple[ServerState, ...]
     strategy: ClusterStrategy = field(repr=False, compare=False, metadata={SAVED_AS: "house"})
 
-    def shaped(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Held:
+    def shaped(self, arrays: Mapping[str, npt.NDArray[Any]]) -> ClusterState:
         """Return a template with the same number of clusters, and the same cluster sizes, as a saved state."""
         # `flatten` names the parts of model k `each.k`.
         count = 1 + max(int(name.split(".")[1]) for name in arrays if name.startswith("each."))
         of, params = arrays["of"], self.each[0].params
-        each = (self.strategy.adapter(np.flatnonzero(of == model)).begin(params) for model in range(count))
+        each = (
+            self.strategy.create_cluster_strategy(np.flatnonzero(of == model)).begin(params) for model in range(count)
+        )
         return replace(self, each=tuple(each))
 
 
@@ -88,17 +90,17 @@ class ClusterStrategy(Coordinator, Constant):
         *,
         make: Adapter,
         first: Callable[[int], Parameters],
-        sketch: Sketch,
+        sketch: RandomProjection,
     ) -> None:
         self.rule, self.population, self.participation, self.num_nodes = rule, population, participation, num_nodes
         self._make, self._first, self._sketch = make, first, sketch
         self._clusters: list[_ClusterRound] = []
-        self._held: Held | None = None
+        self._held: ClusterState | None = None
         self._cohort = Cohort(0, np.zeros(0, np.int64))
         self._spread = 0
         self._shares: frozenset[str] | None = None
 
-    def adapter(self, members: Ids, cohort: Cohort | None = None) -> RuleStrategy:
+    def create_cluster_strategy(self, members: Ids, cohort: Cohort | None = None) -> RuleStrategy:
         """Create the adapter for the cluster with the clients `members`."""
         present = np.zeros(0, np.int64) if cohort is None else np.intersect1d(cohort.clients, members)
         here = np.searchsorted(members, present)
@@ -109,23 +111,25 @@ class ClusterStrategy(Coordinator, Constant):
         """Initialize and return the state before round 1. All clients start in the first cluster."""
         of = np.zeros(self.population.num_clients, np.int64)
         starts = [params, *(self._first(number) for number in range(1, self.rule.starts))]
-        each = tuple(self.adapter(np.flatnonzero(of == k)).begin(start) for k, start in enumerate(starts))
-        self.state = self._combined_state(Held(self.rule.start(self.population), of, each, self))
+        each = tuple(
+            self.create_cluster_strategy(np.flatnonzero(of == k)).begin(start) for k, start in enumerate(starts)
+        )
+        self.state = self._combined_state(ClusterState(self.rule.start(self.population), of, each, self))
         return self.state
 
     def models(self, state: ServerState) -> tuple[tuple[Parameters, Ids | None], ...]:
         """Return all models, each with the ids of its clients."""
-        held: Held = state.rule
+        held: ClusterState = state.rule
         if len(held.each) == 1:
             return ((held.each[0].params, None),)
         return tuple((one.params, np.flatnonzero(held.of == k)) for k, one in enumerate(held.each))
 
     def memory_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
         """Yield the running means of each cluster."""
-        held: Held = state.rule
+        held: ClusterState = state.rule
         for model, one in enumerate(held.each):
             members = np.flatnonzero(held.of == model)
-            for name, mean, weights in self.adapter(members).memory_means(one, round):
+            for name, mean, weights in self.create_cluster_strategy(members).memory_means(one, round):
                 yield name, mean, self._expand(members, weights)
 
     def _expand(self, members: Ids, weights: Vector) -> Vector:
@@ -141,45 +145,47 @@ class ClusterStrategy(Coordinator, Constant):
         nodes = cast(NodeGrid, grid)
         state = self.state or self.begin(arrays["params"].numpy())
         cohort = Cohort(server_round, self.participation(server_round))
-        held: Held = state.rule
+        held: ClusterState = state.rule
         question = self.rule.asks(held.own, cohort)
         self._spread = self._count_extra_models(held, question)
         if question is not None:
             own, placement = self.rule.place(held.own, cohort, self._query_clients(question, held, server_round, nodes))
             held = replace(held, own=own)
             if placement is not None:
-                held = self._reassign(held, placement, server_round, nodes)
+                held = self._reassign_clients(held, placement, server_round, nodes)
         self._held, self._cohort, self._clusters = held, cohort, []
         messages: list[Message] = []
         for model, one in enumerate(held.each):
             members = np.flatnonzero(held.of == model)
             if not len(members):
                 continue
-            adapter = self.adapter(members, cohort)
+            adapter = self.create_cluster_strategy(members, cohort)
             adapter.state = one  # Adapters are recreated in each round, because the members can change.
             its = list(adapter.configure_train(server_round, records.record(params=one.params), config, grid))
             self._clusters.append(_ClusterRound(model, members, adapter, len(its)))
             messages += its
         return messages
 
-    def _query_clients(self, question: Question, held: Held, round: int, grid: NodeGrid) -> npt.NDArray[Any]:
+    def _query_clients(self, question: Question, held: ClusterState, round: int, grid: NodeGrid) -> npt.NDArray[Any]:
         """Return the clients' answers to the rule's question, one row per client."""
         asked = np.arange(len(held.of)) if question.clients is None else question.clients
         if question.what == "losses":
             models = np.stack([one.params for one in held.each])
-            return self._rows(asked, lambda here: ("losses", models, asked[here]), grid)
+            return self._collect_client_rows(asked, lambda here: ("losses", models, asked[here]), grid)
         rows = np.zeros((len(asked), self._sketch.width))
         for model, one in enumerate(held.each):
             places = np.flatnonzero(held.of[asked] == model)
             if len(places):
-                ask = partial(self._training, one.params, asked[places], round)
-                rows[places] = self._rows(asked[places], ask, grid)
+                ask = partial(self._build_training_arguments, one.params, asked[places], round)
+                rows[places] = self._collect_client_rows(asked[places], ask, grid)
         return rows
 
-    def _training(self, params: Parameters, clients: Ids, round: int, here: Ids) -> tuple[Any, ...]:
+    def _build_training_arguments(self, params: Parameters, clients: Ids, round: int, here: Ids) -> tuple[Any, ...]:
         return "deltas", params, clients[here], round, self._sketch
 
-    def _rows(self, clients: Ids, ask: Callable[[Ids], tuple[Any, ...]], grid: NodeGrid) -> npt.NDArray[Any]:
+    def _collect_client_rows(
+        self, clients: Ids, ask: Callable[[Ids], tuple[Any, ...]], grid: NodeGrid
+    ) -> npt.NDArray[Any]:
         """Call a method on the clients' nodes, and return one row per client."""
         places = dict(by_node(clients, self.num_nodes))
         calls = {node: ask(here) for node, here in places.items()}
@@ -189,16 +195,16 @@ class ClusterStrategy(Coordinator, Constant):
         found[np.concatenate([*places.values()])] = rows  # From the order of nodes to the order of `clients`.
         return found
 
-    def _reassign(self, held: Held, placement: Placement, round: int, grid: NodeGrid) -> Held:
+    def _reassign_clients(self, held: ClusterState, placement: Placement, round: int, grid: NodeGrid) -> ClusterState:
         """Move clients and their per-client state between clusters, and recompute the affected running means.
 
         The per-client arrays of a state are found by their length, in a state that was built for a model of size 0.
         """
         count = self.population.num_clients
         if self._shares is None:
-            bare = flatten(self.adapter(np.arange(count)).begin(np.zeros(0, np.float32)))
+            bare = flatten(self.create_cluster_strategy(np.arange(count)).begin(np.zeros(0, np.float32)))
             self._shares = frozenset(name for name, one in bare.items() if one.ndim and len(one) == count)
-        before = [packed(one) for one in held.each]
+        before = [pack_state(one) for one in held.each]
         kept = {name: np.zeros(count, before[0][name].dtype) for name in self._shares}
         for model, known in enumerate(before):
             for name in self._shares:
@@ -209,7 +215,7 @@ class ClusterStrategy(Coordinator, Constant):
             if np.array_equal(members, np.flatnonzero(held.of == origin)):  # Unchanged members: keep the state as is.
                 each.append(held.each[origin])
                 continue
-            adapter = self.adapter(members)
+            adapter = self.create_cluster_strategy(members)
             theirs = {name: one[members] for name, one in kept.items()}
             moved = restore(adapter.begin(held.each[origin].params), {**before[origin], **theirs})
             each.append(self._recompute_means(adapter, moved, round, grid))
@@ -224,14 +230,14 @@ class ClusterStrategy(Coordinator, Constant):
         if adapter.correction is not None:
             own = state.correction
             for name, mean in adapter.correction.memory_means(own).items():
-                own = swapped(own, mean, audit(name, adapter.population.weights))
+                own = replace_array(own, mean, audit(name, adapter.population.weights))
             state = replace(state, correction=adapter.correction.regrouped(own, audit))
         held = adapter.rule.memory_mean(state.rule)
         if held is None:
             return state
-        scale = adapter.rescaling(state, round - 1)  # The state still has the previous round's learning rate.
+        scale = adapter.compute_rescaling(state, round - 1)  # The state still has the previous round's learning rate.
         weights = adapter.population.weights if scale is None else adapter.population.weights * scale
-        return replace(state, rule=swapped(state.rule, held, audit(DELTA, weights)))
+        return replace(state, rule=replace_array(state.rule, held, audit(DELTA, weights)))
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
@@ -263,12 +269,12 @@ class ClusterStrategy(Coordinator, Constant):
     def extra_bytes(self, round: int) -> tuple[int, int] | None:
         """Predict a round's `RoundResult.extra_bytes`."""
         assert self.state is not None, "`begin` must be called first"
-        held: Held = self.state.rule
+        held: ClusterState = self.state.rule
         spread = self._count_extra_models(held, self.rule.asks(held.own, Cohort(round, np.zeros(1, np.int64))))
-        one = self.adapter(np.arange(self.population.num_clients)).extra_bytes(round, held.each[0])
+        one = self.create_cluster_strategy(np.arange(self.population.num_clients)).extra_bytes(round, held.each[0])
         return self._with_extra_models(one, spread)
 
-    def _count_extra_models(self, held: Held, question: Question | None) -> int:
+    def _count_extra_models(self, held: ClusterState, question: Question | None) -> int:
         """Return how many additional models each client receives in order to compare their losses."""
         return len(held.each) - 1 if question is not None and question.what == "losses" else 0
 
@@ -277,7 +283,7 @@ class ClusterStrategy(Coordinator, Constant):
         assert self.state is not None, "`begin` must be called first"
         return None if extra_bytes is None else (extra_bytes[0] + spread * self.state.params.nbytes, extra_bytes[1])
 
-    def _combined_state(self, held: Held) -> ServerState:
+    def _combined_state(self, held: ClusterState) -> ServerState:
         """Return the server state whose parameters are the weighted mean of the clusters' models."""
         if len(held.each) == 1:
             return ServerState(held.each[0].params, held, None)
@@ -285,7 +291,7 @@ class ClusterStrategy(Coordinator, Constant):
         mean = sum(share * one.params.astype(np.float64) for share, one in zip(shares, held.each, strict=True))
         return ServerState(np.asarray(mean).astype(np.float32), held, None)
 
-    def _combine_results(self, before: Held, found: Sequence[RoundResult]) -> RoundResult:
+    def _combine_results(self, before: ClusterState, found: Sequence[RoundResult]) -> RoundResult:
         """Combine the clusters' results into the result for the mean model, in which model k has the weight A_k."""
         shares = [float(self.population.weights[turn.members].sum()) for turn in self._clusters]
         replies: tuple[Reply, ...] = tuple(reply for one in found for reply in one.replies)
@@ -296,7 +302,7 @@ class ClusterStrategy(Coordinator, Constant):
         sums = [one.cohort_sum for one in found if one.cohort_sum is not None]
         return RoundResult(
             invited=self._cohort,
-            cohort=Cohort(self._cohort.round, clients[order], total(reply.statistics for reply in replies)),
+            cohort=Cohort(self._cohort.round, clients[order], add_exactly(reply.statistics for reply in replies)),
             before=before,
             update=_sum_in_order(moved),
             cohort_sum=_sum_in_order(sums),

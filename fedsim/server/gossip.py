@@ -21,7 +21,7 @@ from fedsim.backends.grid import as_messages
 from fedsim.backends.records import num_bytes, pack, unpack
 from fedsim.core import ClusterLostError, Cohort, Failure, Reply, World, rng
 from fedsim.core.contracts import Ids
-from fedsim.strategies.gossip import Exchange, Gossip, GossipState
+from fedsim.strategies.gossip import Gossip, GossipState, RoundMessages
 
 MERGE = f"{MessageType.TRAIN}.merge"
 EVALUATE_MODELS = f"{MessageType.EVALUATE}.judge"
@@ -43,7 +43,7 @@ class PeerOutcome:
 
     invited: Cohort
     cohort: Cohort
-    exchange: Exchange
+    exchange: RoundMessages
     trained: tuple[PeerReply, ...]
     merged: tuple[PeerReply, ...]
     failures: tuple[Failure, ...]
@@ -51,7 +51,7 @@ class PeerOutcome:
 
 
 @dataclass
-class _Round:
+class _OpenRound:
     """The round in progress."""
 
     present: Ids
@@ -60,7 +60,7 @@ class _Round:
     trained: tuple[PeerReply, ...] = ()
     cohort: Cohort | None = None
     failures: tuple[Failure, ...] = ()
-    exchange: Exchange | None = None
+    exchange: RoundMessages | None = None
     bytes_down: int = field(default=0)
 
 
@@ -76,7 +76,7 @@ class GossipStrategy(Strategy):
     def __init__(self, rule: Gossip, world: World, participation: Callable[[int], Ids], num_nodes: int) -> None:
         self.rule, self.world, self.participation, self.num_nodes = rule, world, participation, num_nodes
         self.state: GossipState | None = None
-        self._round: _Round | None = None
+        self._round: _OpenRound | None = None
 
     def begin(self) -> GossipState:
         """Initialize and return the state before round 1."""
@@ -90,24 +90,24 @@ class GossipStrategy(Strategy):
         state = self.state or self.begin()
         present = self.participation(server_round)
         state, turns = self.rule.turns(state, self.world, server_round, present)
-        self._round = _Round(present, Cohort(server_round, turns), state)
+        self._round = _OpenRound(present, Cohort(server_round, turns), state)
         home = turns % self.num_nodes
         contents = {
             node: pack("train", {"round": server_round}, clients=turns[home == node]) for node in np.unique(home)
         }
-        return self._messages(contents, MessageType.TRAIN, server_round, grid)
+        return self._build_messages(contents, MessageType.TRAIN, server_round, grid)
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Record which clients finished training."""
         self.receive_trained(server_round, replies)
-        cohort = self._current(server_round).cohort
+        cohort = self._get_open_round(server_round).cohort
         return None, MetricRecord({"cohort_size": 0 if cohort is None else len(cohort)})
 
     def receive_trained(self, server_round: int, replies: Iterable[Message | Reply]) -> tuple[Failure, ...]:
         """Record which clients finished training, and return the failures. A failed client neither sends nor merges."""
-        current = self._current(server_round)
+        current = self._get_open_round(server_round)
         current.trained = decode_replies(replies)
         clients = np.sort(np.concatenate([r.arrays["clients"] for r in current.trained] or [np.zeros(0, np.int64)]))
         current.cohort = Cohort(server_round, clients)
@@ -118,7 +118,7 @@ class GossipStrategy(Strategy):
 
     def configure_merge(self, server_round: int, grid: Grid) -> Iterable[Message]:
         """Return messages that say which models each client merges, and with which weights."""
-        current = self._current(server_round)
+        current = self._get_open_round(server_round)
         assert current.cohort is not None
         failed = np.array([failure.client for failure in current.failures], np.int64)
         present = np.setdiff1d(current.present, failed)
@@ -127,17 +127,17 @@ class GossipStrategy(Strategy):
         )
         contents = {}
         for node in range(self.num_nodes):
-            rows = current.exchange.rows.of(current.exchange.rows.clients % self.num_nodes == node)
+            rows = current.exchange.rows.select(current.exchange.rows.clients % self.num_nodes == node)
             waiting = current.exchange.kept.senders[current.exchange.kept.receivers % self.num_nodes == node]
             senders, uses = np.unique(waiting, return_counts=True)  # A node stores each model only once.
             if len(rows.clients) or len(senders):
                 parts = {name: getattr(rows, name) for name in ROWS}
                 contents[node] = pack("merge", {"round": server_round}, **parts, kept=senders, uses=uses)
-        return self._messages(contents, MERGE, server_round, grid)
+        return self._build_messages(contents, MERGE, server_round, grid)
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> PeerOutcome:
         """Finish the round, given the replies to the merge messages, and return its result."""
-        current = self._current(server_round)
+        current = self._get_open_round(server_round)
         assert current.cohort is not None, "the training replies must be received first"
         assert current.exchange is not None, "`configure_merge` must be called first"
         self.state = current.state
@@ -155,7 +155,7 @@ class GossipStrategy(Strategy):
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> Iterable[Message]:
         """Have the nodes publish the sums of their models to each other."""
-        return self._messages({node: pack("total", {}) for node in range(self.num_nodes)}, "evaluate", 0, grid)
+        return self._build_messages({node: pack("total", {}) for node in range(self.num_nodes)}, "evaluate", 0, grid)
 
     def configure_evaluate_models(self, server_round: int, grid: Grid) -> Iterable[Message]:
         """Have the nodes evaluate their clients' models, or a new sample of them. Node 0 evaluates the mean model."""
@@ -163,7 +163,7 @@ class GossipStrategy(Strategy):
         contents = {
             node: pack("judge", {}, clients=sampled[sampled % self.num_nodes == node]) for node in range(self.num_nodes)
         }
-        return self._messages(contents, EVALUATE_MODELS, server_round, grid)
+        return self._build_messages(contents, EVALUATE_MODELS, server_round, grid)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> MetricRecord | None:
         """Return None. `fedsim.engine.gossip.measure` computes the metrics from the replies."""
@@ -180,12 +180,12 @@ class GossipStrategy(Strategy):
             return everyone
         return np.sort(rng.stream(self.world.seed, "gossip.sample", round).choice(everyone, size, replace=False))
 
-    def _current(self, round: int) -> _Round:
+    def _get_open_round(self, round: int) -> _OpenRound:
         assert self._round is not None, "`configure_train` must be called first"
         assert self._round.invited.round == round, "the call belongs to another round"
         return self._round
 
-    def _messages(self, contents: Mapping[int, Any], kind: str, round: int, grid: Grid) -> list[Message]:
+    def _build_messages(self, contents: Mapping[int, Any], kind: str, round: int, grid: Grid) -> list[Message]:
         """Write one message for each node that `contents` names."""
         ids = sorted(grid.get_node_ids())
         if self._round is not None:

@@ -12,7 +12,7 @@ from fedsim.scenario.checks.strategy.noise import unmet_assumptions
 from fedsim.strategies.fedavg import FedAvg
 
 
-def noise(scenario: Scenario, population: Population) -> SumNoise | None:
+def draw_noise(scenario: Scenario, population: Population) -> SumNoise | None:
     """Return the noise N(0, (sigma c C)^2 I), c being the largest client coefficient, or None without noise."""
     rule, bound = scenario.strategy, scenario.client.clip_update
     if not isinstance(rule, FedAvg) or not rule.server_noise:
@@ -32,13 +32,13 @@ def epsilon_spent(scenario: Scenario, population: Population, rounds: int) -> di
         return {}
     if any(unmet_assumptions(rule, scenario.participation, scenario.client, scenario.model)):
         return {}  # a stored run that an earlier release accepted: it resumes, but no valid epsilon is known
-    from fedsim.privacy.accountant import epsilon  # imports scipy, which other runs do not need
+    from fedsim.privacy.accountant import compute_epsilon  # imports scipy, which other runs do not need
 
     assert population.probabilities is not None, "validation only accepts processes with known probabilities"
     share, sigma = float(population.probabilities[0]), rule.server_noise  # validation ensures equal probabilities
     if isinstance(scenario.participation, Uniform):
-        return {"dp_epsilon": epsilon("fixed size", share, sigma / 2, rounds, rule.dp_delta)}
-    return {"dp_epsilon": epsilon("poisson", share, sigma, rounds, rule.dp_delta)}
+        return {"dp_epsilon": compute_epsilon("fixed size", share, sigma / 2, rounds, rule.dp_delta)}
+    return {"dp_epsilon": compute_epsilon("poisson", share, sigma, rounds, rule.dp_delta)}
 
 
 def largest_coefficient(rule: FedAvg, population: Population) -> float:

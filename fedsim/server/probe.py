@@ -34,9 +34,9 @@ from typing import Any, Literal, Protocol, get_args, get_origin, get_type_hints
 import numpy as np
 
 from fedsim.backends.grid import NodeGrid
-from fedsim.clients.sketch import Sketch
+from fedsim.clients.sketch import RandomProjection
 from fedsim.core import Cohort, Correction, Population, Rule, ScenarioError, World, rng
-from fedsim.core.coefficients import Coefficients, coefficients
+from fedsim.core.coefficients import Coefficients, compute_coefficients
 from fedsim.core.config.plain import in_short
 from fedsim.core.contracts import Ids, Parameters, RuleState
 from fedsim.core.sums import DELTA, Vector, by_node
@@ -44,7 +44,7 @@ from fedsim.models.lora.factors import Adapters
 from fedsim.participation.buffered.forecast import UpcomingBuffers
 from fedsim.participation.buffered.jobs import ArrivalSchedule
 from fedsim.participation.held_out import draw_held_out
-from fedsim.participation.redraw import independent, redraws
+from fedsim.participation.redraw import get_independent_probabilities, make_cohort_sampler
 from fedsim.plugins.extension_point import given_to
 from fedsim.privacy.noise import SumNoise
 from fedsim.scenario import Scenario
@@ -58,7 +58,7 @@ OWN = "this"
 """The tag of the run's own strategy."""
 
 
-def family(numbers: Mapping[str, Sequence[float]], *, buffered: bool = False) -> dict[str, Rule]:
+def list_default_strategies(numbers: Mapping[str, Sequence[float]], *, buffered: bool = False) -> dict[str, Rule]:
     """Return the strategies that a probe compares by default, by tag: every variant of every linear built-in rule.
 
     `numbers` lists values for numeric options. A rule with such an option appears once per value, not at its default.
@@ -88,10 +88,10 @@ def compared_rules(
     """
     known = population.probabilities is not None
     if chosen is None:
-        rules = family({"beta": betas}, buffered=buffered)
+        rules = list_default_strategies({"beta": betas}, buffered=buffered)
         return {tag: rule for tag, rule in rules.items() if known or not rule.needs_probabilities()}
     found: dict[str, Rule] = {}
-    for tag, rule in zip(tags(chosen), chosen, strict=True):
+    for tag, rule in zip(build_tags(chosen), chosen, strict=True):
         if rule.needs_probabilities() and not known:
             raise ScenarioError(
                 f"probe.family: {rule.name} needs the clients' p_i, which are unknown for this participation process"
@@ -100,11 +100,11 @@ def compared_rules(
     return found
 
 
-def tags(rules: Sequence[Any]) -> list[str]:
+def build_tags(rules: Sequence[Any]) -> list[str]:
     """Return a tag for each chosen strategy: its name, followed by the options that are not at their default.
 
     >>> from fedsim.strategies.fedstale import FedStale
-    >>> tags([FedStale(), FedStale(beta=0.0), FedStale(probabilities=(0.5,) * 60, on_empty="skip"), FedStale()])
+    >>> build_tags([FedStale(), FedStale(beta=0.0), FedStale(probabilities=(0.5,) * 60, on_empty="skip"), FedStale()])
     ['fedstale', 'fedstale_0', 'fedstale_60-values_skip', 'fedstale-2']
     """
     found: list[str] = []
@@ -137,7 +137,7 @@ def _is_required(option: Field[Any]) -> bool:
 
 
 @dataclass(frozen=True)
-class Estimate:
+class ProbeEstimate:
     """Bias and variance of one strategy's update at one round; `error` is the standard error of `variance`."""
 
     bias2: float
@@ -148,22 +148,22 @@ class Estimate:
     factor_bias2: float | None = None
     factor_variance: float | None = None
 
-    def with_factors(self, factors: Estimate) -> Estimate:
+    def with_factors(self, factors: ProbeEstimate) -> ProbeEstimate:
         """Add the estimate for the LoRA factors, in closed form if there is one."""
         if factors.bias2_exact is None:
             return replace(self, factor_bias2=factors.bias2, factor_variance=factors.variance)
         return replace(self, factor_bias2=factors.bias2_exact, factor_variance=factors.variance_exact)
 
-    def table(self) -> dict[str, float]:
+    def to_table(self) -> dict[str, float]:
         """Return the numbers by name, including the closed forms if there are any."""
         return {name: value for name, value in asdict(self).items() if value is not None}
 
-    def values(self, tag: str) -> dict[str, float]:
+    def to_metrics(self, tag: str) -> dict[str, float]:
         """Return the metrics of this estimate."""
-        return {f"probe_{name}.{tag}": value for name, value in self.table().items()}
+        return {f"probe_{name}.{tag}": value for name, value in self.to_table().items()}
 
 
-def combine(used: Coefficients, clients: Ids, fresh: Vector, stale: Vector) -> Vector:
+def combine_updates(used: Coefficients, clients: Ids, fresh: Vector, stale: Vector) -> Vector:
     """Return the update of a cohort from everyone's deltas and memories (N, s)."""
     update = used.fresh @ fresh[clients]
     return update if used.stale is None else update + used.stale @ stale
@@ -221,13 +221,13 @@ class _Euclidean:
 EUCLIDEAN: Distances = _Euclidean()
 
 
-def estimate(updates: Vector, target: Vector, distances: Distances = EUCLIDEAN) -> Estimate:
+def estimate_bias_and_variance(updates: Vector, target: Vector, distances: Distances = EUCLIDEAN) -> ProbeEstimate:
     """Return the Monte Carlo estimate from updates (M, s) and g (s,)."""
     draws = len(updates)
     distance, squares = distances.sample(updates, target)
     squares = squares * draws / (draws - 1)  # Their mean is now the unbiased variance.
     variance = float(squares.mean())
-    return Estimate(max(0.0, distance - variance / draws), variance, float(squares.std(ddof=1) / np.sqrt(draws)))
+    return ProbeEstimate(max(0.0, distance - variance / draws), variance, float(squares.std(ddof=1) / np.sqrt(draws)))
 
 
 def closed_form(
@@ -259,15 +259,15 @@ def closed_form(
 
 
 @dataclass(frozen=True)
-class Probed:
+class ProbeResult:
     """The result of a probe: the estimates by tag, and ||g||^2 as the scale to compare them with."""
 
-    estimates: Mapping[str, Estimate]
+    estimates: Mapping[str, ProbeEstimate]
     full: float
 
-    def values(self) -> dict[str, float]:
+    def to_metrics(self) -> dict[str, float]:
         """Return the metrics of the probe."""
-        found = {name: value for tag, one in self.estimates.items() for name, value in one.values(tag).items()}
+        found = {name: value for tag, one in self.estimates.items() for name, value in one.to_metrics(tag).items()}
         return found | {"probe_full": self.full}
 
 
@@ -290,15 +290,15 @@ class Prober:
         self.every, self.draws = scenario.probe.every, scenario.probe.draws
         self.rule: Rule = replace(scenario.strategy, server_optimizer=None)
         self.population = population
-        self.sketch, self.size = Sketch(world.seed, size), size
+        self.sketch, self.size = RandomProjection(world.seed, size), size
         self.adapters = adapters if adapters is not None and adapters.layers else None
-        self._unprojected = Sketch(world.seed, size, exact=True)
-        self.noise = privacy.noise(scenario, population)
+        self._unprojected = RandomProjection(world.seed, size, exact=True)
+        self.noise = privacy.draw_noise(scenario, population)
         self.independent: Vector | None = None
         self._draw_cohorts: Callable[[int], list[Cohort]]
         if arrivals is None:
-            faults, there = scenario.faults, independent(scenario.participation, world)
-            redraw = redraws(scenario.participation, world, faults)
+            faults, there = scenario.faults, get_independent_probabilities(scenario.participation, world)
+            redraw = make_cohort_sampler(scenario.participation, world, faults)
             held_out = draw_held_out(scenario.evaluate.held_out, world.num_clients, world.seed)
 
             def draw_cohorts(round: int) -> list[Cohort]:
@@ -316,10 +316,10 @@ class Prober:
         """Return the shadows' states before round 1; they need coefficients only, so their vectors have length 0."""
         return {tag: rule.start(np.zeros(0, np.float32), self.population) for tag, rule in self.rules.items()}
 
-    def after(self, shadows: Mapping[str, RuleState], cohort: Cohort) -> dict[str, RuleState]:
+    def advance_shadows(self, shadows: Mapping[str, RuleState], cohort: Cohort) -> dict[str, RuleState]:
         """Return the shadows' states after a round."""
         moved = {}
-        for tag, rule in self._shadowed(shadows).items():
+        for tag, rule in self._list_stateful_rules(shadows).items():
             sums = {name: np.zeros(0) for name in rule.ask(shadows[tag], cohort)}
             moved[tag], _ = rule.step(shadows[tag], cohort, sums)
         return moved
@@ -333,7 +333,7 @@ class Prober:
         shadows: Mapping[str, RuleState],
         scale: Vector | None = None,
         correction: Any = None,
-    ) -> Probed:
+    ) -> ProbeResult:
         """Probe a round before it is trained. `own` is the state of the rule, `correction` that of its correction.
 
         `scale` (N,) rescales each client's memory to the round's learning rate.
@@ -343,9 +343,9 @@ class Prober:
         compare = partial(self._compare, round, own, shadows, correction, cohorts, scale)
         adapters = self.adapters
         if adapters is None:
-            return compare(*self._rows(grid, params, round, own, correction, self.sketch), self.sketch)
+            return compare(*self._collect_sketches(grid, params, round, own, correction, self.sketch), self.sketch)
         # A projection of the factors would not give their product.
-        rows = self._rows(grid, params, round, own, correction, self._unprojected)
+        rows = self._collect_sketches(grid, params, round, own, correction, self._unprojected)
         fresh, stale = (drop_paused(adapters, part, round) for part in rows)
         project = self.sketch.apply
         factors = compare(project(fresh.astype(np.float32)), project(stale.astype(np.float32)), self.sketch)
@@ -356,7 +356,7 @@ class Prober:
             distances = ProductDistances(adapters, params, self.rule.server_rate(round))
             model = compare(fresh, stale, self._unprojected, distances)
         both = {tag: one.with_factors(factors.estimates[tag]) for tag, one in model.estimates.items()}
-        return Probed(both, model.full)
+        return ProbeResult(both, model.full)
 
     def measure_delay(self, grid: NodeGrid, state: ServerState, buffer: Cohort) -> float:
         """Return ||mean_S (delta_i(x_s) - delta_i(x))||^2 for the buffer S of the next step.
@@ -368,7 +368,7 @@ class Prober:
         for tau in sorted(set(buffer.staleness.tolist()) - {0}):
             clients, repeats = np.unique(buffer.clients[buffer.staleness == tau], return_counts=True)
             models = state.in_flight.versions[buffer.round - 1 - tau].params, state.params
-            delayed, current = (self._rows(grid, params, *shared, clients)[0] for params in models)
+            delayed, current = (self._collect_sketches(grid, params, *shared, clients)[0] for params in models)
             error += np.einsum("i,ij->j", repeats / len(buffer), delayed - current)
         return float(np.einsum("i,i->", error, error))
 
@@ -382,22 +382,22 @@ class Prober:
         scale: Vector | None,
         fresh: Vector,
         stale: Vector,
-        sketch: Sketch,
+        sketch: RandomProjection,
         distances: Distances = EUCLIDEAN,
-    ) -> Probed:
+    ) -> ProbeResult:
         """Estimate each rule's bias and variance from all deltas and memories (N, s), as `sketch` projected them."""
         stale = stale if scale is None else stale * scale[:, None]
         target = self.population.weights @ fresh
         found = {}
         for tag, rule, state in [
             (OWN, self.rule, own),
-            *((t, r, shadows[t]) for t, r in self._shadowed(shadows).items()),
+            *((t, r, shadows[t]) for t, r in self._list_stateful_rules(shadows).items()),
         ]:
-            altered = self._altered(correction) if tag == OWN else None
+            altered = self._get_altering_correction(correction) if tag == OWN else None
             plain = rule.linear and altered is None
 
             def weigh(clients: Ids, rule: Rule = rule, state: RuleState = state) -> Coefficients:
-                return coefficients(rule, state, Cohort(round, clients), self.population.weights)
+                return compute_coefficients(rule, state, Cohort(round, clients), self.population.weights)
 
             exact, noise = None, self.noise if tag == OWN else None
             if plain and self.independent is not None and (noise is None or distances is EUCLIDEAN):
@@ -406,54 +406,57 @@ class Prober:
                 moving = self.size if self.adapters is None else int(self._drop_paused(np.ones(self.size), round).sum())
                 exact = exact[0], exact[1] + moving * noise.deviation**2
             if exact is not None and self.chosen:
-                found[tag] = Estimate(*exact, 0.0, *exact)  # The closed form makes sampling unnecessary.
+                found[tag] = ProbeEstimate(*exact, 0.0, *exact)  # The closed form makes sampling unnecessary.
                 continue
             cohorts = draw_cohorts()
             if plain:
                 weights = self.population.weights
                 updates = [
-                    combine(coefficients(rule, state, one, weights), one.clients, fresh, stale) for one in cohorts
+                    combine_updates(compute_coefficients(rule, state, one, weights), one.clients, fresh, stale)
+                    for one in cohorts
                 ]
             else:
                 updates = [nonlinear_update(rule, state, cohort, fresh, stale, altered) for cohort in cohorts]
                 updates = [self._drop_paused(update, round) for update in updates]
             if noise is not None:
-                drawn = (self._noise(noise, state, cohort, n, sketch) for n, cohort in enumerate(cohorts))
+                drawn = (self._draw_noise(noise, state, cohort, n, sketch) for n, cohort in enumerate(cohorts))
                 updates = [update + one for update, one in zip(updates, drawn, strict=True)]
-            found[tag] = estimate(np.stack(updates), target, distances)
+            found[tag] = estimate_bias_and_variance(np.stack(updates), target, distances)
             if exact is not None:
                 found[tag] = replace(found[tag], bias2_exact=exact[0], variance_exact=exact[1])
-        return Probed(found, distances.square_norm(target))
+        return ProbeResult(found, distances.square_norm(target))
 
     def _drop_paused(self, update: Vector, round: int) -> Vector:
         return update if self.adapters is None else drop_paused(self.adapters, update, round)
 
-    def _shadowed(self, shadows: Mapping[str, RuleState]) -> dict[str, Rule]:
+    def _list_stateful_rules(self, shadows: Mapping[str, RuleState]) -> dict[str, Rule]:
         """Return the rules that have a state. A checkpoint of an earlier version lacks the rules added since."""
         return {tag: rule for tag, rule in self.rules.items() if tag in shadows}
 
-    def _noise(self, noise: SumNoise, state: RuleState, cohort: Cohort, draw: int, sketch: Sketch) -> Vector:
+    def _draw_noise(
+        self, noise: SumNoise, state: RuleState, cohort: Cohort, draw: int, sketch: RandomProjection
+    ) -> Vector:
         """Draw the privacy noise for one cohort, and return the rule's step for that noise alone."""
         anew = replace(noise, seed=rng.digest(noise.seed, "probe noise", draw))
-        _, step = self.rule.step(state, cohort, anew.added({"update": np.zeros(self.size)}, cohort.round))
+        _, step = self.rule.step(state, cohort, anew.add_noise({"update": np.zeros(self.size)}, cohort.round))
         if step is None:
             return np.zeros(sketch.width)
         projected: Vector = sketch.apply(self._drop_paused(step, cohort.round).astype(np.float32)[None])[0]
         return projected
 
-    def _altered(self, state: RuleState) -> tuple[Correction, Any] | None:
+    def _get_altering_correction(self, state: RuleState) -> tuple[Correction, Any] | None:
         """Return the correction of the run's rule with its state, if the correction changes the update."""
         correction = self.rule.corrected_by()
         return None if correction is None or correction.linear else (correction, state)
 
-    def _rows(
+    def _collect_sketches(
         self,
         grid: NodeGrid,
         params: Parameters,
         round: int,
         own: RuleState,
         corrected: Any,
-        sketch: Sketch,
+        sketch: RandomProjection,
         clients: Ids | None = None,
     ) -> tuple[Vector, Vector]:
         """Have the hosts compute the sketches of the deltas and memories of some ascending ids; by default (N, s)."""

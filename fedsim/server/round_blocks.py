@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 from flwr.app import Message, RecordDict
 
-from fedsim.backends.grid import Collected, NodeGrid, Sent, Work
+from fedsim.backends.grid import CollectedReplies, NodeGrid, SentWork, Work
 from fedsim.backends.hosted_grid import HostedGrid
 from fedsim.clients.node import Node
 from fedsim.core import Reply
@@ -42,7 +42,7 @@ def run_block(node: Node, strategy: RuleStrategy, first: int, last: int) -> list
         began, replies = perf_counter(), []
         for index, task in strategy.choose_tasks(round).items():
             # The walk may reach a client of any node, so other nodes are created on demand.
-            nodes[index] = nodes.get(index) or node.beside(index)
+            nodes[index] = nodes.get(index) or node.get_sibling(index)
             replies.append(nodes[index].train(task))
         strategy.step(round, replies)  # This advances only the host's copy. The driver repeats the step.
         found.append(BlockRound(replies, perf_counter() - began))
@@ -62,15 +62,15 @@ class BlockGrid(NodeGrid):
         self.served = {"host-0": [*range(hosts.num_nodes)]}
         self._results: dict[int, BlockRound] = {}
 
-    def send_work(self, work: Work) -> Sent:
+    def send_work(self, work: Work) -> SentWork:
         """Accept a round's tasks. `collect` runs them as part of a block."""
         assert isinstance(work, Mapping), "a `near` grid receives tasks"
-        return Sent(tasks=work)
+        return SentWork(tasks=work)
 
-    def collect(self, sent: Sent) -> Collected:
+    def collect(self, sent: SentWork) -> CollectedReplies:
         """Return a round's replies. If no block has covered the round yet, run a new block that starts with it."""
         if not sent.tasks:
-            return Collected()
+            return CollectedReplies()
         round = next(iter(sent.tasks.values())).round
         if round not in self._results:
             last = min(round + self._block - 1, self._rounds)
@@ -79,7 +79,7 @@ class BlockGrid(NodeGrid):
             each_s = max(1e-9, sum(one.seconds for one in results) / len(results))
             self._block = max(1, min(self._most, int(BLOCK_S / each_s)))
         done = self._results.pop(round)
-        return Collected(done.replies, {"host-0": done.seconds})
+        return CollectedReplies(done.replies, {"host-0": done.seconds})
 
     def submit(self, batch: dict[str, Message]) -> None:
         """Send messages to the hosts."""
@@ -102,9 +102,9 @@ class BlockGrid(NodeGrid):
         self._results = {}  # They started from a state that the rollback discards.
         self._hosts.replace_lost()
 
-    def hurry(self, limit_s: float) -> None:
+    def limit_waiting(self, limit_s: float) -> None:
         """From now on, wait at most `limit_s` seconds for any host."""
-        self._hosts.hurry(limit_s)
+        self._hosts.limit_waiting(limit_s)
 
     def describe(self) -> dict[str, Any]:
         """Describe the wrapped grid."""

@@ -20,9 +20,9 @@ from fedsim.core import Cohort, Failure, Layout, Reply, ScenarioError
 from fedsim.core.contracts import Ids, Parameters
 from fedsim.core.messages import BUFFERS
 from fedsim.core.rng import digest
-from fedsim.core.sums import total
+from fedsim.core.sums import add_exactly
 from fedsim.models.lora.factors import Adapters
-from fedsim.plugins.randomness import lent
+from fedsim.plugins.randomness import borrowed_generators
 from fedsim.server.adapters import measure_error
 from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
 from fedsim.strategies.flower import shipped
@@ -46,7 +46,7 @@ class StockStrategy(Coordinator):
     ) -> None:
         logging.getLogger("flwr").setLevel(logging.WARNING)
         self.config, self.name = config, config.flower
-        self.inner: Any = shipped.make(config)
+        self.inner: Any = shipped.build_strategy(config)
         sampler: Any = getattr(self.inner, shipped.INNER, self.inner)
         self.wanted = max(1, sampler.min_train_nodes, sampler.min_available_nodes)
         self.layout = layout
@@ -58,7 +58,7 @@ class StockStrategy(Coordinator):
 
     def begin(self, params: Parameters) -> ServerState:
         """Return the state before round 1. The Flower strategy keeps its state internally, so it is created again."""
-        self.inner = shipped.make(self.config)
+        self.inner = shipped.build_strategy(self.config)
         self.state = ServerState(params.astype(np.float32, copy=False), None, None)
         return self.state
 
@@ -86,14 +86,14 @@ class StockStrategy(Coordinator):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Aggregate with the Flower strategy, and return its result unchanged."""
-        _, averaged, metrics = self._aggregate(server_round, replies)
+        _, averaged, metrics = self._aggregate_in_order(server_round, replies)
         return averaged, metrics
 
     def step(self, server_round: int, replies: Iterable[Message | Reply]) -> RoundResult:
         """Aggregate with the Flower strategy, and return the round's result."""
-        return self._aggregate(server_round, as_messages(replies))[0]
+        return self._aggregate_in_order(server_round, as_messages(replies))[0]
 
-    def _aggregate(
+    def _aggregate_in_order(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[RoundResult, ArrayRecord | None, MetricRecord | None]:
         """Aggregate the replies in the order of the clients, so that the sums do not depend on arrival order."""
@@ -125,7 +125,7 @@ class StockStrategy(Coordinator):
         adapters = self.adapters and measure_error(self.adapters, before, np.array(deltas), shares)
         outcome = RoundResult(
             invited=self._cohort,
-            cohort=Cohort(server_round, clients, total(reply.statistics for reply in received)),
+            cohort=Cohort(server_round, clients, add_exactly(reply.statistics for reply in received)),
             before=None,
             update=params.astype(np.float64) - old if received else None,
             cohort_sum=np.sum(deltas, axis=0) if deltas else None,
@@ -181,7 +181,7 @@ class _AvailableGrid(Grid):
 def _seed_global_generators(seed: int, round: int) -> Iterator[None]:
     """Seed the global random generators, which Flower's strategies use, and restore them afterward."""
     number = digest(seed, "stock", round)
-    with lent():
+    with borrowed_generators():
         random.seed(number)
         np.random.seed(number % 2**32)  # noqa: NPY002 - Flower draws its privacy noise from this generator
         yield

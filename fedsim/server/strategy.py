@@ -21,12 +21,12 @@ from fedsim.backends import arrays, records
 from fedsim.backends.grid import NodeGrid, Work
 from fedsim.core import ClusterLostError, Cohort, Layout, Population, Reply, Rule, Task
 from fedsim.core.client_hooks import AHEAD, NOTHING, Order
-from fedsim.core.coefficients import Coefficients, coefficients, swapped
+from fedsim.core.coefficients import Coefficients, compute_coefficients, replace_array
 from fedsim.core.contracts import Asked, Ids, LinearSum, Parameters, RuleState, Sums, Vector
 from fedsim.core.messages import BUFFERS
 from fedsim.core.state import flatten
 from fedsim.core.sums import BUFFERS as MOVED
-from fedsim.core.sums import CORRECTION, DELTA, SumPlan, by_node, plan, reduce, share, total
+from fedsim.core.sums import CORRECTION, DELTA, SumPlan, add_exactly, by_node, plan_sums, reduce, select_node_share
 from fedsim.models.lora.factors import Adapters
 from fedsim.plugins.errors import PluginError
 from fedsim.plugins.extension_point import PluginConfig, given_to
@@ -34,11 +34,11 @@ from fedsim.privacy.noise import SumNoise
 from fedsim.server.adapters import AdapterServer
 from fedsim.server.coordinator import Coordinator, RoundResult, ServerState
 from fedsim.server.model_update import update_model
-from fedsim.strategies.rates import Rates, factors, ratio
+from fedsim.strategies.rates import Rates, compute_rate_ratio, compute_rescaling_factors
 
 
 @dataclass
-class _Round:
+class _OpenRound:
     invited: Cohort
     plan: SumPlan
     order: Order = field(repr=False)
@@ -101,7 +101,7 @@ class RuleStrategy(Coordinator):
         self.offline = offline or rule.trains_offline
         self.buffers = 0 if layout is None else layout.buffers.size
         self.lora = None if adapters is None else AdapterServer(adapters, rule, population.weights, self.members)
-        self._round: _Round | None = None
+        self._round: _OpenRound | None = None
 
     @property
     def _averages_buffers(self) -> bool:
@@ -119,15 +119,15 @@ class RuleStrategy(Coordinator):
         )
         return self.state
 
-    def rescaling(self, state: ServerState, round: int) -> Vector | None:
+    def compute_rescaling(self, state: ServerState, round: int) -> Vector | None:
         """Return the factors (N,) that rescale the memories to a round's learning rate, or None without rescaling."""
         if self.rates is None or state.written is None:
             return None
-        return factors(self.rates, state.written, round)
+        return compute_rescaling_factors(self.rates, state.written, round)
 
     def memory_means(self, state: ServerState, round: int) -> Iterator[tuple[str, Vector, Vector]]:
         """Yield the running means of the correction, then that of the rule."""
-        weights, scale = self.population.weights, self.rescaling(state, round)
+        weights, scale = self.population.weights, self.compute_rescaling(state, round)
         if self.correction is not None:
             for name, mean in self.correction.memory_means(state.correction).items():
                 yield name, mean, weights
@@ -139,8 +139,12 @@ class RuleStrategy(Coordinator):
         """Return the state with the running mean of the memories rescaled to a round's learning rate."""
         if round == 1:  # There are no memories yet.
             return state
-        factor, mean = ratio(rates(round), rates(round - 1)), self.rule.memory_mean(state.rule)
-        return state if factor == 1.0 or mean is None else replace(state, rule=swapped(state.rule, mean, factor * mean))
+        factor, mean = compute_rate_ratio(rates(round), rates(round - 1)), self.rule.memory_mean(state.rule)
+        return (
+            state
+            if factor == 1.0 or mean is None
+            else replace(state, rule=replace_array(state.rule, mean, factor * mean))
+        )
 
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -163,7 +167,7 @@ class RuleStrategy(Coordinator):
     def _record_models(self, arrays: ArrayRecord, tasks: Mapping[int, Task]) -> ArrayRecord:
         """Return the large arrays of a round, which the messages of all its tasks share."""
         assert self._round is not None, "`choose_tasks` starts a round"
-        return records.model(arrays, self._round.order)
+        return records.build_model_record(arrays, self._round.order)
 
     def choose(self, server_round: int, grid: NodeGrid) -> Work:
         """Select the participants and return the nodes' work: tasks if the grid is `near`, otherwise messages."""
@@ -177,10 +181,10 @@ class RuleStrategy(Coordinator):
             # This precedes `ask`, because the running mean H and the memories h_i must have the same learning rate.
             state = self._rescale_mean(self.rates, state, server_round)
         cohort = self._invite(server_round)
-        asked, scale = self._requests(state, cohort), self.rescaling(state, server_round)
+        asked, scale = self._build_requests(state, cohort), self.compute_rescaling(state, server_round)
         if scale is not None:
             asked = {name: one.rescaled(scale, cohort.clients) for name, one in asked.items()}
-        planned = plan(asked, len(cohort), coarse=self.coarse, variance=self.variance)
+        planned = plan_sums(asked, len(cohort), coarse=self.coarse, variance=self.variance)
         if self._averages_buffers:
             mean = LinearSum(self.population.weights[cohort.clients], of=MOVED)
             planned = replace(planned, sent={**planned.sent, BUFFERS: mean})
@@ -192,7 +196,7 @@ class RuleStrategy(Coordinator):
         if order is not NOTHING:
             # Round to float32 here too, so that local and remote nodes compute the same result.
             order = order.sent()
-        self._round = _Round(cohort, planned, order, state)
+        self._round = _OpenRound(cohort, planned, order, state)
         tasks = {}
         clients = self.members[cohort.clients]
         receivers = self._find_receivers(state, server_round)
@@ -207,7 +211,7 @@ class RuleStrategy(Coordinator):
                 params=state.params,
                 clients=clients[places],
                 sums={
-                    name: one.at(places) if living is None else share(one, places, living)
+                    name: one.at(places) if living is None else select_node_share(one, places, living)
                     for name, one in planned.sent.items()
                 },
                 remember=self.remember,
@@ -235,13 +239,13 @@ class RuleStrategy(Coordinator):
         """Return the clients that delivered, with their statistics."""
         clients = np.sort(np.concatenate([reply.clients for reply in replies] or [np.zeros(0, np.int64)]))
         here = np.searchsorted(self.members, clients)  # From the run's ids to indices into this population.
-        return Cohort(invited.round, here, total(reply.statistics for reply in replies))
+        return Cohort(invited.round, here, add_exactly(reply.statistics for reply in replies))
 
     def _complete_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
         """Return the sums of the rule with what the server adds to them: the privacy noise."""
-        return sums if self.noise is None else self.noise.added(sums, invited.round)
+        return sums if self.noise is None else self.noise.add_noise(sums, invited.round)
 
-    def _requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
+    def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
         """Return the sums that the rule and its correction request. The correction's names get a prefix."""
         asked = dict(self.rule.ask(state.rule, cohort))
         if self.correction is not None:
@@ -271,7 +275,7 @@ class RuleStrategy(Coordinator):
         cohort = self._receive(current.invited, received)
         size = len(current.state.params) - self.buffers
         sums = reduce([reply.sums for reply in received], current.plan.sent, size, self.buffers)
-        own, corrected = current.plan.asked(sums)
+        own, corrected = current.plan.split_by_requester(sums)
         asked = self._complete_sums(own, current.invited, received)
         rule_state, update = _step_rule(self.rule, current.state.rule, cohort, asked, size)
         noted = (
@@ -284,7 +288,7 @@ class RuleStrategy(Coordinator):
         averaged = replace(self._average_buffers(noted, cohort, sums), rule=rule_state)
         rate = self.pace * self.rule.server_rate(server_round)
         self.state = update_model(averaged, update, self.rule, rate, server_round, self.layout)
-        used, adapters = self._coefficients(current.state, cohort), None
+        used, adapters = self._compute_coefficients(current.state, cohort), None
         if self.lora is not None:
             self.state, adapters = self.lora.finish(current.state, self.state, cohort, sums, used, rate)
         proportional = current.plan.cohort
@@ -307,7 +311,7 @@ class RuleStrategy(Coordinator):
         state = state or self.state
         assert state is not None, "`begin` must be called first"
         anybody = Cohort(round, np.zeros(1, np.int64))  # The size is the same for every client.
-        planned = plan(self._requests(state, anybody), 1, coarse=self.coarse, variance=self.variance)
+        planned = plan_sums(self._build_requests(state, anybody), 1, coarse=self.coarse, variance=self.variance)
         size = len(state.params) - self.buffers
         return _extra_bytes(self.order(state, anybody), planned, size, self._count_paused(round))
 
@@ -333,19 +337,19 @@ class RuleStrategy(Coordinator):
         params[first : first + writable] = sums[BUFFERS][:writable] / mass
         return replace(state, params=params)
 
-    def _coefficients(self, before: ServerState, cohort: Cohort) -> Coefficients | None:
+    def _compute_coefficients(self, before: ServerState, cohort: Cohort) -> Coefficients | None:
         """Return the update as coefficients of the deltas and memories, or None if it is not linear in them."""
         if not self.rule.linear or (self.correction is not None and not self.correction.linear):
             return None
         try:
-            found = coefficients(self.rule, before.rule, cohort, self.population.weights)
+            found = compute_coefficients(self.rule, before.rule, cohort, self.population.weights)
         except PluginError as error:
             advice = (
                 "fedsim called the rule with unit vectors to find its coefficients. If the rule is not linear (for "
                 "example, it uses a norm or momentum), set linear = False"
             )
             raise PluginError(f"{error}; {advice}", error.details) from error
-        return found if self.rates is None else found.rescaled(self.rescaling(before, cohort.round))
+        return found if self.rates is None else found.rescaled(self.compute_rescaling(before, cohort.round))
 
 
 def _extra_bytes(order: Order, planned: SumPlan, size: int, paused: int = 0) -> tuple[int, int] | None:

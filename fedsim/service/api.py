@@ -12,15 +12,15 @@ from fastapi.responses import JSONResponse, PlainTextResponse, StreamingResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 
 from fedsim.analysis import attendance, per_client
-from fedsim.analysis.grouping import About, differences
-from fedsim.metrics.csv_text import harmless
-from fedsim.metrics.event_json import plain
+from fedsim.analysis.grouping import RunDescription, find_distinguishing_settings
+from fedsim.metrics.csv_text import escape_formula
+from fedsim.metrics.event_json import to_json_types
 from fedsim.service import live, overlay
 from fedsim.service.errors import ASKED, FOREIGN, MISSING, declare_json_errors
 from fedsim.service.event_models import EventBatch
 from fedsim.store import queries
 from fedsim.store.database import Store
-from fedsim.store.search import Filter
+from fedsim.store.search import RunFilter
 from fedsim.store.senders import CustomRunError
 
 MAX_STREAMS = 100
@@ -44,19 +44,21 @@ class ServiceState:
     def run(self, run: str) -> dict[str, Any]:
         """Return a run's details. Raises HTTPException 404 if the id is unknown or malformed."""
         # Check the id first, because PostgreSQL raises an error on a NUL character.
-        found = queries.detailed(self.store, run) if len(run) <= 64 and "\0" not in run and run.isascii() else None
+        found = (
+            queries.read_run_details(self.store, run) if len(run) <= 64 and "\0" not in run and run.isascii() else None
+        )
         if found is None:
             raise HTTPException(404, "there is no such run")
         return found
 
-    def watch(self, source: AsyncIterator[ServerSentEvent]) -> AsyncIterator[ServerSentEvent]:
+    def counting_stream(self, source: AsyncIterator[ServerSentEvent]) -> AsyncIterator[ServerSentEvent]:
         """Count a stream against the limit while it is open. Raises HTTPException 503 if too many are open."""
         if not self.streams.acquire(blocking=False):
             raise HTTPException(503, f"{MAX_STREAMS} streams are already open; try again later", {"retry-after": "10"})
         return live.limited(source, self.streams.release)
 
 
-def routes(state: ServiceState) -> APIRouter:
+def build_routes(state: ServiceState) -> APIRouter:
     """Return the routes under /api."""
     router = APIRouter(prefix="/api", responses=ASKED)
     _add_collection_routes(router, state)
@@ -95,7 +97,7 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         ] = False,
     ) -> list[dict[str, Any]]:
         """List runs, newest first. The header X-Total-Count has the total number of matching runs."""
-        which = Filter(
+        which = RunFilter(
             _remove_nul_characters(text),
             _remove_nul_characters(strategy),
             status,
@@ -103,15 +105,15 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
             tag,
             _remove_nul_characters(beside),
         )
-        found, total = queries.listed(state.store, which, limit, offset)
+        found, total = queries.list_runs(state.store, which, limit, offset)
         response.headers["x-total-count"] = str(total)
         if spark:
-            chosen = queries.headlines(state.store, [row["id"] for row in found])
-            curves = queries.sparklines(state.store, chosen, spark)
+            chosen = queries.find_headline_metrics(state.store, [row["id"] for row in found])
+            curves = queries.read_sparklines(state.store, chosen, spark)
             for row in found:
                 row["spark"] = {"metric": chosen.get(row["id"]), "values": curves.get(row["id"], [])}
         if differs:
-            apart = differences(state.store.runs([row["id"] for row in found]))
+            apart = find_distinguishing_settings(state.store.runs([row["id"] for row in found]))
             for row in found:
                 row["differs"] = apart.get(row["id"], "")
         return found
@@ -131,7 +133,7 @@ def _add_collection_routes(router: APIRouter, state: ServiceState) -> None:
         """
         # Remove duplicates but keep the order, because the first group is the baseline.
         about = [_build_run_description(state.run(one)) for one in dict.fromkeys(run)]
-        return JSONResponse(overlay.overlaid(state.store, about, _remove_nul_characters(metric) or "", x, points))
+        return JSONResponse(overlay.build_overlay(state.store, about, _remove_nul_characters(metric) or "", x, points))
 
     @router.post("/events", status_code=200, responses=FOREIGN)
     def events(batch: EventBatch, request: Request) -> dict[str, int]:
@@ -157,7 +159,11 @@ def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
     def one(run: str) -> dict[str, Any]:
         """Return a run's settings, status, versions, hashes, summary and metric names."""
         found = state.run(run)
-        return {**found, "summary": plain(found["summary"]), "metrics": queries.names(state.store, run)}
+        return {
+            **found,
+            "summary": to_json_types(found["summary"]),
+            "metrics": queries.list_metric_names(state.store, run),
+        }
 
     @router.get(
         "/runs/{run}/scenario", responses=declare_json_errors({**ASKED, **MISSING}), response_class=PlainTextResponse
@@ -187,8 +193,8 @@ def _add_run_routes(router: APIRouter, state: ServiceState) -> None:
         """Return a run's curves by metric. Downsampling keeps the extremes and the last point."""
         state.run(run)
         wanted = {(run, name.replace("\0", "")): -1 for name in metric}
-        parts = queries.series(state.store, wanted)
-        return {name: live.thinned(found, points) for (_, name), found in parts.items()}
+        parts = queries.read_series(state.store, wanted)
+        return {name: live.downsample(found, points) for (_, name), found in parts.items()}
 
     @router.get("/runs/{run}/notices", responses=MISSING)
     def notices(run: str, limit: Annotated[int, Query(ge=1, le=10_000)] = 1_000) -> list[dict[str, Any]]:
@@ -234,17 +240,19 @@ def _add_client_routes(router: APIRouter, state: ServiceState) -> None:
     ) -> dict[str, Any]:
         """Return participation rates, averaged over blocks of clients and rounds."""
         count = state.run(run)["num_clients"]
-        return attendance.blocks(state.store, run, count, first=first, last=last, rows=rows, columns=columns)
+        return attendance.compute_block_rates(
+            state.store, run, count, first=first, last=last, rows=rows, columns=columns
+        )
 
 
 def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:
     # These dependencies run before the stream starts, so they can still respond with 404 or 503.
     def known(run: str) -> AsyncIterator[ServerSentEvent]:
         state.run(run)
-        return state.watch(live.run_changes(state.store, run, 400, state.poll_s, state.closing.is_set))
+        return state.counting_stream(live.run_changes(state.store, run, 400, state.poll_s, state.closing.is_set))
 
     def all_runs() -> AsyncIterator[ServerSentEvent]:
-        return state.watch(live.list_changes(state.store, state.poll_s, state.closing.is_set))
+        return state.counting_stream(live.list_changes(state.store, state.poll_s, state.closing.is_set))
 
     @router.get("/stream", responses=declare_json_errors(ASKED), response_class=EventSourceResponse)
     async def stream(
@@ -265,8 +273,8 @@ def _add_stream_routes(router: APIRouter, state: ServiceState) -> None:
             yield event
 
 
-def _build_run_description(found: dict[str, Any]) -> About:
-    return About(
+def _build_run_description(found: dict[str, Any]) -> RunDescription:
+    return RunDescription(
         found["id"],
         found["name"],
         found["strategy"],
@@ -286,10 +294,10 @@ def _stream_csv(store: Store, run: str) -> Iterator[str]:
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
     writer.writerow(["run", "round", "metric", "value"])
-    for metric in queries.names(store, run):
-        parts = queries.series(store, {(run, metric): -1})
+    for metric in queries.list_metric_names(store, run):
+        parts = queries.read_series(store, {(run, metric): -1})
         for rounds, values in parts.values():
-            about, named = harmless(run), harmless(metric)
+            about, named = escape_formula(run), escape_formula(metric)
             names = [about] * len(rounds), rounds.tolist(), [named] * len(rounds), map(repr, values.tolist())
             writer.writerows(zip(*names, strict=True))
         yield text.getvalue()

@@ -7,16 +7,16 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse, PlainTextResponse
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
-from fedsim.service.api import ServiceState, routes
+from fedsim.service.api import ServiceState, build_routes
 from fedsim.service.assets import ASSETS
 from fedsim.service.errors import EVERYWHERE, LOCKED, declare_json_errors
-from fedsim.service.guard import Access, Guard
-from fedsim.service.prometheus import exposition
+from fedsim.service.guard import AccessMiddleware, AccessRules
+from fedsim.service.prometheus import format_prometheus_text
 from fedsim.store import queries
 from fedsim.store.database import Store
 
 
-def create_app(store: Store, access: Access | None = None, *, writes: bool = True, poll_s: float = 0.5) -> FastAPI:
+def create_app(store: Store, access: AccessRules | None = None, *, writes: bool = True, poll_s: float = 0.5) -> FastAPI:
     """Return the FastAPI application for an open store. The caller remains responsible for closing the store.
 
     Parameters
@@ -35,7 +35,7 @@ def create_app(store: Store, access: Access | None = None, *, writes: bool = Tru
         redirect_slashes=False,
     )
     app.state.desk = ServiceState(store, writes, poll_s)
-    app.include_router(routes(app.state.desk))
+    app.include_router(build_routes(app.state.desk))
     _add_page_routes(app)
     _add_monitoring_routes(app, store)
 
@@ -53,30 +53,30 @@ def create_app(store: Store, access: Access | None = None, *, writes: bool = Tru
         reason = " ".join(str(getattr(error, "orig", None) or "no answer").split())[:300]
         return JSONResponse({"detail": f"the store is temporarily unavailable: {reason}"}, 503, {"retry-after": "2"})
 
-    app.add_middleware(Guard, access=access or Access())
+    app.add_middleware(AccessMiddleware, access=access or AccessRules())
     return app
 
 
 def _add_page_routes(app: FastAPI) -> None:
     @app.get("/", include_in_schema=False)
     def index(request: Request) -> Response:
-        return ASSETS["index.html"].answer(request)
+        return ASSETS["index.html"].build_response(request)
 
     @app.get("/static/{name}", include_in_schema=False)
     def static(name: str, request: Request) -> Response:
         if name not in ASSETS:
             raise HTTPException(404)
-        return ASSETS[name].answer(request)
+        return ASSETS[name].build_response(request)
 
 
 def _add_monitoring_routes(app: FastAPI, store: Store) -> None:
     @app.get("/healthz", responses=EVERYWHERE)
     def health() -> dict[str, str]:
         """Return `ok` if the store responds."""
-        queries.changed(store)
+        queries.read_change_fingerprint(store)
         return {"status": "ok"}
 
     @app.get("/metrics", response_class=PlainTextResponse, responses=declare_json_errors({**EVERYWHERE, **LOCKED}))
     def metrics() -> Response:
         """Return metrics in the Prometheus text format."""
-        return Response(exposition(store), media_type=CONTENT_TYPE_PLAIN_0_0_4)
+        return Response(format_prometheus_text(store), media_type=CONTENT_TYPE_PLAIN_0_0_4)

@@ -43,7 +43,7 @@ class Asset:
         """The ETag, a hash of the content."""
         return f'"{sha256(self.content).hexdigest()[:20]}"'
 
-    def answer(self, request: Request) -> Response:
+    def build_response(self, request: Request) -> Response:
         """Return the file, compressed if the client accepts gzip, or 304 if the client's copy is current."""
         kind = f"{TYPES[self.path.rpartition('.')[2]]}; charset=utf-8"
         # With `no-cache` the browser revalidates its copy each time, so an upgrade takes effect immediately.
@@ -56,7 +56,7 @@ class Asset:
 
 
 @dataclass(frozen=True)
-class Words(Asset):
+class DisplayNamesModule(Asset):
     """A generated JavaScript module with the display names of the registered metrics."""
 
     @cached_property
@@ -67,7 +67,7 @@ class Words(Asset):
 
 
 ASSETS = {name: Asset("fedsim.service", f"static/{name}") for name in PAGE} | {
-    "words.js": Words("fedsim.metrics", "words.js"),
+    "words.js": DisplayNamesModule("fedsim.metrics", "words.js"),
     "look.css": Asset("fedsim.analysis", "page/look.css"),
     "plotly.min.js": Asset("plotly", "package_data/plotly.min.js"),
 }

@@ -16,8 +16,8 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from fedsim.service.tally import Tally, TooManyError
-from fedsim.store.senders import NOBODY, named
+from fedsim.service.tally import JsonTokenCounter, TooManyError
+from fedsim.store.senders import NOBODY, hash_token
 
 LOOPBACK = ("127.0.0.1", "localhost", "::1")
 COOKIE = "fedsim_session"
@@ -37,7 +37,7 @@ HEADERS = {
 
 
 @dataclass(frozen=True)
-class Limits:
+class RequestLimits:
     """Size and time limits for one request."""
 
     body_bytes: int = 32_000_000
@@ -47,7 +47,7 @@ class Limits:
 
 
 @dataclass(frozen=True)
-class Access:
+class AccessRules:
     """The access rules. Without a token, the check of the host name protects against DNS rebinding.
 
     Attributes
@@ -59,7 +59,7 @@ class Access:
 
     token: str | None = None
     hosts: Sequence[str] = LOOPBACK
-    limits: Limits = field(default_factory=Limits)
+    limits: RequestLimits = field(default_factory=RequestLimits)
 
     def __post_init__(self) -> None:
         assert self.token is None or self.token, "the token must not be empty"
@@ -71,30 +71,32 @@ class Access:
         parts = [part.strip() for part in (self.token or "").split(",")]
         return list(dict.fromkeys(part for part in (self.token or "", *parts) if part))
 
-    def knows(self, given: str) -> bool:
+    def is_valid_token(self, given: str) -> bool:
         """Return whether `given` is a valid token, using a constant-time comparison."""
         # Build the whole list, because `any` on a generator would stop at the first match.
-        fits = [hmac.compare_digest(_digest(given), _digest(token)) for token in self.tokens]
+        fits = [hmac.compare_digest(_hash_text(given), _hash_text(token)) for token in self.tokens]
         return any(fits)
 
-    def sender(self, headers: Headers) -> str | None:
+    def identify_sender(self, headers: Headers) -> str | None:
         """Return the sender's identity from the bearer token or session cookie, or None if it is not authenticated."""
         if self.token is None:
             return NOBODY
         kind, _, given = headers.get("authorization", "").partition(" ")
-        if kind.lower() == "bearer" and self.knows(given.strip()):
-            return named(given.strip())
-        cookie = _digest(_read_cookie(headers))
-        fitting = [token for token in self.tokens if hmac.compare_digest(cookie, _digest(session(token)))]
-        return named(fitting[0]) if fitting else None
+        if kind.lower() == "bearer" and self.is_valid_token(given.strip()):
+            return hash_token(given.strip())
+        cookie = _hash_text(_read_cookie(headers))
+        fitting = [
+            token for token in self.tokens if hmac.compare_digest(cookie, _hash_text(build_session_cookie(token)))
+        ]
+        return hash_token(fitting[0]) if fitting else None
 
 
-def session(token: str) -> str:
+def build_session_cookie(token: str) -> str:
     """Return the session cookie for a token. The token cannot be recovered from it."""
     return hmac.new(token.encode("utf-8", "surrogatepass"), b"fedsim session", sha256).hexdigest()
 
 
-def _digest(text: str) -> bytes:
+def _hash_text(text: str) -> bytes:
     return sha256(text.encode("utf-8", "surrogatepass")).digest()
 
 
@@ -110,10 +112,10 @@ class _RefusedError(Exception):
     """Raised to stop reading the body of a rejected request."""
 
 
-class Guard:
+class AccessMiddleware:
     """ASGI middleware that applies the access rules to every request."""
 
-    def __init__(self, app: ASGIApp, access: Access) -> None:
+    def __init__(self, app: ASGIApp, access: AccessRules) -> None:
         self._app = app
         self._access = access
 
@@ -139,7 +141,7 @@ class Guard:
             await send(message)
 
         headers = Headers(scope=scope)
-        sender = self._access.sender(headers)
+        sender = self._access.identify_sender(headers)
         scope.setdefault("state", {})["sender"] = sender
         refused = self._check_request(scope, headers, sender)
         if refused is not None:
@@ -154,7 +156,7 @@ class Guard:
                 response = _error_response(408, "the login request timed out")
             await response(scope, receive, safely)
             return
-        counted, tally = 0, Tally()
+        counted, tally = 0, JsonTokenCounter()
 
         async def measured() -> Message:
             nonlocal counted, refusal
@@ -174,7 +176,7 @@ class Guard:
 
     def _check_request(self, scope: Scope, headers: Headers, sender: str | None) -> Response | None:
         access = self._access
-        if access.hosts and _name(headers.get("host", "")) not in access.hosts:
+        if access.hosts and _parse_host_name(headers.get("host", "")) not in access.hosts:
             return _error_response(400, "this host name is not served; see `fedsim serve --host`")
         if len(scope.get("query_string", b"")) > access.limits.query_bytes:
             return _error_response(414, f"the query is longer than {access.limits.query_bytes} bytes")
@@ -199,10 +201,10 @@ class Guard:
             if not message.get("more_body"):
                 break
         given = parse_qs(body.decode("utf-8", "replace")).get("token", [""])[0].strip()
-        if not self._access.knows(given):
+        if not self._access.is_valid_token(given):
             return HTMLResponse(_LOGIN.format(note="<p role=alert>The token is not valid.</p>"), 401)
         answer = RedirectResponse("/", 303)
-        answer.set_cookie(COOKIE, session(given), httponly=True, samesite="strict", max_age=30 * 24 * 3600)
+        answer.set_cookie(COOKIE, build_session_cookie(given), httponly=True, samesite="strict", max_age=30 * 24 * 3600)
         return answer
 
 
@@ -218,10 +220,10 @@ def is_loopback_host(host: str) -> bool:
         return False
 
 
-def _name(host: str) -> str:
+def _parse_host_name(host: str) -> str:
     """Return the name in a Host header, without its port.
 
-    >>> _name("localhost:8080"), _name("[::1]:8080"), _name("LOCALHOST")
+    >>> _parse_host_name("localhost:8080"), _parse_host_name("[::1]:8080"), _parse_host_name("LOCALHOST")
     ('localhost', '::1', 'localhost')
     """
     if host.startswith("["):
@@ -233,10 +235,10 @@ def _error_response(status: int, text: str) -> Response:
     return JSONResponse({"detail": text}, status)
 
 
-def _check_body_piece(tally: Tally, piece: bytes) -> Response | None:
+def _check_body_piece(tally: JsonTokenCounter, piece: bytes) -> Response | None:
     """Count the next piece of the body. Returns an error response if the JSON is too large or invalid."""
     try:
-        tally.take(piece)
+        tally.count_piece(piece)
     except TooManyError as error:
         return _error_response(413, str(error))
     except ValueError as error:

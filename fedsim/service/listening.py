@@ -7,7 +7,7 @@ import socket
 import uvicorn
 from fastapi import FastAPI
 
-from fedsim.service.protocol import HEADER_BYTES, Protocol, connection_limit
+from fedsim.service.protocol import HEADER_BYTES, TimeoutProtocol, connection_limit
 
 BACKLOG = 2048
 
@@ -21,7 +21,7 @@ class Server(uvicorn.Server):
             log_level="warning",
             access_log=False,
             server_header=False,
-            http=Protocol,
+            http=TimeoutProtocol,
             h11_max_incomplete_event_size=HEADER_BYTES,
             timeout_keep_alive=5,
             limit_concurrency=connection_limit(),
@@ -37,7 +37,7 @@ class Server(uvicorn.Server):
         await super().shutdown(sockets)
 
 
-def listener(host: str, port: int) -> socket.socket:
+def open_listening_socket(host: str, port: int) -> socket.socket:
     """Return a listening socket. Clients that connect before the server starts are queued. Raises OSError."""
     opened = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
     try:

@@ -10,8 +10,8 @@ import anyio
 from anyio.to_thread import run_sync
 from fastapi.sse import ServerSentEvent
 
-from fedsim.service.overlay import numbers
-from fedsim.service.thinning import kept
+from fedsim.service.overlay import to_json_list
+from fedsim.service.thinning import select_point_indices
 from fedsim.store import queries
 from fedsim.store.database import Store
 
@@ -51,33 +51,33 @@ PHASES = (
 )
 
 
-def shown(store: Store, run: str) -> list[str]:
+def select_page_metrics(store: Store, run: str) -> list[str]:
     """Return the metrics of a run that its page shows."""
-    reported = queries.names(store, run)
+    reported = queries.list_metric_names(store, run)
     tagged = [name for name in reported if name.split(".")[0] in FAMILIES and "." in name]
     task_metrics = [name for name in reported if name.startswith(OF_TASKS) and name not in SHOWN]
     return [name for name in SHOWN if name in reported] + task_metrics[:MAX_TAGGED] + tagged[:MAX_TAGGED]
 
 
-def snapshot(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:
+def build_snapshot(store: Store, run: str, points: int) -> tuple[dict[str, Any], dict[str, int]]:
     """Return a run's downsampled series and mean phase times, and the last round of each series."""
-    parts = queries.series(store, {(run, name): -1 for name in shown(store, run)})
+    parts = queries.read_series(store, {(run, name): -1 for name in select_page_metrics(store, run)})
     lasts = {name: int(rounds[-1]) for (_, name), (rounds, _) in parts.items()}
-    phases = queries.averages(store, run, PHASES)
-    return {"series": {name: thinned(found, points) for (_, name), found in parts.items()}, "phases": phases}, lasts
+    phases = queries.read_averages(store, run, PHASES)
+    return {"series": {name: downsample(found, points) for (_, name), found in parts.items()}, "phases": phases}, lasts
 
 
-def thinned(found: queries.Series, points: int) -> dict[str, Any]:
+def downsample(found: queries.Series, points: int) -> dict[str, Any]:
     """Downsample a series to at most `points` points, including the last one."""
     rounds, measured = found
-    places = kept(measured, points)
-    return {"round": rounds[places].tolist(), "value": numbers(measured[places])}
+    places = select_point_indices(measured, points)
+    return {"round": rounds[places].tolist(), "value": to_json_list(measured[places])}
 
 
 async def run_changes(
     store: Store, run: str, points: int, poll_s: float, closing: Callable[[], bool]
 ) -> AsyncIterator[ServerSentEvent]:
-    """Yield `snapshot`, then `rounds` whenever there are new values, and `end` after the last values of a run.
+    """Yield `build_snapshot`, then `rounds` whenever there are new values, and `end` after the last values of a run.
 
     A rollback triggers a new snapshot. If the store is unavailable, the query is retried.
     """
@@ -86,18 +86,18 @@ async def run_changes(
     while not closing():
         try:
             # Query in a thread, so that other requests are not blocked.
-            now = await run_sync(queries.standing, store, run)
+            now = await run_sync(queries.read_run_status, store, run)
             if now is None:
                 return
             if before is None or now[1] < before[1]:
-                content, lasts = await run_sync(snapshot, store, run, points)
-                yield _build_event("snapshot", {**_progress(now), **content})
+                content, lasts = await run_sync(build_snapshot, store, run, points)
+                yield _build_event("snapshot", {**_describe_progress(now), **content})
             elif now != before:
                 content, fresh = await run_sync(_new_values, store, run, lasts)
                 lasts = lasts | fresh
-                yield _build_event("rounds", {**_progress(now), **content})
+                yield _build_event("rounds", {**_describe_progress(now), **content})
             elif now[0] != "running":
-                yield _build_event("end", _progress(now))
+                yield _build_event("end", _describe_progress(now))
                 return
             before = now
         except queries.Unreachable as error:
@@ -111,7 +111,7 @@ async def list_changes(store: Store, poll_s: float, closing: Callable[[], bool])
     before: tuple[int, float, int] | None = None
     while not closing():
         try:
-            now = await run_sync(queries.changed, store)
+            now = await run_sync(queries.read_change_fingerprint, store)
             if now != before:
                 yield _build_event("changed", {"runs": now[0]})
             before = now
@@ -121,13 +121,15 @@ async def list_changes(store: Store, poll_s: float, closing: Callable[[], bool])
 
 
 def _new_values(store: Store, run: str, lasts: dict[str, int]) -> tuple[dict[str, Any], dict[str, int]]:
-    wanted = {(run, name): lasts.get(name, -1) for name in shown(store, run)}
-    parts = queries.series(store, wanted)
-    news = {name: {"round": rounds.tolist(), "value": numbers(values)} for (_, name), (rounds, values) in parts.items()}
+    wanted = {(run, name): lasts.get(name, -1) for name in select_page_metrics(store, run)}
+    parts = queries.read_series(store, wanted)
+    news = {
+        name: {"round": rounds.tolist(), "value": to_json_list(values)} for (_, name), (rounds, values) in parts.items()
+    }
     return {"series": news}, {name: int(rounds[-1]) for (_, name), (rounds, _) in parts.items()}
 
 
-def _progress(now: tuple[str, int, float]) -> dict[str, Any]:
+def _describe_progress(now: tuple[str, int, float]) -> dict[str, Any]:
     return {"status": now[0], "round": now[1], "updated": now[2]}
 
 

@@ -15,7 +15,7 @@ from sqlalchemy import func, select
 from fedsim.metrics import METRICS
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.queries import RUNS, latest, series
+from fedsim.store.queries import RUNS, read_latest_values, read_series
 
 MOST_RUNS = 20
 """How many of the most recently updated runs are exported. This bounds the number of time series."""
@@ -31,14 +31,14 @@ WINDOW = 20
 """Rounds over which the speed is averaged."""
 
 
-def exposition(store: Store) -> bytes:
+def format_prometheus_text(store: Store) -> bytes:
     """Return the metrics in the Prometheus text format."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Runs(store))
+    registry.register(_RunCollector(store))
     return generate_latest(registry)
 
 
-class _Runs(Collector):
+class _RunCollector(Collector):
     def __init__(self, store: Store) -> None:
         self._store = store
 
@@ -64,16 +64,16 @@ class _Runs(Collector):
             round.add_metric(named[row.run], row.round)
             age.add_metric(named[row.run], max(0.0, time.time() - row.updated))  # clocks of two machines may differ
         yield from (round, age)
-        values = latest(store, [(run, name) for run in named for name in GAUGES])
+        values = read_latest_values(store, [(run, name) for run in named for name in GAUGES])
         for name in GAUGES:
             gauge = GaugeMetricFamily(f"fedsim_{name}", _format_help_text(name), labels=LABELS)
             for run, labels in named.items():
                 if (run, name) in values:
                     gauge.add_metric(labels, values[run, name])
             yield gauge
-        yield from self._sums(named, {row.run: row.round for row in runs})
+        yield from self._collect_totals(named, {row.run: row.round for row in runs})
 
-    def _sums(self, named: dict[str, list[Any]], reached: dict[str, int]) -> Iterator[Metric]:
+    def _collect_totals(self, named: dict[str, list[Any]], reached: dict[str, int]) -> Iterator[Metric]:
         about = schema.metrics.c
         query = select(about.run, about.metric, func.sum(about.value))
         query = query.where(about.run.in_(list(named)), about.metric.in_(TRAFFIC)).group_by(about.run, about.metric)
@@ -84,7 +84,7 @@ class _Runs(Collector):
                     traffic.add_metric([*named[run], metric.removeprefix("bytes_")], total)
         yield traffic
         speed = GaugeMetricFamily("fedsim_rounds_per_second", f"Over the last {WINDOW} rounds", labels=LABELS)
-        recent = series(self._store, {(run, "round_s"): reached[run] - WINDOW for run in named})
+        recent = read_series(self._store, {(run, "round_s"): reached[run] - WINDOW for run in named})
         for (run, _), (_, seconds) in recent.items():
             if seconds.sum() > 0:
                 speed.add_metric(named[run], len(seconds) / float(seconds.sum()))

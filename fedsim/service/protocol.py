@@ -20,7 +20,7 @@ def connection_limit() -> int:
     return max(8, min(1_000, most_files(2_000) // 2))
 
 
-class Protocol(H11Protocol):
+class TimeoutProtocol(H11Protocol):
     """An HTTP connection that is closed if it sends no request in time, or earlier if the server is full.
 
     Connections that have not sent a request may use half of the limit, and one peer may use three quarters. Beyond
@@ -35,10 +35,10 @@ class Protocol(H11Protocol):
         """Start the deadline, and close another connection if a limit is exceeded."""
         super().connection_made(transport)
         self._await_request()
-        every = [one for one in self.connections if isinstance(one, Protocol)]
+        every = [one for one in self.connections if isinstance(one, TimeoutProtocol)]
         peer = [one for one in every if one._peer == self._peer]
         # Never empty, because the new connection is waiting.
-        waiting = sorted((one for one in every if one._waits), key=Protocol._since)
+        waiting = sorted((one for one in every if one._waits), key=TimeoutProtocol._get_waiting_start)
         most = connection_limit()
         if len(waiting) > most // 2:
             waiting[0]._hang_up()
@@ -68,7 +68,7 @@ class Protocol(H11Protocol):
     def _waits(self) -> bool:
         return self._deadline is not None
 
-    def _since(self) -> float:
+    def _get_waiting_start(self) -> float:
         return self._deadline.when() if self._deadline is not None else 0.0
 
     def _await_request(self) -> None:

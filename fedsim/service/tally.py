@@ -19,12 +19,12 @@ class TooManyError(Exception):
     """The body exceeds a limit of the service. The message says which."""
 
 
-class Tally:
+class JsonTokenCounter:
     """Counts the tokens of a JSON text that arrives in pieces. A string of any length is one token.
 
-    >>> tally = Tally()
-    >>> tally.take(b'[{"a": "x,[')
-    >>> tally.take(b'y"}, {}]')
+    >>> tally = JsonTokenCounter()
+    >>> tally.count_piece(b'[{"a": "x,[')
+    >>> tally.count_piece(b'y"}, {}]')
     >>> tally.events
     2
     """
@@ -37,7 +37,7 @@ class Tally:
         self._in_string = False
         self._escaped = False
 
-    def take(self, piece: bytes) -> None:
+    def count_piece(self, piece: bytes) -> None:
         """Count a piece. Raises TooManyError if a count is exceeded, and ValueError for a NUL or too deep nesting."""
         if b"\0" in piece:
             raise ValueError("the body is not UTF-8 JSON: it contains a NUL byte")
@@ -45,14 +45,14 @@ class Tally:
         if self._escaped and piece:  # The first byte is escaped, so it cannot end the string.
             piece = b"_" + piece[1:]
         if self._in_string and piece:
-            at = self._string(piece, 0)
+            at = self._find_string_end(piece, 0)
         while found := _TOKEN.search(piece, at):
             at = found.end()
-            self._count(found[0])
+            self._count_token(found[0])
             if found[0] == b'"':
-                at = self._string(piece, at)
+                at = self._find_string_end(piece, at)
 
-    def _string(self, piece: bytes, at: int) -> int:
+    def _find_string_end(self, piece: bytes, at: int) -> int:
         """Return the end of the string that continues at `at`. It may extend into the next piece, even mid-escape."""
         found = _INSIDE.match(piece, at)
         assert found is not None, "the pattern also matches an empty string"
@@ -61,7 +61,7 @@ class Tally:
         self._escaped = self._in_string and end < len(piece)
         return len(piece) if self._in_string else end + 1
 
-    def _count(self, token: bytes) -> None:
+    def _count_token(self, token: bytes) -> None:
         if token in b"[{":
             self._depth += 1
         elif token in b"]}":

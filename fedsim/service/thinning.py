@@ -8,13 +8,13 @@ import numpy.typing as npt
 Indices = npt.NDArray[np.int64]
 
 
-def kept(values: npt.NDArray[np.float64], points: int) -> Indices:
+def select_point_indices(values: npt.NDArray[np.float64], points: int) -> Indices:
     """Return the indices of at most `points` values (at least 4): the first, the last, and extremes in between.
 
     The interior is split into equal bins, and each bin keeps its minimum and maximum, so that no spike is lost. A bin
     without a finite value keeps its first point.
 
-    >>> kept(np.array([0.0, 1.0, 9.0, 1.0, 0.0, -7.0, 0.0, 5.0]), 4).tolist()
+    >>> select_point_indices(np.array([0.0, 1.0, 9.0, 1.0, 0.0, -7.0, 0.0, 5.0]), 4).tolist()
     [0, 2, 5, 7]
     """
     count = len(values)

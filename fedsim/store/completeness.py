@@ -33,7 +33,7 @@ def rounds_of(run: str, path: Path) -> list[RoundDone]:
     ]
 
 
-def lacking(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) -> list[RoundDone] | None:
+def find_missing_rounds(address: str | Path | URL, run: str, rounds: Sequence[RoundDone]) -> list[RoundDone] | None:
     """Return the rounds for which the store lacks a metric, or None if the store is unavailable now.
 
     If the file is gone or is no longer a fedsim store, all rounds are returned.

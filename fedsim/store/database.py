@@ -17,13 +17,13 @@ import numpy.typing as npt
 from sqlalchemy import URL, Connection, func, select
 
 from fedsim.core.errors import ScenarioError
-from fedsim.metrics.address import file_of, parse, shown
+from fedsim.metrics.address import file_of, hide_password, parse
 from fedsim.metrics.event_json import array_from_bytes
 from fedsim.metrics.events import Event
 from fedsim.store import schema
 from fedsim.store.engines import create_store_engine
 from fedsim.store.rows import apply
-from fedsim.store.senders import claim
+from fedsim.store.senders import claim_runs
 
 BUSY_S = 1.0
 """Seconds that a writer waits for the lock of another writer."""
@@ -108,7 +108,7 @@ class Store:
         self._engine.dispose()
 
     def __str__(self) -> str:
-        return shown(self.url)
+        return hide_password(self.url)
 
     def write(self, events: Sequence[Event], sender: str | None = None) -> None:
         """Write events in order, in one transaction.
@@ -118,7 +118,7 @@ class Store:
         """
         with self.writing() as connection:
             if sender is not None:
-                claim(connection, {event.run for event in events}, sender)
+                claim_runs(connection, {event.run for event in events}, sender)
             apply(connection, events)
 
     def runs(self, among: Sequence[str] | None = None) -> list[RunRow]:

@@ -11,11 +11,11 @@ import numpy.typing as npt
 from sqlalchemy import Row, bindparam, exists, func, literal, select, true
 from sqlalchemy.exc import SQLAlchemyError
 
-from fedsim.metrics.event_json import plain
+from fedsim.metrics.event_json import to_json_types
 from fedsim.metrics.registry import HEADLINES
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.search import Filter, found
+from fedsim.store.search import RunFilter, find_runs
 
 RUNS, METRICS = schema.runs.c, schema.metrics.c
 SHORT = [RUNS[name] for name in ("run", "name", "strategy", "seed", "num_clients", "rounds", "status", "round")]
@@ -29,18 +29,18 @@ Pair = tuple[str, str]
 Series = tuple[npt.NDArray[np.int64], npt.NDArray[np.float64]]
 
 
-def listed(store: Store, which: Filter, limit: int, offset: int) -> tuple[list[dict[str, Any]], int]:
+def list_runs(store: Store, which: RunFilter, limit: int, offset: int) -> tuple[list[dict[str, Any]], int]:
     """Return one page of runs, newest first, and the total number of matching runs."""
-    every = found(store, which)
+    every = find_runs(store, which)
     page = every[offset : offset + limit]
     query = select(*SHORT, *TIMES, RUNS.summary).where(RUNS.run.in_([one.run for one in page]))
     with store.reading() as connection:
-        rows = {row.run: _short(row) for row in connection.execute(query)}
+        rows = {row.run: _summarize_row(row) for row in connection.execute(query)}
     shown = [{**rows[one.run], "group": one.group, "tags": one.tags} for one in page if one.run in rows]
     return shown, len(every)
 
 
-def _short(row: Row[*tuple[Any, ...]]) -> dict[str, Any]:
+def _summarize_row(row: Row[*tuple[Any, ...]]) -> dict[str, Any]:
     found = _replace_non_finite_times(dict(row._mapping))
     summary = json.loads(found.pop("summary"))
     final = summary.get("final") if isinstance(summary, dict) else None
@@ -49,10 +49,10 @@ def _short(row: Row[*tuple[Any, ...]]) -> dict[str, Any]:
 
 def _replace_non_finite_times(row: Mapping[str, Any]) -> dict[str, Any]:
     """Replace non-finite times by None. An old store may hold them, and JSON cannot represent them."""
-    return {**row, **{name: finite(row[name]) for name in ("started", "updated", "ended") if name in row}}
+    return {**row, **{name: finite_or_none(row[name]) for name in ("started", "updated", "ended") if name in row}}
 
 
-def detailed(store: Store, run: str) -> dict[str, Any] | None:
+def read_run_details(store: Store, run: str) -> dict[str, Any] | None:
     """Return all fields of a run, without its metrics, or None if the run does not exist."""
     with store.reading() as connection:
         row = connection.execute(select(schema.runs).where(RUNS.run == run)).one_or_none()
@@ -63,14 +63,14 @@ def detailed(store: Store, run: str) -> dict[str, Any] | None:
     return {"id": found.pop("run"), **found, **parsed, "seed": int(found["seed"])}
 
 
-def standing(store: Store, run: str) -> tuple[str, int, float] | None:
+def read_run_status(store: Store, run: str) -> tuple[str, int, float] | None:
     """Return a run's status, last round and time of last update. This is cheap enough for polling."""
     with store.reading() as connection:
         row = connection.execute(select(RUNS.status, RUNS.round, RUNS.updated).where(RUNS.run == run)).one_or_none()
     return None if row is None else (row[0], row[1], row[2])
 
 
-def changed(store: Store) -> tuple[int, float, int]:
+def read_change_fingerprint(store: Store) -> tuple[int, float, int]:
     """Return a fingerprint that changes whenever a run starts, advances or ends."""
     query = select(func.count(), func.coalesce(func.max(RUNS.updated), 0.0), func.coalesce(func.sum(RUNS.round), 0))
     with store.reading() as connection:
@@ -78,7 +78,7 @@ def changed(store: Store) -> tuple[int, float, int]:
     return int(count), float(updated), int(rounds)
 
 
-def names(store: Store, run: str) -> list[str]:
+def list_metric_names(store: Store, run: str) -> list[str]:
     """Return the names of a run's metrics. The query skips from name to name in the index instead of scanning it."""
     first = select(func.min(METRICS.metric).label("metric")).where(METRICS.run == run)
     hops = first.cte("hops", recursive=True)
@@ -98,7 +98,7 @@ _SERIES = (
 )
 
 
-def series(store: Store, wanted: Mapping[Pair, int], most: int = 10**9) -> dict[Pair, Series]:
+def read_series(store: Store, wanted: Mapping[Pair, int], most: int = 10**9) -> dict[Pair, Series]:
     """Return up to `most` (rounds, values) for each (run, metric) in `wanted`, after the round that it maps to.
 
     Pairs without values are omitted. Rows come from the driver's cursor, because creating Row objects would take longer
@@ -117,15 +117,15 @@ def series(store: Store, wanted: Mapping[Pair, int], most: int = 10**9) -> dict[
 
 def rounds_of(store: Store, run: str, since: int, limit: int) -> list[dict[str, Any]]:
     """Return up to `limit` rounds after `since`, in order, each with its values by metric name."""
-    parts = series(store, {(run, metric): since for metric in names(store, run)}, limit)
+    parts = read_series(store, {(run, metric): since for metric in list_metric_names(store, run)}, limit)
     found: dict[int, dict[str, Any]] = {}
     for (_, metric), (rounds, measured) in parts.items():
         for round, value in zip(rounds.tolist(), measured.tolist(), strict=True):
-            found.setdefault(round, {"round": round})[metric] = plain(value)
+            found.setdefault(round, {"round": round})[metric] = to_json_types(value)
     return [found[round] for round in sorted(found)[:limit]]
 
 
-def latest(store: Store, pairs: Iterable[Pair]) -> dict[Pair, float]:
+def read_latest_values(store: Store, pairs: Iterable[Pair]) -> dict[Pair, float]:
     """Return the last value of each (run, metric). Pairs without values are omitted."""
     query = select(METRICS.value).where(METRICS.run == bindparam("of"), METRICS.metric == bindparam("name"))
     query = query.order_by(METRICS.round.desc()).limit(1)
@@ -138,7 +138,7 @@ def latest(store: Store, pairs: Iterable[Pair]) -> dict[Pair, float]:
     return found
 
 
-def averages(store: Store, run: str, metrics: Sequence[str]) -> dict[str, float]:
+def read_averages(store: Store, run: str, metrics: Sequence[str]) -> dict[str, float]:
     """Return the mean of each metric over all rounds except the first, which includes warm-up time."""
     query = select(METRICS.metric, func.avg(METRICS.value)).where(METRICS.run == run, METRICS.metric.in_(metrics))
     with store.reading() as connection:
@@ -146,7 +146,7 @@ def averages(store: Store, run: str, metrics: Sequence[str]) -> dict[str, float]
     return {metric: float(value) for metric, value in rows if value is not None}
 
 
-def headlines(store: Store, runs: Iterable[str]) -> dict[str, str]:
+def find_headline_metrics(store: Store, runs: Iterable[str]) -> dict[str, str]:
     """Return each run's main metric: the accuracy of its personal models, or else the first of `HEADLINES`."""
     asked, names = list(runs), ("personal_accuracy_mean", *HEADLINES)
     there = [exists().where(METRICS.run == RUNS.run, METRICS.metric == name).correlate(schema.runs) for name in names]
@@ -156,7 +156,7 @@ def headlines(store: Store, runs: Iterable[str]) -> dict[str, str]:
     return {run: name for run, name in found.items() if name is not None}
 
 
-def sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dict[str, list[float | None]]:
+def read_sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dict[str, list[float | None]]:
     """Return `points` values for each run in `chosen`, which maps a run to a metric.
 
     The rounds are evenly spaced and include the last round. Each value is the latest one at or before its round, which
@@ -173,10 +173,10 @@ def sparklines(store: Store, chosen: Mapping[str, str], points: int) -> dict[str
         query = query.where(RUNS.run.in_([run for run, name in chosen.items() if name == metric]))
         with store.reading() as connection:
             for run, number in connection.execute(query.order_by(RUNS.run, place.c.place)):
-                found[run].append(finite(number))
+                found[run].append(finite_or_none(number))
     return found
 
 
-def finite(value: float | None) -> float | None:
+def finite_or_none(value: float | None) -> float | None:
     """Return `value`, or None if it is not finite and so cannot be drawn."""
     return None if value is None or value - value != 0 else value  # true for NaN and both infinities

@@ -11,7 +11,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Table, bindparam, case, delete, update
 
-from fedsim.metrics.event_json import array_bytes, plain
+from fedsim.metrics.event_json import array_bytes, to_json_types
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
 from fedsim.store import schema
 
@@ -22,7 +22,7 @@ MOST_CELLS = 999
 
 
 @dataclass
-class _Batch:
+class _PendingRows:
     """Pending rows by primary key. A later row replaces an earlier row with the same key."""
 
     metrics: dict[tuple[str, str, int], Row] = field(default_factory=dict)
@@ -48,13 +48,13 @@ class _Batch:
 
 def apply(connection: Connection, events: Iterable[Event]) -> None:
     """Write events in order, inside the caller's transaction."""
-    batch = _Batch()
+    batch = _PendingRows()
     for event in events:
         match event:
             case RoundDone() | Evaluated():
                 _measure(batch, event)
             case Notice():
-                row = _notice(event)
+                row = _build_notice_row(event)
                 batch.notices[row[:6]] = row  # the key is every column except text and time
             case RunStarted():
                 batch.write(connection)  # earlier events must be written first
@@ -64,7 +64,7 @@ def apply(connection: Connection, events: Iterable[Event]) -> None:
                 _roll_back(connection, event)
             case RunEnded():
                 batch.write(connection)
-                _end(connection, event)
+                _write_run_end(connection, event)
     batch.write(connection)
 
 
@@ -76,7 +76,7 @@ def upsert(connection: Connection, table: Table, keep: tuple[str, ...] = ()) -> 
 # Cached, because building and compiling a statement takes longer than writing a round.
 @cache
 def _build_upsert(dialect: str, table: Table, keep: tuple[str, ...]) -> Any:
-    statement = schema.inserting(dialect, table)
+    statement = schema.get_insert_statement(dialect, table)
     changed = {c.name: statement.excluded[c.name] for c in table.columns if not c.primary_key and c.name not in keep}
     return statement.on_conflict_do_update(index_elements=list(table.primary_key.columns), set_=changed)
 
@@ -109,16 +109,16 @@ def _build_progress_update() -> Any:
     return statement.values(round=reached, updated=bindparam("time"))
 
 
-def text(value: object, limit: int | None = None) -> str:
+def sanitize_text(value: object, limit: int | None = None) -> str:
     """Return text that every database accepts: no NUL, no lone surrogate, at most `limit` characters."""
     return str(value).encode("utf-8", "replace").decode().replace("\0", "\ufffd")[:limit]
 
 
 def _dump_json(value: Mapping[str, Any]) -> str:
-    return text(json.dumps(plain(value), allow_nan=False))
+    return sanitize_text(json.dumps(to_json_types(value), allow_nan=False))
 
 
-def _measure(batch: _Batch, event: RoundDone | Evaluated) -> None:
+def _measure(batch: _PendingRows, event: RoundDone | Evaluated) -> None:
     run, round = event.run, event.round
     for name, value in event.values.items():
         number = float(value)
@@ -131,9 +131,13 @@ def _measure(batch: _Batch, event: RoundDone | Evaluated) -> None:
     batch.progress[run] = (max(reached, done), max(time, event.wall_time))
 
 
-def _notice(event: Notice) -> Row:
-    kind, client, host = text(event.kind, 64), -1 if event.client is None else event.client, text(event.host or "", 200)
-    return event.run, event.round, kind, client, host, event.attempt, text(event.text), event.wall_time
+def _build_notice_row(event: Notice) -> Row:
+    kind, client, host = (
+        sanitize_text(event.kind, 64),
+        -1 if event.client is None else event.client,
+        sanitize_text(event.host or "", 200),
+    )
+    return event.run, event.round, kind, client, host, event.attempt, sanitize_text(event.text), event.wall_time
 
 
 def _start(connection: Connection, event: RunStarted) -> None:
@@ -142,16 +146,16 @@ def _start(connection: Connection, event: RunStarted) -> None:
         upsert(connection, schema.runs, keep=("started", "round")),
         {
             "run": event.run,
-            "name": text(event.name),
-            "strategy": text(event.strategy),
+            "name": sanitize_text(event.name),
+            "strategy": sanitize_text(event.strategy),
             "seed": str(event.seed),
             "num_clients": event.num_clients,
             "rounds": event.rounds,
-            "scenario": text(event.scenario),
-            "scenario_hash": text(event.scenario_hash),
-            "schedule_hash": text(event.schedule_hash),
+            "scenario": sanitize_text(event.scenario),
+            "scenario_hash": sanitize_text(event.scenario_hash),
+            "schedule_hash": sanitize_text(event.schedule_hash),
             "versions": _dump_json(event.versions),
-            "folder": text(event.folder),
+            "folder": sanitize_text(event.folder),
             "status": "running",
             "round": 0,
             "started": event.wall_time,
@@ -173,12 +177,12 @@ def _roll_back(connection: Connection, event: RolledBack) -> None:
     connection.execute(update(runs).where(runs.c.run == event.run).values(round=reached, updated=event.wall_time))
 
 
-def _end(connection: Connection, event: RunEnded) -> None:
+def _write_run_end(connection: Connection, event: RunEnded) -> None:
     connection.execute(
         update(schema.runs)
         .where(schema.runs.c.run == event.run)
         .values(
-            status=text(event.status, 20),
+            status=sanitize_text(event.status, 20),
             summary=_dump_json(event.summary),
             updated=event.wall_time,
             ended=event.wall_time,

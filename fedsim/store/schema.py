@@ -138,7 +138,7 @@ def check(connection: Connection) -> None:
         raise StoreError(f"this store has schema version {number}, this fedsim reads version {VERSION}; update fedsim")
 
 
-def inserting(dialect: str, table: Table) -> Any:
+def get_insert_statement(dialect: str, table: Table) -> Any:
     """Return the dialect's own INSERT statement, which supports ON CONFLICT."""
     if dialect == "postgresql":  # imported here because each dialect is slow to import
         from sqlalchemy.dialects import postgresql

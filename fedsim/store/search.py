@@ -22,7 +22,7 @@ ARCHIVED = "archived"
 
 
 @dataclass(frozen=True)
-class Filter:
+class RunFilter:
     """Conditions on runs. A field that is None sets no condition.
 
     A run must contain all words of `text` and belong to the same study as the run `beside`. The other fields must match
@@ -37,7 +37,7 @@ class Filter:
     beside: str | None = None
 
 
-class Found(NamedTuple):
+class FoundRun(NamedTuple):
     """A search result. `tags` maps each tag to its note; `home` is the folder of the store's file."""
 
     run: str
@@ -48,7 +48,7 @@ class Found(NamedTuple):
     @property
     def group(self) -> str:
         """The name of the run's study, or an empty string for a single run."""
-        return os.path.basename(_study(self.folder, self.home))
+        return os.path.basename(_get_study_folder(self.folder, self.home))
 
     @property
     def tagged(self) -> str:
@@ -56,7 +56,7 @@ class Found(NamedTuple):
         return ", ".join(f"{tag} ({note})" if note else tag for tag, note in self.tags.items())
 
 
-def found(store: Store, which: Filter) -> list[Found]:
+def find_runs(store: Store, which: RunFilter) -> list[FoundRun]:
     """Return the runs that match a filter, newest first.
 
     The text search ignores case and covers id, name, strategy, seed, status, folder, group, tags and notes.
@@ -68,15 +68,19 @@ def found(store: Store, which: Filter) -> list[Found]:
         rows = connection.execute(query).cursor.fetchall()  # much faster than Row objects for thousands of runs
         together = connection.execute(select(RUNS.folder).where(RUNS.run == which.beside)).scalar() or ""
     tags, home, words = tags_of(store), _find_store_folder(store), (which.text or "").casefold().split()
-    place = _study(together, home)
+    place = _get_study_folder(together, home)
     kept = []
     for row in rows:
         own = tags.get(row[0], {})
         if (which.tag is not None and which.tag not in own) or (which.tag != ARCHIVED and ARCHIVED in own):
             continue
-        if which.beside is not None and row[0] != which.beside and (not place or _study(row[5], home) != place):
+        if (
+            which.beside is not None
+            and row[0] != which.beside
+            and (not place or _get_study_folder(row[5], home) != place)
+        ):
             continue
-        one = Found(row[0], row[5], home, own)
+        one = FoundRun(row[0], row[5], home, own)
         if words:
             text = "\n".join((*row, one.group, one.tagged)).casefold()
             if not all(word in text for word in words):
@@ -91,17 +95,21 @@ def _find_store_folder(store: Store) -> str:
     return "" if file is None else str(file.absolute().parent)
 
 
-def _study(folder: str, home: str) -> str:
+def _get_study_folder(folder: str, home: str) -> str:
     """Return the folder of the comparison or sweep that a run belongs to, or an empty string for a single run.
 
     A single run is next to its store or in the default folder `runs`. In older stores, a run's folder may be relative
     to the working directory of that run.
 
-    >>> _study("/runs/digits/fedavg-1", "/runs"), _study("/runs/digits", "/runs"), _study("", "/runs")
-    ('/runs/digits', '', '')
-    >>> _study("runs/digits/fedavg-1", "/here/runs"), _study("runs/digits", "/here/runs")
+    >>> _get_study_folder("/runs/digits/fedavg-1", "/runs")
+    '/runs/digits'
+    >>> _get_study_folder("/runs/digits", "/runs")
+    ''
+    >>> _get_study_folder("", "/runs")
+    ''
+    >>> _get_study_folder("runs/digits/fedavg-1", "/here/runs"), _get_study_folder("runs/digits", "/here/runs")
     ('runs/digits', '')
-    >>> _study("/here/runs/digits/fedavg-1", "/here/db"), _study("/here/runs/digits", "/here/db")
+    >>> _get_study_folder("/here/runs/digits/fedavg-1", "/here/db"), _get_study_folder("/here/runs/digits", "/here/db")
     ('/here/runs/digits', '')
     """
     parent = os.path.dirname(folder)

@@ -17,16 +17,16 @@ class CustomRunError(Exception):
     """The run was started by another sender. The message names the run."""
 
 
-def named(token: str | None) -> str:
+def hash_token(token: str | None) -> str:
     """Return an identifier for a token. The token cannot be recovered from it.
 
-    >>> named("a"), named(None)
+    >>> hash_token("a"), hash_token(None)
     ('ca978112ca1bbdca', '')
     """
     return NOBODY if token is None else sha256(token.encode("utf-8", "surrogatepass")).hexdigest()[:16]
 
 
-def claim(connection: Connection, wanted: Collection[str], sender: str) -> None:
+def claim_runs(connection: Connection, wanted: Collection[str], sender: str) -> None:
     """Record `sender` as the owner of the new runs in `wanted`, inside the caller's transaction.
 
     Raises CustomRunError if one of the runs belongs to another sender.
@@ -36,7 +36,7 @@ def claim(connection: Connection, wanted: Collection[str], sender: str) -> None:
     fresh = sorted(set(wanted) - known)
     if sender != NOBODY and fresh:
         rows = [{"run": run, "sender": sender} for run in fresh]
-        connection.execute(schema.inserting(connection.dialect.name, table).on_conflict_do_nothing(), rows)
+        connection.execute(schema.get_insert_statement(connection.dialect.name, table).on_conflict_do_nothing(), rows)
     found = connection.execute(select(table).where(table.c.run.in_(wanted))).mappings()
     owners = {row["run"]: row["sender"] for row in found}
     for run in sorted(wanted):

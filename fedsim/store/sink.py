@@ -11,10 +11,10 @@ from pathlib import Path
 
 from sqlalchemy import URL
 
-from fedsim.metrics.address import file_of, parse, shown
+from fedsim.metrics.address import file_of, hide_password, parse
 from fedsim.metrics.events import Event, RunStarted
 from fedsim.metrics.sinks.base import Sink
-from fedsim.metrics.sinks.spooled import Spooled
+from fedsim.metrics.sinks.spooled import SpoolingSink
 from fedsim.metrics.sinks.tracking import check_before_training
 from fedsim.metrics.spool import Spool
 from fedsim.store.database import Store
@@ -26,7 +26,7 @@ EACH_S, LATEST_S = 0.05, 2.0
 """Events are batched for EACH_S seconds per active run of this process, up to LATEST_S, to save transactions."""
 
 
-class Database(Spooled):
+class DatabaseSink(SpoolingSink):
     """Writes events to the store at `address`, or to the spool while the store is unavailable.
 
     The constructor raises ScenarioError for an invalid address or a missing database driver. A store that is
@@ -36,9 +36,9 @@ class Database(Spooled):
     def __init__(self, address: str | Path, spool: str | Path, *, busy_s: float = 1.0) -> None:
         url = parse(address)
         check_before_training(lambda: check_setup(url), Path(spool).parent)
-        super().__init__(spool, shown(url))
-        self._name = f"the store {shown(url)}"
-        self._shared = _shared(url, busy_s)
+        super().__init__(spool, hide_password(url))
+        self._name = f"the store {hide_password(url)}"
+        self._shared = _get_shared_connection(url, busy_s)
         self._runs: set[str] = set()
 
     def write(self, events: Sequence[Event]) -> None:
@@ -58,10 +58,10 @@ class Database(Spooled):
     def __str__(self) -> str:
         return self._name
 
-    def _take(self, events: Sequence[Event]) -> None:
+    def _deliver_events(self, events: Sequence[Event]) -> None:
         with self._shared.turn:
             try:
-                store, new = self._shared.opened()
+                store, new = self._shared.open_store()
                 if new:
                     file = file_of(store.url)
                     self._deliver_others(store.write, None if file is None else file.absolute().parent)
@@ -76,7 +76,7 @@ class Database(Spooled):
                 self._shared.close()
 
 
-class _Shared:
+class _SharedConnection:
     """The connection that all runs of this process share. `turn` is its lock; `starts` holds the active runs."""
 
     def __init__(self, url: URL, busy_s: float) -> None:
@@ -86,18 +86,18 @@ class _Shared:
         self._store: Store | None = None
         self._identity: tuple[int, ...] | None = None
 
-    def opened(self) -> tuple[Store, bool]:
+    def open_store(self) -> tuple[Store, bool]:
         """Return the store, and whether this call opened it.
 
         A store whose file was replaced is reopened, and the active runs are registered in it again.
         """
-        if self._store is not None and _identity(self._url) != self._identity:
-            log.warning("the store %s was removed or replaced during the run; reopening it", shown(self._url))
+        if self._store is not None and _read_file_identity(self._url) != self._identity:
+            log.warning("the store %s was removed or replaced during the run; reopening it", hide_password(self._url))
             self.close()
         if self._store is not None:
             return self._store, False
         self._store = Store(self._url, busy_s=self._busy_s)
-        self._identity = _identity(self._url)
+        self._identity = _read_file_identity(self._url)
         if self.starts:
             self._store.write(list(self.starts.values()))
         return self._store, True
@@ -110,15 +110,15 @@ class _Shared:
 
 
 @cache
-def _shared(url: URL, busy_s: float) -> _Shared:
-    return _Shared(url, busy_s)
+def _get_shared_connection(url: URL, busy_s: float) -> _SharedConnection:
+    return _SharedConnection(url, busy_s)
 
 
-class Later(Sink):
+class SpoolOnlySink(Sink):
     """Writes all events to the spool, for a run whose folder is moved to the machine that has the store."""
 
     def __init__(self, address: str | Path, spool: str | Path) -> None:
-        self._spool = Spool(spool, shown(parse(address)))
+        self._spool = Spool(spool, hide_password(parse(address)))
 
     def write(self, events: Sequence[Event]) -> None:
         """Append events to the spool and sync it to disk."""
@@ -129,7 +129,7 @@ class Later(Sink):
         self._spool.close()
 
 
-def deliver(spool: str | Path, store: Store | str | Path) -> int:
+def deliver_spool(spool: str | Path, store: Store | str | Path) -> int:
     """Write the events of a spool file to a store, remove the file, and return the number of events.
 
     Raises BlockingIOError if the run that owns the spool is still running. Errors of the store are passed on.
@@ -149,14 +149,14 @@ def deliver(spool: str | Path, store: Store | str | Path) -> int:
 def deliver_home(spool: str | Path) -> None:
     """Deliver a spool to the SQLite file that it names. On any error the spool is kept."""
     try:
-        meant = parse(Spool(spool).intended())
+        meant = parse(Spool(spool).read_target_address())
         if file_of(meant) is not None:
-            deliver(spool, str(file_of(meant)))
+            deliver_spool(spool, str(file_of(meant)))
     except Exception as error:  # for example, a running process has the spool open
         log.debug("%s: %s", spool, error)
 
 
-def _identity(url: URL) -> tuple[int, ...] | None:
+def _read_file_identity(url: URL) -> tuple[int, ...] | None:
     """Return numbers that change when the store's file or its write-ahead log is replaced; None if the file is gone."""
     file = file_of(url)
     if file is None:

@@ -10,15 +10,15 @@ from sqlalchemy import delete, select
 from fedsim.core.errors import ScenarioError
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.rows import text, upsert
+from fedsim.store.rows import sanitize_text, upsert
 
 LONGEST = 100
 
 
-def checked(word: str) -> str:
+def check_tag(word: str) -> str:
     """Return `word` if it is a valid tag: one printable word that is not too long. Otherwise raise ScenarioError.
 
-    >>> checked("best")
+    >>> check_tag("best")
     'best'
     """
     if not word or len(word) > LONGEST or not word.isprintable() or any(letter.isspace() for letter in word):
@@ -28,7 +28,9 @@ def checked(word: str) -> str:
 
 def add(store: Store, runs: Iterable[str], word: str, note: str | None = None) -> None:
     """Add a tag to runs. `note` replaces the tag's note; None keeps the existing note."""
-    rows = [{"run": run, "tag": checked(word), "note": text(note or ""), "time": time.time()} for run in runs]
+    rows = [
+        {"run": run, "tag": check_tag(word), "note": sanitize_text(note or ""), "time": time.time()} for run in runs
+    ]
     with store.writing() as connection:
         connection.execute(upsert(connection, schema.tags, keep=("note",) if note is None else ()), rows)
 
@@ -51,7 +53,7 @@ def tags_of(store: Store) -> dict[str, dict[str, str]]:
     return found
 
 
-def forget(store: Store, runs: Collection[str]) -> None:
+def delete_run_rows(store: Store, runs: Collection[str]) -> None:
     """Delete all rows of these runs, in one transaction."""
     with store.writing() as connection:
         for table in (schema.metrics, schema.blobs, schema.notices, schema.senders, schema.tags, schema.runs):

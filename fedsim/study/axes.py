@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.phase.cells import Axis
+from fedsim.analysis.phase.cells import PhaseAxis
 from fedsim.core import ScenarioError
 from fedsim.scenario import Scenario, as_plain, override, plain_text
-from fedsim.scenario.messages import did_you_mean, show
+from fedsim.scenario.messages import did_you_mean, format_value
 
 AXIS_SECTIONS = (
     "data", "model", "task", "client", "participation", "devices", "faults", "uplink", "memory", "on_client_error",
@@ -35,14 +35,14 @@ def parse_grid(text: str) -> tuple[int, int]:
     """
     parts = text.lower().split("x")
     if len(parts) != 2 or not all(part.strip().isascii() and part.strip().isdigit() for part in parts):
-        raise ScenarioError(f"--grid: write it as COLUMNSxROWS, for instance 8x8; got {show(text)}")
+        raise ScenarioError(f"--grid: write it as COLUMNSxROWS, for instance 8x8; got {format_value(text)}")
     columns, rows = map(int, parts)
     if not 2 <= min(columns, rows) <= max(columns, rows) <= MAX_VALUES:
         raise ScenarioError(f"--grid: columns and rows must each be from 2 to {MAX_VALUES}, got {text}")
     return columns, rows
 
 
-def parse_axis(option: str, text: str, count: int) -> Axis:
+def parse_axis(option: str, text: str, count: int) -> PhaseAxis:
     """Parse `--x` or `--y`: a list KEY=a,b,c, or a range KEY=a..b with an optional `:log` or `:linear`.
 
     >>> parse_axis("--x", "data.partition.alpha=0.1..10", 3)
@@ -52,7 +52,7 @@ def parse_axis(option: str, text: str, count: int) -> Axis:
     """
     key, equals, given = (part.strip() for part in text.partition("="))
     if not equals or not key or not given:
-        raise ScenarioError(f"{option}: write KEY=a..b or KEY=a,b,c, for instance {EXAMPLE}; got {show(text)}")
+        raise ScenarioError(f"{option}: write KEY=a..b or KEY=a,b,c, for instance {EXAMPLE}; got {format_value(text)}")
     if ".." in given:
         return _parse_range(option, key, given, count)
     read = plain_text(f"[{given}]")
@@ -61,7 +61,7 @@ def parse_axis(option: str, text: str, count: int) -> Axis:
     return _build_axis(option, key, read)
 
 
-def axis(option: str, given: str | Mapping[str, Any], count: int) -> Axis:
+def build_axis(option: str, given: str | Mapping[str, Any], count: int) -> PhaseAxis:
     """Build an axis from command-line text or from a mapping {key: values}."""
     if isinstance(given, str):
         return parse_axis(option, given, count)
@@ -71,18 +71,20 @@ def axis(option: str, given: str | Mapping[str, Any], count: int) -> Axis:
     if isinstance(values, str):
         return parse_axis(option, f"{key}={values}", count)
     if not isinstance(values, Iterable):
-        raise ScenarioError(f"{option} {key}: give several values, got {show(values)}")
+        raise ScenarioError(f"{option} {key}: give several values, got {format_value(values)}")
     return _build_axis(option, key, [as_plain(value, key) for value in values])
 
 
-def _parse_range(option: str, key: str, text: str, count: int) -> Axis:
+def _parse_range(option: str, key: str, text: str, count: int) -> PhaseAxis:
     """Return an axis of `count` values in a range, rounded to three significant digits."""
     found = re.fullmatch(r"(.+?)\.\.(.+?)(?::(log|linear))?", text)
     ends = [plain_text(part) for part in found.groups()[:2]] if found else []
     numbers = [end for end in ends if isinstance(end, int | float) and not isinstance(end, bool) and isfinite(end)]
     if found is None or len(numbers) < 2:
         forms = "a..b, a..b:log or a..b:linear"
-        raise ScenarioError(f"{option} {key}: write a range as {forms}, where a and b are numbers; got {show(text)}")
+        raise ScenarioError(
+            f"{option} {key}: write a range as {forms}, where a and b are numbers; got {format_value(text)}"
+        )
     first, last = numbers
     if first == last:
         raise ScenarioError(f"{option} {key}: the two ends of a range must differ, got {text}")
@@ -99,12 +101,12 @@ def _parse_range(option: str, key: str, text: str, count: int) -> Axis:
     return _build_axis(option, key, fine, ratio)
 
 
-def refine_axis(axis: Axis, scenario: Scenario) -> Axis:
+def refine_axis(axis: PhaseAxis, scenario: Scenario) -> PhaseAxis:
     """Use fractional values if the axis's key accepts them, even if the range was written with integers."""
     between = next((value for value in axis.finer if not value.is_integer()), None)
     if between is None or not accepts_value(scenario, axis.key, between):
         return axis
-    return Axis(axis.key, axis.finer, axis.ratio)
+    return PhaseAxis(axis.key, axis.finer, axis.ratio)
 
 
 def accepts_value(scenario: Scenario, key: str, value: float) -> bool:
@@ -116,16 +118,16 @@ def accepts_value(scenario: Scenario, key: str, value: float) -> bool:
     return True
 
 
-def _build_axis(option: str, key: str, values: list[Any], ratio: bool = False) -> Axis:
+def _build_axis(option: str, key: str, values: list[Any], ratio: bool = False) -> PhaseAxis:
     section = key.partition(".")[0]
     if section not in AXIS_SECTIONS:
         raise ScenarioError(
-            f"{option}: {show(key)} cannot be an axis{did_you_mean(section, AXIS_SECTIONS)}; "
+            f"{option}: {format_value(key)} cannot be an axis{did_you_mean(section, AXIS_SECTIONS)}; "
             f"use a key in {', '.join(AXIS_SECTIONS)}"
         )
     if not 2 <= len(values) <= MAX_VALUES:
         raise ScenarioError(f"{option} {key}: give 2 to {MAX_VALUES} values, got {len(values)}")
     twice = next((one for place, one in enumerate(values) if one in values[:place]), None)
     if twice is not None:
-        raise ScenarioError(f"{option} {key}: {show(twice)} is listed twice")
-    return Axis(key, tuple(values), ratio)
+        raise ScenarioError(f"{option} {key}: {format_value(twice)} is listed twice")
+    return PhaseAxis(key, tuple(values), ratio)

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.analysis.outcome import GOOD, RunResult
 from fedsim.core import ClusterLostError, FedsimError, NoCheckpointError, NonFiniteError, ScenarioError
-from fedsim.core.config.accepted import accepted
-from fedsim.core.config.inputs import Input, changes, hold, place_of
+from fedsim.core.config.accepted import accepting_stored_input
+from fedsim.core.config.inputs import HashedInput, describe_input_changes, place_of, require_unchanged
 from fedsim.core.config.plain import plain_value
-from fedsim.core.formats import KEY, Format, NewerFormatError
+from fedsim.core.formats import KEY, NewerFormatError, VersionedFormat
 from fedsim.engine.round.suspension import Suspendable, run_to_end
-from fedsim.engine.run.folder import LOCK, NOTE_ERRORS, SCENARIO, FrozenWeights, Note, RunFolder, wait_for_writers
+from fedsim.engine.run.folder import LOCK, NOTE_ERRORS, SCENARIO, FolderNote, FrozenWeights, RunFolder, wait_for_writers
 from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import (
@@ -33,18 +33,18 @@ from fedsim.scenario import (
 )
 from fedsim.scenario.corrected import corrected_results
 from fedsim.scenario.identity import known_hashes
-from fedsim.scenario.loading import given
-from fedsim.scenario.plugins import keep, objects, same_objects, unhashed
+from fedsim.scenario.loading import providing_objects
+from fedsim.scenario.plugins import list_python_objects, list_unhashable_objects, record_objects, same_objects
 from fedsim.scenario.sections import Engine, as_serial, requested_device
 from fedsim.study.cluster.connection import kept_open
 from fedsim.study.earlier import NOT_IN_KEY, earlier_study, likeliest_first, stored_runs
-from fedsim.system.files import atomic_write, possible, remove_temporaries, reporting_disk_errors
+from fedsim.system.files import atomic_write, check_path, remove_temporaries, reporting_disk_errors
 
 if TYPE_CHECKING:
     from fedsim.backends.ray.session import RaySession
     from fedsim.core import ClientData
     from fedsim.engine.run.run import Run
-    from fedsim.system.signals import Signals
+    from fedsim.system.signals import StopSignals
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ STORE = "fedsim.db"
 RESULTS = ("comparison.json", "sweep.csv", "phase.csv", STORE, "tuning")
 """The files and folders that a study writes next to its run folders."""
 STUDY_NOTE = ".study.json"
-STUDY_FORMAT = Format("study")
+STUDY_FORMAT = VersionedFormat("study")
 CRASHED = 1
 """The exit code of a run whose process died or that hit an internal error."""
 GRACE_S = 30.0
@@ -60,7 +60,7 @@ GRACE_S = 30.0
 
 
 @dataclass(frozen=True)
-class Planned:
+class PlannedRun:
     """One run of a study before it starts: its label, its scenario, and the hashes of its input files.
 
     A study runs many runs at once, so each trains in the study's worker process if the scenario allows it:
@@ -73,7 +73,7 @@ class Planned:
 
     words: str
     scenario: Scenario
-    inputs: tuple[Input, ...]
+    inputs: tuple[HashedInput, ...]
     cluster: str | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
@@ -88,7 +88,7 @@ class Planned:
         object.__setattr__(self, "scenario", replace(self.scenario, engine=engine))
 
     @classmethod
-    def of(cls, words: str, scenario: Scenario) -> Planned:
+    def from_scenario(cls, words: str, scenario: Scenario) -> PlannedRun:
         """Plan a run and hash its input files, so that later changes to them are detected."""
         return cls(words, scenario, read_inputs(scenario))
 
@@ -109,7 +109,7 @@ def local_device(engine: Engine) -> str:
         return device
     from fedsim.clients import gpu  # This loads PyTorch, which a process that only dispatches runs does not need.
 
-    return "cuda" if gpu.visible() else "cpu"
+    return "cuda" if gpu.list_visible_gpus() else "cpu"
 
 
 @dataclass(frozen=True)
@@ -127,13 +127,13 @@ class RunJob:
 
     scenario: Scenario
     folder: Path
-    inputs: tuple[Input, ...] = ()
+    inputs: tuple[HashedInput, ...] = ()
     anew: bool = False
     cluster: str | None = None
     bound_for: Path | None = None
 
     @classmethod
-    def of(cls, planned: Planned, folder: Path, *, anew: bool) -> RunJob:
+    def from_planned_run(cls, planned: PlannedRun, folder: Path, *, anew: bool) -> RunJob:
         """Return the job that executes a planned run in `folder`."""
         return cls(planned.scenario, folder, planned.inputs, anew, planned.cluster)
 
@@ -151,13 +151,13 @@ def summary_in(folder: Path) -> dict[str, Any]:
         return {}
 
 
-def run_key(scenario: Scenario, inputs: Sequence[Input] = ()) -> str:
+def run_key(scenario: Scenario, inputs: Sequence[HashedInput] = ()) -> str:
     """Return the short hash that ends the name of a run's folder. A new key at its default does not change it."""
     settings = plain_value(scenario, later=False)
     return mapping_key({key: value for key, value in settings.items() if value is not None}, inputs)
 
 
-def mapping_key(mapping: Mapping[str, Any], inputs: Sequence[Input] = ()) -> str:
+def mapping_key(mapping: Mapping[str, Any], inputs: Sequence[HashedInput] = ()) -> str:
     """Return a short hash of a scenario's sections, apart from its name and the destination of its metrics.
 
     >>> mapping_key({"name": "a", "seed": 1}) == mapping_key({"name": "b", "seed": 1})
@@ -169,7 +169,7 @@ def mapping_key(mapping: Mapping[str, Any], inputs: Sequence[Input] = ()) -> str
 
 
 def study_folder(
-    out: str | Path | None, prefix: str, plan: Sequence[Planned], *, first: Sequence[Planned] | None = None
+    out: str | Path | None, prefix: str, plan: Sequence[PlannedRun], *, first: Sequence[PlannedRun] | None = None
 ) -> AbstractContextManager[Path]:
     """Lock the folder of a study, as `batch_folder` does. The default is `runs/<prefix>-<hash of the plan>`.
 
@@ -184,7 +184,7 @@ def study_folder(
     return batch_folder(out, name)
 
 
-def run_folders(parent: Path, plan: Sequence[Planned]) -> list[Path]:
+def run_folders(parent: Path, plan: Sequence[PlannedRun]) -> list[Path]:
     """Return the folder of each run: its label and its key, so that a changed run goes to another folder.
 
     A run that an earlier release stored under another key keeps its folder.
@@ -207,7 +207,7 @@ def run_folders(parent: Path, plan: Sequence[Planned]) -> list[Path]:
     return found
 
 
-def recognised(folder: Path, planned: Planned) -> RunResult | None:
+def find_finished_run(folder: Path, planned: PlannedRun) -> RunResult | None:
     """Return the result of a planned run if it has already finished in `folder`, and None otherwise.
 
     Raises
@@ -217,7 +217,7 @@ def recognised(folder: Path, planned: Planned) -> RunResult | None:
     """
     frozen = None
     with suppress(*NOTE_ERRORS):
-        frozen = Note.read(folder).frozen
+        frozen = FolderNote.read(folder).frozen
     if frozen is not None:
         _check_frozen_weights(folder, frozen, planned)
     try:
@@ -234,14 +234,14 @@ def recognised(folder: Path, planned: Planned) -> RunResult | None:
     return None
 
 
-def _check_frozen_weights(folder: Path, before: FrozenWeights, planned: Planned) -> None:
+def _check_frozen_weights(folder: Path, before: FrozenWeights, planned: PlannedRun) -> None:
     """Build the model of a planned run, and compare its frozen weights with those of the stored run."""
     # Imported here, because a study of other models does not load torch in this process.
     from fedsim.engine.experiment import build
     from fedsim.engine.run.frozen_weights import check_frozen_weights
 
     try:
-        with accepted():
+        with accepting_stored_input():
             experiment = build(planned.scenario, None, planned.inputs)
     except FedsimError as error:  # The files may exist only on the cluster.
         log.warning("%s: cannot check whether the model's frozen weights have changed: %s", folder, error)
@@ -250,13 +250,15 @@ def _check_frozen_weights(folder: Path, before: FrozenWeights, planned: Planned)
         log.warning("%s: %s", folder, line)
 
 
-def rerun_reasons(parent: Path, plan: Sequence[Planned]) -> list[str]:
+def rerun_reasons(parent: Path, plan: Sequence[PlannedRun]) -> list[str]:
     """Return for each run why the latest stored run with the same settings cannot be reused, or an empty string."""
-    if not any(one.inputs or unhashed(one.scenario) or corrected_results(one.scenario, 1) for one in plan):
+    if not any(
+        one.inputs or list_unhashable_objects(one.scenario) or corrected_results(one.scenario, 1) for one in plan
+    ):
         return [""] * len(plan)
     stored = stored_runs(parent)[::-1]
 
-    def previous(planned: Planned) -> Note | None:
+    def previous(planned: PlannedRun) -> FolderNote | None:
         # Release 0.1 hashed no files, and stored other defaults for some of the keys that describe them.
         same = (one for one in stored if one.has_label(planned))
         return next((one.note for one in same if one.note.inputs is None or one.has_settings(planned)), None)
@@ -264,14 +266,16 @@ def rerun_reasons(parent: Path, plan: Sequence[Planned]) -> list[str]:
     return [_rerun_reason(previous(one), one) for one in plan]
 
 
-def _rerun_reason(note: Note | None, planned: Planned) -> str:
+def _rerun_reason(note: FolderNote | None, planned: PlannedRun) -> str:
     if note is None:
         return ""
     if not same_objects(note.run, planned.scenario):
-        return f"{', '.join(unhashed(planned.scenario))}: has no source file, so it may have changed"
+        return f"{', '.join(list_unhashable_objects(planned.scenario))}: has no source file, so it may have changed"
     if note.inputs is None and planned.inputs:
         return f"{', '.join(map(str, planned.inputs))}: not hashed in the earlier run, so it may have changed"
-    return "; ".join([*changes(note.inputs or (), planned.inputs), *note.corrected_results(planned.scenario)])
+    return "; ".join(
+        [*describe_input_changes(note.inputs or (), planned.inputs), *note.corrected_results(planned.scenario)]
+    )
 
 
 @contextmanager
@@ -283,7 +287,7 @@ def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
     ScenarioError : the path is a file, a single run's folder, or a folder with unrelated contents.
     LockedError : another process is running a study there.
     """
-    path = Path("runs") / default if out is None else possible(place_of(out), "--out")
+    path = Path("runs") / default if out is None else check_path(place_of(out), "--out")
     if path.exists() and not path.is_dir():
         raise ScenarioError(f"--out {path}: is a file, not a folder")
     if path.is_dir():
@@ -300,7 +304,7 @@ def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
     held = RunFolder(path)
     try:
         wait_for_writers(path.glob(f"*/{LOCK}"), GRACE_S)  # workers of a study that was just killed may still save
-        tidy(path)
+        clean_up_study(path)
         atomic_write(path / STUDY_NOTE, json.dumps({KEY: STUDY_FORMAT.version}).encode())
         with kept_open():
             yield path
@@ -308,7 +312,7 @@ def batch_folder(out: str | Path | None, default: str) -> Iterator[Path]:
         held.release()
 
 
-def tidy(path: Path) -> None:
+def clean_up_study(path: Path) -> None:
     """Remove a killed study's temporary files, and flush its runs' spooled events to the database."""
     remove_temporaries(path)
     for spool in path.glob(f"*/{SPOOL}"):
@@ -318,53 +322,53 @@ def tidy(path: Path) -> None:
         deliver_home(spool)
 
 
-class Batch:
+class SequentialRunner:
     """Run scenarios one after another. Use as a context manager.
 
     All runs share one Ray session, which opens on first use. The last run's data is cached, so that consecutive runs
     with the same seed load it only once.
     """
 
-    def __init__(self, signals: Signals, max_hosts: int = 1) -> None:
+    def __init__(self, signals: StopSignals, max_hosts: int = 1) -> None:
         self._signals = signals
         self._max_hosts = max_hosts
         self._stack = ExitStack()
         self._session: tuple[str, RaySession] | None = None
         self._data: tuple[Any, ClientData] | None = None
 
-    def __enter__(self) -> Batch:
+    def __enter__(self) -> SequentialRunner:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._close_session()
 
-    def data(self, scenario: Scenario, inputs: Sequence[Input]) -> ClientData:
+    def load_data(self, scenario: Scenario, inputs: Sequence[HashedInput]) -> ClientData:
         """Return a scenario's data, reusing the previous run's if it is the same."""
         files = [one for one in inputs if one.key[0] == "data"]
         wanted = (scenario.data, scenario.expected_targets, scenario.validation, scenario.seed, scenario.folder, files)
         if self._data is None or self._data[0] != wanted:
             self._data = None  # free the old data first
-            hold(files, since="since this run was planned")
+            require_unchanged(files, since="since this run was planned")
             loaded = scenario.load_data()
-            hold(files)  # check that the files did not change during loading
+            require_unchanged(files)  # check that the files did not change during loading
             self._data = (wanted, loaded)
         return self._data[1]
 
     def run(
-        self, scenario: Scenario, folder: Path, *, anew: bool = False, inputs: Sequence[Input] | None = None
+        self, scenario: Scenario, folder: Path, *, anew: bool = False, inputs: Sequence[HashedInput] | None = None
     ) -> RunResult:
         """Run a scenario in a folder. An interrupted run there is resumed, unless `anew` is set.
 
         A `FedsimError` is reported in the result instead of being raised; only an interrupt propagates. `inputs` are
         the file hashes from planning time. The run fails if a file has changed since.
         """
-        return run_to_end(self.play(scenario, folder, anew=anew, inputs=inputs))
+        return run_to_end(self.run_suspendable(scenario, folder, anew=anew, inputs=inputs))
 
-    def job(self, job: RunJob) -> Suspendable[RunResult]:
+    def run_job(self, job: RunJob) -> Suspendable[RunResult]:
         """Run a job. An internal error becomes a failed result, and its traceback is printed to stderr."""
         try:
             return (
-                yield from self.play(
+                yield from self.run_suspendable(
                     job.scenario, job.folder, anew=job.anew, inputs=job.inputs, bound_for=job.bound_for
                 )
             )
@@ -373,13 +377,13 @@ class Batch:
             why = f"{type(error).__name__}: {error}"
             return RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, why)
 
-    def play(
+    def run_suspendable(
         self,
         scenario: Scenario,
         folder: Path,
         *,
         anew: bool = False,
-        inputs: Sequence[Input] | None = None,
+        inputs: Sequence[HashedInput] | None = None,
         bound_for: Path | None = None,
     ) -> Suspendable[RunResult]:
         """The generator form of `run`. It yields while it waits for each round's replies."""
@@ -397,18 +401,23 @@ class Batch:
         return RunResult(folder, run.status, run.summary, code, error_text)
 
     def _run(
-        self, scenario: Scenario, folder: Path, anew: bool, inputs: Sequence[Input], bound_for: Path | None
+        self, scenario: Scenario, folder: Path, anew: bool, inputs: Sequence[HashedInput], bound_for: Path | None
     ) -> Suspendable[Run]:
         from fedsim.engine.run.run import Run, open_existing_run, open_new_run
 
-        data = self.data(scenario, inputs)
-        common: Any = {"signals": self._signals, "data": data, "ray": self._ray(scenario), "bound_for": bound_for}
+        data = self.load_data(scenario, inputs)
+        common: Any = {
+            "signals": self._signals,
+            "data": data,
+            "ray": self._get_ray_session(scenario),
+            "bound_for": bound_for,
+        }
         there = (folder / SCENARIO).exists()
         if there and not anew and _used_same_objects(folder, scenario):
             try:
                 with ExitStack() as stack:
                     # Python objects are resolved only while the scenario is being read.
-                    with given(objects(scenario)):
+                    with providing_objects(list_python_objects(scenario)):
                         found = stack.enter_context(open_existing_run(folder, **common))
                     if isinstance(found, Run):
                         return found
@@ -421,18 +430,18 @@ class Batch:
         if folder.is_dir() and not there and [item.name for item in folder.iterdir()] == [LOCK]:
             (folder / LOCK).unlink()  # the run was killed right after it took the lock
         with open_new_run(scenario, out=folder, overwrite=there, inputs=inputs, **common) as session:
-            keep(session.run_id, scenario)
+            record_objects(session.run_id, scenario)
             return Run.of(session, (yield from session.run_suspendable()))
 
-    def _ray(self, scenario: Scenario) -> RaySession | None:
+    def _get_ray_session(self, scenario: Scenario) -> RaySession | None:
         engine = scenario.engine
         if not isinstance(engine, Ray):
             return None
         if self._session is None or self._session[0] != engine.address:
-            from fedsim.backends.ray.session import session
+            from fedsim.backends.ray.session import open_ray_session
 
             self._close_session()  # a process has one session at a time
-            opened = self._stack.enter_context(session(engine.address, self._max_hosts))
+            opened = self._stack.enter_context(open_ray_session(engine.address, self._max_hosts))
             self._session = (engine.address, opened)
         return self._session[1]
 
@@ -444,7 +453,7 @@ class Batch:
 def _used_same_objects(folder: Path, scenario: Scenario) -> bool:
     """Return whether the run in a folder has a readable record and used the same Python objects as `scenario`."""
     try:
-        return same_objects(Note.read(folder).run, scenario)
+        return same_objects(FolderNote.read(folder).run, scenario)
     except NOTE_ERRORS:
         return False
 

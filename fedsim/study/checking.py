@@ -20,9 +20,9 @@ from fedsim.compression import EXTENSION_POINT as CODECS
 from fedsim.compression import Codec
 from fedsim.compression import catalogue as codecs
 from fedsim.conformance import CLAIMED, CODEC_LAWS, LAWS, PROCESS_LAWS, WORK_LAWS, Verdict
-from fedsim.conformance.flower import FLOWER_LAWS, quiet
+from fedsim.conformance.flower import FLOWER_LAWS, silenced_flower_log
 from fedsim.conformance.play import not_applicable
-from fedsim.conformance.work import Bench, Done
+from fedsim.conformance.work import TrainingFixture, TrainingResult
 from fedsim.core import FedsimError, Rule, ScenarioError
 from fedsim.core.client_work import OwnWork
 from fedsim.core.client_work import catalogue as works
@@ -30,7 +30,7 @@ from fedsim.participation.plugin import EXTENSION_POINT as PROCESSES
 from fedsim.plugins.client_work import EXTENSION_POINT as WORK
 from fedsim.plugins.errors import InvalidPluginError, format_error
 from fedsim.plugins.extension_point import ExtensionPoint
-from fedsim.plugins.reference import PluginRef, find
+from fedsim.plugins.reference import PluginRef, resolve_reference
 from fedsim.scenario import Scenario, from_dict, plain_text
 from fedsim.scenario.messages import did_you_mean
 from fedsim.strategies import corrections
@@ -68,7 +68,7 @@ LEARNT: dict[str, Any] = {
 
 
 @dataclass(frozen=True)
-class Row:
+class CheckOutcome:
     """One check: its name, its property, the outcome (`holds`, `fails` or `does not apply`) and what was observed."""
 
     law: str
@@ -78,12 +78,12 @@ class Row:
 
 
 @dataclass(frozen=True)
-class Checked:
+class CheckReport:
     """The result of `fedsim check`: the component, its kind, and one row per check."""
 
     what: str
     kind: str
-    rows: tuple[Row, ...]
+    rows: tuple[CheckOutcome, ...]
 
     @property
     def failed(self) -> tuple[str, ...]:
@@ -95,7 +95,7 @@ class Checked:
         return json.dumps(asdict(self) | {"failed": self.failed}, indent=2)
 
 
-def check(text: str, folder: str | None = None) -> Checked:
+def check(text: str, folder: str | None = None) -> CheckReport:
     """Check a component, such as `./rule.py:Fading:fade=0.05` or `fedstale:beta=0.3`. Paths are relative to `folder`.
 
     Raises
@@ -109,7 +109,7 @@ def check(text: str, folder: str | None = None) -> Checked:
     ((name, written),) = found
     options = {key: plain_text(value) for key, value in written.items()}
     kind, subject, laws = _resolve_component(name, options, folder)
-    return Checked(text, kind, tuple(_run_checks(laws, subject)))
+    return CheckReport(text, kind, tuple(_run_checks(laws, subject)))
 
 
 def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tuple[str, Any, Sequence[Law]]:
@@ -134,7 +134,7 @@ def _resolve_component(name: str, options: Mapping[str, Any], folder: str) -> tu
     if isinstance(rule, Stock):
         from fedsim.strategies.flower import shipped
 
-        return "Flower strategy", partial(shipped.make, rule), FLOWER_LAWS
+        return "Flower strategy", partial(shipped.build_strategy, rule), FLOWER_LAWS
     if not isinstance(rule, Rule):
         what = "has no server model" if rule.rule is None else "has several server models"
         raise ScenarioError(f"{name}: {what}; only strategies with exactly one server model can be checked")
@@ -150,19 +150,19 @@ def _find_extension_point(name: str, folder: str) -> ExtensionPoint | PluginRef:
     known |= {
         word: extension_point
         for extension_point in (PROCESSES, WORK, CODECS, RULES)
-        for word in extension_point.words()
+        for word in extension_point.list_installed_names()
     }
     if name in known:
         return known[name]
-    if not RULES.opens(name):
-        from fedsim.strategies.flower.shipped import names
+    if not RULES.is_plugin_name(name):
+        from fedsim.strategies.flower.shipped import list_strategy_names
 
-        if name not in names():
-            hint = did_you_mean(name, [*known, *names()])
+        if name not in list_strategy_names():
+            hint = did_you_mean(name, [*known, *list_strategy_names()])
             raise ScenarioError(f"{name!r} is not a strategy, participation process, codec, local work or plugin{hint}")
         name = f"flwr.serverapp.strategy:{name}"
     try:
-        plugin_ref = find(name, folder, RULES.group)
+        plugin_ref = resolve_reference(name, folder, RULES.group)
     except InvalidPluginError as error:
         raise ScenarioError(f"{name}: {error}") from error
     target = plugin_ref.target
@@ -196,7 +196,7 @@ def _make_flower_factory(plugin_ref: PluginRef, options: Mapping[str, Any]) -> C
     given = {**{key: value for key, value in ALONE.items() if key in names}, **options}
     made = partial(plugin_ref.target, **given)
     try:
-        with quiet():
+        with silenced_flower_log():
             made()
     except Exception as error:
         raise ScenarioError(f"{plugin_ref.text}: {plugin_ref.place}: cannot be made: {format_error(error)}") from error
@@ -223,9 +223,9 @@ def _first_that_fits(block: Mapping[str, Any], folder: str) -> Scenario:
     raise min(refused, key=lambda error: len(error.problems) or 1)
 
 
-def _build_training_fixture(scenario: Scenario) -> Bench:
+def _build_training_fixture(scenario: Scenario) -> TrainingFixture:
     """Return the test fixture for a scenario's custom local training."""
-    from fedsim.clients.custom.kernel import Carried
+    from fedsim.clients.custom.kernel import CustomWorkInputs
     from fedsim.clients.custom.states import decode, encode
     from fedsim.clients.custom.work import ClassWork
     from fedsim.clients.training import Trainer
@@ -239,19 +239,21 @@ def _build_training_fixture(scenario: Scenario) -> Bench:
 
     def opened() -> Any:
         taught = trainer()
-        start = taught.initial()
+        start = taught.create_initial_model()
 
-        def trains(clients: Sequence[int], round: int, kept: Mapping[int, bytes]) -> dict[int, Done]:
+        def trains(clients: Sequence[int], round: int, kept: Mapping[int, bytes]) -> dict[int, TrainingResult]:
             ids, found = np.array(clients, np.int64), {}
-            for lane in taught.lanes(start, ids, round, foreign=Carried(kept)):
+            for lane in taught.train_lanes(start, ids, round, foreign=CustomWorkInputs(kept)):
                 for place, client in enumerate(lane.clients.tolist()):
                     state = None if lane.states is None else lane.states[place]
-                    found[client] = Done(lane.deltas[place].copy(), state)
+                    found[client] = TrainingResult(lane.deltas[place].copy(), state)
             return found
 
         return trains
 
-    return Bench(opened, trainer().layout.size, lambda state: encode(decode(state)), tuple(range(data.num_clients)))
+    return TrainingFixture(
+        opened, trainer().layout.size, lambda state: encode(decode(state)), tuple(range(data.num_clients))
+    )
 
 
 def resumes_identically(scenario: Scenario, _: Rule) -> Verdict:
@@ -279,25 +281,25 @@ def partial_named(law: Callable[[Scenario, Any], Verdict], scenario: Scenario) -
     return bound
 
 
-def said(law: Law) -> tuple[str, str]:
+def describe_check(law: Law) -> tuple[str, str]:
     """Return a check's name and property, from the first line of its docstring.
 
     >>> from fedsim.conformance import bits_repeat
-    >>> said(bits_repeat)
+    >>> describe_check(bits_repeat)
     ('repeatable', 'the same inputs give bitwise identical results')
     """
     name, _, text = (inspect.getdoc(law) or "").partition("\n")[0].partition(": ")
     return name.strip("*"), text.rstrip(".")
 
 
-def _run_checks(laws: Sequence[Law], subject: Any) -> Iterator[Row]:
+def _run_checks(laws: Sequence[Law], subject: Any) -> Iterator[CheckOutcome]:
     """Run the checks and yield one row for each.
 
     An exception fails the first check in which it occurs. Later checks with the same exception do not apply.
     """
     failures: set[str] = set()
     for law in laws:
-        name, text = said(law)
+        name, text = describe_check(law)
         try:
             verdict = law(subject)
         except ScenarioError as error:
@@ -307,7 +309,7 @@ def _run_checks(laws: Sequence[Law], subject: Any) -> Iterator[Row]:
         except Exception as error:
             verdict = _build_failure_verdict(name, format_error(error), failures)
         outcome = ("holds" if verdict.holds else "fails") if verdict.applies else "does not apply"
-        yield Row(name, text, outcome, verdict.seen)
+        yield CheckOutcome(name, text, outcome, verdict.seen)
 
 
 def _build_failure_verdict(name: str, text: str, failures: set[str]) -> Verdict:

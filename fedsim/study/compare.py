@@ -11,31 +11,31 @@ from typing import Any, SupportsIndex
 from fedsim.analysis.attendance import participants_differ
 from fedsim.analysis.comparison import ComparedRun, Comparison, Target
 from fedsim.analysis.comparison_files import LIBRARIES, write
-from fedsim.analysis.curves.plot import leave
+from fedsim.analysis.curves.plot import write_study_figure
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
-from fedsim.core.config.inputs import Input
+from fedsim.core.config.inputs import HashedInput
 from fedsim.core.config.spelling import respell
 from fedsim.metrics.registry import check_rankable, check_target_range
 from fedsim.scenario import Scenario, Variant, read_inputs, slug, to_mapping
 from fedsim.scenario.messages import did_you_mean
 from fedsim.study.batch import (
-    Batch,
-    Planned,
+    PlannedRun,
     RunJob,
+    SequentialRunner,
+    find_finished_run,
     mapping_key,
     max_hosts,
-    recognised,
     rerun_reasons,
     run_folders,
     study_folder,
 )
 from fedsim.study.search.goals import require_metric
-from fedsim.study.search.tuning import Asked, grid, run_grid
+from fedsim.study.search.tuning import Asked, build_tuning_grid, run_grid
 from fedsim.study.seeds import seed_numbers
-from fedsim.study.strategies import all_problems, explicit_keys, lineup, with_strategy
+from fedsim.study.strategies import all_problems, explicit_keys, get_compared_entries, with_strategy
 from fedsim.study.workers import build_in_worker, run_all
-from fedsim.system.signals import Signals, listener
+from fedsim.system.signals import StopSignals, get_stop_signals
 
 RunCallback = Callable[[ComparedRun], None]
 
@@ -53,7 +53,7 @@ def compare(
     overwrite: bool = False,
     parallel: int | None = None,
     lanes: bool = True,
-    signals: Signals | None = None,
+    signals: StopSignals | None = None,
     tell: RunCallback | None = None,
     say: Callable[[str], None] | None = None,
 ) -> Comparison:
@@ -84,7 +84,7 @@ def compare(
     Stopped : the study was interrupted. The same call reuses the finished runs.
     """
     tuned_keys = [] if tune is None else [*tune.axes, *map(respell, tune.axes)]
-    lines = lineup(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
+    lines = get_compared_entries(scenario, [key.removeprefix("strategy.") for key in tuned_keys])
     ready = _build_scenarios(scenario, lines)
     rules = {label: one.strategy for label, one in ready.items()}
     chosen = _find_baseline(baseline, rules)
@@ -92,7 +92,7 @@ def compare(
     never = None if target is None else check_rankable(target.metric) or check_target_range(target.metric, target.value)
     if never is not None:
         raise ScenarioError(f"--target: {never}")
-    cells = None if tune is None else grid(tune, ready, explicit_keys(scenario, lines), numbers)
+    cells = None if tune is None else build_tuning_grid(tune, ready, explicit_keys(scenario, lines), numbers)
     if cells is not None:  # the validation split is only for tuning; the compared runs train on all data
         ready = {label: replace(one, validation=None) for label, one in ready.items()}
     held = {label: read_inputs(one) for label, one in ready.items()}
@@ -104,8 +104,8 @@ def compare(
     grid_runs = None if cells is None else [one for _, one in cells.plan]
     all_runs = [*(one for _, one in plan), *(grid_runs or ())]
     home = study_folder(out, f"compare-{slug(scenario.name)}", all_runs, first=grid_runs)
-    signals = signals or listener()
-    with home as folder, Batch(signals, max_hosts(list(ready.values()))) as batch:
+    signals = signals or get_stop_signals()
+    with home as folder, SequentialRunner(signals, max_hosts(list(ready.values()))) as batch:
         tuning = None
         if cells is not None:
             options: Any = {"last": last, "parallel": parallel, "lanes": lanes, "overwrite": overwrite}
@@ -115,9 +115,9 @@ def compare(
             plan = _plan_runs(ready, held, numbers)
         runs = [one for _, one in plan]
         folders = run_folders(folder, runs)
-        known = [None if overwrite else recognised(path, one) for path, one in zip(folders, runs, strict=True)]
+        known = [None if overwrite else find_finished_run(path, one) for path, one in zip(folders, runs, strict=True)]
         left = [place for place, before in enumerate(known) if before is None]
-        jobs = {place: RunJob.of(runs[place], folders[place], anew=overwrite) for place in left}
+        jobs = {place: RunJob.from_planned_run(runs[place], folders[place], anew=overwrite) for place in left}
         if jobs and not build_in_worker(runs[: len(ready)], jobs, parallel, signals, LIBRARIES):
             _build_all(batch, numbers[0], ready, held)
         why = rerun_reasons(folder, runs)
@@ -152,16 +152,16 @@ def compare(
         )
         write(found)
         if scenario.figure is not None:
-            leave(folder, [entry.outcome for entry in entries], scenario.figure)
+            write_study_figure(folder, [entry.outcome for entry in entries], scenario.figure)
     return found
 
 
 def _plan_runs(
-    ready: Mapping[str, Scenario], held: Mapping[str, tuple[Input, ...]], seeds: Sequence[int]
-) -> list[tuple[str, Planned]]:
+    ready: Mapping[str, Scenario], held: Mapping[str, tuple[HashedInput, ...]], seeds: Sequence[int]
+) -> list[tuple[str, PlannedRun]]:
     """Return all runs, seed by seed."""
     return [
-        (label, Planned(f"{label}-seed{seed}", replace(one, seed=seed), held[label]))
+        (label, PlannedRun(f"{label}-seed{seed}", replace(one, seed=seed), held[label]))
         for seed in seeds
         for label, one in ready.items()
     ]
@@ -209,7 +209,7 @@ SHARED = {
 
 def _note_differences(
     ready: Mapping[str, Scenario],
-    held: Mapping[str, Sequence[Input]],
+    held: Mapping[str, Sequence[HashedInput]],
     entries: Sequence[ComparedRun],
     against: str,
 ) -> dict[str, str]:
@@ -232,7 +232,7 @@ def _note_differences(
     return found
 
 
-def _hash_shared_sections(scenario: Scenario, inputs: Sequence[Input]) -> dict[str, str]:
+def _hash_shared_sections(scenario: Scenario, inputs: Sequence[HashedInput]) -> dict[str, str]:
     """Return a hash of each section in `SHARED`. Input files are hashed by content."""
     whole = to_mapping(scenario)
     whole["task"] = {"loss": (whole.get("task") or {}).get("loss")}  # extra metrics do not affect training
@@ -256,16 +256,18 @@ def _build_scenarios(scenario: Scenario, rules: Mapping[str, Any]) -> dict[str, 
     return ready
 
 
-def _build_all(batch: Batch, seed: int, ready: Mapping[str, Scenario], held: Mapping[str, Sequence[Input]]) -> None:
+def _build_all(
+    batch: SequentialRunner, seed: int, ready: Mapping[str, Scenario], held: Mapping[str, Sequence[HashedInput]]
+) -> None:
     """Build each strategy's run once, so that errors that depend on the data are found before training."""
     from fedsim.engine.experiment import build
 
     errors = []
     first = [(label, replace(one, seed=seed)) for label, one in ready.items()]
-    batch.data(first[0][1], held[first[0][0]])  # report an error in the shared data only once
+    batch.load_data(first[0][1], held[first[0][0]])  # report an error in the shared data only once
     for label, one in first:
         try:
-            build(one, batch.data(one, held[label]), held[label])
+            build(one, batch.load_data(one, held[label]), held[label])
         except ScenarioError as error:
             errors.append((label, error))
     if errors:

@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
-from fedsim.core.config.inputs import Input, changes
+from fedsim.core.config.inputs import HashedInput, describe_input_changes
 from fedsim.core.config.plain import matches_stored
-from fedsim.engine.run.folder import NOTE, NOTE_ERRORS, RUN_FORMAT, Note
+from fedsim.engine.run.folder import NOTE, NOTE_ERRORS, RUN_FORMAT, FolderNote
 from fedsim.scenario import OF_A_STUDY, Scenario, scenario_hash, slug
 
 NOT_IN_KEY = OF_A_STUDY | {"name", "metrics", "folder"}
@@ -33,7 +33,7 @@ class PlannedRun(Protocol):
         """The run's settings."""
 
     @property
-    def inputs(self) -> tuple[Input, ...]:
+    def inputs(self) -> tuple[HashedInput, ...]:
         """The run's input files."""
 
 
@@ -42,7 +42,7 @@ class StoredRun:
     """A run folder inside a study."""
 
     folder: Path
-    note: Note
+    note: FolderNote
 
     @property
     def is_old(self) -> bool:
@@ -75,7 +75,7 @@ class StoredRun:
         then = self.note.as_recorded(self._as_stored(scenario))
         return (
             self.has_settings(planned)
-            and not changes(self.note.inputs or (), inputs)
+            and not describe_input_changes(self.note.inputs or (), inputs)
             and not self.note.corrected_results(scenario)
             and scenario_hash(then, inputs) == scenario_hash(scenario, inputs)
         )
@@ -91,7 +91,7 @@ def stored_runs(parent: Path) -> list[StoredRun]:
     found = []
     for path in sorted(parent.glob(f"*/{NOTE}"), key=lambda path: path.stat().st_mtime_ns):
         with suppress(*NOTE_ERRORS):
-            found.append(StoredRun(path.parent, Note.read(path.parent)))
+            found.append(StoredRun(path.parent, FolderNote.read(path.parent)))
     return found
 
 

@@ -18,10 +18,10 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.phase.cells import Axis, Cell, Errors, borders
+from fedsim.analysis.phase.cells import PhaseAxis, PhaseCell, UpdateErrors, find_border_cells
 from fedsim.analysis.phase.files import write
-from fedsim.analysis.phase.map import PhaseMap, Trial
-from fedsim.analysis.phase.picture import shown
+from fedsim.analysis.phase.map import BorderValidation, PhaseMap
+from fedsim.analysis.phase.picture import format_axis_value
 from fedsim.core import DiskError, Problem, ScenarioError
 from fedsim.core.config.plain import plain_value
 from fedsim.core.contracts import Vector
@@ -30,15 +30,15 @@ from fedsim.metrics.outputs import store_of
 from fedsim.metrics.spool import SPOOL
 from fedsim.participation.processes.full import Full
 from fedsim.scenario import OF_A_STUDY, Scenario, override, slug
-from fedsim.server.probe import tags
+from fedsim.server.probe import build_tags
 from fedsim.store.schema import StoreError
-from fedsim.store.sink import deliver
+from fedsim.store.sink import deliver_spool
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.study.axes import refine_axis
-from fedsim.study.batch import Planned, RunJob, recognised, run_folders, run_key, study_folder
-from fedsim.study.strategies import Blocks, lineup, read_with_strategies, with_strategy
+from fedsim.study.batch import PlannedRun, RunJob, find_finished_run, run_folders, run_key, study_folder
+from fedsim.study.strategies import Blocks, get_compared_entries, read_with_strategies, with_strategy
 from fedsim.study.workers import run_all
-from fedsim.system.signals import Signals, listener
+from fedsim.system.signals import StopSignals, get_stop_signals
 
 FAMILY = "fedavg,fedau,fedvarp,mifa,fedstale:beta=0,0.5,1"
 """The strategies to compare if neither `--family` nor the scenario's `compare:` names any."""
@@ -65,23 +65,25 @@ def read_family(source: Any, family: Blocks | None, overrides: Sequence[str | tu
 
 
 @dataclass(frozen=True)
-class _Runs:
+class _PhaseRunner:
     """The output folder and execution options for a phase diagram's runs."""
 
     folder: Path
     parallel: int | None
     lanes: bool
     overwrite: bool
-    signals: Signals
+    signals: StopSignals
     say: Say | None
 
-    def all(self, plan: Sequence[Planned], what: str) -> list[RunResult]:
+    def run_all(self, plan: Sequence[PlannedRun], what: str) -> list[RunResult]:
         """Execute the runs that have not finished yet, and return the results of all runs."""
         folders = run_folders(self.folder, plan)
-        known = [None if self.overwrite else recognised(path, one) for path, one in zip(folders, plan, strict=True)]
+        known = [
+            None if self.overwrite else find_finished_run(path, one) for path, one in zip(folders, plan, strict=True)
+        ]
         found = {place: one for place, one in enumerate(known) if one is not None}
         jobs = {
-            place: RunJob.of(one, folders[place], anew=self.overwrite)
+            place: RunJob.from_planned_run(one, folders[place], anew=self.overwrite)
             for place, one in enumerate(plan)
             if place not in found
         }
@@ -104,8 +106,8 @@ class _Runs:
 
 def phase(
     scenario: Scenario,
-    x: Axis,
-    y: Axis,
+    x: PhaseAxis,
+    y: PhaseAxis,
     *,
     seeds: Sequence[int],
     updates: int | None = None,
@@ -115,7 +117,7 @@ def phase(
     parallel: int | None = None,
     lanes: bool = True,
     overwrite: bool = False,
-    signals: Signals | None = None,
+    signals: StopSignals | None = None,
     say: Say | None = None,
 ) -> PhaseMap:
     """Find the strategy with the smallest update error in each cell of a grid, and test the borders by training.
@@ -140,23 +142,23 @@ def phase(
     if x.key == y.key:
         raise ScenarioError(f"--y: {x.key} is already used by --x; choose another key")
     x, y = refine_axis(x, scenario), refine_axis(y, scenario)
-    rules = _relabel(lineup(scenario))
+    rules = _relabel_strategies(get_compared_entries(scenario))
     places = [(column, row) for row in range(len(y.values)) for column in range(len(x.values))]
     worlds = _build_cell_scenarios(scenario, x, y, places, tuple(rules.values()), probes)
     plan = [
-        Planned.of(f"{x.values[column]}-{y.values[row]}-seed{seed}", replace(world, seed=seed))
+        PlannedRun.from_scenario(f"{x.values[column]}-{y.values[row]}-seed{seed}", replace(world, seed=seed))
         for (column, row), world in worlds.items()
         for seed in seeds
     ]
     with study_folder(out, f"phase-{slug(scenario.name)}", plan, first=plan) as folder:
-        runs = _Runs(folder, parallel, lanes, overwrite, signals or listener(), say)
-        ended = runs.all(plan, "trajectories")
-        named = dict(zip(rules, tags(list(rules.values())), strict=True))
+        runs = _PhaseRunner(folder, parallel, lanes, overwrite, signals or get_stop_signals(), say)
+        ended = runs.run_all(plan, "trajectories")
+        named = dict(zip(rules, build_tags(list(rules.values())), strict=True))
         cells = []
         for number, ((column, row), world) in enumerate(worlds.items()):
             mine = ended[number * len(seeds) : (number + 1) * len(seeds)]
             errors = _read_errors(mine, named)
-            cells.append(Cell(column, row, x.values[column], y.values[row], errors, updates or world.rounds))
+            cells.append(PhaseCell(column, row, x.values[column], y.values[row], errors, updates or world.rounds))
         found = PhaseMap(
             scenario.name,
             folder,
@@ -170,7 +172,7 @@ def phase(
             _select_failed_runs(ended),
         )
         write(found)  # save the diagram now, in case the border trials are interrupted
-        pairs = _select_evenly(borders(cells), trials)
+        pairs = _select_evenly(find_border_cells(cells), trials)
         if pairs:
             plain = {place: replace(world, probe=None) for place, world in worlds.items()}
             tried, others = _run_border_trials(runs, pairs, plain, rules, seeds)
@@ -181,8 +183,8 @@ def phase(
 
 def _build_cell_scenarios(
     scenario: Scenario,
-    x: Axis,
-    y: Axis,
+    x: PhaseAxis,
+    y: PhaseAxis,
     places: Sequence[tuple[int, int]],
     rules: Sequence[Any],
     probes: int,
@@ -219,11 +221,11 @@ def _build_cell_scenarios(
     return found
 
 
-def _relabel(rules: Mapping[str, Any]) -> dict[str, Any]:
+def _relabel_strategies(rules: Mapping[str, Any]) -> dict[str, Any]:
     """Relabel strategies of the same class so that each label shows the option that differs, even at its default.
 
     >>> from fedsim.strategies.fedstale import FedStale
-    >>> list(_relabel({"fedstale": FedStale(), "fedstale:beta=1": FedStale(beta=1.0)}))
+    >>> list(_relabel_strategies({"fedstale": FedStale(), "fedstale:beta=1": FedStale(beta=1.0)}))
     ['fedstale:beta=0.5', 'fedstale:beta=1']
     """
     found = {}
@@ -233,7 +235,7 @@ def _relabel(rules: Mapping[str, Any]) -> dict[str, Any]:
             f.name for f in fields(rule) if f.init and any(getattr(o, f.name) != getattr(rule, f.name) for o in kin)
         ]
         plain = name == rule.name and len(differ) == 1
-        found[f"{name}:{differ[0]}={shown(getattr(rule, differ[0]))}" if plain else name] = rule
+        found[f"{name}:{differ[0]}={format_axis_value(getattr(rule, differ[0]))}" if plain else name] = rule
     return found
 
 
@@ -254,7 +256,7 @@ def _rename_options(error: ScenarioError, names: Mapping[str, str]) -> ScenarioE
     )
 
 
-def _read_errors(runs: Sequence[RunResult], named: Mapping[str, str]) -> dict[str, Errors]:
+def _read_errors(runs: Sequence[RunResult], named: Mapping[str, str]) -> dict[str, UpdateErrors]:
     """Return each strategy's squared bias and variance in one cell, relative to the full-participation update.
 
     Closed-form values are used where they exist.
@@ -268,13 +270,13 @@ def _read_errors(runs: Sequence[RunResult], named: Mapping[str, str]) -> dict[st
             for into, name in ((bias2, "probe_bias2"), (variance, "probe_variance")):
                 total = sums.get(f"{name}_exact.{tag}", sums.get(f"{name}.{tag}", np.nan))
                 into[place, seed] = total / sums["probe_full"]
-    return {label: Errors(bias2[place], variance[place]) for place, label in enumerate(named)}
+    return {label: UpdateErrors(bias2[place], variance[place]) for place, label in enumerate(named)}
 
 
 def _sum_probes(run: RunResult) -> Mapping[str, float]:
     """Return each probe metric of a run, summed over the rounds."""
     with suppress(OSError, SQLAlchemyError, StoreError):  # events that cannot be flushed are reported as missing below
-        deliver(run.folder / SPOOL, store_of(run.folder, run.summary) or run.summary["store"])
+        deliver_spool(run.folder / SPOOL, store_of(run.folder, run.summary) or run.summary["store"])
     frame = load_run(run.folder)
     probed = frame[frame.metric.str.startswith("probe_")].groupby("metric").value.sum()
     sums = {str(name): float(total) for name, total in probed.items()}
@@ -291,27 +293,27 @@ def _select_evenly(pairs: Sequence[Any], most: int | None) -> list[Any]:
     return [pairs[place] for place in np.linspace(0, len(pairs) - 1, most).round().astype(int)] if most else []
 
 
-def everybody(world: Scenario) -> Scenario:
+def build_full_participation_scenario(world: Scenario) -> Scenario:
     """Return the reference scenario for a cell: FedAvg with full participation and no failures."""
     rule = FedAvg(weights=world.strategy.weights)
     return replace(world, participation=Full(), devices=None, faults=None, strategy=rule)
 
 
 def _run_border_trials(
-    runs: _Runs,
-    pairs: Sequence[tuple[Cell, str, str]],
+    runs: _PhaseRunner,
+    pairs: Sequence[tuple[PhaseCell, str, str]],
     worlds: Mapping[tuple[int, int], Scenario],
     rules: Mapping[str, Any],
     seeds: Sequence[int],
-) -> tuple[list[Trial], list[RunResult]]:
+) -> tuple[list[BorderValidation], list[RunResult]]:
     """Train both strategies of each pair, and the full-participation reference, on all seeds."""
-    plan: dict[str, Planned] = {}
+    plan: dict[str, PlannedRun] = {}
 
     def planned(words: str, scenario: Scenario) -> list[str]:
         """Add one run per seed, unless it is already planned, and return the runs' keys."""
         keys = []
         for seed in seeds:
-            one = Planned.of(f"{words}-seed{seed}", replace(scenario, seed=seed))
+            one = PlannedRun.from_scenario(f"{words}-seed{seed}", replace(scenario, seed=seed))
             keys.append(run_key(one.scenario))
             plan.setdefault(keys[-1], one)
         return keys
@@ -323,8 +325,8 @@ def _run_border_trials(
             planned(f"{cell.x}-{cell.y}-{label}", with_strategy(world, rules[label], label))
             for label in (better, other)
         ]
-        asked.append((planned("everybody", everybody(world)), both))
-    ended = dict(zip(plan, runs.all(list(plan.values()), "trials at the borders"), strict=True))
+        asked.append((planned("everybody", build_full_participation_scenario(world)), both))
+    ended = dict(zip(plan, runs.run_all(list(plan.values()), "trials at the borders"), strict=True))
     found = []
     for (cell, better, other), (full_keys, both) in zip(pairs, asked, strict=True):
         names = _trainable_names(worlds[cell.column, cell.row])
@@ -334,7 +336,7 @@ def _run_border_trials(
             models = [_load_final_model(ended[key], names) for key in keys]
             distances.append(np.array([float(((a - b) ** 2).sum()) for a, b in zip(models, targets, strict=True)]))
             losses.append(np.array([float(ended[key].final.get("test_loss", np.nan)) for key in keys]))
-        found.append(Trial(cell, better, other, (distances[0], distances[1]), (losses[0], losses[1])))
+        found.append(BorderValidation(cell, better, other, (distances[0], distances[1]), (losses[0], losses[1])))
     return found, list(ended.values())
 
 

@@ -13,13 +13,13 @@ from statistics import median
 from fedsim.core import CapacityError
 from fedsim.core.state import flatten
 from fedsim.engine.experiment import Experiment, build
-from fedsim.engine.run.capacity import HEADROOM, megabytes, memory_need
+from fedsim.engine.run.capacity import HEADROOM, format_bytes, memory_need
 from fedsim.engine.run.run import execute
 from fedsim.metrics import Evaluated, Event, MetricsConfig, RoundDone
 from fedsim.metrics.peak_rss import peak_rss_bytes
 from fedsim.metrics.sinks.base import Sink
 from fedsim.participation.buffered.forecast import ScheduleSummary, summarize_arrivals
-from fedsim.participation.schedules.statistics import summarise
+from fedsim.participation.schedules.statistics import summarize_process
 from fedsim.scenario import Evaluate, Ray, Scenario, Sourced, sources
 from fedsim.strategies.gossip import Gossip
 from fedsim.system.portable import free_ram, free_shared
@@ -31,7 +31,7 @@ VALUE_BYTES, NUM_VALUES = 60, 27
 
 
 @dataclass(frozen=True)
-class Cohorts:
+class CohortSizes:
     """The expected cohort size, its range over the sampled rounds, and the frequency of empty rounds."""
 
     expected: float
@@ -44,7 +44,7 @@ class Cohorts:
 
 
 @dataclass(frozen=True)
-class Need:
+class ResourceRequirement:
     """One resource requirement: `count` bytes in `place` (ram, disk or object store), with a note on the formula."""
 
     name: str
@@ -54,7 +54,7 @@ class Need:
 
 
 @dataclass(frozen=True)
-class Speed:
+class TrialTimings:
     """Timings of a short trial run in seconds: startup, a round (median and extremes), an evaluation and a probe."""
 
     rounds: int
@@ -73,10 +73,10 @@ class RunEstimate:
     scenario: Scenario
     num_clients: int
     num_parameters: int
-    cohorts: Cohorts
-    needs: tuple[Need, ...]
+    cohorts: CohortSizes
+    needs: tuple[ResourceRequirement, ...]
     free: Mapping[str, int]
-    speed: Speed | None = None
+    speed: TrialTimings | None = None
 
     @property
     def values(self) -> dict[str, Sourced]:
@@ -97,7 +97,7 @@ class RunEstimate:
         rare = self.evaluations * self.speed.evaluate_s + probes * self.speed.probe_s
         return self.speed.startup_s + self.scenario.rounds * self.speed.round_s + rare
 
-    def needed(self, place: str) -> int:
+    def get_required_bytes(self, place: str) -> int:
         """Return the bytes needed in a place: `ram`, `disk` or `object store`."""
         return sum(need.count for need in self.needs if need.place == place)
 
@@ -110,18 +110,19 @@ class RunEstimate:
         """
         lines = []
         for place, free in self.free.items():
-            if self.needed(place) > HEADROOM * free:
+            if self.get_required_bytes(place) > HEADROOM * free:
                 most = max((need for need in self.needs if need.place == place), key=lambda need: need.count)
                 lines.append(
-                    f"{place}: {megabytes(self.needed(place))} needed, {megabytes(free)} free; the largest use is "
-                    f"{most.name}: {megabytes(most.count)} ({most.note})"
+                    f"{place}: {format_bytes(self.get_required_bytes(place))} needed, {format_bytes(free)} free; "
+                    "the largest use is "
+                    f"{most.name}: {format_bytes(most.count)} ({most.note})"
                 )
         if lines:
             help_ = "try fewer clients, a smaller model, `memory: {tier: disk}` or `memory: {dtype: bfloat16}`"
             raise CapacityError("\n".join(["this run does not fit on this machine", *lines, help_]))
 
 
-def plan(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
+def estimate_run(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
     """Estimate a run's resources, and time `probe_rounds` trial rounds in a temporary folder.
 
     The trial is skipped if `probe_rounds` is 0 or the run does not fit. `RunEstimate.check` reports what does not fit.
@@ -141,24 +142,24 @@ def plan(scenario: Scenario, *, probe_rounds: int = 5) -> RunEstimate:
         num_clients=experiment.population.num_clients,
         num_parameters=experiment.trainer.layout.size,
         cohorts=cohorts,
-        needs=tuple(needs(experiment, cohorts)),
+        needs=tuple(list_requirements(experiment, cohorts)),
         free=free,
     )
-    fits = all(made.needed(place) <= HEADROOM * available for place, available in free.items())
-    return replace(made, speed=probe(experiment, probe_rounds)) if probe_rounds and fits else made
+    fits = all(made.get_required_bytes(place) <= HEADROOM * available for place, available in free.items())
+    return replace(made, speed=time_trial_rounds(experiment, probe_rounds)) if probe_rounds and fits else made
 
 
-def expected_cohorts(experiment: Experiment) -> Cohorts:
+def expected_cohorts(experiment: Experiment) -> CohortSizes:
     """Summarize the participation schedule, ignoring clients lost to deadlines or crashes."""
     rounds = min(experiment.scenario.rounds, SAMPLED_ROUNDS)
     if experiment.scenario.buffered is not None:
         sizes = _summarize_arrivals(experiment).sizes
-        return Cohorts(
+        return CohortSizes(
             float(sizes.mean()), int(sizes.min()), int(sizes.max()), rounds, float((sizes == 0).mean()), False
         )
-    found = summarise(experiment.process, rounds)
+    found = summarize_process(experiment.process, rounds)
     p = found.probabilities
-    return Cohorts(
+    return CohortSizes(
         expected=float(found.sizes.mean() if p is None else p.sum()),
         smallest=int(found.sizes.min()),
         largest=int(found.sizes.max()),
@@ -176,56 +177,64 @@ def _summarize_arrivals(experiment: Experiment) -> ScheduleSummary:
     )
 
 
-def _find_needs_in_flight(experiment: Experiment) -> Iterator[Need]:
+def _find_needs_in_flight(experiment: Experiment) -> Iterator[ResourceRequirement]:
     """Yield what a buffered server and its hosts keep for the jobs in flight."""
     if experiment.scenario.buffered is None:
         return
     found, layout = _summarize_arrivals(experiment), experiment.trainer.layout
     sampled = f"at most, in the first {len(found.sizes):,} steps"
     note = f"{found.most_versions:,} versions x {4 * layout.total:,} bytes {sampled}"
-    yield Need("model versions", found.most_versions * 4 * layout.total, "ram", note)
+    yield ResourceRequirement("model versions", found.most_versions * 4 * layout.total, "ram", note)
     if experiment.trainer.plan.lane > 1:
         note = f"{found.most_jobs:,} jobs x {4 * layout.size:,} bytes {sampled}"
-        yield Need("updates in flight", found.most_jobs * 4 * layout.size, "ram", note)
+        yield ResourceRequirement("updates in flight", found.most_jobs * 4 * layout.size, "ram", note)
 
 
-def needs(experiment: Experiment, cohorts: Cohorts) -> Iterator[Need]:
+def list_requirements(experiment: Experiment, cohorts: CohortSizes) -> Iterator[ResourceRequirement]:
     """Yield the run's resource needs beyond what is already loaded (the data, the model and this process)."""
     scenario, population = experiment.scenario, experiment.population
     size, nodes, data = experiment.trainer.layout.size, experiment.num_nodes, experiment.data.nbytes
     rule, need = scenario.strategy, memory_need(experiment, Path.cwd())
     if rule.rule is not None:
-        state = flatten(rule.rule.start(experiment.trainer.initial()[:size], population))
-        yield Need("server state", sum(array.nbytes for array in state.values()), "ram", f"of {scenario.strategy.name}")
+        state = flatten(rule.rule.start(experiment.trainer.create_initial_model()[:size], population))
+        yield ResourceRequirement(
+            "server state", sum(array.nbytes for array in state.values()), "ram", f"of {scenario.strategy.name}"
+        )
     if isinstance(rule, Gossip):
         each = f"{population.num_clients:,} clients x {4 * size:,} bytes"
         place = "ram" if need is None else need.tier
-        yield Need("models of the nodes", 4 * size * population.num_clients, place, each)
+        yield ResourceRequirement("models of the nodes", 4 * size * population.num_clients, place, each)
     else:
-        yield Need("sums of a round", 2 * 8 * size * nodes, "ram", f"{nodes} nodes x {size:,} parameters, in float64")
+        yield ResourceRequirement(
+            "sums of a round", 2 * 8 * size * nodes, "ram", f"{nodes} nodes x {size:,} parameters, in float64"
+        )
     if need is not None:
         note = f"{need.clients:,} clients ever seen x {need.each:,} bytes"
-        yield Need("client memories", need.total, need.tier, note)
+        yield ResourceRequirement("client memories", need.total, need.tier, note)
     in_flight = list(_find_needs_in_flight(experiment))
     yield from in_flight
     if isinstance(scenario.engine, Ray) and scenario.engine.address == "local":
         hosts = scenario.hosts_for(population.num_clients)
         count = hosts if isinstance(hosts, int) else nodes
         base = max(0, peak_rss_bytes() - data)
-        yield Need("host processes", count * base, "ram", f"{count} x {megabytes(base)}, the size of this process")
-        yield Need("data, once for all hosts", data, "object store", "shared without a copy")
-        yield Need("parameters in transit", 2 * 4 * size, "object store", "the current and the previous round")
+        yield ResourceRequirement(
+            "host processes", count * base, "ram", f"{count} x {format_bytes(base)}, the size of this process"
+        )
+        yield ResourceRequirement("data, once for all hosts", data, "object store", "shared without a copy")
+        yield ResourceRequirement(
+            "parameters in transit", 2 * 4 * size, "object store", "the current and the previous round"
+        )
     stored = int(scenario.rounds * (VALUE_BYTES * NUM_VALUES + 8 * cohorts.expected))
-    yield Need("measurements", stored, "disk", f"{scenario.rounds:,} rounds in the store and rounds.csv")
+    yield ResourceRequirement("measurements", stored, "disk", f"{scenario.rounds:,} rounds in the store and rounds.csv")
     if scenario.checkpoint is not None:
         held = 0 if need is None else need.total
         each_bytes = 4 * size + held + sum(one.count for one in in_flight)
         # One extra, because the oldest checkpoint is deleted only after the new one is complete.
-        note = f"{scenario.checkpoint.keep + 1} x {megabytes(each_bytes)}"
-        yield Need("checkpoints", each_bytes * (scenario.checkpoint.keep + 1), "disk", note)
+        note = f"{scenario.checkpoint.keep + 1} x {format_bytes(each_bytes)}"
+        yield ResourceRequirement("checkpoints", each_bytes * (scenario.checkpoint.keep + 1), "disk", note)
 
 
-def probe(experiment: Experiment, rounds: int) -> Speed:
+def time_trial_rounds(experiment: Experiment, rounds: int) -> TrialTimings:
     """Time a few rounds of the scenario. The first round is a warm-up and is not counted."""
     scenario = experiment.scenario
     short = replace(
@@ -241,17 +250,17 @@ def probe(experiment: Experiment, rounds: int) -> Speed:
     collected = _MetricCollector()
     with tempfile.TemporaryDirectory(prefix="fedsim-plan-") as folder:
         run = execute(short, out=Path(folder) / "run", sinks=[collected], data=experiment.data)
-    seconds = collected.all("round_s")
+    seconds = collected.get_values("round_s")
     steady = seconds[1:] or seconds
-    beside = collected.all("record_s")
-    return Speed(
+    beside = collected.get_values("record_s")
+    return TrialTimings(
         rounds=len(seconds),
         startup_s=float(run.summary["timing"]["startup_s"]),
         round_s=median(steady) + median(beside or [0.0]),
         fastest_s=min(steady),
         slowest_s=max(steady),
-        evaluate_s=min(collected.all("evaluate_s"), default=0.0),
-        probe_s=max(collected.all("probe_s"), default=0.0),
+        evaluate_s=min(collected.get_values("evaluate_s"), default=0.0),
+        probe_s=max(collected.get_values("probe_s"), default=0.0),
     )
 
 
@@ -264,6 +273,6 @@ class _MetricCollector(Sink):
     def write(self, events: Sequence[Event]) -> None:
         self._values += [event.values for event in events if isinstance(event, RoundDone | Evaluated)]
 
-    def all(self, metric: str) -> list[float]:
+    def get_values(self, metric: str) -> list[float]:
         """Return every value of a metric, in order."""
         return [values[metric] for values in self._values if metric in values]

@@ -12,17 +12,17 @@ from pathlib import Path
 
 from fedsim.backends.serial import SerialGrid
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import accepted
+from fedsim.core.config.accepted import accepting_stored_input
 from fedsim.core.config.inputs import place_of
 from fedsim.core.contracts import Parameters
 from fedsim.engine.experiment import Experiment, build
 from fedsim.engine.run.folder import params_sha256, read_previous_run
 from fedsim.metrics.scalars_csv import SCALARS, read_scalars
 from fedsim.metrics.summary import read_summary
-from fedsim.study.verify import Known, Verified
+from fedsim.study.verify import KnownState, VerificationResult
 
 
-def replay(path: str | Path, rounds: int | None = None) -> Verified:
+def replay(path: str | Path, rounds: int | None = None) -> VerificationResult:
     """Replay a finished run from its scalars and compare the final parameters. The run folder is not modified.
 
     Raises
@@ -46,18 +46,18 @@ def replay(path: str | Path, rounds: int | None = None) -> Verified:
         recorded = read_scalars(folder / SCALARS)
     except (OSError, ValueError) as error:
         raise ScenarioError(f"{folder / SCALARS}: cannot be read ({error})") from error
-    with accepted(old_release=past.is_old):
+    with accepting_stored_input(old_release=past.is_old):
         experiment = replace(build(past.scenario, None, past.inputs), recorded=recorded)
     now = params_sha256(_replay_rounds(experiment, last))
     differences = () if now == digest else (f"params_sha256: was {digest}, is {now}",)
     how = f"replayed from {len(recorded)} lines of {SCALARS}"
-    return Verified(Known(0), Known(last, None, digest), ("parameters",), differences, how=how)
+    return VerificationResult(KnownState(0), KnownState(last, None, digest), ("parameters",), differences, how=how)
 
 
 def _replay_rounds(experiment: Experiment, rounds: int) -> Parameters:
     """Return the model after replaying `rounds` rounds of recorded scalars."""
     strategy = experiment.strategy(experiment.environment())
-    strategy.begin(experiment.trainer.initial())
+    strategy.begin(experiment.trainer.create_initial_model())
     grid = SerialGrid(experiment.host_plan(), experiment.data, experiment.num_nodes)
     for round in range(1, rounds + 1):
         strategy.step(round, grid.collect(grid.send_work(strategy.choose(round, grid))).replies)

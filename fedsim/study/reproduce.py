@@ -21,18 +21,18 @@ from fedsim.analysis.comparison import ComparedRun, Comparison, Target
 from fedsim.core import Problem, ScenarioError
 from fedsim.scenario import Scenario, Variant, load, override, quick_form
 from fedsim.scenario.card import Card
-from fedsim.scenario.check import INVALID, Findings, read
+from fedsim.scenario.check import INVALID, ValidationContext, read
 from fedsim.scenario.messages import did_you_mean
 from fedsim.scenario.raw import Overrides, read_scenario
-from fedsim.scenario.tree import Keys, Place, exactly, nearest, plain
+from fedsim.scenario.tree import MappingNode, SourceLocation, find_nearest_node, find_node, to_plain_value
 from fedsim.study.compare import compare
 from fedsim.study.seeds import seed_numbers
-from fedsim.study.strategies import lineup
+from fedsim.study.strategies import get_compared_entries
 from fedsim.system.portable import cores_here
-from fedsim.system.signals import Signals
+from fedsim.system.signals import StopSignals
 
 
-def shelf() -> dict[str, Path]:
+def list_builtin_cards() -> dict[str, Path]:
     """Return the paths of the built-in cards by name."""
     folder = Path(str(files("fedsim.cards")))
     return {path.stem: path for path in sorted(folder.glob("*.yaml"))}
@@ -43,7 +43,7 @@ def find_card(word: str) -> Path:
     path = Path(word)
     if path.suffix in (".yaml", ".yml") or os.path.isfile(path):
         return path
-    known = shelf()
+    known = list_builtin_cards()
     if word not in known:
         raise ScenarioError(
             f"there is no card {word!r}{did_you_mean(word, known)}; `fedsim reproduce --list` lists the cards"
@@ -73,7 +73,7 @@ def read_card(word: str, overrides: Overrides = (), *, quick: bool = False) -> S
 
 
 def _read(path: Path, overrides: Overrides, quick: bool) -> Scenario:
-    inside = path.parent in {one.parent for one in shelf().values()}
+    inside = path.parent in {one.parent for one in list_builtin_cards().values()}
     here: list[str] = [f"folder={json.dumps(os.getcwd())}"] if inside else []
     whole = load(path, [*here, *overrides])
     if whole.card is None:
@@ -91,15 +91,15 @@ def read_about(path: Path) -> tuple[Card | None, str]:
 
     Nothing else is read, so the data need not be available.
     """
-    tree = read_scenario(path, ()).tree or Keys({}, Place(str(path)))
-    node, data = exactly(tree, ("card",)), exactly(tree, ("data", "dataset"))
-    found = read(node, Card, ("card",), node.place, Findings()) if isinstance(node, Keys) else INVALID
-    return (found if isinstance(found, Card) else None), str(plain(data)) if data is not None else ""
+    tree = read_scenario(path, ()).tree or MappingNode({}, SourceLocation(str(path)))
+    node, data = find_node(tree, ("card",)), find_node(tree, ("data", "dataset"))
+    found = read(node, Card, ("card",), node.place, ValidationContext()) if isinstance(node, MappingNode) else INVALID
+    return (found if isinstance(found, Card) else None), str(to_plain_value(data)) if data is not None else ""
 
 
 def _check_labels(scenario: Scenario) -> Iterator[Problem]:
     """Yield a problem for each label in the card that matches no entry of its comparison."""
-    card, lines = _get_card(scenario), lineup(scenario)
+    card, lines = _get_card(scenario), get_compared_entries(scenario)
     named: list[tuple[tuple[str, ...], Any]] = [(("baseline",), card.baseline)]
     for k, claim in enumerate(card.claims):
         named += [(("claims", str(k), key), getattr(claim, key)) for key in ("of", claim.side)]
@@ -107,7 +107,7 @@ def _check_labels(scenario: Scenario) -> Iterator[Problem]:
     for path, label in named:
         if isinstance(label, str) and label not in lines:
             assert scenario.origin is not None, "a card is read from a file"
-            place = nearest(scenario.origin.tree, ("card", *path)).place
+            place = find_nearest_node(scenario.origin.tree, ("card", *path)).place
             text = f"{label!r} is not in this comparison{did_you_mean(label, lines)}; choose from {', '.join(lines)}"
             yield Problem(place.file, place.line, place.column, ".".join(("card", *path)), text)
 
@@ -126,7 +126,7 @@ def reproduce(
     out: str | Path | None = None,
     overwrite: bool = False,
     parallel: int | None = None,
-    signals: Signals | None = None,
+    signals: StopSignals | None = None,
     tell: Callable[[ComparedRun], None] | None = None,
     say: Callable[[str], None] | None = None,
 ) -> CardResult:
@@ -200,7 +200,7 @@ def data_hashes(scenario: Scenario, found: Comparison) -> dict[str, str]:
     """Return the SHA-256 of the data for each seed, and for each label and seed of variants with their own data."""
     own = {
         label: line.scenario
-        for label, line in lineup(scenario).items()
+        for label, line in get_compared_entries(scenario).items()
         if isinstance(line, Variant) and line.scenario.data != scenario.data
     }
     hashes = {}

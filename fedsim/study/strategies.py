@@ -17,7 +17,7 @@ from fedsim.core import Problem, Rule, ScenarioError
 from fedsim.core.config.plain import in_short, plain_value
 from fedsim.scenario import OF_A_STUDY, Scenario, Variant, as_plain, from_dict, load, override, plain_text, to_mapping
 from fedsim.scenario.messages import did_you_mean
-from fedsim.scenario.tree import plain
+from fedsim.scenario.tree import to_plain_value
 from fedsim.scenario.types import keys_of
 from fedsim.strategies import catalogue
 from fedsim.strategies.plugin import EXTENSION_POINT
@@ -51,12 +51,12 @@ def parse(text: str) -> list[tuple[str, dict[str, str]]]:
     Raises ScenarioError if the syntax is invalid.
     """
     found: list[tuple[str, dict[str, str]]] = []
-    for item in _split(text, ","):
+    for item in _split_outside_brackets(text, ","):
         if found and found[-1][1] and _is_number(item):
             name, before = found[-1]
             found.append((name, before | {[*before][-1]: item}))
             continue
-        name, *options = _split(item, ":")
+        name, *options = _split_outside_brackets(item, ":")
         if options and "=" not in options[0] and "=" not in name and name not in catalogue():  # ./file.py:Name
             name, *options = f"{name}:{options[0]}", *options[1:]
         if "=" in name and found and not options:
@@ -80,7 +80,7 @@ def _is_number(text: str) -> bool:
     return isinstance(plain_text(text), int | float) and text[:1] in "+-.0123456789"
 
 
-def _split(text: str, separator: str) -> list[str]:
+def _split_outside_brackets(text: str, separator: str) -> list[str]:
     """Split at a separator outside of brackets; parts are stripped."""
     parts, depth = [""], 0
     for letter in text:
@@ -119,8 +119,8 @@ def as_override(strategies: Blocks) -> str:
 def _reject_unknown(name: str, options: Iterable[str]) -> None:
     """Reject an unknown strategy name whose options are scenario keys. It would otherwise be read as a variant."""
     beside = any(key.partition(".")[0] in keys_of(Scenario) for key in options)
-    if beside and name not in catalogue() and not EXTENSION_POINT.opens(name):
-        hint = f"; {stock}" if (stock := Stock.suggest(name)) else did_you_mean(name, catalogue())
+    if beside and name not in catalogue() and not EXTENSION_POINT.is_plugin_name(name):
+        hint = f"; {stock}" if (stock := Stock.suggest_usage(name)) else did_you_mean(name, catalogue())
         raise ScenarioError(f"--strategies: unknown strategy {name!r}{hint}")
 
 
@@ -183,7 +183,7 @@ def parse_variant(text: str) -> AskedVariant:
     """
     name, colon, rest = text.partition(":")
     found = AskedVariant(name=name.strip())
-    for option in _split(rest, ",") if colon else []:
+    for option in _split_outside_brackets(rest, ",") if colon else []:
         key, equals, value = option.partition("=")
         if not equals or not key.strip() or not value.strip():
             raise ScenarioError(f"--variant: {text!r}: write NAME:key=value,..., got {option!r}")
@@ -191,7 +191,7 @@ def parse_variant(text: str) -> AskedVariant:
     if not found["name"] or len(found) == 1:
         raise ScenarioError(f"--variant: {text!r}: write NAME:key=value,..., for instance 'x10:client.lr=0.05'")
     known = keys_of(Scenario)
-    if found["name"] not in catalogue() and not EXTENSION_POINT.opens(found["name"]):
+    if found["name"] not in catalogue() and not EXTENSION_POINT.is_plugin_name(found["name"]):
         sections = [key.partition(".")[0] for key in found if key != "name"]
         # Without this check, the entry would be reported as a strategy with a misspelled name.
         if not any(section in known or did_you_mean(section, known) for section in sections):
@@ -212,7 +212,7 @@ def with_variants(
     if strategies is None:
         whole = read_with_strategies(source, None, overrides)
         listed = whole.origin.tree.entries.get("compare") if whole.origin is not None else None
-        lines += plain(listed.node) if listed is not None else [plain_value(whole.strategy)]
+        lines += to_plain_value(listed.node) if listed is not None else [plain_value(whole.strategy)]
     else:
         if isinstance(strategies, Iterable) and not isinstance(strategies, str | Mapping):
             lines.extend(strategies)
@@ -243,14 +243,14 @@ def read_with_strategies(
         ) from None
 
 
-def label(rule: Any, without: Container[str] = ()) -> str:
+def build_label(rule: Any, without: Container[str] = ()) -> str:
     """Return a strategy's label: its name and the options that differ from their defaults or from its preset.
 
     Options in `without` are omitted.
 
     >>> from fedsim.strategies.fedstale import FedStale
     >>> from fedsim.strategies.corrections.scaffold import Scaffold
-    >>> label(FedStale(beta=0.3, on_empty="skip")), label(FedStale(correction=Scaffold()))
+    >>> build_label(FedStale(beta=0.3, on_empty="skip")), build_label(FedStale(correction=Scaffold()))
     ('fedstale:beta=0.3:on_empty=skip', 'fedstale:correction=scaffold')
     """
     return ":".join(
@@ -268,7 +268,7 @@ def _label_options(rule: Any) -> Iterator[tuple[str, Any]]:
             yield field.name, value
 
 
-def lineup(scenario: Scenario, tuned: Container[str] = ()) -> dict[str, Any]:
+def get_compared_entries(scenario: Scenario, tuned: Container[str] = ()) -> dict[str, Any]:
     """Return the strategies and variants under `compare:` by label.
 
     If there are none, return the scenario's own strategy, with the `tuned` options omitted from its label.
@@ -278,7 +278,7 @@ def lineup(scenario: Scenario, tuned: Container[str] = ()) -> dict[str, Any]:
     variants = {one.position: one for one in (scenario.origin.variants if scenario.origin is not None else ())}
     rules = list(scenario.compare or ())
     if scenario.compare is None and not variants:
-        return {label(scenario.strategy, without=tuned): scenario.strategy}
+        return {build_label(scenario.strategy, without=tuned): scenario.strategy}
     # Variants keep their positions in the file, and strategies fill the remaining ones.
     lines = [variants.get(place) or rules.pop(0) for place in range(len(rules) + len(variants))]
     found: dict[str, Any] = {}
@@ -288,12 +288,12 @@ def lineup(scenario: Scenario, tuned: Container[str] = ()) -> dict[str, Any]:
                 raise ScenarioError(f"compare: two entries are named {rule.name!r}; rename one")
             found[rule.name] = rule
             continue
-        name = label(rule)
+        name = build_label(rule)
         if rule in found.values():
             raise ScenarioError(f"compare: {name} is listed twice; remove one, and use --seeds for repeated runs")
         number = 2
         while name in found:
-            name, number = f"{label(rule)} #{number}", number + 1
+            name, number = f"{build_label(rule)} #{number}", number + 1
         found[name] = rule
     return found
 

@@ -11,20 +11,20 @@ from math import nan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.curves.plot import leave
+from fedsim.analysis.curves.plot import write_study_figure
 from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.paired import Interval, t_interval
+from fedsim.analysis.paired import ConfidenceInterval, t_interval
 from fedsim.analysis.tables import format_axis_value
 from fedsim.core import ScenarioError
 from fedsim.metrics.csv_text import escape_text_cells
 from fedsim.scenario import Scenario, expand, slug
 from fedsim.scenario.raw import Overrides
-from fedsim.study.batch import Planned, RunJob, recognised, rerun_reasons, run_folders, study_folder
-from fedsim.study.search.trials import Proposed, Trials, TrialScorer, trials
+from fedsim.study.batch import PlannedRun, RunJob, find_finished_run, rerun_reasons, run_folders, study_folder
+from fedsim.study.search.trials import Proposed, Trials, TrialScorer, generate_trials
 from fedsim.study.strategies import read_with_strategies
 from fedsim.study.workers import run_all
 from fedsim.system.files import atomic_write
-from fedsim.system.signals import Signals, listener
+from fedsim.system.signals import StopSignals, get_stop_signals
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -94,7 +94,7 @@ class Sweep:
         """A DataFrame with one row per run: its swept values, its status and its final metrics."""
         import pandas as pd
 
-        rows = pd.DataFrame([_row(point) for point in self.points])
+        rows = pd.DataFrame([_build_row(point) for point in self.points])
         if self.judge is not None:
             rows.insert(1, "ended", rows["trial"].map(self.ended))
         return rows
@@ -114,7 +114,7 @@ class Sweep:
     def _repr_html_(self) -> str:
         return str(self.table.to_html(index=False, float_format="{:.4g}".format))
 
-    def over_seeds(self) -> list[tuple[dict[str, Any], int, dict[str, Interval]]]:
+    def over_seeds(self) -> list[tuple[dict[str, Any], int, dict[str, ConfidenceInterval]]]:
         """Average the final metrics over seeds.
 
         Returns
@@ -144,7 +144,7 @@ def sweep(
     parallel: int | None = None,
     lanes: bool = True,
     overwrite: bool = False,
-    signals: Signals | None = None,
+    signals: StopSignals | None = None,
     tell: Callable[[GridPoint], None] | None = None,
     say: Callable[[str], None] | None = None,
 ) -> Sweep:
@@ -162,19 +162,19 @@ def sweep(
     search = whole.origin.search if whole.origin is not None else None
     judge = None if search is None else TrialScorer(search.how.metric)
     if search is None or judge is None:
-        batches: Trials = _single_batch(_grid(whole, source, overrides))
+        batches: Trials = _single_batch(_expand_grid(whole, source, overrides))
     else:
-        batches = trials(whole, search, judge)
+        batches = generate_trials(whole, search, judge)
     naming = batch = next(batches)  # the folder's name is derived from the first batch
     # Name the folder after a full batch, so that a later call with more trials finds the same folder.
     if search is not None and search.how.trials < search.how.batch:
         filled = replace(search, how=replace(search.how, trials=search.how.batch))
-        naming = next(trials(whole, filled, TrialScorer(search.how.metric)))
-    plan = [Planned.of(_format_values(values), one) for values, one in naming]
+        naming = next(generate_trials(whole, filled, TrialScorer(search.how.metric)))
+    plan = [PlannedRun.from_scenario(_format_values(values), one) for values, one in naming]
     first = None if search is None else plan
     points: list[GridPoint] = []
     with study_folder(out, f"sweep-{slug(whole.name)}", plan, first=first) as folder:
-        how = _RunOptions(folder, parallel, lanes, overwrite, signals or listener(), tell, say)
+        how = _RunOptions(folder, parallel, lanes, overwrite, signals or get_stop_signals(), tell, say)
         try:
             with suppress(StopIteration):
                 while True:
@@ -183,7 +183,7 @@ def sweep(
             found = Sweep(folder, tuple(points), judge)
             atomic_write(folder / TABLE, escape_text_cells(found.table).to_csv(index=False).encode())
         if whole.figure is not None:
-            leave(folder, [point.outcome for point in points if point.outcome is not None], whole.figure)
+            write_study_figure(folder, [point.outcome for point in points if point.outcome is not None], whole.figure)
     return found
 
 
@@ -195,17 +195,17 @@ class _RunOptions:
     parallel: int | None
     lanes: bool
     overwrite: bool
-    signals: Signals
+    signals: StopSignals
     tell: Callable[[GridPoint], None] | None
     say: Callable[[str], None] | None
 
 
 def _run(batch: Sequence[Proposed], how: _RunOptions, points: list[GridPoint]) -> list[RunResult]:
     """Execute a batch's unfinished runs. All are appended to `points` first, and updated there as they finish."""
-    plan = [Planned.of(_format_values(values), one) for values, one in batch]
+    plan = [PlannedRun.from_scenario(_format_values(values), one) for values, one in batch]
     start, folders, why = len(points), run_folders(how.folder, plan), rerun_reasons(how.folder, plan)
     for (values, _), one, path in zip(batch, plan, folders, strict=True):
-        points.append(GridPoint(values, one.scenario, path, None if how.overwrite else recognised(path, one)))
+        points.append(GridPoint(values, one.scenario, path, None if how.overwrite else find_finished_run(path, one)))
     if how.tell is not None:
         for point in points[start:]:
             if point.outcome is not None:
@@ -217,7 +217,7 @@ def _run(batch: Sequence[Proposed], how: _RunOptions, points: list[GridPoint]) -
             how.tell(point)
 
     jobs = {
-        place: RunJob.of(one, folders[place], anew=how.overwrite)
+        place: RunJob.from_planned_run(one, folders[place], anew=how.overwrite)
         for place, one in enumerate(plan)
         if points[start + place].outcome is None
     }
@@ -229,7 +229,7 @@ def _single_batch(grid: list[Proposed]) -> Trials:
     yield grid
 
 
-def _grid(
+def _expand_grid(
     whole: Scenario, source: str | os.PathLike[str] | Mapping[str, Any] | Scenario, overrides: Overrides
 ) -> list[Proposed]:
     """Return each run's swept values and scenario.
@@ -257,7 +257,7 @@ def _collect_final_metrics(point: GridPoint) -> dict[str, float]:
     return {name: float(value) for name, value in final if name != "round"}
 
 
-def _row(point: GridPoint) -> dict[str, Any]:
+def _build_row(point: GridPoint) -> dict[str, Any]:
     outcome = point.outcome
     summary: Mapping[str, Any] = outcome.summary if outcome is not None else {}
     row: dict[str, Any] = {

@@ -16,37 +16,37 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
-from fedsim.core.config.accepted import accepted
+from fedsim.core.config.accepted import accepting_stored_input
 from fedsim.core.config.inputs import place_of
 from fedsim.core.errors import InputsChangedError
 from fedsim.core.formats import NewerFormatError
 from fedsim.core.state import OUTLINE
 from fedsim.engine.checkpoint import local as checkpoint
-from fedsim.engine.checkpoint.local import Saved
+from fedsim.engine.checkpoint.local import VerifiedCheckpoint
 from fedsim.engine.checkpoint.place import checkpoints_of
 from fedsim.engine.experiment import build
 from fedsim.engine.run.checksums import checksums_apply, find_damage
 from fedsim.engine.run.folder import CLIENTS, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, RunFolder, read_previous_run
 from fedsim.engine.run.frozen_weights import check_frozen_weights
-from fedsim.engine.run.session import Session
+from fedsim.engine.run.session import RunSession
 from fedsim.metrics.registry import metric_of
 from fedsim.metrics.rounds_csv import count_complete_rounds, read_rows
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import Checkpoint, Scenario
 from fedsim.scenario.sections import is_deterministic
-from fedsim.system.files import possible
-from fedsim.system.signals import Signals, listener
+from fedsim.system.files import check_path
+from fedsim.system.signals import StopSignals, get_stop_signals
 
 _UNREADABLE = (OSError, ValueError, KeyError, EOFError, BadZipFile, zlib.error, NotImplementedError)
 OLDER_RELEASE = "an earlier release began this run; Numerics in the changelog lists the results that changed since"
 
 
 @dataclass(frozen=True)
-class Known:
+class KnownState:
     """A round at which the run's state is known: the start, a checkpoint or the end."""
 
     round: int
-    saved: Saved | None = None
+    saved: VerifiedCheckpoint | None = None
     params_sha256: str | None = None
 
     def __str__(self) -> str:
@@ -56,14 +56,14 @@ class Known:
 
 
 @dataclass(frozen=True)
-class Verified:
+class VerificationResult:
     """The result of a verification: the range of rounds, what was compared, and the differences.
 
     `first` and `last` are None if the run's files are too damaged to repeat any round.
     """
 
-    first: Known | None
-    last: Known | None
+    first: KnownState | None
+    last: KnownState | None
     compared: tuple[str, ...]
     differences: tuple[str, ...]
     remark: str = ""
@@ -83,7 +83,7 @@ class Verified:
         return "\n".join([*lines, self.remark] if self.remark else lines)
 
 
-def verify(path: str | Path, rounds: int | None = None, signals: Signals | None = None) -> Verified:
+def verify(path: str | Path, rounds: int | None = None, signals: StopSignals | None = None) -> VerificationResult:
     """Check a run's files, repeat some of its rounds, and compare the results. The run folder is not modified.
 
     Training is repeated between two known states: the start, a valid checkpoint or the end. If an input file has
@@ -99,23 +99,23 @@ def verify(path: str | Path, rounds: int | None = None, signals: Signals | None 
     ------
     ScenarioError : the folder holds no run, its scenario was edited, or every interval is longer than `rounds`.
     """
-    folder = possible(place_of(path), "the run's folder")
+    folder = check_path(place_of(path), "the run's folder")
     if not any((folder / name).is_file() for name in (SCENARIO, NOTE, SUMMARY)):
         raise ScenarioError(f"{folder}: no run is in this folder ({SCENARIO} is missing)")
     files = find_damage(folder)
     try:
         found = _repeat_rounds(folder, rounds, signals)
     except InputsChangedError as error:
-        return Verified(Known(0), Known(0), (), (*files, *str(error).splitlines()))
+        return VerificationResult(KnownState(0), KnownState(0), (), (*files, *str(error).splitlines()))
     except FedsimError as error:
         if not files or isinstance(error, NewerFormatError):
             raise
-        return Verified(None, None, (), (*files, f"cannot be trained again: {error}"))
+        return VerificationResult(None, None, (), (*files, f"cannot be trained again: {error}"))
     looked = ("files",) if checksums_apply(folder, read_summary(folder)) else ()
     return replace(found, compared=(*looked, *found.compared), differences=(*files, *found.differences))
 
 
-def _repeat_rounds(folder: Path, rounds: int | None, signals: Signals | None) -> Verified:
+def _repeat_rounds(folder: Path, rounds: int | None, signals: StopSignals | None) -> VerificationResult:
     past = read_previous_run(folder)
     if not is_deterministic(past.scenario.engine):
         raise ScenarioError(f"{folder}: cannot be verified bitwise, because it ran with engine.deterministic: false")
@@ -126,7 +126,7 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: Signals | None) ->
     rows = folder / ROUNDS
     if (whole := count_complete_rounds(rows)) < first.round:
         short = f"{ROUNDS}: has only {whole} complete rounds, but verification starts after round {first.round}"
-        return Verified(None, None, (), (*passed, short))
+        return VerificationResult(None, None, (), (*passed, short))
     place = Path(tempfile.mkdtemp(prefix="fs-verify-"))
     try:
         scenario = _repeat_scenario(past.scenario, last.round, place)
@@ -135,14 +135,14 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: Signals | None) ->
         if rows.is_file():
             shutil.copy(rows, out / ROUNDS)  # the session truncates this file at the first round and appends to it
         held = RunFolder(out)
-        with accepted(old_release=past.is_old):
+        with accepting_stored_input(old_release=past.is_old):
             experiment = build(scenario, None, past.inputs)
         doubts = check_frozen_weights(folder, past.frozen, experiment, "start a new run with `fedsim run`")
-        session = Session(
+        session = RunSession(
             experiment,
             held,
             past.run,
-            signals or listener(),
+            signals or get_stop_signals(),
             saved=first.saved,
             fresh=False,
             until=last.round,
@@ -161,14 +161,14 @@ def _repeat_rounds(folder: Path, rounds: int | None, signals: Signals | None) ->
 
 def _find_known_states(
     folder: Path, scenario: Scenario, run: str, hash: str, summary: Mapping[str, Any], passed: list[str]
-) -> list[Known]:
+) -> list[KnownState]:
     """Return the run's known states in order. A checkpoint of the last round is merged with the end.
 
     An invalid checkpoint is skipped, and its error is appended to `passed`.
     """
-    found = {0: Known(0)}
+    found = {0: KnownState(0)}
     if summary.get("params_sha256") and summary.get("rounds"):
-        found[summary["rounds"]] = Known(summary["rounds"], None, summary["params_sha256"])
+        found[summary["rounds"]] = KnownState(summary["rounds"], None, summary["params_sha256"])
     for place in checkpoint.list_checkpoints(checkpoints_of(scenario, folder, run)):
         try:
             saved = checkpoint.check(place, run, hash)
@@ -176,11 +176,11 @@ def _find_known_states(
             passed.append(str(error))
             continue
         digest = found[saved.round].params_sha256 if saved.round in found else None
-        found[saved.round] = Known(saved.round, saved, digest)
+        found[saved.round] = KnownState(saved.round, saved, digest)
     return [found[round] for round in sorted(found)]
 
 
-def _choose_interval(known: list[Known], rounds: int | None, folder: Path) -> tuple[Known, Known]:
+def _choose_interval(known: list[KnownState], rounds: int | None, folder: Path) -> tuple[KnownState, KnownState]:
     pairs = [(one, other) for place, one in enumerate(known) for other in known[place + 1 :]]
     if not pairs:
         raise ScenarioError(f"{folder}: nothing to verify, the run has not finished a round")
@@ -199,7 +199,9 @@ def _repeat_scenario(scenario: Scenario, rounds: int, place: Path) -> Scenario:
     return replace(scenario, metrics=metrics, checkpoint=Checkpoint(every=rounds, keep=1))
 
 
-def _compare(first: Known, last: Known, done: Mapping[str, Any], folder: Path, out: Path, *, is_old: bool) -> Verified:
+def _compare(
+    first: KnownState, last: KnownState, done: Mapping[str, Any], folder: Path, out: Path, *, is_old: bool
+) -> VerificationResult:
     compared, differences = [], []
     if last.params_sha256 is not None:
         compared.append("parameters")
@@ -219,10 +221,10 @@ def _compare(first: Known, last: Known, done: Mapping[str, Any], folder: Path, o
         if not ((out / CLIENTS).is_file() and filecmp.cmp(folder / CLIENTS, out / CLIENTS, shallow=False)):
             differences.append(f"{CLIENTS}: the clients' models differ")
     lines = list(_diff_rows(folder / ROUNDS, out / ROUNDS, first.round, last.round, is_old=is_old))
-    return Verified(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
+    return VerificationResult(first, last, (*compared, "metrics of these rounds"), (*differences, *lines))
 
 
-def _diff_checkpoints(before: Saved, now: Saved, *, is_old: bool) -> Iterator[str]:
+def _diff_checkpoints(before: VerifiedCheckpoint, now: VerifiedCheckpoint, *, is_old: bool) -> Iterator[str]:
     """Yield a line for each node file and each server state array that differs between two checkpoints."""
     for name in sorted({*before.manifest.files, *now.manifest.files} - {checkpoint.STATE}):
         one, other = before.manifest.files.get(name), now.manifest.files.get(name)
@@ -249,7 +251,7 @@ def _build_comparison_key(array: npt.NDArray[Any]) -> tuple[object, ...]:
 
 def _diff_rows(before: Path, now: Path, first: int, last: int, *, is_old: bool) -> Iterator[str]:
     """Yield a line for every reproducible metric that differs in rounds after `first`."""
-    one, other = _table(before), _table(now)
+    one, other = _read_table(before), _read_table(now)
     for round in range(first + 1, last + 1):
         left, right = one.get(str(round), {}), other.get(str(round), {})
         # An old run lacks the columns that were added since.
@@ -280,5 +282,5 @@ def _diff_parameters(before: Path, now: Path) -> Iterator[str]:
         yield f"{PARAMS}: cannot be read ({error})"
 
 
-def _table(path: Path) -> dict[str, dict[str, str]]:
+def _read_table(path: Path) -> dict[str, dict[str, str]]:
     return {row.get("round", ""): row for row in read_rows(path)}

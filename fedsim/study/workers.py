@@ -17,23 +17,33 @@ from multiprocessing.connection import Connection, wait
 from typing import Any
 
 from fedsim.analysis.outcome import RunResult
-from fedsim.core.config.inputs import Input
+from fedsim.core.config.inputs import HashedInput
 from fedsim.scenario import from_dict, to_mapping
-from fedsim.scenario.plugins import objects
+from fedsim.scenario.plugins import list_python_objects
 from fedsim.scenario.sections import requested_device
-from fedsim.study.batch import CRASHED, GRACE_S, Batch, Done, Numbered, Planned, RunJob, max_hosts, summary_in
+from fedsim.study.batch import (
+    CRASHED,
+    GRACE_S,
+    Done,
+    Numbered,
+    PlannedRun,
+    RunJob,
+    SequentialRunner,
+    max_hosts,
+    summary_in,
+)
 from fedsim.study.cluster.connection import disconnect
-from fedsim.study.forking import WORTH, WORTH_S, WorkerProcess, processes, start
-from fedsim.study.lanes import grouping, run_together
+from fedsim.study.forking import WORTH, WORTH_S, WorkerProcess, count_worker_processes, start
+from fedsim.study.lanes import group_into_streams, run_together
 from fedsim.system.portable import cores_here
 from fedsim.system.remote_folder import CheckpointURL, is_url
-from fedsim.system.signals import Signals, Stopped, listener
+from fedsim.system.signals import Stopped, StopSignals, get_stop_signals
 
 
 def run_jobs(
     groups: Sequence[Numbered],
     parallel: int,
-    signals: Signals,
+    signals: StopSignals,
     done: Done,
     load: Sequence[str] = (),
     gpus: Sequence[str] = (),
@@ -51,26 +61,26 @@ def run_jobs(
     workers = [_Worker(signals, hosts, gpus[number % len(gpus)] if gpus else None) for number in range(count)]
     waiting = deque(groups)
     try:
-        with signals.caught():
+        with signals.handling():
             for worker in workers:
-                worker.take(waiting.popleft())
+                worker.send_jobs(waiting.popleft())
             _load(load, signals)
             while any(worker.busy for worker in workers):
-                for worker in _ready(workers):
-                    with signals.shielded():  # do not lose finished results to an interrupt
-                        ended, lost = worker.results()
+                for worker in _wait_for_worker(workers):
+                    with signals.deferring():  # do not lose finished results to an interrupt
+                        ended, lost = worker.collect_results()
                         for place, result in ended:
                             done(place, result)
                         # Retry the lost jobs one by one, so that only the job that caused the crash fails.
                         waiting.extend({place: job} for place, job in lost.items())
                 for worker in workers:
                     if not worker.busy and waiting:
-                        worker.take(waiting.popleft())
+                        worker.send_jobs(waiting.popleft())
     finally:
         for worker in workers:  # signal all workers before waiting for any, so that they save concurrently
             worker.ask_to_end()
         for worker in workers:
-            worker.end()
+            worker.stop()
 
 
 def run_all(
@@ -78,7 +88,7 @@ def run_all(
     parallel: int | None,
     *,
     lanes: bool,
-    signals: Signals,
+    signals: StopSignals,
     done: Done,
     here: bool = False,
     load: Sequence[str] = (),
@@ -115,14 +125,14 @@ def run_all(
         return
     disconnect()
     places = list(jobs)
-    bound = any(objects(job.scenario) for job in jobs.values())
-    batch = Batch(signals, max_hosts([job.scenario for job in jobs.values()]))
+    bound = any(list_python_objects(job.scenario) for job in jobs.values())
+    batch = SequentialRunner(signals, max_hosts([job.scenario for job in jobs.values()]))
     gpus = _list_worker_gpus([*jobs.values()])
     if parallel is None and gpus:
         parallel = len(gpus)  # Each worker is a host that keeps its GPU, and the data on it, from run to run.
     if parallel is None and not bound and _few_but_heavy([*jobs.values()], batch, here=here):
         parallel = cores_here()
-    found = grouping([job.scenario for job in jobs.values()], 1 if bound else parallel, lanes=lanes)
+    found = group_into_streams([job.scenario for job in jobs.values()], 1 if bound else parallel, lanes=lanes)
     groups = [{places[number]: jobs[places[number]] for number in group} for group in found.groups]
     if say is not None and len(jobs) > 1:
         say(str(found))
@@ -130,13 +140,13 @@ def run_all(
         del batch  # free its data; the workers load their own
         run_jobs(groups, found.parallel, signals, done, load, gpus)
         return
-    with signals.caught(), batch:
+    with signals.handling(), batch:
         for group in groups:
-            run_together({place: batch.job(job) for place, job in group.items()}, done)
+            run_together({place: batch.run_job(job) for place, job in group.items()}, done)
 
 
 def build_in_worker(
-    tried: Sequence[Planned], jobs: Numbered, parallel: int | None, signals: Signals, load: Sequence[str] = ()
+    tried: Sequence[PlannedRun], jobs: Numbered, parallel: int | None, signals: StopSignals, load: Sequence[str] = ()
 ) -> bool:
     """Build the runs in `tried` in a worker process, and return whether that succeeded.
 
@@ -146,33 +156,33 @@ def build_in_worker(
     """
     scenarios = [job.scenario for job in jobs.values()]
     own = all(job.cluster is None and job.scenario.engine.kind == "serial" for job in jobs.values())
-    count = min(len(jobs), processes(parallel, sum(one.rounds for one in scenarios), own=own))
-    if not own or count == 1 or any(objects(one.scenario) for one in tried):
+    count = min(len(jobs), count_worker_processes(parallel, sum(one.rounds for one in scenarios), own=own))
+    if not own or count == 1 or any(list_python_objects(one.scenario) for one in tried):
         return False
     sent = [(to_mapping(one.scenario), one.scenario.folder, one.inputs) for one in tried]
     process = None
     try:
-        with signals.caught():
+        with signals.handling():
             start()
             _load(load, signals)  # while the fork server does its imports
-            with signals.shielded():
+            with signals.deferring():
                 process = WorkerProcess(partial(_build_runs, sent), "fedsim-trial", GRACE_S)
-            process.running(None)
+            process.is_running(None)
     finally:
-        code = CRASHED if process is None else process.end()
+        code = CRASHED if process is None else process.stop()
     return code == 0
 
 
-def _build_runs(sent: Sequence[tuple[Any, str, Sequence[Input]]], connection: Connection) -> int:
+def _build_runs(sent: Sequence[tuple[Any, str, Sequence[HashedInput]]], connection: Connection) -> int:
     """Build the runs without training them. Return 0 if all could be built."""
     from fedsim.engine.experiment import build
 
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # there is nothing to save
-    batch = Batch(listener())
+    batch = SequentialRunner(get_stop_signals())
     try:
         for mapping, origin, inputs in sent:
             scenario = from_dict(mapping, folder=origin)
-            build(scenario, batch.data(scenario, inputs), inputs)
+            build(scenario, batch.load_data(scenario, inputs), inputs)
     except Exception:
         return CRASHED
     return 0
@@ -185,16 +195,16 @@ def _list_worker_gpus(jobs: Sequence[RunJob]) -> list[str]:
         return []
     from fedsim.clients import gpu  # This loads PyTorch.
 
-    return gpu.visible()
+    return gpu.list_visible_gpus()
 
 
-def _load(modules: Sequence[str], signals: Signals) -> None:
+def _load(modules: Sequence[str], signals: StopSignals) -> None:
     for name in modules:
-        with signals.shielded():  # an interrupted import would leave a notebook with a half-loaded library
+        with signals.deferring():  # an interrupted import would leave a notebook with a half-loaded library
             import_module(name)
 
 
-def _few_but_heavy(jobs: Sequence[RunJob], batch: Batch, *, here: bool) -> bool:
+def _few_but_heavy(jobs: Sequence[RunJob], batch: SequentialRunner, *, here: bool) -> bool:
     """Return whether runs with few rounds are expensive enough to use all cores.
 
     The estimate uses the first and last run of the lowest seed. `batch` caches the data that the study starts with.
@@ -209,14 +219,16 @@ def _few_but_heavy(jobs: Sequence[RunJob], batch: Batch, *, here: bool) -> bool:
 
     seed = min(job.scenario.seed for job in jobs)
     first, *others = (job for job in jobs if job.scenario.seed == seed)
-    built = (build(job.scenario, batch.data(job.scenario, job.inputs), job.inputs) for job in (*others[-1:], first))
+    built = (
+        build(job.scenario, batch.load_data(job.scenario, job.inputs), job.inputs) for job in (*others[-1:], first)
+    )
     try:
         return any(len(jobs) * training_s(one) > WORTH_S for one in built)
     except Exception:  # the run itself will hit this error and report it
         return False
 
 
-def _ready(workers: Sequence[_Worker]) -> list[_Worker]:
+def _wait_for_worker(workers: Sequence[_Worker]) -> list[_Worker]:
     """Wait until a busy worker has answered or died."""
     busy = [worker for worker in workers if worker.busy]
     answers = wait([worker.connection for worker in busy])
@@ -226,7 +238,7 @@ def _ready(workers: Sequence[_Worker]) -> list[_Worker]:
 class _Worker:
     """One worker process and its current jobs. The process is restarted if it dies."""
 
-    def __init__(self, signals: Signals, hosts: int, gpu: str | None = None) -> None:
+    def __init__(self, signals: StopSignals, hosts: int, gpu: str | None = None) -> None:
         self._signals = signals
         self._hosts, self._gpu = hosts, gpu
         self._process: WorkerProcess | None = None
@@ -238,12 +250,12 @@ class _Worker:
     def busy(self) -> bool:
         return bool(self._jobs)
 
-    def take(self, jobs: Numbered) -> None:
+    def send_jobs(self, jobs: Numbered) -> None:
         """Send jobs to the process, starting it if necessary."""
         self._jobs, self._many = dict(jobs), len(jobs) > 1
-        if self._process is None or not self._process.running():
-            self.end()
-            with self._signals.shielded():  # an interrupt here would leave an untracked process
+        if self._process is None or not self._process.is_running():
+            self.stop()
+            with self._signals.deferring():  # an interrupt here would leave an untracked process
                 self._start()
         sent = {
             place: (to_mapping(job.scenario), job.scenario.folder, job.folder, job.inputs, job.anew)
@@ -252,10 +264,10 @@ class _Worker:
         self.connection.send(sent)
 
     def _start(self) -> None:
-        self._process = WorkerProcess(partial(_work, self._hosts, self._gpu), "fedsim-worker", GRACE_S)
+        self._process = WorkerProcess(partial(_serve_jobs, self._hosts, self._gpu), "fedsim-worker", GRACE_S)
         self.connection = self._process.connection
 
-    def results(self) -> tuple[list[tuple[int, RunResult]], Numbered]:
+    def collect_results(self) -> tuple[list[tuple[int, RunResult]], Numbered]:
         """Return the finished jobs' results, and the jobs to retry one by one because the process died.
 
         If the process died while it had a single job, that job fails with the cause of death as its error.
@@ -277,7 +289,7 @@ class _Worker:
 
     def _describe_exit(self) -> str:
         assert self._process is not None, "a job has a process"
-        code = self._process.end(GRACE_S)
+        code = self._process.stop(GRACE_S)
         self._process, self.connection = None, None
         if code < 0:
             return f"its process was killed by {signal.Signals(-code).name}" + (
@@ -293,25 +305,25 @@ class _Worker:
             self._process.terminate()
         self.connection.close()  # an idle worker exits when it reads EOF
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Wait for the process to exit, and kill it after the grace period."""
         if self._process is not None:
-            self._process.end(GRACE_S)
+            self._process.stop(GRACE_S)
         self._process = None
 
 
-def _work(hosts: int, gpu: str | None, connection: Connection) -> None:
+def _serve_jobs(hosts: int, gpu: str | None, connection: Connection) -> None:
     """Run the jobs that arrive on the connection until the study closes it."""
     if gpu is not None:
         os.environ["CUDA_VISIBLE_DEVICES"] = gpu  # The fork server has not initialized CUDA, which reads this once.
-    signals = listener()  # the handler that a Ray session restores
+    signals = get_stop_signals()  # the handler that a Ray session restores
     signals.led = True
 
     def done(place: int, found: RunResult) -> None:
         connection.send((place, found.status, found.exit_code, found.error))
 
     try:
-        with signals.caught(), Batch(signals, hosts) as batch:
+        with signals.handling(), SequentialRunner(signals, hosts) as batch:
             # it was blocked until the handler was installed
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
             while True:
@@ -319,6 +331,6 @@ def _work(hosts: int, gpu: str | None, connection: Connection) -> None:
                     place: RunJob(from_dict(mapping, folder=origin), folder, inputs, anew)
                     for place, (mapping, origin, folder, inputs, anew) in connection.recv().items()
                 }
-                run_together({place: batch.job(job) for place, job in jobs.items()}, done)
+                run_together({place: batch.run_job(job) for place, job in jobs.items()}, done)
     except (EOFError, ConnectionError, Stopped):
         pass  # the parent has closed the connection or stopped this worker

@@ -21,7 +21,7 @@ LONGEST = 255
 """The maximum length of a file name in bytes."""
 
 
-def possible(path: Path, what: str) -> Path:
+def check_path(path: Path, what: str) -> Path:
     """Check that `path` is a valid path, whether or not it exists, and return it. `what` names its option or key.
 
     Raises
@@ -46,10 +46,10 @@ def reporting_disk_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise unwritable(path, error) from error
+        raise build_write_error(path, error) from error
 
 
-def unwritable(path: Path, error: OSError) -> DiskError:
+def build_write_error(path: Path, error: OSError) -> DiskError:
     """Return the error for a failed write, with the path, the reason and the free space."""
     return DiskError(f"{path}: cannot be written: {error.strerror or error} ({_describe_free_space(path)})")
 

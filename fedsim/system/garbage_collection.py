@@ -37,7 +37,7 @@ def long_lived_allocations() -> Iterator[None]:
             gc.enable()
 
 
-class Litter:
+class GarbageCounter:
     """Counts the bytes released in reference cycles. The collector counts only objects, not their sizes."""
 
     def __init__(self) -> None:

@@ -150,7 +150,7 @@ def cores_here() -> int:
 
 
 @cache
-def processor() -> str:
+def get_processor_name() -> str:
     """Return the processor's model name."""
     try:
         with open(PROC / "cpuinfo", encoding="utf-8") as lines:
@@ -183,7 +183,7 @@ def has_children() -> bool:
     return True
 
 
-def parents() -> dict[int, int]:
+def read_parent_pids() -> dict[int, int]:
     """Return the parent process ID of every visible process."""
     if _has_proc():
         return {int(name): _read_parent_pid(name) for name in os.listdir(PROC) if name.isdigit()}
@@ -213,7 +213,7 @@ def peak_of(process: int) -> int:
         return next((int(line.split()[1]) * 1024 for line in lines if line.startswith("VmHWM:")), 0)
     if process == os.getpid():
         return own_peak()
-    found = _asked(process, "memory_info")
+    found = _query_process(process, "memory_info")
     return 0 if found is None else int(found.rss)
 
 
@@ -224,7 +224,7 @@ def command_of(process: int) -> str:
             return (PROC / str(process) / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
         except OSError:
             return ""
-    return " ".join(_asked(process, "cmdline") or ())
+    return " ".join(_query_process(process, "cmdline") or ())
 
 
 def _has_proc() -> bool:
@@ -239,7 +239,7 @@ def _import_psutil() -> Any:
     return psutil
 
 
-def _asked(process: int, what: str) -> Any:
+def _query_process(process: int, what: str) -> Any:
     """Call the psutil method `what` on a process. Return None if it has ended or access is denied."""
     ps = _import_psutil()
     if ps is None:

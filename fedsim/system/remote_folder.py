@@ -20,7 +20,7 @@ from fedsim.core import DiskError, ScenarioError
 Digests = dict[str, tuple[str, int]]
 """The SHA-256 digest and the size of each file, by name."""
 CHECK_ACCESS = "check_access"
-"""The name under which `called` tests a host's access to a URL."""
+"""The name under which `call_node_method` tests a host's access to a URL."""
 
 
 def is_url(path: str) -> bool:
@@ -76,7 +76,7 @@ class CheckpointURL:
         """
         name = f".fedsim-access-{secrets.token_hex(8)}"
         try:
-            with self._opened() as (files, root):
+            with self._open_filesystem() as (files, root):
                 _make_folder(files, root)
                 files.pipe_file(f"{root}/{name}", b"test")
                 try:
@@ -90,29 +90,29 @@ class CheckpointURL:
                 "list, read, write and delete its objects"
             ) from error
 
-    def names(self, kind: str = "directory") -> list[str]:
+    def list_names(self, kind: str = "directory") -> list[str]:
         """Return the sorted names of the subfolders, or with `kind="file"` of the files."""
-        with self._opened() as (files, root):
+        with self._open_filesystem() as (files, root):
             try:
                 found = files.ls(root, detail=True)
             except FileNotFoundError:
                 return []
             return sorted(entry["name"].rstrip("/").rpartition("/")[2] for entry in found if entry["type"] == kind)
 
-    def has(self, name: str) -> bool:
+    def has_file(self, name: str) -> bool:
         """Return whether the folder contains a file."""
-        with self._opened() as (files, root):
+        with self._open_filesystem() as (files, root):
             return bool(files.exists(f"{root}/{name}"))
 
     def put(self, file: Path, name: str) -> None:
         """Upload one local file under the given name."""
-        with self._opened() as (files, root):
+        with self._open_filesystem() as (files, root):
             _make_folder(files, root)
             files.put_file(str(file), f"{root}/{name}")
 
     def get(self, name: str, file: Path) -> None:
         """Download one file."""
-        with self._opened() as (files, root):
+        with self._open_filesystem() as (files, root):
             files.get_file(f"{root}/{name}", str(file))
 
     def upload(self, folder: Path) -> Digests:
@@ -124,7 +124,7 @@ class CheckpointURL:
 
     def download(self, folder: Path, stem: str = "") -> None:
         """Download the files whose names begin with `stem` into a local folder."""
-        with self._opened() as (files, root):
+        with self._open_filesystem() as (files, root):
             for path in files.ls(root, detail=False):
                 name = path.rpartition("/")[2]
                 if name.startswith(stem):
@@ -132,14 +132,14 @@ class CheckpointURL:
 
     def remove(self, first: str | None = None) -> None:
         """Remove the folder and its contents, beginning with the file `first`."""
-        with self._opened() as (files, root):
+        with self._open_filesystem() as (files, root):
             if first is not None and files.exists(f"{root}/{first}"):
                 files.rm_file(f"{root}/{first}")
             if files.exists(root):
                 files.rm(root, recursive=True)
 
     @contextmanager
-    def _opened(self) -> Iterator[tuple[Any, str]]:
+    def _open_filesystem(self) -> Iterator[tuple[Any, str]]:
         try:
             files, root = _file_system(self.url)
             files.invalidate_cache()  # other processes write here too
@@ -171,7 +171,7 @@ def digests_of(folder: Path) -> Digests:
     return found
 
 
-def called(node: Any, method: str, arguments: Sequence[Any]) -> Any:
+def call_node_method(node: Any, method: str, arguments: Sequence[Any]) -> Any:
     """Call a method of a node. If `save` or `restore` is given a URL, the node works on a temporary local copy."""
     if not arguments or not isinstance(arguments[0], CheckpointURL):
         return getattr(node, method)(*arguments)

@@ -38,15 +38,15 @@ class _Unpickler(pickle.Unpickler):
         return found
 
 
-def unpickled(content: bytes) -> Any:
+def load_safe_pickle(content: bytes) -> Any:
     """Return the content of a pickle, with Python 2 strings as bytes. A bad pickle can raise any exception.
 
-    >>> unpickled(pickle.dumps({"a": [1, 2.5]}))
+    >>> load_safe_pickle(pickle.dumps({"a": [1, 2.5]}))
     {'a': [1, 2.5]}
     """
     return _Unpickler(io.BytesIO(content), encoding="bytes").load()
 
 
-def word(key: object) -> str:
+def decode_key(key: object) -> str:
     """Return a dict key as a string. Keys written by Python 2 are loaded as bytes."""
     return key.decode("latin1") if isinstance(key, bytes) else str(key)

@@ -29,10 +29,10 @@ class Stopped(KeyboardInterrupt):
         super().__init__(self.word)
 
 
-class Signals:
-    """Raises `Stopped` on the first signal, deferred inside `shielded`. A second signal ends the process at once.
+class StopSignals:
+    """Raises `Stopped` on the first signal, deferred inside `deferring`. A second signal ends the process at once.
 
-    Signal handlers are global, so each process has one instance, returned by `listener()`.
+    Signal handlers are global, so each process has one instance, returned by `get_stop_signals()`.
 
     Set `led` in a child process whose parent kills it if it takes too long. It then ignores the second signal, because
     a
@@ -48,7 +48,7 @@ class Signals:
         self._hook = sys.unraisablehook
         self._thread = threading.main_thread().ident
 
-    def _handle(self, signum: int, frame: FrameType | None) -> None:
+    def _handle_signal(self, signum: int, frame: FrameType | None) -> None:
         if self._received is not None:
             if self.led:
                 return
@@ -58,7 +58,7 @@ class Signals:
         if not self._held_back:
             raise Stopped(signum)
 
-    def _dropped(self, found: sys.UnraisableHookArgs) -> None:
+    def _defer_dropped_signal(self, found: sys.UnraisableHookArgs) -> None:
         """Defer a signal that arrived inside a finalizer, where Python discards exceptions."""
         if isinstance(found.exc_value, Stopped):
             self._held_back = True
@@ -66,7 +66,7 @@ class Signals:
             self._hook(found)
 
     @contextmanager
-    def caught(self) -> Iterator[None]:
+    def handling(self) -> Iterator[None]:
         """Handle SIGINT, SIGTERM and SIGHUP inside this block. Has no effect outside the main thread.
 
         Blocks may be nested. The outermost one installs the handlers and restores the previous ones.
@@ -75,8 +75,8 @@ class Signals:
         if outermost:
             self._received, self._held_back = None, False
             handled = [number for number in EXIT_CODES if number != signal.SIGHUP or not _under_nohup()]
-            self._hook, sys.unraisablehook = sys.unraisablehook, self._dropped
-            self._before = {number: signal.signal(number, self._handle) for number in handled}
+            self._hook, sys.unraisablehook = sys.unraisablehook, self._defer_dropped_signal
+            self._before = {number: signal.signal(number, self._handle_signal) for number in handled}
         try:
             yield
         except Stopped:
@@ -93,10 +93,10 @@ class Signals:
         """Reinstall the handlers after a library has replaced them."""
         if threading.current_thread() is threading.main_thread():
             for number in self._before:
-                signal.signal(number, self._handle)
+                signal.signal(number, self._handle_signal)
 
     @contextmanager
-    def shielded(self) -> Iterator[None]:
+    def deferring(self) -> Iterator[None]:
         """Defer signals until this block ends. Has no effect outside the main thread, which alone receives signals."""
         if threading.get_ident() != self._thread:
             yield
@@ -122,6 +122,6 @@ def _under_nohup() -> bool:
 
 
 @cache
-def listener() -> Signals:
-    """Return this process's `Signals` instance."""
-    return Signals()
+def get_stop_signals() -> StopSignals:
+    """Return this process's `StopSignals` instance."""
+    return StopSignals()

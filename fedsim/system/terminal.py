@@ -12,10 +12,10 @@ _STEERING = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2
 """Control characters except tab and newline, and the marks that change the direction of text."""
 
 
-def visible(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     r"""Return text with every terminal control character replaced by its escape sequence.
 
-    >>> print(visible("\x1b[2Jgone"))
+    >>> print(escape_control_characters("\x1b[2Jgone"))
     \x1b[2Jgone
     """
     return _STEERING.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
@@ -28,7 +28,7 @@ class EscapingStream:
     ----------
     rich_proxied_file : the wrapped stream. rich writes to it directly, because it emits escape sequences of its own.
         Text
-        for rich must be passed through `visible` first.
+        for rich must be passed through `escape_control_characters` first.
     """
 
     def __init__(self, stream: TextIO) -> None:
@@ -41,7 +41,7 @@ class EscapingStream:
 
     def write(self, text: str) -> int:
         """Write text with its control characters escaped."""
-        self.rich_proxied_file.write(visible(text))
+        self.rich_proxied_file.write(escape_control_characters(text))
         return len(text)
 
 

@@ -16,8 +16,16 @@ import numpy.typing as npt
 
 from fedsim.tabular.decoding import decode, is_workbook, read_bytes
 from fedsim.tabular.errors import ReadError
-from fedsim.tabular.header import SAMPLE_ROWS, Header, find_header, given_header, is_comment, name_key, trimmed
-from fedsim.tabular.records import Record, is_blank, json_records, text_records, worksheets
+from fedsim.tabular.header import (
+    SAMPLE_ROWS,
+    TableHeader,
+    drop_trailing_empty,
+    find_header,
+    given_header,
+    is_comment,
+    name_key,
+)
+from fedsim.tabular.records import Record, is_blank, json_records, read_worksheets, text_records
 
 DELIMITERS = (",", ";", "\t", "|")
 """The delimiters that are detected."""
@@ -42,7 +50,7 @@ DETECT = Dialect()
 
 
 @dataclass(frozen=True)
-class Candidate:
+class SplitCandidate:
     """One way to split a file into records: with one delimiter, or from one sheet."""
 
     records: Callable[[], Iterator[Record]]
@@ -51,7 +59,7 @@ class Candidate:
 
 
 @dataclass(frozen=True, eq=False)
-class Cells:
+class TableCells:
     """The data rows of a file, as text.
 
     Attributes
@@ -74,7 +82,7 @@ class Cells:
     _chunks: list[list[str]]
     """Each column in chunks of joined cells. One Python string per cell would need ten times the memory."""
 
-    def column(self, index: int) -> list[str]:
+    def get_column(self, index: int) -> list[str]:
         """Return the cells of a column as they were written."""
         chunks = self._chunks[index]
         return _END_OF_CELL.join(chunks).split(_END_OF_CELL) if chunks else []
@@ -90,7 +98,7 @@ def matching_columns(names: Sequence[str], name: str) -> list[int]:
     return exact or [index for index, one in enumerate(names) if one and name_key(one) == name_key(name)]
 
 
-def candidates(path: Path, dialect: Dialect = DETECT) -> list[Candidate]:
+def find_split_candidates(path: Path, dialect: Dialect = DETECT) -> list[SplitCandidate]:
     """Open a file and return the ways to split it, the likeliest first.
 
     Raises
@@ -99,8 +107,8 @@ def candidates(path: Path, dialect: Dialect = DETECT) -> list[Candidate]:
     """
     content = read_bytes(path)
     if is_workbook(content):
-        sheets = worksheets(content, path, dialect.sheet)
-        return [Candidate(rows.__iter__, sheet=name) for name, rows in sheets.items()]
+        sheets = read_worksheets(content, path, dialect.sheet)
+        return [SplitCandidate(rows.__iter__, sheet=name) for name, rows in sheets.items()]
     if dialect.sheet is not None:
         raise ReadError(path, "is not an Excel workbook; remove `sheet`", option="sheet")
     text = decode(content, path, dialect.encoding)
@@ -108,16 +116,18 @@ def candidates(path: Path, dialect: Dialect = DETECT) -> list[Candidate]:
         raise ReadError(path, "is not a text file")
     suffixes = {suffix.lower() for suffix in path.suffixes}
     if suffixes & {".jsonl", ".ndjson"} or re.match(r'\s*\{\s*"', text):
-        return [Candidate(partial(json_records, text, path))]
+        return [SplitCandidate(partial(json_records, text, path))]
     delimiters: Sequence[str] = sorted(DELIMITERS, key=lambda one: one != "\t") if ".tsv" in suffixes else DELIMITERS
     if hint := _SEP_LINE.match(text):
         text, delimiters = text[hint.end() :], [hint[1]]  # The line stays, empty, so that line numbers are right.
     if dialect.delimiter is not None:
         delimiters = [dialect.delimiter]
-    return [Candidate(partial(text_records, text, one, path), delimiter=one) for one in delimiters]
+    return [SplitCandidate(partial(text_records, text, one, path), delimiter=one) for one in delimiters]
 
 
-def read_cells(path: Path, expected: Sequence[str], dialect: Dialect = DETECT, *, row_names: bool = False) -> Cells:
+def read_cells(
+    path: Path, expected: Sequence[str], dialect: Dialect = DETECT, *, row_names: bool = False
+) -> TableCells:
     """Read a table. Skip titles above the header, comments, empty rows, repeated headers and a final row of totals.
 
     Parameters
@@ -131,8 +141,8 @@ def read_cells(path: Path, expected: Sequence[str], dialect: Dialect = DETECT, *
     ------
     ReadError : the file cannot be read, has no rows, or has several sheets with the expected columns.
     """
-    found: list[tuple[Header, Candidate, list[Record]]] = []
-    for candidate in candidates(path, dialect):
+    found: list[tuple[TableHeader, SplitCandidate, list[Record]]] = []
+    for candidate in find_split_candidates(path, dialect):
         sample: list[Record] = []
         with suppress(ReadError):  # With a wrong delimiter, quotes may seem unbalanced.
             sample.extend(islice(candidate.records(), SAMPLE_ROWS))
@@ -167,7 +177,7 @@ def _has_row_names(sample: Sequence[Record], width: int) -> bool:
 
 
 def _data_rows(records: Iterable[Record], names: Sequence[str], width: int, *, has_comments: bool) -> Iterator[Record]:
-    keys = list(map(name_key, trimmed(list(names))))
+    keys = list(map(name_key, drop_trailing_empty(list(names))))
     first_name = names[0].casefold()
     for line, cells in records:
         first = cells[0].strip() if cells else ""
@@ -184,8 +194,8 @@ def _repeats_header(cells: list[str], keys: list[str]) -> bool:
     return len(cells) >= len(keys) and all(name_key(cell) == key for cell, key in zip(cells, keys, strict=False))
 
 
-def _collect(path: Path, header: Header, candidate: Candidate, rows: Iterable[Record]) -> Cells:
-    width, named = len(header.names), len(trimmed(list(header.names)))
+def _collect(path: Path, header: TableHeader, candidate: SplitCandidate, rows: Iterable[Record]) -> TableCells:
+    width, named = len(header.names), len(drop_trailing_empty(list(header.names)))
     chunks: list[list[str]] = [[] for _ in range(width)]
     lines, irregular = array("q"), {}
     pending: list[list[str]] = []
@@ -200,7 +210,7 @@ def _collect(path: Path, header: Header, candidate: Candidate, rows: Iterable[Re
             flush()
         if len(cells) != width:
             # A workbook does not store the empty cells at the end of a row.
-            if len(trimmed(cells)) > width or (len(cells) < named and candidate.sheet is None):
+            if len(drop_trailing_empty(cells)) > width or (len(cells) < named and candidate.sheet is None):
                 irregular[len(lines)] = len(cells)
             cells = (cells + [""] * width)[:width]
         pending.append(cells)
@@ -211,7 +221,7 @@ def _collect(path: Path, header: Header, candidate: Candidate, rows: Iterable[Re
         total_line = lines.pop()
         irregular.pop(len(lines), None)
     flush()
-    return Cells(
+    return TableCells(
         path, header.names, header.line, np.array(lines, np.int64), candidate.delimiter, irregular, total_line, chunks
     )
 

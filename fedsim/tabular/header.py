@@ -20,7 +20,7 @@ _FRACTION = re.compile(r"\s*[-+]?[0-9]*[.,][0-9]+\s*")
 
 
 @dataclass(frozen=True)
-class Header:
+class TableHeader:
     """Where a table starts, under one way of splitting the file.
 
     Attributes
@@ -44,10 +44,10 @@ class Header:
         return self.is_match, len(self.names) > 1, self.regularity
 
 
-def clean(text: str) -> str:
+def normalize_text(text: str) -> str:
     r"""Return text without surrounding spaces, and with accented letters in one form (Unicode NFC).
 
-    >>> clean(" Su\u0308d ") == "Süd"
+    >>> normalize_text(" Su\u0308d ") == "Süd"
     True
     """
     return unicodedata.normalize("NFC", text.strip())
@@ -62,7 +62,7 @@ def name_key(name: str) -> str:
     return re.sub(r"^# |[\s_-]+", "", unicodedata.normalize("NFKC", name).casefold())
 
 
-def trimmed(cells: list[str]) -> list[str]:
+def drop_trailing_empty(cells: list[str]) -> list[str]:
     """Return the cells without the empty ones at the end."""
     end = len(cells)
     while end and not cells[end - 1].strip():
@@ -80,10 +80,10 @@ def is_comment(cells: list[str], width: int) -> bool:
     if not first.startswith(("#", "```")):
         return False
     is_prose = first.startswith("# ") and all(cell[:1] == " " and cell[1:2].isalpha() for cell in cells[1:])
-    return is_prose or is_blank(cells[1:]) or not len(trimmed(cells)) <= width <= len(cells)
+    return is_prose or is_blank(cells[1:]) or not len(drop_trailing_empty(cells)) <= width <= len(cells)
 
 
-def find_header(sample: Sequence[Record], expected: Sequence[str]) -> Header | None:
+def find_header(sample: Sequence[Record], expected: Sequence[str]) -> TableHeader | None:
     """Return the first row that has the expected names, or else the likeliest header. Return None if all are blank."""
     rows = [(place, cells) for place, (_, cells) in enumerate(sample) if not is_blank(cells)]
     if not rows:
@@ -107,27 +107,31 @@ def find_header(sample: Sequence[Record], expected: Sequence[str]) -> Header | N
     return _build_header(sample, *next(full, rows[0]), is_match=False)
 
 
-def given_header(sample: Sequence[Record], names: Sequence[str]) -> Header | None:
+def given_header(sample: Sequence[Record], names: Sequence[str]) -> TableHeader | None:
     """Return the header of a file whose column names are given. Rows with a single cell at its top are titles."""
     rows = [(place, cells) for place, (_, cells) in enumerate(sample) if not is_blank(cells)]
     if not rows:
         return None
     data = (row for row in rows if _count_filled_cells(row[1]) > 1 and not is_comment(row[1], len(names)))
     start, first = next(data, rows[0])
-    is_match = len(trimmed(first)) <= len(names) <= len(first)
-    return Header(start, sample[start][0], tuple(names), is_match, _measure_regularity(sample[start:], len(names)))
+    is_match = len(drop_trailing_empty(first)) <= len(names) <= len(first)
+    return TableHeader(start, sample[start][0], tuple(names), is_match, _measure_regularity(sample[start:], len(names)))
 
 
-def _build_header(sample: Sequence[Record], place: int, cells: list[str], *, is_match: bool) -> Header:
-    names = tuple(map(clean, cells))
-    return Header(
-        place + 1, sample[place][0], names, is_match, _measure_regularity(sample[place + 1 :], len(trimmed(cells)))
+def _build_header(sample: Sequence[Record], place: int, cells: list[str], *, is_match: bool) -> TableHeader:
+    names = tuple(map(normalize_text, cells))
+    return TableHeader(
+        place + 1,
+        sample[place][0],
+        names,
+        is_match,
+        _measure_regularity(sample[place + 1 :], len(drop_trailing_empty(cells))),
     )
 
 
 def _measure_regularity(records: Sequence[Record], width: int) -> float:
     rows = [cells for _, cells in records if not is_blank(cells)]
-    return sum(len(trimmed(cells)) <= width <= len(cells) for cells in rows) / max(1, len(rows))
+    return sum(len(drop_trailing_empty(cells)) <= width <= len(cells) for cells in rows) / max(1, len(rows))
 
 
 def _count_filled_cells(cells: list[str]) -> int:

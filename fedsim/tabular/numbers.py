@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.config.accepted import began_in_old_release
-from fedsim.tabular.cells import Cells
+from fedsim.tabular.cells import TableCells
 from fedsim.tabular.errors import ReadError
 
 DecimalMark = Literal["point", "comma"]
@@ -38,7 +38,7 @@ _AMBIGUOUS = re.compile(r"\s*[-+]?[1-9][0-9]{0,2}[.,][0-9]{3}\s*")
 
 
 @dataclass(frozen=True)
-class Numbers:
+class NumericColumn:
     """A column read as numbers.
 
     Attributes
@@ -87,13 +87,13 @@ class NumberParser:
     identifiers : columns that say nothing about the decimal mark, such as client ids.
     """
 
-    def __init__(self, cells: Cells, decimal: DecimalMark | None = None, identifiers: Iterable[int] = ()) -> None:
+    def __init__(self, cells: TableCells, decimal: DecimalMark | None = None, identifiers: Iterable[int] = ()) -> None:
         self._cells, self._decimal, self._identifiers = cells, decimal, set(identifiers)
         self._marks: set[DecimalMark] | None = None
 
-    def parse(self, column: int) -> Numbers:
+    def parse(self, column: int) -> NumericColumn:
         """Return a column as numbers. Raise ReadError if its decimal mark is ambiguous."""
-        cells = self._cells.column(column)
+        cells = self._cells.get_column(column)
         readings = _parse_candidate_readings(cells)
         if len(readings) == 1:
             return readings[0]
@@ -110,7 +110,7 @@ class NumberParser:
     def _mark_of_file(self, *, has_comma: bool) -> DecimalMark | None:
         if self._marks is None:
             others = (column for column in range(len(self._cells.names)) if column not in self._identifiers)
-            self._marks = {mark for column in others if (mark := _shown_mark(self._cells.column(column)))}
+            self._marks = {mark for column in others if (mark := _shown_mark(self._cells.get_column(column)))}
         delimiter = self._cells.delimiter
         if not has_comma:
             # Spreadsheets write semicolons where the comma is the decimal mark. Elsewhere, 1.234 is what it seems.
@@ -121,7 +121,7 @@ class NumberParser:
         return next(iter(self._marks)) if len(self._marks) == 1 else None
 
 
-def _parse_candidate_readings(cells: Sequence[str]) -> list[Numbers]:
+def _parse_candidate_readings(cells: Sequence[str]) -> list[NumericColumn]:
     """Return the reading in which most cells are numbers, or both readings (point, comma) if they tie and differ."""
     joined = "".join(cells)
     if joined.isascii() and "_" not in joined and not ("," in joined and "." in joined):  # Python accepts 1_000.
@@ -142,21 +142,21 @@ def _find_differences(one: Vector, other: Vector) -> Mask:
     return different
 
 
-def _read_simple(cells: Sequence[str], mark: DecimalMark, joined: str) -> Numbers:
+def _read_simple(cells: Sequence[str], mark: DecimalMark, joined: str) -> NumericColumn:
     """The fast path for numbers without thousands separators. Raise ValueError for any other column."""
     character = _MARKS[mark][0]
     plain = ["nan" if cell in ("", "?", "NA") else cell.replace(character, ".") for cell in cells]
     values = np.array(plain, np.float64)
     if character in joined and all(_AMBIGUOUS.fullmatch(cell) for cell in cells if character in cell):
         raise ValueError("the mark may be a thousands separator")
-    return Numbers(values, np.zeros(len(cells), bool), mark)
+    return NumericColumn(values, np.zeros(len(cells), bool), mark)
 
 
-def _read(cells: Sequence[str], mark: DecimalMark) -> Numbers:
+def _read(cells: Sequence[str], mark: DecimalMark) -> NumericColumn:
     parse = lru_cache(maxsize=4096)(partial(plain_number, mark=mark))  # Text columns repeat their values.
     plain = list(map(parse, cells))
     values = np.array([one or "nan" for one in plain], np.float64)
-    return Numbers(values, np.array([one is None for one in plain], bool), mark)
+    return NumericColumn(values, np.array([one is None for one in plain], bool), mark)
 
 
 def _shown_mark(cells: Sequence[str]) -> DecimalMark | None:

@@ -79,7 +79,7 @@ def _json_rows(text: str, path: Path) -> Iterator[tuple[int, dict[str, Any] | li
         yield number, row
 
 
-def worksheets(content: bytes, path: Path, only: str | None = None) -> dict[str, list[Record]]:
+def read_worksheets(content: bytes, path: Path, only: str | None = None) -> dict[str, list[Record]]:
     """Return the records of each visible sheet of a workbook, or of the sheet `only`. Formulas give their values."""
     import openpyxl
 

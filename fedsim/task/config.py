@@ -14,7 +14,7 @@ from fedsim.task.metric import TaskMetric
 from fedsim.task.usual import usual_loss
 
 AnyLoss = Annotated[Loss, OneOf("kind", losses.catalogue, plugin.LOSS)]
-AnyMetric = Annotated[TaskMetric, OneOf("kind", metrics.catalogue, plugin.METRIC, spelled=metrics.spelled)]
+AnyMetric = Annotated[TaskMetric, OneOf("kind", metrics.catalogue, plugin.METRIC, spelled=metrics.expand_metric_name)]
 
 _TASKS = {"classes": "classification", "yes or no": "binary targets", "numbers": "regression", "any": "any task"}
 """How error messages name each value of `Answer`."""
@@ -48,9 +48,9 @@ class LearningTask:
         for place, name in enumerate(self.names):
             if name in self.names[:place]:
                 yield f"metrics.{place}", f"{name} is listed twice"
-        yield from self._meaningless()
+        yield from self._check_combinations()
 
-    def _meaningless(self) -> Iterator[tuple[str, str]]:
+    def _check_combinations(self) -> Iterator[tuple[str, str]]:
         for place, metric in enumerate(self.metrics or ()):
             if self.loss is not None and self.loss.answers not in (*metric.of, "any"):
                 given, wanted = _TASKS[self.loss.answers], " or ".join(_TASKS[one] for one in metric.of)
@@ -67,8 +67,8 @@ class LearningTask:
         refusal = loss.refusal(targets)
         if refusal is not None:
             raise ScenarioError(f"task.loss: {refusal}")
-        usual = tuple(metrics.named(word) for word in (loss.usual or usual_loss(targets).usual))
+        usual = tuple(metrics.find_builtin_metric(word) for word in (loss.usual or usual_loss(targets).usual))
         whole = LearningTask(loss=loss, metrics=usual if self.metrics is None else self.metrics)
-        for key, message in whole._meaningless():
+        for key, message in whole._check_combinations():
             raise ScenarioError(f"task.{key}: {message}")
         return whole

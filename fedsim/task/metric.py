@@ -68,17 +68,17 @@ class TaskMetric(ABC):
         """Return the metric from the combined statistics of all batches."""
 
 
-def scores(output: Tensor, y: Tensor) -> bool:
+def are_class_scores(output: Tensor, y: Tensor) -> bool:
     """Return whether the outputs are class scores (n, C) for labels (n,), instead of having the targets' shape."""
     return output.ndim == y.ndim + 1
 
 
-def labelled(output: Tensor, y: Tensor) -> Tensor:
+def predict_labels(output: Tensor, y: Tensor) -> Tensor:
     """Return the predicted labels: the class with the highest score, or 1 where a binary logit is positive."""
-    return output.argmax(dim=-1) if scores(output, y) else (output > 0).to(y.dtype)
+    return output.argmax(dim=-1) if are_class_scores(output, y) else (output > 0).to(y.dtype)
 
 
-def floats(*values: float | Sequence[float] | Tensor) -> Measured:
+def to_float_arrays(*values: float | Sequence[float] | Tensor) -> Measured:
     """Return numbers, or tensors of them, as float64 arrays."""
     return tuple(
         np.asarray(value.detach().cpu() if hasattr(value, "detach") else value, np.float64) for value in values

@@ -25,8 +25,14 @@ import numpy as np
 
 from fedsim.core import Targets
 from fedsim.plugins.errors import PluginError, running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, Option, made, options_of, refuse
-from fedsim.plugins.object_state import behind, fingerprint_state
+from fedsim.plugins.extension_point import (
+    ExtensionPoint,
+    PluginOption,
+    build_mismatch_error,
+    build_plugin_config,
+    options_of,
+)
+from fedsim.plugins.object_state import fingerprint_state, hash_module_variables
 from fedsim.plugins.reference import PluginRef
 from fedsim.task.loss import Answer, Loss, MaskableLoss
 from fedsim.task.masking import cut_padding, select_unmasked
@@ -43,12 +49,12 @@ TAKEN = {"loss": "the test loss", "distance": "the distance to the optimum of a 
 RENAME = "rename it, or give it an attribute `name`"
 
 
-def loss(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_loss_config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Return a user's loss as the config class `task: {loss: ...}`."""
     call, options = _make_function_factory(extension_point, plugin_ref)
     answers = getattr(plugin_ref.target, "answers", "any")
     if answers not in get_args(Answer):
-        raise refuse(
+        raise build_mismatch_error(
             extension_point, plugin_ref, f"has answers = {answers!r}; it must be one of {', '.join(get_args(Answer))}"
         )
 
@@ -57,16 +63,16 @@ def loss(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         single = output.shape != y.shape and output.numel() == y.numel()
         with running_user_code(str(plugin_ref.text)):
             if single and isinstance(plugin_ref.target, type):  # PyTorch's losses need equal shapes
-                return _each(plugin_ref, self.call(output.reshape(y.shape), y), len(y))
+                return _to_per_example_losses(plugin_ref, self.call(output.reshape(y.shape), y), len(y))
             found = self.call(output, y)
             if single and tuple(getattr(found, "shape", ())) != (len(y),):
                 found = self.call(output.reshape(y.shape), y)  # the first call broadcast (B, 1) against (B,)
-        return _each(plugin_ref, found, len(y))
+        return _to_per_example_losses(plugin_ref, found, len(y))
 
     def remembered(self: Any) -> dict[str, bytes]:
         owner = plugin_ref.target if inspect.isroutine(plugin_ref.target) else self.call
         found = {f"self.{name}": one for name, one in fingerprint_state(getattr(owner, "__dict__", {})).items()}
-        return found | behind(owner)
+        return found | hash_module_variables(owner)
 
     methods = {
         "of": of,
@@ -74,7 +80,7 @@ def loss(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         "remembered": remembered,
         "answers": answers,
     }
-    return made(extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods)
+    return build_plugin_config(extension_point, plugin_ref, "kind", CustomLoss, options=options, methods=methods)
 
 
 class CustomLoss(MaskableLoss):
@@ -105,13 +111,17 @@ def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     higher = getattr(target, "higher_is_better", None)
     better = getattr(target, "better", None if higher is None else "higher" if higher else "lower")
     if better not in (None, "higher", "lower"):
-        raise refuse(extension_point, plugin_ref, f"has better = {better!r}; it must be 'higher' or 'lower'")
+        raise build_mismatch_error(
+            extension_point, plugin_ref, f"has better = {better!r}; it must be 'higher' or 'lower'"
+        )
     unit, called = str(getattr(target, "unit", "1") or "1"), getattr(target, "name", None)
-    name = _snake(called if isinstance(called, str) and called else plugin_ref.name or "metric")
+    name = _to_snake_case(called if isinstance(called, str) and called else plugin_ref.name or "metric")
     if name in TAKEN:
-        raise refuse(extension_point, plugin_ref, f"is called {name!r}, a name reserved for {TAKEN[name]}; {RENAME}")
+        raise build_mismatch_error(
+            extension_point, plugin_ref, f"is called {name!r}, a name reserved for {TAKEN[name]}; {RENAME}"
+        )
     if (unit == "s") != name.endswith("_s"):
-        raise refuse(
+        raise build_mismatch_error(
             extension_point,
             plugin_ref,
             f"is called {name!r} with the unit {unit!r}, but the suffix _s means seconds; {RENAME}",
@@ -132,8 +142,8 @@ def metric(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         methods |= _adding_up(plugin_ref, whose)
     else:
         call, options = _make_function_factory(extension_point, plugin_ref)
-        methods |= _mean(plugin_ref) | {"call": _make_guarded_property(call, plugin_ref, "call")}
-    return made(extension_point, plugin_ref, "kind", CustomMetric, options=options, methods=methods)
+        methods |= _build_mean_metric(plugin_ref) | {"call": _make_guarded_property(call, plugin_ref, "call")}
+    return build_plugin_config(extension_point, plugin_ref, "kind", CustomMetric, options=options, methods=methods)
 
 
 class CustomMetric(TaskMetric):
@@ -178,22 +188,22 @@ def _copy_to_device(user_object: Any, device: str) -> Any:
 
 def _make_function_factory(
     extension_point: ExtensionPoint, plugin_ref: PluginRef
-) -> tuple[Callable[[Any], Any], tuple[Option, ...]]:
+) -> tuple[Callable[[Any], Any], tuple[PluginOption, ...]]:
     """Return a factory that builds the function of (output, y) from a config, and that function's options."""
     target = plugin_ref.target
     if isinstance(target, type):
         if not any("__call__" in vars(cls) for cls in target.__mro__):
-            raise refuse(extension_point, plugin_ref)
+            raise build_mismatch_error(extension_point, plugin_ref)
         options, _ = options_of(extension_point, plugin_ref)
         return lambda self: target(**self.options()), options
     if not callable(target):
-        raise refuse(extension_point, plugin_ref)
+        raise build_mismatch_error(extension_point, plugin_ref)
     try:
         names = [p.name for p in inspect.signature(target).parameters.values()][:2]
     except (ValueError, TypeError):
         names = []
     if len(names) < 2:
-        raise refuse(extension_point, plugin_ref, "must take two arguments, the outputs and the targets")
+        raise build_mismatch_error(extension_point, plugin_ref, "must take two arguments, the outputs and the targets")
     if not inspect.isroutine(target):  # an object that can be called
         return lambda self: target, ()
     options, _ = options_of(extension_point, plugin_ref, without=names)
@@ -212,7 +222,7 @@ def _make_guarded_property(make: Callable[[Any], Any], plugin_ref: PluginRef, na
     return once
 
 
-def _each(plugin_ref: PluginRef, found: Any, count: int) -> Tensor:
+def _to_per_example_losses(plugin_ref: PluginRef, found: Any, count: int) -> Tensor:
     import torch
 
     if not isinstance(found, torch.Tensor) or found.shape != (count,):
@@ -222,11 +232,11 @@ def _each(plugin_ref: PluginRef, found: Any, count: int) -> Tensor:
     return found
 
 
-def _mean(plugin_ref: PluginRef) -> dict[str, Any]:
+def _build_mean_metric(plugin_ref: PluginRef) -> dict[str, Any]:
     def measure(self: Any, output: Tensor, y: Tensor) -> Measured:
         with running_user_code(str(plugin_ref.text)):
             found = self.call(output, y)
-        each = _each(plugin_ref, found, len(y))
+        each = _to_per_example_losses(plugin_ref, found, len(y))
         return np.asarray(each.detach().double().sum().item()), np.asarray(float(len(y)))
 
     def value(self: Any, whole: Measured) -> float:
@@ -291,18 +301,24 @@ def _of_torchmetrics(plugin_ref: PluginRef) -> dict[str, Any]:
     return {"measure": measure, "add": add, "value": value}
 
 
-def _snake(name: str) -> str:
+def _to_snake_case(name: str) -> str:
     """Convert a class or function name to a snake_case metric name.
 
-    >>> _snake("WithinTen"), _snake("within_ten"), _snake("R2Score"), _snake("module.Own")
-    ('within_ten', 'within_ten', 'r2_score', 'own')
+    >>> _to_snake_case("WithinTen")
+    'within_ten'
+    >>> _to_snake_case("within_ten")
+    'within_ten'
+    >>> _to_snake_case("R2Score")
+    'r2_score'
+    >>> _to_snake_case("module.Own")
+    'own'
     """
     words = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", name.rpartition(".")[2]).lower()
     return re.sub(r"[^a-z0-9]+", "_", words).strip("_") or "metric"
 
 
 LOSS = ExtensionPoint(
-    "fedsim.losses", "a loss: a function of outputs and targets that gives one value per example", loss
+    "fedsim.losses", "a loss: a function of outputs and targets that gives one value per example", build_loss_config
 )
 """The extension point for `task.loss`."""
 METRIC = ExtensionPoint(

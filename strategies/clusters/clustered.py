@@ -48,7 +48,7 @@ from fedsim.strategies.fedavg import FedAvg
 
 
 @dataclass(frozen=True)
-class Tree:
+class ClusterTree:
     """The clustered clients (M,) and SciPy's linkage matrix (M - 1, 4). Both are empty before clustering."""
 
     leaves: Ids
@@ -96,15 +96,15 @@ class Clustered(ClusterRule):
             return 1.0
         return self.step_schedule.rate(1.0, round - self.after)
 
-    def start(self, population: Population) -> Tree:
+    def start(self, population: Population) -> ClusterTree:
         """Start with all clients in one cluster."""
-        return Tree(np.zeros(0, np.int64), np.zeros((0, 4)))
+        return ClusterTree(np.zeros(0, np.int64), np.zeros((0, 4)))
 
-    def asks(self, state: Tree, cohort: Cohort) -> Question | None:
+    def asks(self, state: ClusterTree, cohort: Cohort) -> Question | None:
         """Request an update from every client, once, after the common phase."""
         return Question("deltas") if cohort.round == self.after + 1 else None
 
-    def place(self, state: Tree, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[Tree, Placement | None]:
+    def place(self, state: ClusterTree, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[ClusterTree, Placement | None]:
         """Cluster the clients by their updates, and assign each client a model."""
         able = np.flatnonzero(np.isfinite(told).all(axis=1))  # a client that failed has a row of NaN
         labels, joined = self.cut(told[able])
@@ -112,7 +112,7 @@ class Clustered(ClusterRule):
         of = np.full(len(told), sizes.argmax())
         of[able] = labels
         # Each cluster starts from the common model 0. With one cluster, None leaves the state of `inner` untouched.
-        return Tree(able, joined), Placement(of, np.zeros(len(sizes), np.int64)) if len(sizes) > 1 else None
+        return ClusterTree(able, joined), Placement(of, np.zeros(len(sizes), np.int64)) if len(sizes) > 1 else None
 
     def cut(self, rows: Vector) -> tuple[Ids, Vector]:
         """Return the zero-based cluster of each row (M, s), and SciPy's linkage matrix (M - 1, 4)."""
@@ -127,6 +127,6 @@ class Clustered(ClusterRule):
             found = fcluster(tree, self.clusters, "maxclust")
         return found.astype(np.int64) - 1, tree
 
-    def tells(self, state: Tree) -> Mapping[str, npt.NDArray[Any]]:
+    def tells(self, state: ClusterTree) -> Mapping[str, npt.NDArray[Any]]:
         """Return the tree and its leaves, which the report draws as a dendrogram."""
         return {"cluster_tree": state.joined.ravel(), "cluster_leaves": state.leaves} if len(state.joined) else {}

@@ -10,15 +10,19 @@ from fedsim.core.contracts import Rule
 from fedsim.strategies.plugin import EXTENSION_POINT
 
 
-def rules() -> dict[str, type[Any]]:
+def get_single_model_rules() -> dict[str, type[Any]]:
     """Return the single-model strategies by name. The lookup is lazy, because the catalog imports this module.
 
-    >>> "fedstale" in rules(), "gossip" in rules(), "clustered" in rules()
-    (True, False, False)
+    >>> "fedstale" in get_single_model_rules()
+    True
+    >>> "gossip" in get_single_model_rules()
+    False
+    >>> "clustered" in get_single_model_rules()
+    False
     """
     found = import_module("fedsim.strategies").catalogue()
     return {name: cls for name, cls in found.items() if issubclass(cls, Rule)}
 
 
-AnyRule = Annotated[Any, OneOf("name", rules, EXTENSION_POINT)]
+AnyRule = Annotated[Any, OneOf("name", get_single_model_rules, EXTENSION_POINT)]
 """The type of the key `inner`."""

@@ -36,7 +36,7 @@ from fedsim.strategies.corrections.scaffold import raw_gradients, sgd_only
 
 
 @dataclass(frozen=True)
-class Period:
+class PeriodState:
     """The server's state within a period.
 
     `mean` is c = sum_i a_i c_i, `following` is sum_i a_i next_i, and `way` is the sum of the period's updates, each
@@ -81,50 +81,52 @@ class AmplifiedScaffold(Correction):
         """Return True for a positive factor: like SCAFFOLD, the method then converges to the optimum on quadratics."""
         return self.factor > 0.0
 
-    def _control(self, lane: Before) -> Rows:
+    def _get_control_variates(self, lane: Before) -> Rows:
         """Return c_i for this period. It is refreshed at the client's first participation in the period."""
         # (C, d). At the first participation, `next` still holds the mean from the client's previous period.
         return np.where(lane.numbers["visits"][:, None] == 0, lane.own["next"], lane.own["control"])
 
     def begin(self, lane: Before) -> Given:
         """Shift gradients by c - c_i."""
-        return Given(shift=lane.shared["c"] - self._control(lane))
+        return Given(shift=lane.shared["c"] - self._get_control_variates(lane))
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
         """Store c_i and the running mean of the uncorrected gradients in this period."""
-        control, before = self._control(lane), lane.own["next"]
+        control, before = self._get_control_variates(lane), lane.own["next"]
         raw = raw_gradients(trained, lane.shared["c"] - control, before)
         # (C, 1) the weight of this round in the running mean
         share = (1.0 / (1.0 + lane.numbers["visits"]))[:, None].astype(raw.dtype)
         # The first participation stores `raw` itself, without rounding, so P = 1 is bitwise identical to SCAFFOLD.
         return {"control": control, "next": np.where(share == 1.0, raw, before + share * (raw - before))}
 
-    def start(self, params: Parameters, population: Population) -> Period:
+    def start(self, params: Parameters, population: Population) -> PeriodState:
         """Start with c = 0, at the first round of a period."""
         zero = np.zeros(len(params))
-        return Period(zero, zero, zero, np.zeros(population.num_clients, np.int64), population)
+        return PeriodState(zero, zero, zero, np.zeros(population.num_clients, np.int64), population)
 
-    def memory_means(self, state: Period) -> dict[str, Vector]:
+    def memory_means(self, state: PeriodState) -> dict[str, Vector]:
         """Return the next period's c, the weighted mean of the next_i."""
         return {"next": state.following}
 
-    def regrouped(self, state: Period, audit: Callable[[str, Vector], Vector]) -> Period:
+    def regrouped(self, state: PeriodState, audit: Callable[[str, Vector], Vector]) -> PeriodState:
         """Recompute c from the current c_i after clients have moved between clusters."""
         weights, came = state.population.weights, state.visits > 0
-        # As in `_control`, a client that has not participated in this period has its c_i in `next`.
+        # As in `_get_control_variates`, a client that has not participated in this period has its c_i in `next`.
         return replace(state, mean=audit("control", weights * came) + audit("next", weights * ~came))
 
-    def order(self, state: Period, cohort: Cohort) -> Order:
+    def order(self, state: PeriodState, cohort: Cohort) -> Order:
         """Send c and each client's number of participations in this period."""
         return Order({"c": state.mean}, {"visits": state.visits[cohort.clients].astype(np.float64)})
 
-    def ask(self, state: Period, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: PeriodState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the change of the next period's c: sum_S a_i (next_i+ - next_i)."""
         weights = state.population.weights[cohort.clients]
         # c must be the mean of the memories as they are stored, after rounding.
         return {"gain": LinearSum(weights, -weights, stored=True, of="next")}
 
-    def step(self, state: Period, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Period, Vector | None]:
+    def step(
+        self, state: PeriodState, cohort: Cohort, sums: Sums, update: Vector | None
+    ) -> tuple[PeriodState, Vector | None]:
         """At the end of a period, amplify the update and refresh c."""
         visits, following = state.visits.copy(), state.following + sums["gain"]
         visits[cohort.clients] += 1
@@ -135,4 +137,4 @@ class AmplifiedScaffold(Correction):
             # A period can end in an empty round. If nothing moved in the whole period, there is no update.
             update = (0.0 if update is None else update) + (self.factor - 1.0) * way
         zero = np.zeros_like(way)
-        return Period(following, following, zero, np.zeros_like(visits), state.population), update
+        return PeriodState(following, following, zero, np.zeros_like(visits), state.population), update

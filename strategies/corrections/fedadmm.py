@@ -34,7 +34,7 @@ from fedsim.core.sums import LinearSum, Sums, Vector
 
 
 @dataclass(frozen=True)
-class Known:
+class FedAdmmState:
     """The initial model (d,), and which clients have participated (N,). For the others, u_i is the initial model."""
 
     first: Vector
@@ -75,20 +75,22 @@ class FedADMM(Correction):
         """Return the reference vectors for compression. For a new client's u_i, the reference is the global model."""
         return {**lane.own, "augmented": np.where(lane.seen[:, None], lane.own["augmented"], lane.params)}
 
-    def start(self, params: Parameters, population: Population) -> Known:
+    def start(self, params: Parameters, population: Population) -> FedAdmmState:
         """Start with every w_i at the initial model and every y_i at 0."""
-        return Known(params.astype(np.float64), np.zeros(population.num_clients, bool), population)
+        return FedAdmmState(params.astype(np.float64), np.zeros(population.num_clients, bool), population)
 
-    def order(self, state: Known, cohort: Cohort) -> Order:
+    def order(self, state: FedAdmmState, cohort: Cohort) -> Order:
         """Have the clients add rho (w - x) to every gradient."""
         return Order(pull=self.rho)
 
-    def ask(self, state: Known, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: FedAdmmState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request sum_S a_i (u_i+ - u_i), and sum_S a_i delta_i to subtract from it."""
         weights = state.population.weights[cohort.clients]
         return {"augmented": LinearSum(weights, -weights, stored=True, of="augmented"), "moved": LinearSum(weights)}
 
-    def step(self, state: Known, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Known, Vector | None]:
+    def step(
+        self, state: FedAdmmState, cohort: Cohort, sums: Sums, update: Vector | None
+    ) -> tuple[FedAdmmState, Vector | None]:
         """Add the weighted mean of (message - delta_i) to the update."""
         if len(cohort) == 0:  # the total weight would be 0
             return state, update

@@ -37,7 +37,7 @@ from fedsim.core.sums import LOST, LinearSum, Sums, Vector
 
 
 @dataclass(frozen=True)
-class Drift:
+class FedDynState:
     """h = -alpha times the sum over all rounds of sum_S a_i delta_i, (d,)."""
 
     h: Vector
@@ -75,24 +75,26 @@ class FedDyn(Correction):
         """Store l_i - alpha delta_i."""
         return {"gradient": lane.own["gradient"] - self.alpha * trained.delta}
 
-    def start(self, params: Parameters, population: Population) -> Drift:
+    def start(self, params: Parameters, population: Population) -> FedDynState:
         """Start with h = 0."""
-        return Drift(np.zeros(len(params)), population)
+        return FedDynState(np.zeros(len(params)), population)
 
-    def memory_means(self, state: Drift) -> dict[str, Vector]:
+    def memory_means(self, state: FedDynState) -> dict[str, Vector]:
         """Return h, the weighted mean of the l_i."""
         return {"gradient": state.h}
 
-    def order(self, state: Drift, cohort: Cohort) -> Order:
+    def order(self, state: FedDynState, cohort: Cohort) -> Order:
         """Have the clients add alpha (w - x) to every gradient."""
         return Order(pull=self.alpha)
 
-    def ask(self, state: Drift, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: FedDynState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request sum_S a_i delta_i, and the rounding error from storing the l_i."""
         weights = state.population.weights[cohort.clients]
         return {"moved": LinearSum(weights), "lost": LinearSum(weights, of=f"{LOST}gradient")}
 
-    def step(self, state: Drift, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Drift, Vector | None]:
+    def step(
+        self, state: FedDynState, cohort: Cohort, sums: Sums, update: Vector | None
+    ) -> tuple[FedDynState, Vector | None]:
         """Update h, and subtract h / alpha from the update."""
         if self.alpha == 0.0:  # h / alpha would be 0 / 0
             return state, update
@@ -101,4 +103,4 @@ class FedDyn(Correction):
         h = state.h - self.alpha * sums["moved"]
         if "lost" in sums:  # h must include the rounding of the stored l_i, or it drifts away from their mean
             h += sums["lost"]
-        return Drift(h, state.population), None if update is None else update - h / self.alpha
+        return FedDynState(h, state.population), None if update is None else update - h / self.alpha

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fedsim.core.contracts import Correction
-from fedsim.plugins.extension_point import ExtensionPoint, derived, made
+from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
 
 CALLED = (
@@ -22,14 +22,14 @@ CALLED = (
 """The methods that the engine calls on a correction. An error in one is reported with the user's file and line."""
 
 
-def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's correction class and return its config class for `correction: {name: ...}`."""
-    cls = derived(extension_point, plugin_ref, Correction, "a correction has start and step")
-    return made(extension_point, plugin_ref, "name", cls, guard=CALLED)
+    cls = check_subclass(extension_point, plugin_ref, Correction, "a correction has start and step")
+    return build_plugin_config(extension_point, plugin_ref, "name", cls, guard=CALLED)
 
 
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.corrections",
     "a correction: a frozen dataclass derived from fedsim.core.Correction, with start and step",
-    config,
+    build_config_class,
 )

@@ -34,7 +34,7 @@ from fedsim.core.sums import Sums, Vector
 
 
 @dataclass(frozen=True)
-class Coins:
+class ScaffnewState:
     """Whether the clients communicated in the last round, so that all of them start from the global model."""
 
     met: bool
@@ -69,7 +69,7 @@ class Scaffnew(Correction):
         if setting.memory.dtype != "float32":
             yield "memory.dtype", f"scaffnew stores the clients' models and needs float32, got {setting.memory.dtype}"
 
-    def _control(self, lane: Before) -> Rows:
+    def _get_control_variates(self, lane: Before) -> Rows:
         """Return c_i, updated if the clients communicated in the last round."""
         # The scale is p / lr. With a learning rate of 0 no client has moved, so c_i does not change.
         control, scale = lane.own["control"], self.probability / lane.rate if lane.rate else 0.0
@@ -82,26 +82,28 @@ class Scaffnew(Correction):
         alone = lane.seen & (lane.numbers["met"] == 0)
         # Use None rather than one copy of x per client, because lanes with a common start can be batched together.
         start = np.where(alone[:, None], lane.own["local"], lane.params) if alone.any() else None
-        return Given(shift=-self._control(lane), start=start)
+        return Given(shift=-self._get_control_variates(lane), start=start)
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
         """Store c_i and x^_i."""
-        return {"control": self._control(lane), "local": lane.params + trained.delta}
+        return {"control": self._get_control_variates(lane), "local": lane.params + trained.delta}
 
-    def start(self, params: Parameters, population: Population) -> Coins:
+    def start(self, params: Parameters, population: Population) -> ScaffnewState:
         """Start with all clients at the initial model."""
-        return Coins(True, population)
+        return ScaffnewState(True, population)
 
-    def _heads(self, state: Coins, round: int) -> bool:
+    def _communicates(self, state: ScaffnewState, round: int) -> bool:
         # The draw depends only on the seed and the round, because `order` and `step` must get the same result.
         return bool(rng.uniforms(rng.digest(state.population.seed, "scaffnew", round), 0) < self.probability)
 
-    def order(self, state: Coins, cohort: Cohort) -> Order:
+    def order(self, state: ScaffnewState, cohort: Cohort) -> Order:
         """Send whether the clients have just communicated, and mark rounds without communication as silent."""
         met: Any = np.full(len(cohort), float(state.met))
         # In a silent round, the sums are computed only for evaluation.
-        return Order(numbers={"met": met}, silent=not self._heads(state, cohort.round))
+        return Order(numbers={"met": met}, silent=not self._communicates(state, cohort.round))
 
-    def step(self, state: Coins, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Coins, Vector | None]:
+    def step(
+        self, state: ScaffnewState, cohort: Cohort, sums: Sums, update: Vector | None
+    ) -> tuple[ScaffnewState, Vector | None]:
         """Record whether the clients communicated. The rule has already computed the mean."""
-        return Coins(self._heads(state, cohort.round), state.population), update
+        return ScaffnewState(self._communicates(state, cohort.round), state.population), update

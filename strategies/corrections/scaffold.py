@@ -35,7 +35,7 @@ from fedsim.core.sums import LinearSum, Sums, Vector
 
 
 @dataclass(frozen=True)
-class Control:
+class ScaffoldState:
     """c = sum_i a_i c_i, (d,)."""
 
     mean: Vector
@@ -68,41 +68,43 @@ class Scaffold(Correction):
         """Require SGD, because the control variates are computed from the SGD update."""
         yield from sgd_only(setting, self.name)
 
-    def _shift(self, lane: Before) -> Rows:
+    def _compute_gradient_shift(self, lane: Before) -> Rows:
         shift: Rows = lane.shared["c"] - lane.own["control"]
         return shift if self.strength == 1.0 else self.strength * shift  # saves a pass over (C, d)
 
     def begin(self, lane: Before) -> Given:
         """Shift gradients by c - c_i."""
-        return Given(shift=self._shift(lane))
+        return Given(shift=self._compute_gradient_shift(lane))
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
         """Store c_i+, the mean of the client's uncorrected gradients."""
         # The shift is None after a client in the lane has failed, so recompute it for the remaining clients.
-        shift = self._shift(lane) if trained.shift is None else trained.shift
+        shift = self._compute_gradient_shift(lane) if trained.shift is None else trained.shift
         return {"control": raw_gradients(trained, shift, lane.own["control"])}
 
-    def start(self, params: Parameters, population: Population) -> Control:
+    def start(self, params: Parameters, population: Population) -> ScaffoldState:
         """Start with c = 0."""
-        return Control(np.zeros(len(params)), population)
+        return ScaffoldState(np.zeros(len(params)), population)
 
-    def memory_means(self, state: Control) -> dict[str, Vector]:
+    def memory_means(self, state: ScaffoldState) -> dict[str, Vector]:
         """Return c, the weighted mean of the c_i."""
         return {"control": state.mean}
 
-    def order(self, state: Control, cohort: Cohort) -> Order:
+    def order(self, state: ScaffoldState, cohort: Cohort) -> Order:
         """Send c."""
         return Order(shared={"c": state.mean})
 
-    def ask(self, state: Control, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: ScaffoldState, cohort: Cohort) -> dict[str, LinearSum]:
         """Request the change of c: sum_S a_i (c_i+ - c_i)."""
         weights = state.population.weights[cohort.clients]
         # c must sum the c_i as they are stored, after rounding, or it drifts away from their mean.
         return {"gain": LinearSum(weights, -weights, stored=True, of="control")}
 
-    def step(self, state: Control, cohort: Cohort, sums: Sums, update: Vector | None) -> tuple[Control, Vector | None]:
+    def step(
+        self, state: ScaffoldState, cohort: Cohort, sums: Sums, update: Vector | None
+    ) -> tuple[ScaffoldState, Vector | None]:
         """Add the change to c. Return the update unchanged."""
-        return Control(state.mean + sums["gain"], state.population), update
+        return ScaffoldState(state.mean + sums["gain"], state.population), update
 
 
 def sgd_only(

@@ -27,7 +27,7 @@ FUNCTIONS = ("train_metrics_aggr_fn", "evaluate_metrics_aggr_fn", "selection_rul
 """Constructor arguments that take Python objects, which a scenario cannot provide."""
 
 
-class Selection(Protocol):
+class FlowerStrategyChoice(Protocol):
     """The name of a Flower strategy and its constructor arguments."""
 
     @property
@@ -39,19 +39,19 @@ class Selection(Protocol):
         """The keyword arguments of that class."""
 
 
-class StockConfig(Selection, Protocol):
+class StockConfig(FlowerStrategyChoice, Protocol):
     """A selection that may wrap another strategy. `fedsim.strategies.stock.Stock` implements this."""
 
     @property
-    def inner(self) -> Selection | None:
+    def inner(self) -> FlowerStrategyChoice | None:
         """The wrapped strategy, if the scenario names one."""
 
     @property
-    def inside(self) -> Selection:
+    def inside(self) -> FlowerStrategyChoice:
         """The wrapped strategy, or the default if the scenario names none."""
 
 
-def names() -> list[str]:
+def list_strategy_names() -> list[str]:
     """Return the names of Flower's built-in strategies."""
     return sorted(name for name in shipped.__all__ if name not in ("Strategy", "Result"))
 
@@ -61,64 +61,66 @@ def _get_strategy_class(name: str) -> type[FlowerStrategy]:
     return found
 
 
-def _parameters(name: str) -> Mapping[str, inspect.Parameter]:
+def _get_constructor_parameters(name: str) -> Mapping[str, inspect.Parameter]:
     return inspect.signature(_get_strategy_class(name)).parameters
 
 
-def wraps(name: str) -> bool:
+def is_wrapper(name: str) -> bool:
     """Return whether a strategy is a wrapper around another one."""
-    return INNER in _parameters(name)
+    return INNER in _get_constructor_parameters(name)
 
 
-def make(config: StockConfig) -> FlowerStrategy:
+def build_strategy(config: StockConfig) -> FlowerStrategy:
     """Construct the Flower strategy of a validated config, including its inner strategy."""
     with _silence_flower_warnings():
-        if not wraps(config.flower):
-            return _made(config.flower, config.options)
-        inside = _made(config.inside.flower, config.inside.options)
-        return _made(config.flower, {INNER: inside, **config.options})
+        if not is_wrapper(config.flower):
+            return _construct(config.flower, config.options)
+        inside = _construct(config.inside.flower, config.inside.options)
+        return _construct(config.flower, {INNER: inside, **config.options})
 
 
-def _made(name: str, options: Mapping[str, Any]) -> FlowerStrategy:
-    alone = {key: value for key, value in ALONE.items() if key in _parameters(name)}
+def _construct(name: str, options: Mapping[str, Any]) -> FlowerStrategy:
+    alone = {key: value for key, value in ALONE.items() if key in _get_constructor_parameters(name)}
     return _get_strategy_class(name)(**{**alone, **options})
 
 
-def problems(config: StockConfig) -> Iterator[tuple[str, str]]:
+def check_selection(config: StockConfig) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for unknown or unsupported strategies and for invalid options."""
-    found = list(_wrong("", config.flower, config.options))
+    found = list(_check_options("", config.flower, config.options))
     known = not any(key == "flower" for key, _ in found)
-    wrapper = known and wraps(config.flower)
+    wrapper = known and is_wrapper(config.flower)
     if wrapper:
         inner = config.inside
-        found += _wrong("inner.", inner.flower, inner.options)
-        if inner.flower in names() and wraps(inner.flower):
+        found += _check_options("inner.", inner.flower, inner.options)
+        if inner.flower in list_strategy_names() and is_wrapper(inner.flower):
             found.append(("inner.flower", f"{inner.flower} is a wrapper itself; give a strategy that aggregates"))
     elif known and config.inner is not None:
-        wrappers = ", ".join(name for name in names() if wraps(name))
+        wrappers = ", ".join(name for name in list_strategy_names() if is_wrapper(name))
         found.append(("inner", f"{config.flower} does not wrap another strategy; the wrappers are {wrappers}"))
     if not found:
         try:
-            make(config)  # only the constructor knows which values are valid
+            build_strategy(config)  # only the constructor knows which values are valid
         except (TypeError, ValueError) as error:
             # Flower's messages span several lines, but a problem is one line.
             found.append(("options", f"{config.flower} rejects these options: {' '.join(str(error).split())}"))
     yield from found
 
 
-def _wrong(place: str, name: str, options: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _check_options(place: str, name: str, options: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if name in WITHOUT_MEANING:
-        able = ", ".join(other for other in names() if other not in WITHOUT_MEANING)
+        able = ", ".join(other for other in list_strategy_names() if other not in WITHOUT_MEANING)
         yield f"{place}flower", f"{name} {WITHOUT_MEANING[name]}; use one of {able}"
         return
-    if name not in names():
-        yield f"{place}flower", f"Flower has no strategy '{name}'; it has {', '.join(names())}"
+    if name not in list_strategy_names():
+        yield f"{place}flower", f"Flower has no strategy '{name}'; it has {', '.join(list_strategy_names())}"
         return
-    parameters = {key: value for key, value in _parameters(name).items() if key not in (INNER, *FUNCTIONS)}
+    parameters = {
+        key: value for key, value in _get_constructor_parameters(name).items() if key not in (INNER, *FUNCTIONS)
+    }
     for key, value in options.items():
         if key == INNER:
             yield f"{place}options", f"{name} takes its inner strategy as `inner: {{flower: ...}}`, not as an option"
-        elif key in FUNCTIONS and key in _parameters(name):
+        elif key in FUNCTIONS and key in _get_constructor_parameters(name):
             yield f"{place}options", f"{name} takes a Python object for {key}, which a scenario cannot hold; remove it"
         elif key not in parameters:
             yield f"{place}options", f"{name} has no option '{key}'; it takes {', '.join(parameters)}"

@@ -72,27 +72,29 @@ class Asynchronous:
         if self.interval[0] > self.interval[1]:
             yield "interval", f"give [lowest, highest], got {list(self.interval)}"
 
-    def clocks(self, seed: int, num_clients: int) -> Clocks:
+    def clocks(self, seed: int, num_clients: int) -> ClientClocks:
         """Return the clocks before the first tick."""
         # All clocks are due at tick 0, which draws their first interval.
-        return self._wound(seed, Clocks(np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64)), 0)
+        return self._advance_clocks(
+            seed, ClientClocks(np.zeros(num_clients, np.int64), np.zeros(num_clients, np.int64)), 0
+        )
 
-    def advance(self, seed: int, clocks: Clocks, tick: int) -> tuple[Clocks, Ids]:
+    def advance(self, seed: int, clocks: ClientClocks, tick: int) -> tuple[ClientClocks, Ids]:
         """Return the clocks after a tick, and the clients that were due. An absent client misses its turn."""
-        return self._wound(seed, clocks, tick), np.flatnonzero(clocks.due == tick)
+        return self._advance_clocks(seed, clocks, tick), np.flatnonzero(clocks.due == tick)
 
-    def _wound(self, seed: int, clocks: Clocks, tick: int) -> Clocks:
+    def _advance_clocks(self, seed: int, clocks: ClientClocks, tick: int) -> ClientClocks:
         clients = np.arange(len(clocks.due))
         # The draw is keyed by the client's turn, not by the tick, so it does not change while the client waits.
         chance = rng.uniforms(rng.digest(seed, "gossip.interval"), clients, clocks.turns)
         low, high = self.interval
         wait = low + np.floor(chance * (high - low + 1)).astype(np.int64)
         ringing = clocks.due == tick
-        return Clocks(np.where(ringing, tick + wait, clocks.due), clocks.turns + ringing)
+        return ClientClocks(np.where(ringing, tick + wait, clocks.due), clocks.turns + ringing)
 
 
 @dataclass(frozen=True)
-class Clocks:
+class ClientClocks:
     """The tick of each client's next training, and the number of intervals drawn so far, each (N,)."""
 
     due: Ids
@@ -100,7 +102,7 @@ class Clocks:
 
 
 @dataclass(frozen=True)
-class Mail:
+class PendingMessages:
     """Messages that were sent but are not merged yet, in no particular order. All arrays are (K,).
 
     Attributes
@@ -117,16 +119,16 @@ class Mail:
     out_degrees: Ids
 
     @staticmethod
-    def empty() -> Mail:
+    def empty() -> PendingMessages:
         """Return an empty set of messages."""
-        return Mail(*(np.zeros(0, np.int64) for _ in range(5)))
+        return PendingMessages(*(np.zeros(0, np.int64) for _ in range(5)))
 
     def __len__(self) -> int:
         return len(self.senders)
 
-    def at(self, chosen: Ids) -> Mail:
+    def select(self, chosen: Ids) -> PendingMessages:
         """Return the messages at these indices."""
-        return Mail(
+        return PendingMessages(
             self.senders[chosen],
             self.receivers[chosen],
             self.sent[chosen],
@@ -134,9 +136,9 @@ class Mail:
             self.out_degrees[chosen],
         )
 
-    def and_(self, other: Mail) -> Mail:
+    def concatenate(self, other: PendingMessages) -> PendingMessages:
         """Return these messages followed by `other`."""
-        return Mail(
+        return PendingMessages(
             np.concatenate([self.senders, other.senders]),
             np.concatenate([self.receivers, other.receivers]),
             np.concatenate([self.sent, other.sent]),

@@ -29,7 +29,7 @@ ITERATIONS = 300
 
 
 @dataclass(frozen=True)
-class Rows:
+class MixingRows:
     """A sparse mixing matrix with one row for each client that merges. All other clients keep their model.
 
     Attributes
@@ -50,21 +50,21 @@ class Rows:
     targets: Vector
 
     @staticmethod
-    def empty() -> Rows:
+    def empty() -> MixingRows:
         """Return the rows of a round in which no client merges."""
         none, nothing = np.zeros(0, np.int64), np.zeros(0)
-        return Rows(none, np.zeros(1, np.int64), none, none, nothing, nothing)
+        return MixingRows(none, np.zeros(1, np.int64), none, none, nothing, nothing)
 
     @property
     def receivers(self) -> Ids:
         """The merging client of each entry, (K,)."""
         return np.repeat(self.clients, np.diff(self.starts))
 
-    def of(self, chosen: npt.NDArray[np.bool_]) -> Rows:
+    def select(self, chosen: npt.NDArray[np.bool_]) -> MixingRows:
         """Return the rows selected by a mask (M,)."""
         entries = np.repeat(chosen, np.diff(self.starts))
         lengths = np.diff(self.starts)[chosen]
-        return Rows(
+        return MixingRows(
             self.clients[chosen],
             np.concatenate([[0], np.cumsum(lengths)]).astype(np.int64),
             self.senders[entries],
@@ -73,7 +73,7 @@ class Rows:
             self.targets[entries],
         )
 
-    def matrix(self, num_clients: int) -> npt.NDArray[np.float64]:
+    def to_dense(self, num_clients: int) -> npt.NDArray[np.float64]:
         """Return the dense mixing matrix (N, N), with identity rows for clients that do not merge."""
         dense = np.eye(num_clients)
         dense[self.clients, self.clients] = 0.0  # the entries below include each client's own weight
@@ -89,7 +89,7 @@ class Rows:
         return mixed
 
 
-def rows(
+def build_mixing_rows(
     receivers: Ids,
     senders: Ids,
     sent: Ids,
@@ -99,7 +99,7 @@ def rows(
     law: Law = "metropolis",
     self_weight: float | None = None,
     target: Target = "all",
-) -> Rows:
+) -> MixingRows:
     """Return the mixing rows for K received models, given in any order.
 
     Parameters
@@ -121,11 +121,11 @@ def rows(
     order = np.lexsort((when, whose, who))  # a fixed order, so that sums do not depend on the order of arrival
     mixed = np.concatenate([weights, own])[order]
     starts = np.concatenate([[0], np.cumsum(counts + 1)]).astype(np.int64)
-    found = Rows(clients.astype(np.int64), starts, whose[order], when[order].astype(np.int64), mixed, mixed)
+    found = MixingRows(clients.astype(np.int64), starts, whose[order], when[order].astype(np.int64), mixed, mixed)
     return found if target == "all" else _set_target_weights(found, target)
 
 
-def _set_target_weights(found: Rows, target: Target) -> Rows:
+def _set_target_weights(found: MixingRows, target: Target) -> MixingRows:
     """Set the weights of the variance target: the client alone, or its neighbors with renormalized weights."""
     mine = found.receivers == found.senders
     if target == "self":
@@ -136,10 +136,10 @@ def _set_target_weights(found: Rows, target: Target) -> Rows:
         spread = np.repeat(sums, np.diff(found.starts))
         # With self_weight 1, the neighbors have no weight to renormalize.
         targets = np.where(spread > 0, others / np.where(spread > 0, spread, 1.0), found.weights)
-    return Rows(found.clients, found.starts, found.senders, found.sent, found.weights, targets)
+    return MixingRows(found.clients, found.starts, found.senders, found.sent, found.weights, targets)
 
 
-def spectral_gap(window: Sequence[Rows], num_clients: int) -> float:
+def spectral_gap(window: Sequence[MixingRows], num_clients: int) -> float:
     """Return the spectral gap per round, 1 - |lambda_2|^(1/T), of the product of T mixing matrices.
 
     lambda_2 is the eigenvalue with the second largest modulus; the largest is the eigenvalue 1 of the constant vector.
@@ -153,16 +153,16 @@ def spectral_gap(window: Sequence[Rows], num_clients: int) -> float:
     return float(1.0 - modulus ** (1.0 / len(window)))
 
 
-def _compute_dense_lambda2(window: Sequence[Rows], num_clients: int) -> float:
+def _compute_dense_lambda2(window: Sequence[MixingRows], num_clients: int) -> float:
     product = np.eye(num_clients)
     for step in window:
-        product = step.matrix(num_clients) @ product
+        product = step.to_dense(num_clients) @ product
     # Centering turns the eigenvalue 1 of the constant vector into 0, and keeps all other eigenvalues.
     centred = product - product.mean(axis=0)
     return min(1.0, float(np.abs(np.linalg.eigvals(centred)).max()))
 
 
-def _estimate_lambda2(window: Sequence[Rows], num_clients: int) -> float:
+def _estimate_lambda2(window: Sequence[MixingRows], num_clients: int) -> float:
     """Estimate |lambda_2| by power iteration on a centered vector, from its growth in the second half of the steps."""
     vector = np.cos(np.arange(num_clients) * 2.399963229728653)  # the golden angle avoids any symmetry of the graph
     grown, halfway = 0.0, 0.0

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rule, Sums, Vector
 from fedsim.strategies.fedavg import FedAvg
-from fedsim.strategies.inverse import Inverse
+from fedsim.strategies.inverse import InverseProbabilities
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -18,15 +18,17 @@ class Shorthand(Rule):
     def _fedavg(self) -> FedAvg:
         return FedAvg(weights=self.weights)  # only the aggregation; the server options stay with this rule
 
-    def start(self, params: Parameters, population: Population) -> Inverse:
+    def start(self, params: Parameters, population: Population) -> InverseProbabilities:
         """Return FedAvg's initial state."""
         return self._fedavg.start(params, population)
 
-    def ask(self, state: Inverse, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
         """Request sum_S a_i delta_i."""
         return self._fedavg.ask(state, cohort)
 
-    def step(self, state: Inverse, cohort: Cohort, sums: Sums) -> tuple[Inverse, Vector | None]:
+    def step(
+        self, state: InverseProbabilities, cohort: Cohort, sums: Sums
+    ) -> tuple[InverseProbabilities, Vector | None]:
         """Divide by the participants' total weight."""
         return self._fedavg.step(state, cohort, sums)
 

@@ -20,7 +20,7 @@ from typing import Annotated, Literal
 from annotated_types import Ge
 
 from fedsim.core.contracts import Cohort, Order
-from fedsim.strategies.inverse import Inverse
+from fedsim.strategies.inverse import InverseProbabilities
 from fedsim.strategies.shorthands.base import Shorthand
 
 
@@ -36,6 +36,6 @@ class FedProx(Shorthand):
     proximal_mu: Annotated[float, Ge(0)] = 0.01
     """Strength of the proximal term; 0 gives FedAvg."""
 
-    def order(self, state: Inverse, cohort: Cohort) -> Order:
+    def order(self, state: InverseProbabilities, cohort: Cohort) -> Order:
         """Have the clients add mu (w - x) to every gradient."""
         return Order(pull=self.proximal_mu)

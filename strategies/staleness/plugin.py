@@ -8,8 +8,14 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.contracts import Ids, Vector
-from fedsim.plugins.errors import PluginError, guarded
-from fedsim.plugins.extension_point import ExtensionPoint, derived, made, options_of, refuse
+from fedsim.plugins.errors import PluginError, wrap_user_method
+from fedsim.plugins.extension_point import (
+    ExtensionPoint,
+    build_mismatch_error,
+    build_plugin_config,
+    check_subclass,
+    options_of,
+)
 from fedsim.plugins.reference import PluginRef
 from fedsim.strategies.staleness import StalenessWeight
 
@@ -17,18 +23,18 @@ from fedsim.strategies.staleness import StalenessWeight
 def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's function or class and return its config class for `staleness:`."""
     if isinstance(plugin_ref.target, type):
-        cls = derived(extension_point, plugin_ref, StalenessWeight, "a staleness weight has compute")
-        compute = guarded(cls.compute, str(plugin_ref.text))
+        cls = check_subclass(extension_point, plugin_ref, StalenessWeight, "a staleness weight has compute")
+        compute = wrap_user_method(cls.compute, str(plugin_ref.text))
 
         def compute_with_class(self: StalenessWeight, staleness: Ids) -> Vector:
             return _check_weights(plugin_ref, staleness, compute(self, staleness.copy()))
 
-        return made(extension_point, plugin_ref, "kind", cls, methods={"compute": compute_with_class})
+        return build_plugin_config(extension_point, plugin_ref, "kind", cls, methods={"compute": compute_with_class})
     if not inspect.isfunction(plugin_ref.target) or not inspect.signature(plugin_ref.target).parameters:
-        raise refuse(extension_point, plugin_ref)
+        raise build_mismatch_error(extension_point, plugin_ref)
     first = next(iter(inspect.signature(plugin_ref.target).parameters))
     options, _ = options_of(extension_point, plugin_ref, without=(first,))
-    function = guarded(plugin_ref.target, str(plugin_ref.text))
+    function = wrap_user_method(plugin_ref.target, str(plugin_ref.text))
 
     def compute_with_function(self: Any, staleness: Ids) -> Vector:
         distinct, places = np.unique(staleness, return_inverse=True)
@@ -36,7 +42,7 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
         return _check_weights(plugin_ref, distinct, weights)[places]
 
     methods = {"compute": compute_with_function}
-    return made(extension_point, plugin_ref, "kind", StalenessWeight, options=options, methods=methods)
+    return build_plugin_config(extension_point, plugin_ref, "kind", StalenessWeight, options=options, methods=methods)
 
 
 def _check_weights(plugin_ref: PluginRef, staleness: Ids, returned: Any) -> Vector:

@@ -15,7 +15,7 @@ from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build
 from fedsim.participation.buffered import simulated
 from fedsim.participation.buffered.jobs import hash_arrivals
-from fedsim.study.plan import plan
+from fedsim.study.plan import estimate_run
 
 LOGNORMAL = {"steps_per_s": {"law": "lognormal", "median": 1, "sigma": 1}, "jitter": 0.3}
 
@@ -186,7 +186,9 @@ def test_an_impossible_scenario_is_rejected_before_training(key, settings, tmp_p
 
 def test_the_plan_counts_the_versions_that_the_run_keeps(tmp_path):
     settings = scenario(20, server={"buffer": 2, "concurrency": 12}, devices=LOGNORMAL, rounds=40)
-    need = next(need for need in plan(read(settings, {}), probe_rounds=0).needs if need.name == "model versions")
+    need = next(
+        need for need in estimate_run(read(settings, {}), probe_rounds=0).needs if need.name == "model versions"
+    )
     kept = max(metric(fedsim.run(settings, out=tmp_path / "run"), "model_versions")[:-1])
     assert need.count == 4 * (kept + 1) <= 4 * 13
 

@@ -10,11 +10,11 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.analysis.phase.cells import Cell, Errors, borders
+from fedsim.analysis.phase.cells import PhaseCell, UpdateErrors, find_border_cells
 from fedsim.analysis.phase.map import PhaseMap
 from fedsim.cli import main
 from fedsim.scenario import from_dict
-from fedsim.study.phase import everybody
+from fedsim.study.phase import build_full_participation_scenario
 
 CENTERS = np.random.default_rng(0).normal(size=(8, 30)).round(3).tolist()
 WORLD: dict[str, Any] = {
@@ -54,7 +54,7 @@ def test_the_error_of_pure_noise_is_that_of_the_formula(mapped: PhaseMap) -> Non
 
 def test_what_all_should_be_near_to_misses_nobody() -> None:
     world = {**WORLD, "on_client_error": "drop", "faults": {"crash": 0.5}, "devices": {"deadline_s": 9}}
-    whole = everybody(from_dict(world))
+    whole = build_full_participation_scenario(from_dict(world))
     assert (whole.participation.kind, whole.devices, whole.faults) == ("full", None, None)
 
 
@@ -80,10 +80,12 @@ def test_the_same_map_again_repeats_no_run(mapped: PhaseMap, capsys: pytest.Capt
     assert again.table.equals(mapped.table)
 
 
-def cell(column: int, row: int, **errors: list[float]) -> Cell:
+def cell(column: int, row: int, **errors: list[float]) -> PhaseCell:
     """Return a world in which strategies err so, seed by seed."""
     zero = np.zeros(3)
-    return Cell(column, row, column, row, {name: Errors(np.array(value), zero) for name, value in errors.items()}, 1)
+    return PhaseCell(
+        column, row, column, row, {name: UpdateErrors(np.array(value), zero) for name, value in errors.items()}, 1
+    )
 
 
 def test_no_winner_is_called_inside_the_intervals() -> None:
@@ -93,14 +95,17 @@ def test_no_winner_is_called_inside_the_intervals() -> None:
 
 
 def test_bias_counts_the_more_the_more_updates_are_added_up() -> None:
-    errors = {"biased": Errors(np.full(2, 0.1), np.zeros(2)), "noisy": Errors(np.zeros(2), np.ones(2))}
-    assert [Cell(0, 0, 0, 0, errors, updates).winner for updates in (1, 100)] == ["biased", "noisy"]
+    errors = {"biased": UpdateErrors(np.full(2, 0.1), np.zeros(2)), "noisy": UpdateErrors(np.zeros(2), np.ones(2))}
+    assert [PhaseCell(0, 0, 0, 0, errors, updates).winner for updates in (1, 100)] == ["biased", "noisy"]
 
 
 def test_borders_are_where_neighbors_have_other_winners_and_pass_over_what_is_open() -> None:
     a, b, none = ({"a": [x, x, x], "b": [y, y, y]} for x, y in ((1.0, 2.0), (2.0, 1.0), (1.0, 1.0)))
     row = [cell(0, 0, **a), cell(1, 0, **none), cell(2, 0, **b), cell(3, 0, **b)]
-    assert [(one.column, winner, other) for one, winner, other in borders(row)] == [(0, "a", "b"), (2, "b", "a")]
+    assert [(one.column, winner, other) for one, winner, other in find_border_cells(row)] == [
+        (0, "a", "b"),
+        (2, "b", "a"),
+    ]
 
 
 @pytest.mark.parametrize(

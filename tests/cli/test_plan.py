@@ -8,7 +8,7 @@ from fedsim.cli import main
 from fedsim.core import CapacityError
 from fedsim.scenario import load
 from fedsim.study import plan as planning
-from fedsim.study.plan import plan
+from fedsim.study.plan import estimate_run
 
 BASE = """
 rounds: 200
@@ -55,7 +55,7 @@ def test_nothing_is_left_behind(scenario: Path) -> None:
 
 
 def test_cohorts_are_those_of_the_process(scenario: Path) -> None:
-    found = plan(load(scenario), probe_rounds=0).cohorts
+    found = estimate_run(load(scenario), probe_rounds=0).cohorts
     assert found.expected == 2.0
     assert found.empty == pytest.approx(1 / 16)
     assert found.exact
@@ -64,27 +64,31 @@ def test_cohorts_are_those_of_the_process(scenario: Path) -> None:
 
 def test_a_schedule_that_knows_no_probability_is_counted(scenario: Path) -> None:
     loaded = load(scenario, ["participation={kind: schedule, cohorts: [[0, 1, 2], [], [3], []]}"])
-    found = plan(loaded, probe_rounds=0).cohorts
+    found = estimate_run(loaded, probe_rounds=0).cohorts
     assert (found.expected, found.empty, found.exact) == (1.0, 0.5, False)
 
 
 def test_memory_is_reported_by_what_takes_it(scenario: Path) -> None:
-    found = plan(load(scenario, ["checkpoint={every: 5, keep: 2}"]), probe_rounds=0)
+    found = estimate_run(load(scenario, ["checkpoint={every: 5, keep: 2}"]), probe_rounds=0)
     needs = {need.name: need for need in found.needs}
     assert needs["server state"].count == 2 * 8 + 4  # H in float64, and who has been seen
     assert needs["client memories"].count == 4 * 2 * 4  # four clients, two float32
     assert needs["sums of a round"].count == 2 * 8 * 2 * 4  # fresh and stale sums of four nodes
     assert needs["checkpoints"].count == 3 * (8 + 32)
-    assert found.needed("disk") > 0
+    assert found.get_required_bytes("disk") > 0
 
 
 def test_memories_on_disk_are_counted_there(scenario: Path) -> None:
-    ram, disk = (plan(load(scenario, [f"memory.tier={tier}"]), probe_rounds=0) for tier in ("ram", "disk"))
-    assert ram.needed("ram") - disk.needed("ram") == disk.needed("disk") - ram.needed("disk") == 32
+    ram, disk = (estimate_run(load(scenario, [f"memory.tier={tier}"]), probe_rounds=0) for tier in ("ram", "disk"))
+    assert (
+        ram.get_required_bytes("ram") - disk.get_required_bytes("ram")
+        == disk.get_required_bytes("disk") - ram.get_required_bytes("disk")
+        == 32
+    )
 
 
 def test_a_probe_estimates_the_whole(scenario: Path) -> None:
-    found = plan(load(scenario), probe_rounds=4)
+    found = estimate_run(load(scenario), probe_rounds=4)
     assert found.speed is not None
     assert found.total_s is not None
     assert found.speed.rounds == 4
@@ -97,7 +101,7 @@ def test_what_cannot_fit_is_rejected_with_numbers_and_not_probed(
     scenario: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(planning, "free_ram", lambda: 100)
-    monkeypatch.setattr(planning, "probe", lambda *_: pytest.fail("it was probed"))
+    monkeypatch.setattr(planning, "time_trial_rounds", lambda *_: pytest.fail("it was probed"))
     assert main(["plan", str(scenario)]) == CapacityError.exit_code == 4
     captured = capsys.readouterr()
     assert "of 0.1 kB free" in captured.out

@@ -14,7 +14,7 @@ from fedsim.analysis.comparison import Comparison
 from fedsim.cli import main
 from fedsim.data.sources import catalogue as sources
 from fedsim.scenario import from_dict
-from fedsim.study.reproduce import data_hashes, read_about, read_card, shelf
+from fedsim.study.reproduce import data_hashes, list_builtin_cards, read_about, read_card
 
 pytestmark = pytest.mark.slow
 
@@ -139,7 +139,7 @@ def test_a_card_whose_files_are_not_here_says_what_to_bring(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FEDSIM_DATA", "nothing")
-    for name, path in shelf().items():
+    for name, path in list_builtin_cards().items():
         about, dataset = read_about(path)
         assert about is not None
         if dataset in sources():
@@ -155,7 +155,7 @@ def test_a_card_whose_files_are_not_here_says_what_to_bring(
 def test_every_card_is_listed_and_those_on_bundled_data_are_sound(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["reproduce", "--list"]) == 0
     printed = capsys.readouterr().out
-    for name, path in shelf().items():
+    for name, path in list_builtin_cards().items():
         about, dataset = read_about(path)
         assert about is not None
         assert f"\n{name}  {about.title}\n" in printed
@@ -201,7 +201,7 @@ def _roles(folder: Path) -> None:
         "rodio2024-mnist",
         *(
             pytest.param(name, marks=pytest.mark.full)
-            for name in shelf()
+            for name in list_builtin_cards()
             if name != "rodio2024-mnist" and not {"digits", "synthetic"} & {*name.split("-")}
         ),
     ],

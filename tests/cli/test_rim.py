@@ -16,7 +16,7 @@ import fedsim
 from fedsim.analysis.comparison_files import write
 from fedsim.cli import main
 from fedsim.metrics import Evaluated, RunStarted
-from fedsim.metrics.csv_text import harmless
+from fedsim.metrics.csv_text import escape_formula
 from fedsim.store.database import Store
 from fedsim.system.terminal import EscapingStream, as_written
 
@@ -54,7 +54,7 @@ def test_a_run_of_no_calendar_is_listed(tmp_path: Path, capsys: pytest.CaptureFi
 @pytest.mark.parametrize("first", ["=", "+", "-", "@", "\t", "\r"])
 def test_a_name_is_no_formula_in_an_export_and_numbers_stay(tmp_path: Path, first: str) -> None:
     kept = f"'{first}cmd".replace("\r", " ")
-    assert harmless(f"{first}cmd") == kept
+    assert escape_formula(f"{first}cmd") == kept
     out = tmp_path / "out.csv"
     assert main(["export", "a", "--out", str(out), "--store", _store(tmp_path, f"{first}cmd")]) == 0
     row = pd.read_csv(out).iloc[0]

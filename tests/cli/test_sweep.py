@@ -19,7 +19,7 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study.sweep import GridPoint, Sweep, sweep
-from fedsim.system.signals import Stopped, listener
+from fedsim.system.signals import Stopped, get_stop_signals
 from tests.study_workers import kill_study_workers, study_workers
 
 pytestmark = pytest.mark.slow
@@ -163,7 +163,7 @@ def test_who_holds_signals_back_holds_them_back_from_a_sweep(tmp_path: Path) -> 
             os.kill(os.getpid(), signal.SIGINT)
 
     whole = {**NOISY, "sweep": {"rounds": [3, 4]}}
-    with pytest.raises(Stopped), listener().shielded():  # as a Ray session does while it starts and ends
+    with pytest.raises(Stopped), get_stop_signals().deferring():  # as a Ray session does while it starts and ends
         sweep(whole, out=tmp_path / "all", parallel=1, tell=interrupt)
     assert pd.read_csv(tmp_path / "all" / "sweep.csv")["status"].tolist() == ["completed", "completed"]
 

@@ -40,8 +40,10 @@ def answering(data: Partitioned, y: npt.NDArray[Any], classes: int = 0) -> Parti
 def collect(trainer: Trainer, clients: npt.NDArray[np.int64], round: int = 2, **kwargs: Any) -> LaneResult:
     """Train clients and join the results of their lanes."""
     params = kwargs.pop("params", None)
-    params = trainer.initial() if params is None else params
-    results = [result.at(np.arange(len(result.clients))) for result in trainer.lanes(params, clients, round, **kwargs)]
+    params = trainer.create_initial_model() if params is None else params
+    results = [
+        result.at(np.arange(len(result.clients))) for result in trainer.train_lanes(params, clients, round, **kwargs)
+    ]
     fields = ("clients", "deltas", "losses", "steps", "examples")
     joined = {name: np.concatenate([getattr(result, name) for result in results]) for name in fields}
     speeds = [result.kept for result in results if result.kept is not None]

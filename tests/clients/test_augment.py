@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 import torch
 
-from fedsim.clients.augment import Augment
+from fedsim.clients.augment import RoundAugmenter
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork, ScenarioError
 from fedsim.data import Partitioned
-from fedsim.data.reading.normalise import Statistics, normalised
+from fedsim.data.reading.normalise import Statistics, normalize_data
 from fedsim.models.linear import Linear
 from tests.clients.fakes import COUNTS, collect, ragged, train
 
@@ -29,7 +29,7 @@ def numbered(many: int) -> torch.Tensor:
 
 def applied(names: tuple[str, ...], many: int = 4000, round: int = 1) -> torch.Tensor:
     positions = np.arange(many)[None, None]
-    return Augment(names, 7, round).apply(numbered(many), np.array([3]), 0, positions)[0, 0, :, 0]
+    return RoundAugmenter(names, 7, round).apply(numbered(many), np.array([3]), 0, positions)[0, 0, :, 0]
 
 
 def test_a_crop_is_each_of_the_81_shifts_equally_often_with_black_around() -> None:
@@ -58,7 +58,7 @@ def test_half_of_the_images_are_mirrored_left_to_right() -> None:
 def test_another_round_step_client_or_position_is_another_draw() -> None:
     def middles(round: int = 1, client: int = 3, first: int = 0, shift: int = 0) -> list[float]:
         positions = np.arange(shift, shift + 50)[None, None]
-        out = Augment(("crop", "flip"), 7, round).apply(numbered(50), np.array([client]), first, positions)
+        out = RoundAugmenter(("crop", "flip"), 7, round).apply(numbered(50), np.array([client]), first, positions)
         return [float(value) for value in out[0, 0, :, 0, 6, 6]]
 
     assert middles() == middles()
@@ -70,7 +70,7 @@ def test_another_round_step_client_or_position_is_another_draw() -> None:
 @pytest.mark.parametrize(("name", "border"), [("crop", -2.0), ("crop_mean", 0.0)])
 def test_a_border_is_black_or_of_the_mean_colour(name: str, border: float) -> None:
     black = torch.full((1, 1, 1), -2.0)
-    found = Augment((name,), 7, 1).apply(numbered(20), np.array([3]), 0, np.arange(20)[None, None], black)
+    found = RoundAugmenter((name,), 7, 1).apply(numbered(20), np.array([3]), 0, np.arange(20)[None, None], black)
     assert found[found < 1].unique().tolist() == [border]
 
 
@@ -79,7 +79,7 @@ def test_what_is_black_follows_the_standardisation() -> None:
     data = replace(ragged((2, 5, 5), np.array([6])), x=x)
     plain = train(Linear(), LocalWork(lane=1, augment=("crop",)), data, np.array([0]))
     assert np.array_equal(plain.deltas, train(Linear(), LocalWork(lane=1), data, np.array([0])).deltas)
-    given = normalised(data, Statistics(mean=(0.5, 0.25), std=(0.5, 2.0)))
+    given = normalize_data(data, Statistics(mean=(0.5, 0.25), std=(0.5, 2.0)))
     cropped = train(Linear(), LocalWork(lane=1, augment=("crop",)), given, np.array([0]))
     assert np.array_equal(cropped.deltas, train(Linear(), LocalWork(lane=1), given, np.array([0])).deltas)
 
@@ -87,7 +87,7 @@ def test_what_is_black_follows_the_standardisation() -> None:
 @pytest.mark.parametrize("normalise", [None, "channel"])
 @pytest.mark.parametrize("amount", [{"local_epochs": 2}, {"local_steps": 4}])
 def test_a_lane_equals_the_plain_loop_and_no_client_feels_its_company(amount: dict[str, int], normalise: Any) -> None:
-    data: Partitioned = normalised(ragged((2, 6, 6)), normalise)
+    data: Partitioned = normalize_data(ragged((2, 6, 6)), normalise)
     work = LocalWork(batch_size=4, lr=0.05, lane=1, augment=("crop", "flip"), **amount)
     alone = train(Linear(), work, data, EVERYONE)
     lanes = train(Linear(), replace(work, lane=5), data, EVERYONE)

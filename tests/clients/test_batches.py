@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedsim.clients.batches import Batches, draw, processed
+from fedsim.clients.batches import Batches, count_processed_examples, draw
 from fedsim.core import LocalWork
 
 EPOCHS = LocalWork(batch_size=4, local_epochs=3)
@@ -24,7 +24,7 @@ CLIENTS = np.array([2, 3, 5, 8, 11, 40])
 
 def seen(batches: Batches, place: int) -> list[list[int]]:
     """Return the batches of one client, without the padding."""
-    return [batches.positions[place, k, :size].tolist() for k, size in enumerate(batches.cuts.of(place))]
+    return [batches.positions[place, k, :size].tolist() for k, size in enumerate(batches.cuts.get_client_sizes(place))]
 
 
 def test_an_epoch_is_a_fresh_permutation_with_the_last_batch_short() -> None:
@@ -49,7 +49,7 @@ def test_steps_walk_on_through_permutations_with_full_batches() -> None:
 def test_each_client_takes_its_own_number_of_steps(work: LocalWork, steps: list[int]) -> None:
     batches = draw(work, 1, 1, CLIENTS, COUNTS)
     assert batches.steps.tolist() == steps
-    assert batches.examples.tolist() == processed(work, COUNTS).tolist()
+    assert batches.examples.tolist() == count_processed_examples(work, COUNTS).tolist()
     assert batches.examples.tolist() == [sum(map(len, seen(batches, place))) for place in range(len(CLIENTS))]
 
 
@@ -63,7 +63,7 @@ def test_what_is_left_after_the_last_whole_batch_of_a_pass_is_dropped(work: Loca
     assert all(len(set(examples)) == 8 for examples in passes)
     assert seen(batches, 1) == [[0, 1, 2]] * len(seen(batches, 1))  # fewer than a batch: all it has
     assert batches.steps.tolist() == ([6, 3, 3, 0, 18, 3] if work.local_epochs else [7, 7, 7, 0, 7, 7])
-    assert batches.examples.tolist() == processed(work, COUNTS).tolist()
+    assert batches.examples.tolist() == count_processed_examples(work, COUNTS).tolist()
     assert batches.examples.tolist() == [sum(map(len, seen(batches, place))) for place in range(len(CLIENTS))]
 
 

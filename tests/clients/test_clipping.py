@@ -15,7 +15,7 @@ from fedsim.core import LocalWork, ScenarioError
 from fedsim.data import QuadraticData
 from fedsim.engine.run.run import resume
 from fedsim.models.point import Point
-from fedsim.privacy.clipping import shorten
+from fedsim.privacy.clipping import clip_rows
 from fedsim.scenario import from_dict, scenario_hash
 from tests.clients.fakes import collect, ragged
 from tests.models.own import Normalised
@@ -41,7 +41,7 @@ def test_no_row_is_longer_than_the_bound_and_short_ones_keep_their_bits() -> Non
     rng = np.random.default_rng(0)
     rows = (rng.normal(size=(400, 37)) * rng.lognormal(sigma=3, size=(400, 1))).astype(np.float32)
     before = rows.copy()
-    shorten(rows, 0.7)
+    clip_rows(rows, 0.7)
     was, now = (np.linalg.norm(one.astype(np.float64), axis=1) for one in (before, rows))
     assert 0 < (was <= 0.7).sum() < 400
     np.testing.assert_array_equal(rows[was <= 0.7], before[was <= 0.7])
@@ -52,7 +52,7 @@ def test_no_row_is_longer_than_the_bound_and_short_ones_keep_their_bits() -> Non
 
 def test_what_is_not_finite_stays_to_be_reported() -> None:
     rows = np.array([[np.nan, 9.0], [np.inf, 1.0], [6.0, 8.0]], np.float32)
-    shorten(rows, 1.0)
+    clip_rows(rows, 1.0)
     np.testing.assert_array_equal(rows[:2], np.array([[np.nan, 9.0], [np.inf, 1.0]], np.float32))
     np.testing.assert_allclose(rows[2], [0.6, 0.8], rtol=1e-6)
 
@@ -87,7 +87,7 @@ def test_a_bound_that_nobody_reaches_changes_no_result_and_a_tight_one_does(tmp_
 
 def test_nodes_that_share_a_stream_clip_as_if_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shared = fedsim.run(CLIPPED, out=tmp_path / "shared")
-    monkeypatch.setattr("fedsim.clients.kernels.stream.spans", lambda kernel: False)
+    monkeypatch.setattr("fedsim.clients.kernels.stream.can_share_stream", lambda kernel: False)
     assert sha(fedsim.run(CLIPPED, out=tmp_path / "alone")) == sha(shared)
 
 

@@ -61,7 +61,9 @@ def compare_evaluation(model, trainer, data):
     x, y = data.x[:13], data.y[:13]
     data = replace(data, test=Examples(x, y))
     tuned, plain = (Evaluator(model, data, kernel=kernel) for kernel in (trainer.plan.kernel, "sequential"))
-    assert tuned.evaluate(trainer.initial()) == pytest.approx(plain.evaluate(trainer.initial()), rel=1e-5)
+    assert tuned.evaluate(trainer.create_initial_model()) == pytest.approx(
+        plain.evaluate(trainer.create_initial_model()), rel=1e-5
+    )
 
 
 @pytest.mark.parametrize(
@@ -102,7 +104,7 @@ def test_the_options_of_local_training_apply(options, work):
 
 @pytest.mark.parametrize("field", ["shift", "start", "frozen"])
 def test_corrections_and_frozen_tensors_apply(field, work):
-    start = Trainer(LeNet(), WORK, ragged(SHAPE, COUNTS), 7).initial()
+    start = Trainer(LeNet(), WORK, ragged(SHAPE, COUNTS), 7).create_initial_model()
     rows = np.random.default_rng(0).normal(0, 0.02, (len(CLIENTS), len(start))).astype(np.float32)
     value = {"shift": rows, "start": start + rows, "frozen": frozenset({0, 4})}[field]
     compare(LeNet(), "convolution", work, given=lambda _: Given(**{field: value}))

@@ -15,10 +15,10 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from fedsim.clients.custom.kernel import Carried
-from fedsim.clients.custom.states import States, UnserializableStateError, decode, encode
+from fedsim.clients.custom.kernel import CustomWorkInputs
+from fedsim.clients.custom.states import ClientStateStore, UnserializableStateError, decode, encode
 from fedsim.clients.custom.work import ClassWork
-from fedsim.clients.delivery import Delivered, Delivery
+from fedsim.clients.delivery import DeliveryResult, UpdateDelivery
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork
 from fedsim.core.client_work import ClientWork, Work
@@ -74,16 +74,18 @@ def trainer(made: Any, work: LocalWork = WORK, model: Model = Linear()) -> Train
     return Trainer(model, work, ragged((6,)), seed=7, foreign=ClassWork(Fixed(name="fixed", made=made)))
 
 
-def deliver(made: Any, clients: Any = EVERYONE) -> tuple[list[Any], Delivered]:
+def deliver(made: Any, clients: Any = EVERYONE) -> tuple[list[Any], DeliveryResult]:
     taught, lanes = trainer(made), []
-    done = Delivery(taught, None, taught.initial(), clients, 1, foreign=Carried({})).run(lanes.append)
+    done = UpdateDelivery(taught, None, taught.create_initial_model(), clients, 1, foreign=CustomWorkInputs({})).run(
+        lanes.append
+    )
     return lanes, done
 
 
 def test_sgd_as_foreign_work_is_sgd() -> None:
     plain = Trainer(Linear(), LocalWork(local_steps=3, batch_size=4, lr=0.1, lane=1), ragged((6,)), seed=7)
-    ours = np.concatenate([lane.deltas.copy() for lane in plain.lanes(plain.initial(), EVERYONE, 1)])
-    lanes = list(trainer(Sgd()).lanes(plain.initial(), EVERYONE, 1))
+    ours = np.concatenate([lane.deltas.copy() for lane in plain.train_lanes(plain.create_initial_model(), EVERYONE, 1)])
+    lanes = list(trainer(Sgd()).train_lanes(plain.create_initial_model(), EVERYONE, 1))
     assert np.allclose(np.concatenate([lane.deltas for lane in lanes]), ours, atol=1e-6)
     assert [lane.steps.item() for lane in lanes] == [3 if count else 0 for count in ragged((6,)).num_examples]
 
@@ -91,11 +93,13 @@ def test_sgd_as_foreign_work_is_sgd() -> None:
 def test_a_clients_state_and_draws_do_not_depend_on_company_and_the_process_is_left_as_it_was() -> None:
     before = random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()  # noqa: NPY002
     taught = trainer(Counting())
-    together = {int(lane.clients[0]): lane.states[0] for lane in taught.lanes(taught.initial(), EVERYONE, 1)}
-    (alone,) = taught.lanes(taught.initial(), np.array([3]), 1)
+    together = {
+        int(lane.clients[0]): lane.states[0] for lane in taught.train_lanes(taught.create_initial_model(), EVERYONE, 1)
+    }
+    (alone,) = taught.train_lanes(taught.create_initial_model(), np.array([3]), 1)
     assert decode(alone.states[0]) == decode(together[3])
     assert decode(together[2])["draws"] != decode(together[3])["draws"]
-    (again,) = taught.lanes(taught.initial(), np.array([3]), 2, foreign=Carried(together))
+    (again,) = taught.train_lanes(taught.create_initial_model(), np.array([3]), 2, foreign=CustomWorkInputs(together))
     assert decode(again.states[0])["times"] == 2
     assert decode(together[3])["times"] == 1
     assert before == (random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist())  # noqa: NPY002
@@ -230,10 +234,10 @@ def test_work_may_freeze_a_part_for_a_while() -> None:
 
     taught = trainer(Half())
     weights = taught.layout.sizes[0]
-    (odd,) = taught.lanes(taught.initial(), np.array([3]), 1)
+    (odd,) = taught.train_lanes(taught.create_initial_model(), np.array([3]), 1)
     assert not odd.deltas[0, :weights].any()
     assert odd.deltas[0, weights:].any()
-    (even,) = taught.lanes(taught.initial(), np.array([3]), 2)
+    (even,) = taught.train_lanes(taught.create_initial_model(), np.array([3]), 2)
     assert even.deltas[0, :weights].any()
 
 
@@ -245,7 +249,10 @@ def test_what_a_client_does_to_parts_that_stand_still_is_gone_for_the_next() -> 
             return super().train(module, batches, start, round, rng, state)
 
     taught = trainer(Moves(), model=LowRank())
-    first, again = ([lane.deltas.tobytes() for lane in taught.lanes(taught.initial(), np.array([5]), 1)] for _ in "12")
+    first, again = (
+        [lane.deltas.tobytes() for lane in taught.train_lanes(taught.create_initial_model(), np.array([5]), 1)]
+        for _ in "12"
+    )
     assert first == again
 
 
@@ -269,7 +276,7 @@ def test_a_delta_by_name_says_where_buffers_went_as_the_module_does() -> None:
         lambda net, moved: {name: value.numpy() - np.zeros_like(value.numpy()) for name, value in moved.items()},
     ):
         taught = trainer(Copied(gives), model=Normalised(dropout=0))
-        (lane,) = taught.lanes(taught.initial(), np.array([5]), 1)
+        (lane,) = taught.train_lanes(taught.create_initial_model(), np.array([5]), 1)
         assert lane.buffers is not None
         assert lane.buffers.any(axis=1).all()
         found.append(np.concatenate([lane.deltas[0], lane.buffers[0]]))
@@ -291,7 +298,7 @@ def test_a_delta_needs_no_buffers_that_stand_still() -> None:
             return made
 
     taught = trainer(Copied(parameters), model=Resting())
-    (lane,) = taught.lanes(taught.initial(), np.array([5]), 1)
+    (lane,) = taught.train_lanes(taught.create_initial_model(), np.array([5]), 1)
     assert lane.buffers is not None
     assert lane.buffers.tolist() == [[1, 1, 1]]
 
@@ -299,7 +306,7 @@ def test_a_delta_needs_no_buffers_that_stand_still() -> None:
 def test_a_delta_that_loses_the_statistics_of_a_copy_is_rejected() -> None:
     taught = trainer(Copied(parameters), model=Normalised())
     with pytest.raises(PluginError, match=r"norm\.running_mean.*Work\(net\)"):
-        list(taught.lanes(taught.initial(), np.array([5]), 1))
+        list(taught.train_lanes(taught.create_initial_model(), np.array([5]), 1))
 
 
 def test_others_go_on_when_one_fails() -> None:
@@ -327,21 +334,21 @@ def test_states_hold_what_they_were_given_and_no_code() -> None:
 
 
 def test_a_second_message_for_a_round_reads_what_the_first_one_read(tmp_path: Path) -> None:
-    states = States()
+    states = ClientStateStore()
     states.open(1)
     states.write(np.array([4]), (b"one",))
     assert states.open(1) == {}
     states.write(np.array([4, 5]), (b"two", None))
     assert states.open(2) == {4: b"two"}
     states.write(np.array([4]), (b"later",))
-    states.settle(1)
+    states.commit_or_roll_back(1)
     states.save(tmp_path, "node-0")
-    other = States()
+    other = ClientStateStore()
     other.load(tmp_path, "node-0", 1)
     assert other.open(2) == {4: b"two"}
     other.write(np.array([6]), (b"six",))
-    third = States()
-    third.take(other.snapshot())
+    third = ClientStateStore()
+    third.load_snapshot(other.snapshot())
     assert third.open(3) == {4: b"two", 6: b"six"}
 
 
@@ -350,9 +357,11 @@ def test_work_without_a_state_forgets_the_one_before() -> None:
         def train(self, module: Any, batches: Any, start: Any, round: int, rng: Any, state: Any) -> Work:
             return Work(start, {"had": state or 0}, 5 if round == 1 else None)
 
-    taught, states, had = trainer(Once()), States(), []
+    taught, states, had = trainer(Once()), ClientStateStore(), []
     for round in (1, 2, 3):
-        (lane,) = taught.lanes(taught.initial(), np.array([3]), round, foreign=Carried(states.open(round)))
+        (lane,) = taught.train_lanes(
+            taught.create_initial_model(), np.array([3]), round, foreign=CustomWorkInputs(states.open(round))
+        )
         states.write(lane.clients, lane.states or ())
         had += [one["had"] for one in lane.metrics or ()]
     assert had == [0, 5, 0]

@@ -13,7 +13,7 @@ from torch.nn.functional import cross_entropy
 
 from fedsim.clients.batches import draw
 from fedsim.clients.kernels import LaneResult, sequential, vmap
-from fedsim.clients.kernels.feed import Gathered, Pooled
+from fedsim.clients.kernels.feed import DeviceResidentSource, GatheringSource
 from fedsim.clients.kernels.lane import LaneKernel
 from fedsim.clients.kernels.vmap import VmapStepper
 from fedsim.clients.training import Trainer
@@ -97,7 +97,7 @@ def test_the_stack_equals_torch_func(name: str) -> None:
     trainer = Trainer(model, work, data, seed=7)
     stepper = VmapStepper(build(model, shape, 4), CrossEntropy())
     by_vmap = LaneKernel(stepper, trainer.layout, data, work, 7, torch.device("cpu"))
-    assert_close(collect(trainer, EVERYONE), by_vmap.train(trainer.initial(), EVERYONE, 2))
+    assert_close(collect(trainer, EVERYONE), by_vmap.train(trainer.create_initial_model(), EVERYONE, 2))
 
 
 @pytest.mark.slow
@@ -115,7 +115,7 @@ def test_the_plain_loop_is_torchs_sgd_exactly(name: str, options: dict[str, Any]
     got = collect(trainer, np.arange(2), round=2)
     for client in range(2):
         module = build(model, shape, 4)
-        torch.nn.utils.vector_to_parameters(torch.from_numpy(trainer.initial()), module.parameters())
+        torch.nn.utils.vector_to_parameters(torch.from_numpy(trainer.create_initial_model()), module.parameters())
         optimizer = torch.optim.SGD(module.parameters(), lr=0.05 * 0.5, **options)
         batches = draw(work, 7, 2, np.array([client]), data.num_examples[[client]])
         for positions in batches.positions[0]:
@@ -124,13 +124,13 @@ def test_the_plain_loop_is_torchs_sgd_exactly(name: str, options: dict[str, Any]
             cross_entropy(module(torch.from_numpy(examples.x[0])), torch.from_numpy(examples.y[0])).backward()
             optimizer.step()
         final = torch.nn.utils.parameters_to_vector(module.parameters()).detach().numpy()
-        assert np.array_equal(got.deltas[client], final - trainer.initial())
+        assert np.array_equal(got.deltas[client], final - trainer.create_initial_model())
 
 
 def test_the_proximal_term_is_the_gradient_of_its_penalty() -> None:
     data, work = ragged((6,), np.array([8])), LocalWork(batch_size=4, lr=0.1, lane=1, local_steps=3, proximal_mu=0.5)
     trainer = Trainer(Linear(), work, data, seed=7)
-    start = torch.from_numpy(trainer.initial())
+    start = torch.from_numpy(trainer.create_initial_model())
     module = build(Linear(), (6,), 4)
     torch.nn.utils.vector_to_parameters(start.clone(), module.parameters())
     for positions in draw(work, 7, 2, np.array([0]), np.array([8])).positions[0]:
@@ -150,7 +150,7 @@ def test_losses_are_means_over_the_points_visited() -> None:
     data, work = ragged((6,), np.array([3])), LocalWork(batch_size=8, lr=0.1, lane=1, local_steps=1)
     trainer = Trainer(Linear(), work, data, seed=7)
     first = collect(trainer, np.array([0]))
-    second = collect(trainer, np.array([0]), params=trainer.initial() + first.deltas[0])
+    second = collect(trainer, np.array([0]), params=trainer.create_initial_model() + first.deltas[0])
     both = train(Linear(), replace(work, local_steps=2), data, np.array([0]))
     np.testing.assert_allclose(both.losses, (first.losses + second.losses) / 2, rtol=1e-6)
 
@@ -159,7 +159,7 @@ def test_losses_are_means_over_the_points_visited() -> None:
 def test_the_same_call_gives_identical_results_wherever_the_parameters_lie(name: str) -> None:
     model, lane = KERNELS[name]
     trainer = Trainer(model, LocalWork(batch_size=4, lr=0.1, lane=lane), ragged((2, 4, 4)), seed=7)
-    params = trainer.initial()
+    params = trainer.create_initial_model()
     wanted = collect(trainer, EVERYONE, params=params)
     for offset in range(0, 64, 12):
         memory = np.zeros(params.nbytes + 128, np.uint8)
@@ -203,7 +203,7 @@ def test_nobody_having_examples_is_no_failure(name: str) -> None:
 def test_each_client_may_start_at_its_own_parameters(name: str) -> None:
     model, lane = KERNELS[name]
     trainer = Trainer(model, LocalWork(batch_size=4, lane=lane, **EVERYTHING), ragged((2, 4, 4)), seed=7)
-    starts = np.stack([trainer.initial(client) for client in EVERYONE])
+    starts = np.stack([trainer.create_initial_model(client) for client in EVERYONE])
     together = collect(trainer, EVERYONE, params=starts)
     for client in EVERYONE:
         assert_close(collect(trainer, np.array([client]), params=starts[client]), together.at(np.array([client])))
@@ -216,7 +216,7 @@ def test_momentum_that_was_kept_goes_on(name: str) -> None:
     work = LocalWork(batch_size=4, lr=0.1, momentum=0.5, lane=lane, local_steps=1)
     trainer = Trainer(model, work, data, seed=7)
     first = collect(trainer, clients)
-    second = collect(trainer, clients, params=trainer.initial() + first.deltas, kept=first.kept)
+    second = collect(trainer, clients, params=trainer.create_initial_model() + first.deltas, kept=first.kept)
     at_once = train(model, replace(work, local_steps=2), data, clients)
     np.testing.assert_allclose(first.deltas + second.deltas, at_once.deltas, rtol=1e-4, atol=1e-6)
 
@@ -225,7 +225,7 @@ def test_momentum_that_was_kept_goes_on(name: str) -> None:
 def test_training_touches_no_input_and_no_global_generator(name: str) -> None:
     model, lane = KERNELS[name]
     trainer = Trainer(model, LocalWork(lane=lane), ragged((2, 4, 4)), seed=7)
-    params, clients, state = trainer.initial(), EVERYONE.copy(), torch.get_rng_state()
+    params, clients, state = trainer.create_initial_model(), EVERYONE.copy(), torch.get_rng_state()
     kept = params.copy()
     collect(trainer, clients, params=params)
     assert np.array_equal(params, kept)
@@ -266,8 +266,8 @@ def test_a_pool_on_the_device_gives_the_same_examples(divisor: float) -> None:
         data = replace(data, x=np.arange(data.x.size, dtype=np.uint8).reshape(data.x.shape), divisor=divisor)
     positions = np.array([[0, 4, 9], [3, 2, 0]])
     device = torch.device("cpu")
-    x, y = Pooled(data, device).rows(np.array([0, 5]), positions)
-    wanted_x, wanted_y = Gathered(data, device).rows(np.array([0, 5]), positions)
+    x, y = DeviceResidentSource(data, device).rows(np.array([0, 5]), positions)
+    wanted_x, wanted_y = GatheringSource(data, device).rows(np.array([0, 5]), positions)
     assert torch.equal(x, wanted_x)
     assert torch.equal(y, wanted_y)
 

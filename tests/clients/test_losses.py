@@ -76,7 +76,7 @@ def test_the_stack_equals_torch_func(name: str) -> None:
     stack = trained(name, MODELS["mlp"], 7)
     module = build(MODELS["mlp"], SHAPE, loss.outputs(Targets.of(data)))
     by_vmap = LaneKernel(VmapStepper(module, loss), stack.layout, data, stack._work, 7, torch.device("cpu"))
-    assert_close(collect(stack, EVERYONE), by_vmap.train(stack.initial(), EVERYONE, 2))
+    assert_close(collect(stack, EVERYONE), by_vmap.train(stack.create_initial_model(), EVERYONE, 2))
 
 
 @pytest.mark.parametrize("name", LEARNT)

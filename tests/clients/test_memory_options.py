@@ -52,7 +52,10 @@ def trainer_of(model, data=None, **client) -> Trainer:
 
 
 def train(trainer):
-    results = [lane.at(np.arange(len(lane.clients))) for lane in trainer.lanes(trainer.initial(), CLIENTS, 1)]
+    results = [
+        lane.at(np.arange(len(lane.clients)))
+        for lane in trainer.train_lanes(trainer.create_initial_model(), CLIENTS, 1)
+    ]
     assert len(results) == 1
     return results[0]
 
@@ -91,7 +94,7 @@ def test_bfloat16_equals_a_plain_autocast_loop():
     scenario = {"name": "memory", "rounds": 1, "data": {"dataset": "digits", "clients": 30}, "model": custom("Blocks")}
     experiment = build(from_dict(scenario | {"client": options | {"precision": "bfloat16"}}))
     trainer, module = experiment.trainer, Blocks()
-    start = trainer.initial()
+    start = trainer.create_initial_model()
     nn.utils.vector_to_parameters(torch.tensor(start), module.parameters())
     x, y = trainer._all_examples(0)
     for _ in range(2):

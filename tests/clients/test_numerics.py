@@ -12,14 +12,14 @@ import numpy as np
 import pytest
 import torch
 
-from fedsim.clients.kernels.feed import Buffer, fresh
-from fedsim.clients.numerics import pin
+from fedsim.clients.kernels.feed import ReusableMatrix, copy_to_tensor
+from fedsim.clients.numerics import pin_numerics
 
 CPU = torch.device("cpu")
 
 
 def test_pinning_holds_one_thread_and_one_branch_and_says_what_the_machine_is() -> None:
-    found = pin()
+    found = pin_numerics()
     assert torch.get_num_threads() == found["threads"] == 1
     assert os.environ["MKL_CBWR"] in ("AVX2", "COMPATIBLE")
     assert found["mkl_cbwr"] in (
@@ -42,7 +42,8 @@ def test_pinning_holds_one_thread_and_one_branch_and_says_what_the_machine_is() 
 def test_a_product_before_a_run_moves_no_result_where_fedsim_was_imported_and_else_is_reported(
     lines: str, held: bool
 ) -> None:
-    code = f"{lines}\nfrom fedsim.clients.numerics import pin\nprint(pin()['mkl_cbwr'], pin()['mkl_cbwr'])"
+    report = "print(pin_numerics()['mkl_cbwr'], pin_numerics()['mkl_cbwr'])"
+    code = f"{lines}\nfrom fedsim.clients.numerics import pin_numerics\n{report}"
     environment = {name: value for name, value in os.environ.items() if name != "MKL_CBWR"}
     ran = subprocess.run([sys.executable, "-c", code], env=environment, check=True, capture_output=True, text=True)
     assert (ran.stdout != "off off\n") == held
@@ -61,7 +62,7 @@ def test_flower_sends_nothing_home_unless_the_user_has_it_so(given: str | None) 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc gives freed arrays back at once")
 def test_memory_that_a_step_frees_is_there_for_the_next() -> None:
-    pin()
+    pin_numerics()
 
     def pages_made() -> int:
         before = getrusage(RUSAGE_SELF).ru_minflt
@@ -75,8 +76,8 @@ def test_memory_that_a_step_frees_is_there_for_the_next() -> None:
 def test_the_number_of_cores_moves_no_result_of_a_long_product() -> None:
     code = """
 import hashlib, numpy as np
-from fedsim.clients.numerics import pin
-pin()
+from fedsim.clients.numerics import pin_numerics
+pin_numerics()
 draw = np.random.default_rng(1)
 print(hashlib.sha256((draw.random(40) @ draw.random((40, 200_001))).tobytes()).hexdigest())
 """
@@ -92,7 +93,7 @@ def test_a_fresh_copy_is_aligned_and_its_own() -> None:
         memory = np.arange(4000, dtype=np.uint8)
         array = memory[offset : offset + 1200].view(np.float32)
         array.setflags(write=offset % 8 == 0)
-        copy = fresh(array, CPU)
+        copy = copy_to_tensor(array, CPU)
         assert copy.data_ptr() % 64 == 0
         assert copy.numpy().tobytes() == array.tobytes()
         copy.zero_()
@@ -101,11 +102,11 @@ def test_a_fresh_copy_is_aligned_and_its_own() -> None:
 
 def test_a_strided_array_is_copied_in_its_logical_order() -> None:
     array = np.arange(12, dtype=np.int64).reshape(3, 4).T[::-1]
-    assert fresh(array, CPU).tolist() == array.tolist()
+    assert copy_to_tensor(array, CPU).tolist() == array.tolist()
 
 
 def test_a_buffer_is_kept_and_grows() -> None:
-    buffer = Buffer(3, CPU)
-    first = buffer.rows(4)
-    assert buffer.rows(2).data_ptr() == first.data_ptr()
-    assert buffer.rows(6).shape == (6, 3)
+    buffer = ReusableMatrix(3, CPU)
+    first = buffer.get_rows(4)
+    assert buffer.get_rows(2).data_ptr() == first.data_ptr()
+    assert buffer.get_rows(6).shape == (6, 3)

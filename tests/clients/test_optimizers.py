@@ -66,7 +66,7 @@ def torchs(
     optimizer = THEIRS[work.optimizer](module.parameters(), lr=work.lr, **taken)
     batches = draw(work, 7, round, np.array([client]), data.num_examples[[client]])
     for number, positions in enumerate(batches.positions[0], 1):
-        positions = positions[: batches.cuts.of(0)[number - 1]]
+        positions = positions[: batches.cuts.get_client_sizes(0)[number - 1]]
         examples = data.rows(np.array([client]), positions[None])
         optimizer.param_groups[0]["lr"] = work.rate(round, number)
         optimizer.zero_grad()
@@ -86,7 +86,9 @@ def test_the_plain_loop_is_torchs_optimizer_exactly(name: str, given: dict[str, 
     trainer = Trainer(model, work, ragged(shape), seed=7)
     got = collect(trainer, EVERYONE, round=2)
     for client in (0, 1, 5):
-        assert np.array_equal(got.deltas[client], torchs(work, model, shape, trainer.initial(), client, round=2))
+        assert np.array_equal(
+            got.deltas[client], torchs(work, model, shape, trainer.create_initial_model(), client, round=2)
+        )
 
 
 @pytest.mark.parametrize("clip", [pytest.param(None, marks=pytest.mark.full), 0.7])
@@ -116,11 +118,11 @@ def test_what_an_optimizer_kept_goes_on(name: str, kernel: str) -> None:
     work = LocalWork(optimizer=name, batch_size=4, lr=0.05, lane=lane, local_steps=1, **OPTIONS[name][0])
     trainer = Trainer(model, work, data, seed=7)
     first = collect(trainer, clients)
-    second = collect(trainer, clients, params=trainer.initial() + first.deltas, kept=first.kept)
+    second = collect(trainer, clients, params=trainer.create_initial_model() + first.deltas, kept=first.kept)
     at_once = train(model, replace(work, local_steps=2), data, clients)
     np.testing.assert_allclose(first.deltas + second.deltas, at_once.deltas, rtol=1e-4, atol=1e-6)
     np.testing.assert_allclose(second.kept, at_once.kept, rtol=1e-4, atol=1e-6)
-    fresh = collect(trainer, clients, params=trainer.initial() + first.deltas)
+    fresh = collect(trainer, clients, params=trainer.create_initial_model() + first.deltas)
     assert not np.allclose(first.deltas + fresh.deltas, at_once.deltas, rtol=1e-3)
 
 
@@ -133,12 +135,12 @@ def test_clients_with_other_numbers_of_steps_behind_them_share_a_lane(kernel: st
     first = collect(trainer, EVERYONE)
     assert first.kept is not None
     assert first.kept[:, -1].tolist() == [2, 3, 1, 3, 0, 5, 2]
-    both = collect(trainer, EVERYONE, params=trainer.initial() + first.deltas, kept=first.kept)
+    both = collect(trainer, EVERYONE, params=trainer.create_initial_model() + first.deltas, kept=first.kept)
     for client in (1, 4, 5):
         alone = collect(
             trainer,
             np.array([client]),
-            params=(trainer.initial() + first.deltas)[client : client + 1],
+            params=(trainer.create_initial_model() + first.deltas)[client : client + 1],
             kept=first.kept[client : client + 1],
         )
         assert close(both.deltas[[client]], alone.deltas)

@@ -17,7 +17,7 @@ from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork, ScenarioError
 from fedsim.models.config import OwnModule
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build, values
+from fedsim.models.modules.building import build, flatten_module
 from tests.clients.fakes import COUNTS, collect, ragged
 from tests.models.own import Layers, LowRank, Normalised
 from tests.models.test_sequences import rows_of_tokens
@@ -164,7 +164,7 @@ def test_a_ragged_lane_of_an_own_module_equals_the_plain_loop(model: OwnModule) 
 @pytest.mark.parametrize("work", [WORK, replace(WORK, momentum=0.9)], ids=["plain", "momentum"])
 def test_layers_by_hand_train_as_the_shipped_mlp_exactly(work: LocalWork) -> None:
     own, shipped = trainer(Written(make=ByHand), work), trainer(Mlp(hidden=(64, 64)), work)
-    start = own.initial()
+    start = own.create_initial_model()
     assert own.plan.kernel == shipped.plan.kernel == "stack"
     assert own.plan.lane == shipped.plan.lane
     for client in EVERYONE:
@@ -174,7 +174,7 @@ def test_layers_by_hand_train_as_the_shipped_mlp_exactly(work: LocalWork) -> Non
 
 def test_a_module_is_left_alone_by_the_trial() -> None:
     model = Normalised()
-    assert np.array_equal(trainer(model).initial(), values(build(model, (6,), 4, 7)))
+    assert np.array_equal(trainer(model).create_initial_model(), flatten_module(build(model, (6,), 4, 7)))
 
 
 def test_draws_are_keyed_by_round_and_client_and_leave_the_global_generators_alone() -> None:
@@ -207,9 +207,9 @@ def test_a_single_example_is_normalised_by_the_running_statistics() -> None:
     gradients = torch.autograd.grad(functional.cross_entropy(module(x), y), list(module.parameters()))
     moved = torch.cat([-0.1 * gradient.reshape(-1) for gradient in gradients])
     np.testing.assert_allclose(found.deltas[0], moved.numpy(), rtol=1e-5, atol=1e-7)
-    lane = next(model.lanes(model.initial(), one, 1))
+    lane = next(model.train_lanes(model.create_initial_model(), one, 1))
     assert lane.buffers is not None
-    assert np.array_equal(lane.buffers[0], model.initial()[model.layout.size :])
+    assert np.array_equal(lane.buffers[0], model.create_initial_model()[model.layout.size :])
     again = collect(model, np.array([1]))
     assert np.array_equal(again.deltas, collect(trainer(Normalised(dropout=0.0), model._work), np.array([1])).deltas)
 
@@ -230,13 +230,13 @@ def test_every_step_has_a_draw_of_its_own() -> None:
 
 def test_evaluation_is_in_eval_mode_with_the_buffers_of_the_model() -> None:
     data, model = ragged((6,)), Normalised(dropout=0.9)
-    params = trainer(model).initial() + np.float32(0.1)
+    params = trainer(model).create_initial_model() + np.float32(0.1)
     evaluator = Evaluator(model, data, np.full(7, 1 / 7), seed=7)
     found = evaluator.evaluate(params)
     assert evaluator.evaluate(params) == found
     made = trainer(model)
     module = build(model, (6,), 4, 7)
-    tensors = {name: torch.from_numpy(np.array(value)) for name, value in made.named(params).items()}
+    tensors = {name: torch.from_numpy(np.array(value)) for name, value in made.to_state_dict(params).items()}
     module.load_state_dict(tensors)
     module.eval()
     assert data.test is not None
@@ -248,9 +248,9 @@ def test_evaluation_is_in_eval_mode_with_the_buffers_of_the_model() -> None:
 
 def test_models_are_compared_in_eval_mode_and_gradients_drawn_for_the_round() -> None:
     drops, still = trainer(Normalised(dropout=0.9)), trainer(Normalised(dropout=0.0))
-    params = drops.initial()
-    assert drops.losses(params, EVERYONE).tolist() == still.losses(params, EVERYONE).tolist()
-    one, again, other = (drops.gradient(params, EVERYONE, round) for round in (1, 1, 2))
+    params = drops.create_initial_model()
+    assert drops.compute_losses(params, EVERYONE).tolist() == still.compute_losses(params, EVERYONE).tolist()
+    one, again, other = (drops.compute_full_gradients(params, EVERYONE, round) for round in (1, 1, 2))
     assert np.array_equal(one, again)
     assert not np.array_equal(one, other)
     # and training goes on in train mode
@@ -275,9 +275,11 @@ def test_integer_buffers_are_exact_whatever_their_size() -> None:
     assert made.layout.buffers.names == ("large", "seen")
     found = collect(made, np.array([0, 1, 3]))
     assert found.buffers is None or found.buffers.shape == (3, 3)
-    lane = next(made.lanes(made.initial(), np.array([0, 1]), 1))
+    lane = next(made.train_lanes(made.create_initial_model(), np.array([0, 1]), 1))
     assert lane.buffers is not None
-    named = made.named(np.concatenate([made.initial()[: made.layout.size], lane.buffers[0] + np.float32(0.4)]))
+    named = made.to_state_dict(
+        np.concatenate([made.create_initial_model()[: made.layout.size], lane.buffers[0] + np.float32(0.4)])
+    )
     assert named["large"].tolist() == [2**40 + 1, -5]
     assert named["seen"].tolist() == 1
 
@@ -360,7 +362,7 @@ def test_a_lazy_module_learns_its_shapes_from_one_example() -> None:
         Written(make=lambda f, c: nn.Sequential(nn.LazyLinear(5), nn.LazyBatchNorm1d(), nn.ReLU(), nn.LazyLinear(c)))
     )
     assert lazy.layout.shapes[0] == (5, 6)
-    assert np.array_equal(lazy.initial()[-11:], [0] * 5 + [1] * 5 + [0])
+    assert np.array_equal(lazy.create_initial_model()[-11:], [0] * 5 + [1] * 5 + [0])
 
 
 def test_a_lazy_module_sees_tokens_where_the_data_has_them() -> None:
@@ -383,7 +385,7 @@ def test_a_parameter_that_is_not_used_stays() -> None:
 
 
 def test_buffers_that_are_not_finite_stop_the_client_by_name() -> None:
-    from fedsim.clients.delivery import Delivery
+    from fedsim.clients.delivery import UpdateDelivery
 
     class Poisoned(nn.Linear):
         def __init__(self, features: int, classes: int) -> None:
@@ -395,7 +397,7 @@ def test_buffers_that_are_not_finite_stop_the_client_by_name() -> None:
             return super().forward(x)
 
     made = trainer(Written(make=Poisoned))
-    done = Delivery(made, None, made.initial(), np.array([0]), 1).run(lambda lane: None)
+    done = UpdateDelivery(made, None, made.create_initial_model(), np.array([0]), 1).run(lambda lane: None)
     assert [(f.kind, f.text) for f in done.failures] == [
         ("non-finite", "1 of 31 entries not finite, the first in mean at 1")
     ]

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from fedsim.clients.kernels.choice import LONGEST, KernelChoice, fit, kept_bytes, plan
+from fedsim.clients.kernels.choice import LONGEST, KernelChoice, choose_kernel, count_fitting, kept_bytes
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork
 from fedsim.models import Model
@@ -24,7 +24,7 @@ WORK = LocalWork(batch_size=20)
 
 
 def chosen(config: Model, shape: tuple[int, ...], work: LocalWork = WORK, device: str = "cpu") -> KernelChoice:
-    return plan(config, work, build(config, shape, 10), shape, device, CrossEntropy())
+    return choose_kernel(config, work, build(config, shape, 10), shape, device, CrossEntropy())
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_what_the_backward_pass_keeps_is_counted_once_and_without_parameters() -
 
 
 def test_a_lane_holds_at_least_one_and_at_most_the_longest() -> None:
-    assert (fit(10, 100), fit(100, 30), fit(1 << 60, 1)) == (1, 3, LONGEST)
+    assert (count_fitting(10, 100), count_fitting(100, 30), count_fitting(1 << 60, 1)) == (1, 3, LONGEST)
 
 
 def test_the_choice_is_reported_in_one_line() -> None:
@@ -85,10 +85,10 @@ def test_the_choice_is_reported_in_one_line() -> None:
 def test_the_predicted_cost_is_what_is_gone_through(work: LocalWork) -> None:
     trainer = Trainer(Linear(), work, ragged((6,)), seed=1)
     everyone = np.arange(len(COUNTS))
-    assert trainer.cost(everyone).tolist() == collect(trainer, everyone).examples.tolist()
+    assert trainer.predict_cost(everyone).tolist() == collect(trainer, everyone).examples.tolist()
 
 
 def test_lanes_are_cut_in_the_order_of_the_clients() -> None:
     trainer = Trainer(Linear(), LocalWork(lane=3), ragged((6,)), seed=1)
-    lanes = [lane.clients.tolist() for lane in trainer.lanes(trainer.initial(), np.arange(7), 1)]
+    lanes = [lane.clients.tolist() for lane in trainer.train_lanes(trainer.create_initial_model(), np.arange(7), 1)]
     assert lanes == [[0, 1, 2], [3, 4, 5], [6]]

@@ -52,7 +52,7 @@ def test_many_steps_are_gradient_descent_in_closed_form() -> None:
 def test_an_epoch_is_one_step(amount: dict[str, int], steps: int) -> None:
     data = quadratic()
     assert train(data, [4.0], **amount).steps.tolist() == [steps] * 3
-    assert Trainer(Point(init=(4.0,)), LocalWork(**amount), data, seed=1).cost(EVERYONE).tolist() == [steps] * 3
+    assert Trainer(Point(init=(4.0,)), LocalWork(**amount), data, seed=1).predict_cost(EVERYONE).tolist() == [steps] * 3
 
 
 def test_momentum_decay_and_the_proximal_term_follow_their_recurrence() -> None:

@@ -80,7 +80,7 @@ def test_a_factor_of_the_rate_is_that_rate(kernel: str) -> None:
 @each_kernel
 def test_a_client_that_starts_elsewhere_tells_its_way_from_the_model(kernel: str) -> None:
     one = trainer(kernel)
-    model = one.initial()
+    model = one.create_initial_model()
     elsewhere = model + np.random.default_rng(6).standard_normal((len(COUNTS), len(model))).astype(np.float32)
     from_there = collect(one, EVERYONE, params=elsewhere).deltas
     moved = collect(one, EVERYONE, given=lambda clients: Given(start=elsewhere[clients])).deltas
@@ -92,8 +92,8 @@ def test_the_gradient_at_a_model_is_that_of_all_examples(kernel: str) -> None:
     one, (model, shape, _) = trainer(kernel, weight_decay=0.5), KERNELS[kernel]
     work = LocalWork(local_epochs=1, batch_size=20, lr=0.01, weight_decay=0.5)
     whole = Trainer(model, work, ragged(shape), seed=7)
-    steps = collect(whole, EVERYONE, params=one.initial()).deltas / -0.01
-    np.testing.assert_allclose(one.gradient(one.initial(), EVERYONE, 1), steps, atol=2e-4)
+    steps = collect(whole, EVERYONE, params=one.create_initial_model()).deltas / -0.01
+    np.testing.assert_allclose(one.compute_full_gradients(one.create_initial_model(), EVERYONE, 1), steps, atol=2e-4)
 
 
 MOMENTUM: dict[str, tuple[dict[str, Any], list[float]]] = {
@@ -107,4 +107,4 @@ MOMENTUM: dict[str, tuple[dict[str, Any], list[float]]] = {
 @pytest.mark.parametrize("form", MOMENTUM)
 def test_the_way_of_some_steps_is_that_of_a_gradient_of_one(form: str) -> None:
     work, ways = MOMENTUM[form]
-    assert trainer("stack", lr=2.0, **work).way(1, np.array([0, 1, 3])).tolist() == ways
+    assert trainer("stack", lr=2.0, **work).compute_effective_step_size(1, np.array([0, 1, 3])).tolist() == ways

@@ -13,7 +13,7 @@ import torch
 
 from fedsim.clients.kernels import LaneResult
 from fedsim.clients.kernels import stack as softmaxes
-from fedsim.clients.kernels.stream import Lane, Results, Streams
+from fedsim.clients.kernels.stream import Lane, LaneBatcher, LaneResults
 from fedsim.clients.training import Trainer
 from fedsim.core import LocalWork
 from fedsim.core.client_hooks import Given
@@ -39,12 +39,14 @@ CLIENTS = 40
 
 def lanes_of(trainer: Trainer, draw: np.random.Generator, room: int, rounds: int = 2) -> list[Lane]:
     """Return lanes of 1 to 8 clients of one run, from its own parameters, in one of the first rounds."""
-    params = trainer.initial() + np.float32(0.01) * draw.standard_normal(trainer.layout.size).astype(np.float32)
+    params = trainer.create_initial_model() + np.float32(0.01) * draw.standard_normal(trainer.layout.size).astype(
+        np.float32
+    )
     found = []
     for _ in range(4):
         clients = np.sort(draw.choice(CLIENTS, draw.integers(1, 9), replace=False))
         assert trainer.cutter is not None, "a stack has no buffers"
-        (lane,) = trainer.cutter.cut(params, clients, int(draw.integers(1, rounds + 1)))
+        (lane,) = trainer.cutter.split_into_lanes(params, clients, int(draw.integers(1, rounds + 1)))
         found.append(Lane(lane.kernel, lane.params, lane.clients, lane.round, room))
     return found
 
@@ -56,10 +58,10 @@ def assert_same(got: LaneResult, wanted: LaneResult) -> None:
 
 def assert_as_alone(lanes: list[Lane]) -> None:
     """Assert that every lane of a stream has the bits that it has when it trains by itself."""
-    results = Streams().train(lanes)
+    results = LaneBatcher().train(lanes)
     for number, lane in enumerate(lanes):
-        wanted = lane.alone(lane.beside).at(np.arange(len(lane.clients)))
-        (got,) = results.of(range(number, number + 1))
+        wanted = lane.train_separately(lane.beside).at(np.arange(len(lane.clients)))
+        (got,) = results.iterate_lanes(range(number, number + 1))
         assert_same(got, wanted)
 
 
@@ -87,7 +89,11 @@ def test_lanes_of_clients_without_examples_join_those_of_other_runs() -> None:
     for seed, cohorts in ((1, [[0]]), (2, [[2], [1, 3]])):
         trainer = Trainer(Linear(), LocalWork(local_steps=2), data, seed)
         assert trainer.cutter is not None
-        lanes += [lane for ids in cohorts for lane in trainer.cutter.cut(trainer.initial(), np.array(ids), 1)]
+        lanes += [
+            lane
+            for ids in cohorts
+            for lane in trainer.cutter.split_into_lanes(trainer.create_initial_model(), np.array(ids), 1)
+        ]
     assert_as_alone(lanes)
 
 
@@ -146,17 +152,17 @@ def test_a_stream_that_raises_says_so_where_its_lanes_are_asked_for(monkeypatch:
         raise OSError("the disk is gone")
 
     monkeypatch.setattr(bad.source, "rows", broken)
-    results: Results = Streams().train(lanes)
+    results: LaneResults = LaneBatcher().train(lanes)
     for number in range(4):
         with pytest.raises(OSError, match="the disk is gone"):
-            list(results.of(range(number, number + 1)))
+            list(results.iterate_lanes(range(number, number + 1)))
     for number, before in enumerate(wanted, start=4):
-        assert_same(next(results.of(range(number, number + 1))), before)
+        assert_same(next(results.iterate_lanes(range(number, number + 1))), before)
 
 
 @pytest.mark.parametrize(("broad", "sizes"), [(1, (5, 33, 1, 16)), (7, (3, 9, 2)), (16, (1, 2, 4))])
 def test_what_a_lane_has_left_over_is_known(broad: int, sizes: tuple[int, ...]) -> None:
-    vector = softmaxes.vector()
+    vector = softmaxes.detect_simd_width()
     assert vector is not None, "this processor's softmax is known"
     lanes = np.repeat(np.arange(len(sizes)), sizes)
     front = torch.randn((10, len(lanes), broad), generator=torch.Generator().manual_seed(3)).mul_(4)
@@ -176,11 +182,11 @@ def company(kernel: Any, params: npt.NDArray[np.float32], clients: npt.NDArray[n
 
 def test_the_plain_loop_trains_each_client_alike_in_any_company() -> None:
     trainer = Trainer(Mlp(hidden=(8, 5)), LocalWork(lane=1, local_epochs=2, batch_size=4), ragged((2, 3)), 7)
-    company(trainer._kernel, trainer.initial(), np.arange(7))
+    company(trainer._kernel, trainer.create_initial_model(), np.arange(7))
 
 
 def test_quadratics_train_alike_in_any_company() -> None:
     draw = np.random.default_rng(0)
     data = QuadraticData(draw.standard_normal((11, 5)), draw.random(11) + 0.5, 0.3)
     trainer = Trainer(Point(init=(0.5,) * 5), LocalWork(local_steps=4, momentum=0.5), data, 7)
-    company(trainer._kernel, trainer.initial(), np.arange(11))
+    company(trainer._kernel, trainer.create_initial_model(), np.arange(11))

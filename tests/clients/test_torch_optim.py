@@ -228,7 +228,7 @@ def plain_loop(model: Written, work: LocalWork, client: int) -> np.ndarray[Any, 
     optimizer = getattr(torch.optim, kind)(weights, lr=work.lr, weight_decay=work.weight_decay, **options)
     ids = np.array([client])
     batches = draw(work, SEED, ROUND, ids, COUNTS[ids])
-    for step, size in enumerate(batches.cuts.of(0)):
+    for step, size in enumerate(batches.cuts.get_client_sizes(0)):
         rows = DATA.rows(ids, batches.positions[:, step, :size])
         optimizer.zero_grad()
         functional.cross_entropy(module(torch.tensor(rows.x[0])), torch.tensor(rows.y[0])).backward()  # type: ignore[no-untyped-call]
@@ -368,9 +368,9 @@ class Observer(Block):
 def test_only_constant_buffers_are_left_out_of_the_model() -> None:
     trainer = Trainer(model_of([CausalMask, SparseGraph, Observer]), replace(DECAY, local_epochs=1), DATA, SEED)
     assert trainer.layout.buffers.names == ("3.low", "3.count")
-    buffers = next(trainer.lanes(trainer.initial(), np.array([1]), 1)).buffers
+    buffers = next(trainer.train_lanes(trainer.create_initial_model(), np.array([1]), 1)).buffers
     assert buffers is not None
-    named = trainer.named(np.concatenate([trainer.initial()[: trainer.layout.size], buffers[0]]))
+    named = trainer.to_state_dict(np.concatenate([trainer.create_initial_model()[: trainer.layout.size], buffers[0]]))
     assert int(named["3.count"]) == 2**60 + 1 + 3
     assert np.isfinite(named["3.low"])
     assert np.array_equal(named["1.mask"], CausalMask().mask.numpy())

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.clients.works.zeroth_order import Directions
+from fedsim.clients.works.zeroth_order import ZerothOrderWork
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment.assembly import build
 from fedsim.metrics.scalars_csv import SCALARS
@@ -47,7 +47,7 @@ class Quadratic:
 
 def test_the_mean_of_g_z_is_the_gradient_and_its_square_d_plus_2_times_as_large() -> None:
     runs, gradient = 20_000, -3 * CENTER
-    work, start = Directions(runs, 1e-3), np.zeros(SIZE, np.float32)
+    work, start = ZerothOrderWork(runs, 1e-3), np.zeros(SIZE, np.float32)
     sent = work.train(None, Quadratic(), start, 1, np.random.default_rng(0), None).scalars
     chance, norm = np.random.default_rng(0), np.linalg.norm(gradient)
     estimates = np.stack([g * chance.standard_normal(SIZE, np.float32) for g in sent]).astype(np.float64)
@@ -56,7 +56,7 @@ def test_the_mean_of_g_z_is_the_gradient_and_its_square_d_plus_2_times_as_large(
 
 
 def test_more_directions_are_their_mean() -> None:
-    work, start = Directions(50, 1e-3), np.zeros(SIZE, np.float32)
+    work, start = ZerothOrderWork(50, 1e-3), np.zeros(SIZE, np.float32)
     sent = work.train(None, Quadratic(), start, 1, np.random.default_rng(3), None).scalars
     z = np.random.default_rng(3).standard_normal((50, SIZE), np.float32)
     np.testing.assert_allclose(sent, z @ (-3 * CENTER), rtol=1e-2, atol=1e-2)
@@ -109,7 +109,7 @@ def test_the_run_follows_from_its_scalars_also_after_a_break_and_on_hosts(
     for other in (resumed, hosts):
         assert other.summary["params_sha256"] == whole.summary["params_sha256"]
         assert (other.folder / SCALARS).read_text() == told
-    monkeypatch.setattr(Directions, "train", nobody)
+    monkeypatch.setattr(ZerothOrderWork, "train", nobody)
     assert replay(whole.folder).differences == ()
 
 

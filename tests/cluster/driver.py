@@ -14,7 +14,7 @@ from pathlib import Path
 
 import ray
 
-from fedsim.backends.ray.session import session
+from fedsim.backends.ray.session import open_ray_session
 from fedsim.engine.run.run import execute
 from fedsim.scenario import from_dict
 
@@ -31,7 +31,7 @@ def main(scenario: str, out: str, address: str, machines: int, hold: int) -> Non
             tell("held")
             sys.stdin.readline()
 
-    with session(address, 1) as opened:
+    with open_ray_session(address, 1) as opened:
         wait(f"{machines} machines", lambda: sum(node["Alive"] for node in ray.nodes()) >= machines)
         run = execute(from_dict(json.loads(Path(scenario).read_text())), out=out, at=at, ray=opened)
     tell(f"done {json.dumps(run.summary)}")

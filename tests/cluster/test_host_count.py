@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from fedsim.backends.ray import autoscaler, cluster
-from fedsim.backends.ray.autoscaler import Status
+from fedsim.backends.ray.autoscaler import AutoscalerStatus
 from fedsim.backends.ray.cluster import count_hosts
 from fedsim.core import CapacityError
 from fedsim.scenario import HostClass
@@ -24,14 +24,18 @@ class MockCluster:
         self.patch = patch
         self.requests: list[Any] = []
         patch.setattr(cluster, "POLL_S", 0.0)
-        patch.setattr(autoscaler, "requested", self.requested)
-        patch.setattr(autoscaler, "status", lambda: None)
+        patch.setattr(autoscaler, "requesting_resources", self.requested)
+        patch.setattr(autoscaler, "read_autoscaler_status", lambda: None)
 
     def resources(self, *totals: dict[str, float]) -> None:
         self.patch.setattr("ray.cluster_resources", partial(next, chain(totals, repeat(totals[-1]))))
 
     def launching(self, *states: bool) -> None:
-        self.patch.setattr(autoscaler, "status", partial(next, map(Status, count(), chain(states, repeat(states[-1])))))
+        self.patch.setattr(
+            autoscaler,
+            "read_autoscaler_status",
+            partial(next, map(AutoscalerStatus, count(), chain(states, repeat(states[-1])))),
+        )
 
     @contextmanager
     def requested(self, bundles: Sequence[Any]) -> Iterator[None]:
@@ -106,6 +110,6 @@ def test_machines_that_never_arrive_delay_the_start_only_until_the_time_limit(ra
 
 def test_an_autoscaler_that_has_stopped_is_not_waited_for(ray: MockCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     ray.resources({"CPU": 2.0})
-    monkeypatch.setattr(autoscaler, "status", lambda: Status(1, launching=True))
+    monkeypatch.setattr(autoscaler, "read_autoscaler_status", lambda: AutoscalerStatus(1, launching=True))
     monkeypatch.setattr(autoscaler, "SILENT_S", 0.01)
     assert count_hosts("auto", 8, 0.0, {}, capacity_s=60.0, notice=pytest.fail) == 2

@@ -19,7 +19,7 @@ from fedsim.core import CapacityError
 from fedsim.engine.experiment import build
 from fedsim.engine.run import capacity
 from fedsim.scenario import from_dict
-from fedsim.study.plan import plan
+from fedsim.study.plan import estimate_run
 from fedsim.system import portable
 
 GB = 10**9
@@ -118,7 +118,7 @@ def test_a_local_ray_starts_in_the_longest_folder_that_is_accepted(monkeypatch: 
     spare = session.SOCKET_PATH_BYTES - len(session.LONGEST_SOCKET) - len("/tmp/12345678")
     with tempfile.TemporaryDirectory(dir="/tmp", prefix="x" * spare) as root:
         monkeypatch.setenv("RAY_TMPDIR", root)
-        with session.session("local", 1) as opened:
+        with session.open_ray_session("local", 1) as opened:
             assert opened.folder is not None
             assert opened.folder.parent == Path(root)
         assert list(Path(root).iterdir()) == []
@@ -148,7 +148,7 @@ def test_a_cluster_run_is_not_rejected_for_the_ram_of_the_driver(
         Path("s.yaml").write_text(json.dumps(on_cluster))
         assert main(["run", "s.yaml", "-q"]) == 5  # the run gets as far as the missing cluster
     assert main(["run", "s.yaml", "-q", "--set", "engine={kind: ray}"]) == 4
-    assert plan(from_dict(on_cluster), probe_rounds=0).needed(capacity.CLUSTER_RAM) == 160
+    assert estimate_run(from_dict(on_cluster), probe_rounds=0).get_required_bytes(capacity.CLUSTER_RAM) == 160
 
 
 def test_each_machine_is_checked_for_its_own_share(tmp_path: Path) -> None:

@@ -10,7 +10,12 @@ import pytest
 from ray.exceptions import GetTimeoutError, TaskUnschedulableError
 
 from fedsim.backends.ray import version_check
-from fedsim.backends.ray.version_check import VersionCheck, check_versions, installed, software
+from fedsim.backends.ray.version_check import (
+    VersionCheck,
+    check_versions,
+    read_installed_versions,
+    read_software_versions,
+)
 from fedsim.core import ClusterLostError
 
 
@@ -33,9 +38,9 @@ def test_edited_source_files_change_the_digest(tmp_path: Path, monkeypatch: pyte
     (tmp_path / "twin").mkdir()
     (tmp_path / "twin" / "__init__.py").write_text("x = 1\n")
     monkeypatch.syspath_prepend(str(tmp_path))
-    before = installed({"no-such-package": "no-such-package"}, "twin")
+    before = read_installed_versions({"no-such-package": "no-such-package"}, "twin")
     (tmp_path / "twin" / "__init__.py").write_text("x = 2\n")
-    after = installed({"no-such-package": "no-such-package"}, "twin")
+    after = read_installed_versions({"no-such-package": "no-such-package"}, "twin")
     assert before["no-such-package"] == "missing"
     assert {name for name in before if before[name] != after[name]} == {"fedsim source digest"}
 
@@ -47,7 +52,7 @@ def mock_cluster(patch: pytest.MonkeyPatch, machines: dict[str, dict[str, float]
     """Mock a cluster with the given resources per machine. `answer()` is the reply of the machine `OTHER`."""
     task = Mock(options=lambda scheduling_strategy: Mock(remote=lambda _: scheduling_strategy.node_id))
     patch.setattr("ray.remote", lambda **_: lambda _: task)
-    patch.setattr("ray.get", lambda node, timeout: answer() if node == OTHER else software())
+    patch.setattr("ray.get", lambda node, timeout: answer() if node == OTHER else read_software_versions())
     patch.setattr("ray.get_runtime_context", lambda: Mock(get_node_id=lambda: DRIVER))
     patch.setattr(
         "ray.nodes",
@@ -60,14 +65,14 @@ def mock_cluster(patch: pytest.MonkeyPatch, machines: dict[str, dict[str, float]
 
 def test_only_machines_that_can_run_a_host_are_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     machines = {DRIVER: {}, GOOD: {"CPU": 1.0, "big": 1.0}, OTHER: {"CPU": 8.0}}
-    mock_cluster(monkeypatch, machines, lambda: software() | {"torch": "1.0"})
+    mock_cluster(monkeypatch, machines, lambda: read_software_versions() | {"torch": "1.0"})
     assert check_versions([{"CPU": 1.0, "GPU": 0.0, "big": 1.0}]).passed == {GOOD}
     with pytest.raises(ClusterLostError, match=r"\bc\b.*torch 1\.0"):
         check_versions()
 
 
 def test_the_build_of_a_driver_counts_if_its_machine_can_train(monkeypatch: pytest.MonkeyPatch) -> None:
-    other_build = software() | {"torch": software()["torch"].partition("+")[0] + "+other"}
+    other_build = read_software_versions() | {"torch": read_software_versions()["torch"].partition("+")[0] + "+other"}
     machines = {DRIVER: {}, OTHER: {"CPU": 1.0}}
     mock_cluster(monkeypatch, machines, lambda: other_build)
     assert check_versions().passed == {OTHER}

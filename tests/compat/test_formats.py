@@ -20,17 +20,17 @@ import pytest
 import fedsim
 from fedsim.analysis.cards.files import CARD_FORMAT, read_result
 from fedsim.cli import main
-from fedsim.core.formats import Format, NewerFormatError
-from fedsim.core.state import OUTLINE, packed, restore
+from fedsim.core.formats import NewerFormatError, VersionedFormat
+from fedsim.core.state import OUTLINE, pack_state, restore
 from fedsim.engine.checkpoint.local import CHECKPOINT_FORMAT
-from fedsim.engine.run.folder import RUN_FORMAT, Note
+from fedsim.engine.run.folder import RUN_FORMAT, FolderNote
 from fedsim.metrics.spool import Spool
 
 Unpack = Callable[[str], Path]
 
 
 def test_migrations_run_in_order_from_the_stored_version() -> None:
-    steps = Format("list", (lambda old: {"seen": [*old["seen"], 2]}, lambda old: {"seen": [*old["seen"], 3]}))
+    steps = VersionedFormat("list", (lambda old: {"seen": [*old["seen"], 2]}, lambda old: {"seen": [*old["seen"], 3]}))
     assert steps.upgrade({"seen": []}, "f") == {"format": 3, "seen": [2, 3]}
     assert steps.upgrade({"format": 2, "seen": []}, "f") == {"format": 3, "seen": [3]}
     for damaged in (0, "1", True, None):
@@ -43,7 +43,7 @@ def test_a_resumed_run_is_written_in_the_current_formats(release: str, unpack: U
     unpack(release)
     folder = fedsim.resume("runs/exact", rounds=6).folder
     assert json.loads((folder / ".run.json").read_text())["format"] == RUN_FORMAT.version
-    assert Note.read(folder).first_format == 1
+    assert FolderNote.read(folder).first_format == 1
     saved = folder / "checkpoints/round-00000006"
     assert json.loads((saved / "manifest.json").read_text())["format"] == CHECKPOINT_FORMAT.version
     with np.load(saved / "state.npz") as arrays:
@@ -120,8 +120,8 @@ def test_a_stored_dataclass_may_be_renamed_or_gain_a_field() -> None:
     class Original:
         only_here: int
 
-    assert restore(Renamed(0), packed(Original(1))) == Renamed(1, 7)
-    assert restore((), packed((Original(1),)), [__name__]) == (Renamed(1, 7),)
+    assert restore(Renamed(0), pack_state(Original(1))) == Renamed(1, 7)
+    assert restore((), pack_state((Original(1),)), [__name__]) == (Renamed(1, 7),)
 
 
 NEXT_RELEASE = """

@@ -18,6 +18,7 @@ import fedsim
 from fedsim import compat
 from fedsim.core import Cohort, Population, Reply
 from fedsim.metrics import Metric
+from fedsim.renamed import RENAMED
 from fedsim.scenario import from_dict
 from tests.compat.freeze import RELEASES
 from tests.compat.surface import resolve
@@ -49,6 +50,10 @@ def test_every_entry_of_the_alias_table_leads_somewhere() -> None:
         # `partitions` is now a package that can be called, and keywords have a test of their own.
         if old != "fedsim.data:partitions" and not old.endswith(")"):
             assert find(old) is find(new), old
+    for module, names in RENAMED.items():
+        for old, new in names.items():
+            owner, dot, _ = old.rpartition(".")
+            assert find(f"{module}:{old}") == find(f"{module}:{owner}{dot}{new}"), (module, old)
 
 
 @pytest.mark.parametrize("path", [OLD_IMPORTS, ROOT], ids=["installed", "checkout"])
@@ -164,7 +169,7 @@ def test_kernels_take_the_keyword_velocity(data: str, lane: int) -> None:
     digits = {"data": {"dataset": "digits", "clients": 3}, "model": {"name": "linear"}, "participation": "full"}
     scenario = from_dict(SMALL | (digits if data == "digits" else {}) | {"client": {"momentum": 0.5, "lane": lane}})
     trainer = Trainer(scenario.model, scenario.client, scenario.load_data(), scenario.seed)
-    start, clients = trainer.initial(), np.arange(1)
+    start, clients = trainer.create_initial_model(), np.arange(1)
     velocity = np.ones((1, len(start)), np.float32)
 
     def deltas(**keyword: Any) -> list[list[float]]:

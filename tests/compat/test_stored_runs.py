@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.analysis.frames import rounds
+from fedsim.analysis.frames import read_rounds_csv
 from fedsim.core.errors import InputsChangedError
 from fedsim.metrics import METRICS
 from fedsim.metrics.spool import Spool
@@ -67,12 +67,12 @@ def test_a_stored_run_verifies_and_resumes_to_the_result_of_its_release(
     assert_verifies(name)
     assert_verifies(name, rounds=ROUNDS)
     # Without this, the comparison below would also pass if the run started again from round 1.
-    times = rounds(folder)["round_s"].tolist()
+    times = read_rounds_csv(folder)["round_s"].tolist()
 
     run = fedsim.resume(folder, rounds=MORE_ROUNDS)
 
     assert (run.status, run.summary["scenario_hash"]) == ("completed", before["scenario_hash"])
-    expected, found = rounds(f"expected/{name}"), rounds(folder)
+    expected, found = read_rounds_csv(f"expected/{name}"), read_rounds_csv(folder)
     assert found["round_s"].tolist()[:ROUNDS] == times
     assert set(expected.columns) <= set(found.columns)
     tolerance = 0.0 if is_bitwise(name) else 1e-4
@@ -88,7 +88,7 @@ def test_a_stored_run_verifies_and_resumes_to_the_result_of_its_release(
 def test_the_store_and_the_spool_open(release: str, unpack: Unpack) -> None:
     unpack(release)
     frame = fedsim.load("runs/fedsim.db", runs=["exact"], metrics=["distance"])
-    assert frame["value"].tolist()[1:] == rounds("runs/exact")["distance"].dropna().tolist()
+    assert frame["value"].tolist()[1:] == read_rounds_csv("runs/exact")["distance"].dropna().tolist()
     assert set(stored_names(release)) <= set(fedsim.load("runs")["name"])
     events: list[object] = []
     assert Spool("spool.jsonl").deliver(events.extend) == 1

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import fedsim
-from fedsim.engine.run.folder import Note
+from fedsim.engine.run.folder import FolderNote
 from tests.compat.freeze import RELEASES
 
 Unpack = Callable[[str], Path]
@@ -24,7 +24,7 @@ def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run_ids() -> dict[Path, str]:
-    return {path.parent: Note.read(path.parent).run for path in Path("runs").glob("*/*/.run.json")}
+    return {path.parent: FolderNote.read(path.parent).run for path in Path("runs").glob("*/*/.run.json")}
 
 
 def compare(**options: Any) -> list[bool]:

@@ -24,7 +24,7 @@ from fedsim.strategies import catalogue
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
 from fedsim.strategies.fedvarp import FedVARP
-from fedsim.study.checking import check, said
+from fedsim.study.checking import check, describe_check
 
 CODE = '''
 import itertools
@@ -378,7 +378,7 @@ def test_built_in_rules_keep_what_they_claim(rule: Rule) -> None:
 
 def test_a_law_says_its_own_name() -> None:
     for law in (*LAWS, *CLAIMED):
-        assert law(FedAvg()).law == said(law)[0]
+        assert law(FedAvg()).law == describe_check(law)[0]
 
 
 @pytest.mark.slow

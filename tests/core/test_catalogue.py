@@ -160,11 +160,11 @@ def add(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Add]:
         for catalogue in (*catalogues, config.catalogue):
             catalogue.cache_clear()
         registry.collect()
-        from fedsim.scenario.types import homes, keys_of, shape
+        from fedsim.scenario.types import get_allowed_values, keys_of, map_keys_to_paths
 
-        homes.cache_clear()
+        map_keys_to_paths.cache_clear()
         keys_of.cache_clear()
-        shape.cache_clear()
+        get_allowed_values.cache_clear()
 
     def write(room: ModuleType, name: str, text: str) -> None:
         folder = tmp_path / room.__name__

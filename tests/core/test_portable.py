@@ -13,8 +13,8 @@ import pytest
 import fedsim
 from fedsim.__main__ import main
 from fedsim.backends.ray import reaper
-from fedsim.backends.ray.session import _reaper
-from fedsim.metrics.peak_rss import family, peak_rss_bytes
+from fedsim.backends.ray.session import _start_reaper
+from fedsim.metrics.peak_rss import list_process_tree, peak_rss_bytes
 from fedsim.supported import BEYOND, FIRST
 from fedsim.system import portable
 
@@ -80,9 +80,9 @@ def test_psutil_tells_what_proc_does(tmp_path: Path, monkeypatch: pytest.MonkeyP
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         child.stdout.readline()
-        told = family(os.getpid()), portable.command_of(child.pid).strip()
+        told = list_process_tree(os.getpid()), portable.command_of(child.pid).strip()
         monkeypatch.setattr(portable, "PROC", tmp_path)
-        assert (family(os.getpid()), portable.command_of(child.pid).strip()) == told
+        assert (list_process_tree(os.getpid()), portable.command_of(child.pid).strip()) == told
         assert child.pid in told[0]
         assert peak_rss_bytes(child.pid) > 50_000_000
         assert peak_rss_bytes() > peak_rss_bytes(child.pid)
@@ -97,10 +97,10 @@ def test_the_rest_of_a_session_is_found_without_proc(tmp_path: Path, monkeypatch
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as child:
         assert child.stdout is not None
         child.stdout.readline()
-        assert list(reaper.processes(folder)) == [child.pid]
+        assert list(reaper.find_session_processes(folder)) == [child.pid]
         monkeypatch.setattr(reaper, "PROC", tmp_path / "none")
-        assert list(reaper.processes(folder)) == [child.pid]
-        assert list(reaper.processes(f"{folder}2")) == []
+        assert list(reaper.find_session_processes(folder)) == [child.pid]
+        assert list(reaper.find_session_processes(f"{folder}2")) == []
 
 
 def test_the_rest_of_a_session_is_cleared_away_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,7 +112,7 @@ def test_the_rest_of_a_session_is_cleared_away_without_proc(tmp_path: Path, monk
     folder.mkdir()
     monkeypatch.setenv(reaper.MARK, str(folder))
     with subprocess.Popen([sys.executable, "-c", "input()", "ray"], stdin=subprocess.PIPE) as left:
-        with _reaper(folder) as watcher:
+        with _start_reaper(folder) as watcher:
             watcher.communicate()
         assert watcher.returncode == 0
         assert left.wait() == -signal.SIGKILL

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from fedsim.core.state import UnsavableError, flatten, packed, restore
+from fedsim.core.state import UnsavableError, flatten, pack_state, restore
 
 
 class Pair(NamedTuple):
@@ -60,7 +60,7 @@ def same(one: Any, other: Any) -> bool:
     ],
 )
 def test_what_has_changed_its_type_or_its_size_comes_back_as_it_was(first: Any, later: Any) -> None:
-    saved = packed(Held(later, 3))
+    saved = pack_state(Held(later, 3))
     assert not any(array.dtype.hasobject for array in saved.values())  # which numpy would pickle
     found = restore(Held(first), saved)
     assert same(found, Held(later, 3)), found
@@ -83,9 +83,9 @@ def test_arrays_without_an_outline_take_the_structure_of_the_template() -> None:
 )
 def test_what_no_checkpoint_can_hold_is_named(own: Any, said: str) -> None:
     with pytest.raises(UnsavableError, match=said):
-        packed(Held(own))
+        pack_state(Held(own))
 
 
 def test_a_part_that_begins_as_nothing_may_become_a_dataclass() -> None:
-    found = restore(Held(None), packed(Held({"one": Held(np.ones(2), 1)}, 3)))
+    found = restore(Held(None), pack_state(Held({"one": Held(np.ones(2), 1)}, 3)))
     assert same(found, Held({"one": Held(np.ones(2), 1)}, 3))

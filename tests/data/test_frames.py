@@ -6,9 +6,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedsim.data.plugin import takes
-from fedsim.data.reading.conversion import given
-from fedsim.data.reading.frames import Columns
+from fedsim.data.plugin import holds_examples
+from fedsim.data.reading.conversion import convert_dataset
+from fedsim.data.reading.frames import ColumnNames
 from fedsim.plugins.content_hash import digest_of
 from fedsim.plugins.errors import InvalidPluginError
 
@@ -23,18 +23,18 @@ def table_of(*names: str) -> pd.DataFrame:
 def test_features_are_the_same_columns_in_every_part(form: str) -> None:
     one, other = table_of("a", "b", "y"), table_of("b", "y", "a")
     if form == "clients":
-        found = given([one, other], Columns()).arrays["x"]
+        found = convert_dataset([one, other], ColumnNames()).arrays["x"]
         assert np.array_equal(found[:30], found[30:])
         return
-    found = given({"train": one, "test": other}, Columns()).arrays
+    found = convert_dataset({"train": one, "test": other}, ColumnNames()).arrays
     assert np.array_equal(found["x"], found["x_test"])
     with pytest.raises(InvalidPluginError, match=r"\btest\b.*\bb\b"):
-        given({"train": one, "test": table_of("a", "y")}, Columns())
+        convert_dataset({"train": one, "test": table_of("a", "y")}, ColumnNames())
 
 
 def test_numbers_in_a_column_of_anything_are_numbers() -> None:
     table = table_of("a", "b", "y").astype({"a": object, "y": object})
-    found = given(table, Columns()).arrays
+    found = convert_dataset(table, ColumnNames()).arrays
     assert found["x"].shape == (30, 2)
     assert found["y"].dtype.kind == "i"
 
@@ -42,26 +42,31 @@ def test_numbers_in_a_column_of_anything_are_numbers() -> None:
 def test_a_test_part_need_not_say_whose_it_is() -> None:
     train = table_of("a", "y").assign(town=np.repeat([1, 2, 3], 10))
     for test in (train, table_of("a", "y")):
-        found = given({"train": train, "test": test}, Columns(client="town"))
+        found = convert_dataset({"train": train, "test": test}, ColumnNames(client="town"))
         assert found.arrays["x_test"].shape == (30, 1)
 
 
 def test_targets_may_stand_beside_a_frame() -> None:
     x, y = table_of("a", "b").sample(frac=1.0, random_state=0), pd.Series(["no", "yes"] * 15)
-    assert takes((x, y))
+    assert holds_examples((x, y))
     assert len({digest_of((x, y)), digest_of((x, y[::-1])), ""}) == 3
-    arrays = given((x, y, x, y), Columns()).arrays
+    arrays = convert_dataset((x, y, x, y), ColumnNames()).arrays
     assert arrays["y"].tolist() == arrays["y_test"].tolist() == [0, 1] * 15
     assert arrays["x"][:, 0].tolist() == x["a"].tolist()
     with pytest.raises(InvalidPluginError, match=r"\b30\b.*\by\b"):
-        given((x, y[:9]), Columns())
+        convert_dataset((x, y[:9]), ColumnNames())
 
 
 def test_names_of_columns_may_be_numbers() -> None:
-    assert given(pd.DataFrame(np.arange(12).reshape(4, 3)), Columns(label="2")).arrays["y"].tolist() == [2, 5, 8, 11]
+    assert convert_dataset(pd.DataFrame(np.arange(12).reshape(4, 3)), ColumnNames(label="2")).arrays["y"].tolist() == [
+        2,
+        5,
+        8,
+        11,
+    ]
 
 
 def test_a_column_of_lists_is_left_out_and_hashed() -> None:
     table, other = (table_of("a", "y").assign(e=[[1.0] * k for k in range(n, n + 30)]) for n in (0, 1))
-    assert given(table, Columns()).arrays["x"].shape == (30, 1)
+    assert convert_dataset(table, ColumnNames()).arrays["x"].shape == (30, 1)
     assert len({digest_of(table), digest_of(other), ""}) == 3

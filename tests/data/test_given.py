@@ -18,12 +18,12 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 import fedsim
 from fedsim.core import ScenarioError
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.plugin import EXTENSION_POINT, beside, takes
-from fedsim.data.reading.conversion import given as arrays_given
-from fedsim.data.reading.frames import Columns
+from fedsim.data.plugin import EXTENSION_POINT, get_partitioning_keys, holds_examples
+from fedsim.data.reading.conversion import convert_dataset as arrays_given
+from fedsim.data.reading.frames import ColumnNames
 from fedsim.plugins.content_hash import digest_of
 from fedsim.plugins.errors import InvalidPluginError
-from fedsim.plugins.reference import Object
+from fedsim.plugins.reference import PythonObject
 from fedsim.scenario import from_dict
 
 DRAW = np.random.default_rng(3)
@@ -55,7 +55,7 @@ def frame(x: Any = X, y: Any = Y) -> pd.DataFrame:
 
 
 def load(found: Any, **keys: Any) -> Partitioned:
-    made = EXTENSION_POINT.choose(Object(found), ".")
+    made = EXTENSION_POINT.resolve_config_class(PythonObject(found), ".")
     data: Partitioned = made(**({"clients": 4} | keys)).load(1)
     return data
 
@@ -87,7 +87,7 @@ def test_every_kind_gives_the_examples_of_its_arrays(kind: str) -> None:
     assert wanted.test is not None
     np.testing.assert_array_equal(data.test.x, wanted.test.x)
     np.testing.assert_array_equal(data.test.y, wanted.test.y)
-    assert takes(found)
+    assert holds_examples(found)
     assert digest_of(found) != ""
 
 
@@ -122,7 +122,7 @@ def test_clients_may_stand_beside_a_test_set_of_all(kind: str) -> None:
     assert data.num_examples.tolist() == [10, 20]
     assert data.test is not None
     np.testing.assert_array_equal(data.test.x, X_TEST)
-    assert kind == "with lists" or (takes(found) and not beside(found))
+    assert kind == "with lists" or (holds_examples(found) and not get_partitioning_keys(found))
 
 
 def test_client_and_test_may_stand_beside_arrays() -> None:
@@ -301,7 +301,7 @@ def test_a_hugging_face_dataset_gives_its_columns() -> None:
         data, wanted = load(found, features=("v",)), load((X, Y))
         np.testing.assert_array_equal(data.x, wanted.x)
         np.testing.assert_array_equal(data.y, wanted.y)
-        assert takes(found)
+        assert holds_examples(found)
     flat = Hub(a=X[:, 0], word=WORDS[Y], b=X[:, 1], label=Y)
     np.testing.assert_array_equal(load(flat).x, X[:, :2])
     with pytest.raises(ScenarioError, match="the column 'v' holds arrays"):
@@ -357,7 +357,7 @@ def test_items_of_a_derived_dataset_are_its_own() -> None:
             x, y = super().__getitem__(place)
             return 2 * x, y
 
-    found = arrays_given(Doubled(torch.from_numpy(X), torch.from_numpy(Y)), Columns()).arrays["x"]
+    found = arrays_given(Doubled(torch.from_numpy(X), torch.from_numpy(Y)), ColumnNames()).arrays["x"]
     assert np.array_equal(found, 2 * X)
 
 
@@ -373,7 +373,7 @@ def test_arrays_that_would_be_passed_over_are_reported(more: dict[str, Any], tol
     found = {"x": X, "y": Y, **more}
     for given in (found, [found]):
         with pytest.raises(InvalidPluginError, match=told):
-            arrays_given(given, Columns())
+            arrays_given(given, ColumnNames())
 
 
 def test_the_clients_of_arrays_by_name_count_beside_their_number() -> None:

@@ -17,7 +17,7 @@ from fedsim.data.fetched.mushroom import Mushroom
 from fedsim.data.fetched.shakespeare import Shakespeare
 from fedsim.data.images.cifar import Cifar
 from fedsim.data.images.femnist import Femnist
-from fedsim.data.reading.roles import speeches
+from fedsim.data.reading.roles import collect_speeches
 from fedsim.data.sources import catalogue
 from fedsim.scenario import from_dict, read_inputs, scenario_hash
 from tests.data.conftest import numbered
@@ -71,7 +71,7 @@ def plays(cache: Path) -> Path:
 
 
 def test_a_role_says_its_speeches_in_their_order() -> None:
-    said = speeches(PLAY.format(ann="One.\nTwo.", more="so.", bob="Three."))
+    said = collect_speeches(PLAY.format(ann="One.\nTwo.", more="so.", bob="Three."))
     assert said == {"ANN": "One.\nTwo.\nI say so.\nOne.\nTwo.", "BOB": "Three.", "SERVANT": "Short."}
 
 

@@ -10,13 +10,13 @@ import pytest
 import torch
 
 import fedsim
-from fedsim.clients.kernels.feed import Gathered, Pooled
+from fedsim.clients.kernels.feed import DeviceResidentSource, GatheringSource
 from fedsim.core import ScenarioError
 from fedsim.data import Partitioned
 from fedsim.data.digits import Digits
 from fedsim.data.npz import Npz
 from fedsim.data.partitions.iid import Iid
-from fedsim.data.reading.normalise import Statistics, _measured, normalised
+from fedsim.data.reading.normalise import Statistics, _measure_channels, normalize_data
 from fedsim.engine.experiment.assembly import build
 from fedsim.scenario import from_dict, scenario_hash
 
@@ -63,7 +63,10 @@ def test_the_pool_on_the_device_and_the_host_give_identical_results() -> None:
     data = Digits(clients=5, partition=Iid(), normalise="channel").load(1)
     clients, positions = np.array([0, 3]), np.array([[0, 4, 9], [3, 2, 0]])
     device = torch.device("cpu")
-    ours, theirs = Pooled(data, device).rows(clients, positions), Gathered(data, device).rows(clients, positions)
+    ours, theirs = (
+        DeviceResidentSource(data, device).rows(clients, positions),
+        GatheringSource(data, device).rows(clients, positions),
+    )
     assert torch.equal(ours[0], theirs[0])
 
 
@@ -75,14 +78,14 @@ def test_the_pool_on_the_device_and_the_host_give_identical_results() -> None:
 )
 def test_other_channels_are_rejected(how: Statistics, message: str) -> None:
     with pytest.raises(ScenarioError, match=message):
-        normalised(Digits(clients=5).load(1), how)
+        normalize_data(Digits(clients=5).load(1), how)
 
 
 def test_tokens_have_no_mean() -> None:
     data = Digits(clients=5).load(1)
     tokens = Partitioned(data.x.astype(np.int64), data.y, data.order, data.offsets, 10, None)
     with pytest.raises(ScenarioError, match=r"^data\.normalise: "):
-        normalised(tokens, "channel")
+        normalize_data(tokens, "channel")
 
 
 def test_a_run_is_another_with_other_features(tmp_path: Path) -> None:
@@ -97,7 +100,7 @@ def test_a_run_is_another_with_other_features(tmp_path: Path) -> None:
 
 def test_a_channel_of_one_value_is_left_at_zero() -> None:
     x = np.stack([np.full(1000, 37 / 255), np.arange(1000.0)], axis=1)  # the mean is off by rounding
-    mean, std = _measured(x, np.arange(1000), 1.0)
+    mean, std = _measure_channels(x, np.arange(1000), 1.0)
     assert std[0] == 1.0
     assert std[1] == pytest.approx(288.675, abs=0.01)
     assert mean[0] == pytest.approx(37 / 255)

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from fedsim.core import ScenarioError
 from fedsim.data import partitions
-from fedsim.data.partitions.assignment import group
+from fedsim.data.partitions.assignment import group_by_owner
 from fedsim.data.partitions.config import Dealing
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.iid import Iid
@@ -66,7 +66,7 @@ def test_each_example_has_one_owner_and_each_client_its_least(
             partition.owners(np.array(labels), clients, seed)
         return
     owners = partition.owners(np.array(labels), clients, seed)
-    order, offsets = group(owners, clients)
+    order, offsets = group_by_owner(owners, clients)
     assert sorted(order.tolist()) == list(range(len(labels)))
     assert offsets[0] == 0
     assert offsets[-1] == len(labels)

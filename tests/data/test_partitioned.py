@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from fedsim.core import ScenarioError
 from fedsim.data import catalogue
 from fedsim.data.digits import Digits
-from fedsim.data.partitioned import hold_out, hold_out_within, pool
+from fedsim.data.partitioned import build_partitioned, hold_out, hold_out_within
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.partitions.shards import Shards
 
@@ -38,7 +38,9 @@ def test_configs_load_neither_a_framework_nor_a_plotting_library() -> None:
 
 def test_rows_are_the_clients_own_examples_in_order() -> None:
     x = np.arange(6, dtype=np.float32)[:, None]
-    data = pool(x, np.array([0, 1, 0, 1, 0, 1]), np.array([1, 0, 1, 0, 0, 1]), 2, 2, test=(x[:1], np.array([0])))
+    data = build_partitioned(
+        x, np.array([0, 1, 0, 1, 0, 1]), np.array([1, 0, 1, 0, 0, 1]), 2, 2, test=(x[:1], np.array([0]))
+    )
     rows = data.rows(np.array([1, 0]), np.array([[0, 2], [1, 1]]))
     assert rows.x[..., 0].tolist() == [[0, 5], [3, 3]]
     assert rows.y.tolist() == [[0, 1], [1, 1]]
@@ -48,7 +50,7 @@ def test_rows_are_the_clients_own_examples_in_order() -> None:
 
 def test_a_position_beyond_the_count_is_still_the_clients_row() -> None:
     x = np.arange(4, dtype=np.float32)[:, None]
-    data = pool(x, np.zeros(4, np.int64), np.array([0, 0, 1, 1]), 2, 1, test=(x[:1], np.array([0])))
+    data = build_partitioned(x, np.zeros(4, np.int64), np.array([0, 0, 1, 1]), 2, 1, test=(x[:1], np.array([0])))
     assert data.rows(np.array([0, 1]), np.array([[7], [7]])).x[..., 0].tolist() == [[1], [3]]
 
 

@@ -10,7 +10,7 @@ import pytest
 from fedsim.data.digits import Digits
 from fedsim.data.partitions.dirichlet import Dirichlet
 from fedsim.data.picture import _spread_labels, draw
-from fedsim.data.summary import DataSummary, summarise
+from fedsim.data.summary import DataSummary, summarize_labels
 from fedsim.data.synthetic import Synthetic
 
 PNG = b"\x89PNG\r\n\x1a\n"
@@ -31,13 +31,13 @@ def test_numbers_of_a_small_split_by_hand() -> None:
 
 def test_all_clients_in_memory_are_looked_at() -> None:
     data = Digits(clients=30).load(seed=1)
-    summary = summarise(data)
+    summary = summarize_labels(data)
     np.testing.assert_array_equal(summary.labels, data.label_counts())
     np.testing.assert_array_equal(summary.num_examples, data.num_examples)
 
 
 def test_of_a_million_clients_a_thousand_are_looked_at() -> None:
-    summary = summarise(Synthetic(clients=1_000_000, examples=20, dimension=4).load(seed=1))
+    summary = summarize_labels(Synthetic(clients=1_000_000, examples=20, dimension=4).load(seed=1))
     assert summary.looked_at.tolist() == list(range(0, 1_000_000, 1000))
     assert summary.labels.sum(axis=1).tolist() == [20] * 1000
     assert len(summary.num_examples) == 1_000_000
@@ -47,18 +47,18 @@ def test_of_a_million_clients_a_thousand_are_looked_at() -> None:
 @pytest.mark.parametrize("clients", [1, 30, 90, 450])
 def test_a_picture_is_drawn_for_any_number_of_clients(clients: int) -> None:
     data = Digits(clients=clients, partition=Dirichlet(alpha=0.1)).load(seed=1)
-    assert draw(summarise(data), "name", "what").startswith(PNG)
+    assert draw(summarize_labels(data), "name", "what").startswith(PNG)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("classes", [2, 10, 100])
 def test_a_picture_is_drawn_for_any_number_of_labels(classes: int) -> None:
     data = Synthetic(clients=12, classes=classes, dimension=5).load(seed=1)
-    assert draw(summarise(data), "name", "what").startswith(PNG)
+    assert draw(summarize_labels(data), "name", "what").startswith(PNG)
 
 
 def test_a_picture_is_the_same_every_time() -> None:
-    summary: Any = summarise(Digits(clients=10).load(seed=1))
+    summary: Any = summarize_labels(Digits(clients=10).load(seed=1))
     assert draw(summary, "name", "what") == draw(summary, "name", "what")
 
 

@@ -13,16 +13,16 @@ from fedsim.data import Partitioned, SyntheticData
 from fedsim.data.synthetic import (
     Lognormal,
     Synthetic,
+    _compute_normal_quantiles,
     _draw_client_models,
-    _quantiles,
-    _sizes,
+    _draw_client_sizes,
     _test_split,
-    materialise,
+    materialize,
 )
 
 
 def on_demand(law: Synthetic, seed: int = 1) -> SyntheticData:
-    return SyntheticData(law, seed, _sizes(law, seed), _test_split(law, seed))
+    return SyntheticData(law, seed, _draw_client_sizes(law, seed), _test_split(law, seed))
 
 
 def grid(clients: list[int], width: int) -> tuple[np.ndarray, np.ndarray]:
@@ -30,7 +30,7 @@ def grid(clients: list[int], width: int) -> tuple[np.ndarray, np.ndarray]:
 
 
 def test_the_table_of_quantiles_is_a_standard_normal() -> None:
-    z = _quantiles()
+    z = _compute_normal_quantiles()
     assert len(z) == 2**16
     assert z.mean() == 0
     assert z.std() == pytest.approx(1, abs=1e-4)
@@ -94,7 +94,7 @@ def test_iid_clients_share_one_model_and_one_mean() -> None:
 
 
 def test_lognormal_sizes_follow_the_law() -> None:
-    sizes = _sizes(Synthetic(clients=20_000), 1)
+    sizes = _draw_client_sizes(Synthetic(clients=20_000), 1)
     assert sizes.min() >= 50
     logs = np.log(sizes[sizes > 300] - 50)  # rounding down matters little there
     assert np.median(sizes) == pytest.approx(np.exp(4) + 50, rel=0.05)
@@ -103,7 +103,7 @@ def test_lognormal_sizes_follow_the_law() -> None:
 
 
 def test_the_sizes_of_a_law_with_other_numbers() -> None:
-    sizes = _sizes(Synthetic(clients=1000, examples=Lognormal(mean=2.0, sigma=0.0, min=3)), 1)
+    sizes = _draw_client_sizes(Synthetic(clients=1000, examples=Lognormal(mean=2.0, sigma=0.0, min=3)), 1)
     assert set(sizes.tolist()) == {7 + 3}
 
 
@@ -151,7 +151,7 @@ def test_held_data_equals_data_made_on_demand() -> None:
 
 def test_a_long_client_is_made_in_pieces_that_fit_together() -> None:
     law = Synthetic(clients=2, examples=70_000, dimension=2, classes=2, test_examples=1)
-    held = materialise(on_demand(law))
+    held = materialize(on_demand(law))
     rows = on_demand(law).rows(np.array([1]), np.array([[0, 65_535, 65_536, 69_999]]))
     np.testing.assert_array_equal(held.x[[70_000, 135_535, 135_536, 139_999]], rows.x[0])
 
@@ -194,7 +194,7 @@ def test_the_test_split_follows_the_clients_laws() -> None:
 def test_every_option_reaches_the_law(change: dict[str, object]) -> None:
     plain = Synthetic(clients=3, examples=10)
     other = dataclasses.replace(plain, **change)  # type: ignore[arg-type]
-    laws = [[*_draw_client_models(law, 1, np.arange(3)), _sizes(law, 1)] for law in (plain, other)]
+    laws = [[*_draw_client_models(law, 1, np.arange(3)), _draw_client_sizes(law, 1)] for law in (plain, other)]
     assert any(a.shape != b.shape or (a != b).any() for a, b in zip(*laws, strict=True))
 
 

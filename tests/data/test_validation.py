@@ -7,7 +7,7 @@ import pytest
 
 from fedsim.core import ScenarioError
 from fedsim.data.digits import Digits
-from fedsim.data.reading.validation import validated
+from fedsim.data.reading.validation import use_validation_set
 from fedsim.data.reading.windows import Windows
 from fedsim.data.synthetic import Synthetic, SyntheticData
 from fedsim.scenario import from_dict
@@ -15,21 +15,21 @@ from fedsim.scenario import from_dict
 
 def test_each_client_keeps_the_rest_and_nobody_trains_on_what_is_held_out() -> None:
     whole = Digits(clients=7).load(seed=1)
-    part = validated(whole, 0.25, seed=1)
+    part = use_validation_set(whole, 0.25, seed=1)
     assert (part.num_examples == whole.num_examples - whole.num_examples // 4).all()
     assert part.test is not None
     left = np.setdiff1d(whole.order, part.order)
     assert len(left) == len(part.test.y) == len(whole.order) - len(part.order)
     assert (np.sort(part.test.y) == np.sort(whole.y[left])).all()
     assert (np.sort(part.test.x.sum((1, 2, 3))) == np.sort((whole.x[left] / np.float32(16)).sum((1, 2, 3)))).all()
-    assert (validated(whole, 0.25, seed=1).order == part.order).all()
-    assert not np.array_equal(validated(whole, 0.25, seed=2).order, part.order)
+    assert (use_validation_set(whole, 0.25, seed=1).order == part.order).all()
+    assert not np.array_equal(use_validation_set(whole, 0.25, seed=2).order, part.order)
 
 
 @pytest.mark.parametrize("own", [None, 0.3])
 def test_clients_are_judged_on_their_own_share_of_what_is_held_out(own: float | None) -> None:
     whole = Digits(clients=7, test_per_client=own).load(seed=1)
-    part = validated(whole, 0.25, seed=1)
+    part = use_validation_set(whole, 0.25, seed=1)
     assert part.own_test is not None
     assert part.own_test.num_examples.tolist() == (whole.num_examples // 4).tolist()
     assert np.array_equal(np.sort(np.concatenate([part.order, part.own_test.order])), np.sort(whole.order))
@@ -38,7 +38,7 @@ def test_clients_are_judged_on_their_own_share_of_what_is_held_out(own: float | 
 @pytest.mark.parametrize(("stride", "overlap"), [(1, 4), (2, 2), (4, 1)])
 def test_windows_that_overlap_share_no_targets_with_those_held_out(stride: int, overlap: int) -> None:
     whole = Windows(window=5, stride=stride, test_fraction=0.1).cut([np.arange(60), np.arange(100, 108)], 200, "a text")
-    part = validated(whole, 0.25, seed=1)
+    part = use_validation_set(whole, 0.25, seed=1)
     assert part.test is not None
     assert part.own_test is not None
     assert not np.isin(part.y[part.order], part.test.y).any()
@@ -51,7 +51,7 @@ def test_examples_made_on_demand_are_held_out_like_those_in_memory() -> None:
     law = Synthetic(clients=5, examples=9, dimension=3)
     made = SyntheticData(law, 1, np.full(5, 9), None)
     held = law.load(1)
-    found, wanted = validated(made, 0.4, 1), validated(held, 0.4, 1)
+    found, wanted = use_validation_set(made, 0.4, 1), use_validation_set(held, 0.4, 1)
     assert found.test is not None
     assert wanted.test is not None
     assert (found.test.x == wanted.test.x).all()
@@ -60,7 +60,7 @@ def test_examples_made_on_demand_are_held_out_like_those_in_memory() -> None:
 
 def test_a_share_that_holds_out_nothing_is_rejected() -> None:
     with pytest.raises(ScenarioError, match="leaves none to choose by"):
-        validated(Digits(clients=30).load(seed=1), 0.01, seed=1)
+        use_validation_set(Digits(clients=30).load(seed=1), 0.01, seed=1)
 
 
 def test_there_must_be_examples_to_hold_out() -> None:

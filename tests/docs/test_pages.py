@@ -19,7 +19,7 @@ from fedsim import strategies
 from fedsim.cli import COMMANDS
 from fedsim.metrics import measured, registry
 from fedsim.scenario import from_dict
-from fedsim.scenario.types import shape
+from fedsim.scenario.types import get_allowed_values
 
 ROOT = Path(__file__).parent.parent.parent
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/*/README.md"), *(ROOT / "docs").rglob("*.md")])
@@ -67,7 +67,7 @@ def test_the_architecture_diagram_is_current() -> None:
 def strategy_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A folder whose modules count as modules of `strategies`."""
     monkeypatch.setattr(strategies, "__path__", [*strategies.__path__, str(tmp_path)])
-    remembered = (strategies.catalogue, shape)
+    remembered = (strategies.catalogue, get_allowed_values)
     for cached in remembered:
         cached.cache_clear()
     yield tmp_path

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import fedsim
-from fedsim.backends.flower.app_participation import AppWorld, ObservedRound
+from fedsim.backends.flower.app_participation import AppParticipation, ObservedRound
 from tests.engine.apps import ours, results, write
 
 BODY = """
@@ -100,11 +100,11 @@ class Alternating:
 
 def test_a_round_is_the_strategys_own_and_ends_when_the_next_begins() -> None:
     heard: list[ObservedRound] = []
-    world = AppWorld(Alternating(), heard.append)
+    world = AppParticipation(Alternating(), heard.append)
 
     def configure(round: int, looks: int = 1) -> list[int]:
-        with world.turn(round):
-            return [world.present(look=True).tolist() for _ in range(looks)][-1]
+        with world.configuring_round(round):
+            return [world.list_available_nodes(look=True).tolist() for _ in range(looks)][-1]
 
     assert [configure(1), configure(1), configure(2)] == [[0, 1], [0, 1], [2, 3]]
     assert [one.round for one in heard] == [1]

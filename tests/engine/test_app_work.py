@@ -58,7 +58,7 @@ def test_a_folder_without_init_is_part_of_the_app_where_it_is_imported(folder: P
         (folder / "app" / helpers).mkdir()
         (folder / "app" / helpers / "sizes.py").write_text("SCALE = 1\n")
     edited(folder, "task.py", "import torch\n", "import torch\nfrom steps.sizes import SCALE\n")
-    sources = read_project(folder / "app").sources()
+    sources = read_project(folder / "app").read_sources()
     assert [name for name in sources if name.endswith("sizes.py")] == ["steps/sizes.py"]
 
 

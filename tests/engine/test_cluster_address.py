@@ -17,7 +17,7 @@ import fedsim
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray.session import start
 from fedsim.core import CapacityError, ClusterLostError, ScenarioError
-from fedsim.system.signals import Stopped, listener
+from fedsim.system.signals import Stopped, get_stop_signals
 
 WORLD: dict[str, Any] = {
     "name": "address",
@@ -125,7 +125,7 @@ def test_a_session_is_waited_for_no_longer_than_it_can_start_and_is_wanted(
 
     monkeypatch.setattr(services, "get_node", silent)
     monkeypatch.setattr(services, "ConsolePopen", lambda **_: Mock(poll=lambda: ended))
-    with pytest.raises(error), listener().caught(), listener().shielded():
+    with pytest.raises(error), get_stop_signals().handling(), get_stop_signals().deferring():
         start(tmp_path / "session", init)
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import fedsim
-from fedsim.metrics.registry import METRICS, find
+from fedsim.metrics.registry import METRICS, find_metric
 
 DIGITS: dict[str, Any] = {
     "name": "columns",
@@ -49,7 +49,7 @@ def test_a_run_fills_every_column_and_has_no_number_without_one(case: str, tmp_p
         rows = list(csv.DictReader(file))
     filled = {name for row in rows for name, value in row.items() if value}
     assert set(rows[0]) == filled
-    told = {name for name in run.rounds["metric"].unique() if find(name).column}
+    told = {name for name in run.rounds["metric"].unique() if find_metric(name).column}
     assert told == filled - {"round"}
 
 

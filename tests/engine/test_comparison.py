@@ -11,16 +11,16 @@ import pandas as pd
 import pytest
 
 import fedsim
-from fedsim.analysis.comparison import ComparedRun, Comparison, Target, tables
+from fedsim.analysis.comparison import ComparedRun, Comparison, Target, build_tables
 from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.paired import Reached
+from fedsim.analysis.paired import RoundsToTarget
 from fedsim.backends.ray import session as ray_session
 from fedsim.core import ScenarioError
 from fedsim.data.quadratic import Quadratic
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedstale import FedStale
 from fedsim.study.compare import compare
-from fedsim.study.strategies import label, lineup, parse, read_with_strategies
+from fedsim.study.strategies import build_label, get_compared_entries, parse, read_with_strategies
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
 
@@ -78,11 +78,11 @@ def test_rounds_to_target_are_those_of_paper_and_pencil(toy: Comparison) -> None
 
 
 def test_who_never_reached_the_target_is_not_level_with_who_did_in_the_last_round(toy: Comparison) -> None:
-    late, there = [Reached(5, censored=True)] * 2, [Reached(5)] * 2
+    late, there = [RoundsToTarget(5, censored=True)] * 2, [RoundsToTarget(5)] * 2
     found = Comparison(toy.name, toy.folder, toy.strategies, "fedavg", toy.seeds, toy.entries, Target("distance", 0.3))
     vars(found)["reached"] = {"fedavg": there, "mifa": late}
     assert pd.isna(found.table.loc["mifa", "rounds_to_target_difference"])
-    table = tables(found)[-1]
+    table = build_tables(found)[-1]
     assert [row[1:] for row in table.rows] == [("5", "2/2", "baseline", ""), (">5", "0/2", "–", "0.33")]
     assert table.header[-1] == "p (log-rank)"
 
@@ -102,7 +102,7 @@ def by_hand(curves: dict[str, list[list[float]]], metric: str, **ends: RunResult
 def test_a_run_that_gave_up_never_reaches_the_target() -> None:
     gave_up = RunResult(Path(), "stopped", {"gave_up": True})
     found = by_hand({"a": [[0.1, 0.2, 0.8]] * 5, "b": [[0.1, 0.1]] * 5}, "test_accuracy", b=gave_up)
-    assert found.reached["b"] == [Reached(2, censored=True)] * 5
+    assert found.reached["b"] == [RoundsToTarget(2, censored=True)] * 5
     assert found.reached_p("b") < 0.01
 
 
@@ -277,17 +277,22 @@ def test_strategies_come_as_text_as_blocks_or_as_rules() -> None:
     scenario = read_with_strategies(
         NOISY, ["fedau:cutoff=2", {"name": "fedavg"}, FedStale(beta=0.25), FedAU(cutoff=None)], []
     )
-    assert list(lineup(scenario)) == ["fedau:cutoff=2", "fedavg", "fedstale:beta=0.25", "fedau:cutoff=null"]
+    assert list(get_compared_entries(scenario)) == [
+        "fedau:cutoff=2",
+        "fedavg",
+        "fedstale:beta=0.25",
+        "fedau:cutoff=null",
+    ]
 
 
 def test_the_file_s_own_list_is_used_when_none_is_given() -> None:
     scenario = read_with_strategies({**NOISY, "compare": [{"name": "mifa"}, {"name": "fedvarp"}]}, None, [])
-    assert list(lineup(scenario)) == ["mifa", "fedvarp"]
+    assert list(get_compared_entries(scenario)) == ["mifa", "fedvarp"]
 
 
 def test_a_strategy_takes_nothing_over_from_the_scenario_s_own() -> None:
     scenario = read_with_strategies({**NOISY, "strategy": {"name": "mifa", "server_lr": 0.5}}, "mifa", [])
-    assert label(lineup(scenario)["mifa"]) == "mifa"
+    assert build_label(get_compared_entries(scenario)["mifa"]) == "mifa"
 
 
 @pytest.mark.parametrize("text", ["", "fedavg,", "fedstale:beta", "fedstale:beta=", "beta=0.3", ":beta=1"])
@@ -300,13 +305,13 @@ def test_a_list_that_cannot_be_read_says_how_to_write_it(text: str) -> None:
 def test_all_runs_share_one_ray_session_and_have_the_serial_results(
     noisy: Comparison, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    opened, session = [], ray_session.session
+    opened, session = [], ray_session.open_ray_session
 
     def counted(*arguments: Any, **options: Any) -> Any:
         opened.append(arguments)
         return session(*arguments, **options)
 
-    monkeypatch.setattr(ray_session, "session", counted)
+    monkeypatch.setattr(ray_session, "open_ray_session", counted)
     ray = {**NOISY, "engine": {"kind": "ray", "hosts": 1, "address": cluster}}
     found = fedsim.compare(ray, "fedavg,mifa", seeds=1, out=tmp_path / "all")
     assert len(opened) == 1

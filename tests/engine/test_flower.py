@@ -96,7 +96,7 @@ def test_a_memory_is_the_same_after_a_snapshot_pending_writes_included(dtype: An
     memory.write(np.array([2]), np.array([[7, 8, 9]], np.float32))
     for reopened, expected in ((2, [4, 5, 6]), (3, [7, 8, 9])):  # the round once more, or the next one
         other = Memory(3, dtype)
-        other.take(memory.snapshot())
+        other.load_snapshot(memory.snapshot())
         other.open(reopened)
         assert other.read(np.array([2]))[1].tolist() == [expected]
         assert other.num_clients == 2

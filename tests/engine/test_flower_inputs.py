@@ -15,18 +15,18 @@ from flwr.supercore.task_identity import TaskIdentity
 from fedsim.backends.flower.client_app import NodeApp
 from fedsim.backends.flower.grid import FlowerGrid
 from fedsim.backends.grid import HostLostError
-from fedsim.core.config.inputs import Input
+from fedsim.core.config.inputs import HashedInput
 from fedsim.core.errors import InputsChangedError
 from fedsim.system.remote_folder import CheckpointURL
 
-OURS = Input(("data", "path"), "", "/server/d.npz", "a" * 64)
-THEIRS = Input(("data", "path"), "", "/phone/d.npz", "b" * 64)
+OURS = HashedInput(("data", "path"), "", "/server/d.npz", "a" * 64)
+THEIRS = HashedInput(("data", "path"), "", "/phone/d.npz", "b" * 64)
 
 
 class Link:
     """One SuperNode, in this process, that has read some files."""
 
-    def __init__(self, read: Sequence[Input], host: Any = None) -> None:
+    def __init__(self, read: Sequence[HashedInput], host: Any = None) -> None:
         self.app = NodeApp(lambda context: host, lambda context: read)
         self.replies: dict[str, Message] = {}
 
@@ -51,7 +51,7 @@ def inside_an_app(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(TaskIdentity, name, 1)
 
 
-def meet(read: Sequence[Input]) -> FlowerGrid:
+def meet(read: Sequence[HashedInput]) -> FlowerGrid:
     return FlowerGrid(cast("Grid", Link(read)), 1, stateful=False, inputs=[OURS])
 
 
@@ -61,7 +61,7 @@ def test_a_node_that_has_read_other_data_is_rejected_with_the_file() -> None:
 
 
 @pytest.mark.parametrize("read", [[OURS], []], ids=["the same", "none of its own"])
-def test_a_node_that_has_read_the_same_or_reads_nothing_is_welcome(read: list[Input]) -> None:
+def test_a_node_that_has_read_the_same_or_reads_nothing_is_welcome(read: list[HashedInput]) -> None:
     assert meet(read).num_nodes == 1
 
 

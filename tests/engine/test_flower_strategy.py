@@ -66,7 +66,7 @@ def own(folder: Path, rounds: int, **options: Any) -> dict[str, Any]:
 
     scenario = from_dict(world, folder=str(folder))
     trainer = build(scenario).trainer
-    np.savez(folder / "start.npz", **trainer.named(trainer.initial()))
+    np.savez(folder / "start.npz", **trainer.to_state_dict(trainer.create_initial_model()))
     done = fedsim.run(scenario, out=folder / "own")
     with np.load(done.folder / "params.npz") as params:
         return dict(params)

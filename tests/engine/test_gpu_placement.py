@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fedsim.backends.gpus import Placement, place
+from fedsim.backends.gpus import GpuPlacement, place_hosts
 from fedsim.clients import gpu
 from fedsim.engine.run.gpu_hosts import place_on_ray, report_idle_gpus
 from fedsim.scenario import Ray, from_dict, scenario_hash
@@ -18,30 +18,30 @@ SCENARIO = {"name": "a", "rounds": 1, "data": {"dataset": "digits", "clients": 4
 @pytest.mark.parametrize(
     ("gpus", "nodes", "hosts", "gpus_per_host", "expected"),
     [
-        ([1], 4, None, 1, Placement(1, 1, 1, 0)),
-        ([2], 4, None, 0, Placement(2, 1, 1, 0)),
-        ([2], 4, None, 0.5, Placement(4, 0.5, 0.5, 0)),
-        ([2], 2, None, 0.5, Placement(2, 1, 0.5, 0)),
-        ([2], 4, None, 0.6, Placement(2, 1, 0.6, 0)),
-        ([1], 4, 3, 0, Placement(3, 0.3333, 0.3333, 0)),
-        ([8], 4, None, 0, Placement(4, 1, 1, 4)),
-        ([3, 3, 3], 8, None, 2, Placement(3, 2, 1, 3)),
+        ([1], 4, None, 1, GpuPlacement(1, 1, 1, 0)),
+        ([2], 4, None, 0, GpuPlacement(2, 1, 1, 0)),
+        ([2], 4, None, 0.5, GpuPlacement(4, 0.5, 0.5, 0)),
+        ([2], 2, None, 0.5, GpuPlacement(2, 1, 0.5, 0)),
+        ([2], 4, None, 0.6, GpuPlacement(2, 1, 0.6, 0)),
+        ([1], 4, 3, 0, GpuPlacement(3, 0.3333, 0.3333, 0)),
+        ([8], 4, None, 0, GpuPlacement(4, 1, 1, 4)),
+        ([3, 3, 3], 8, None, 2, GpuPlacement(3, 2, 1, 3)),
     ],
 )
 def test_hosts_default_to_what_fits_and_spread(gpus, nodes, hosts, gpus_per_host, expected):
-    assert place([{"GPU": count} for count in gpus], nodes, hosts, gpus_per_host) == expected
+    assert place_hosts([{"GPU": count} for count in gpus], nodes, hosts, gpus_per_host) == expected
 
 
 def test_gpus_on_machines_without_the_other_resources_do_not_count():
     machines = [{"GPU": 1, "CPU": 8, "big": 4}, {"GPU": 4, "CPU": 8}]
-    assert place(machines, 4, resources={"big": 1}).hosts == 1
-    assert place(machines, 4, 2, resources={"big": 1}).reserved == 0.5
+    assert place_hosts(machines, 4, resources={"big": 1}).hosts == 1
+    assert place_hosts(machines, 4, 2, resources={"big": 1}).reserved == 0.5
 
 
 def test_idle_gpus_are_reported_with_the_number_of_nodes_that_uses_them():
     notices = []
     for gpus in (4, 8):
-        report_idle_gpus(place([{"GPU": gpus}], 4), 4, lambda text, **_: notices.append(text))
+        report_idle_gpus(place_hosts([{"GPU": gpus}], 4), 4, lambda text, **_: notices.append(text))
     (notice,) = notices
     assert "engine.nodes: 8" in notice
 
@@ -50,16 +50,16 @@ def test_idle_gpus_are_reported_with_the_number_of_nodes_that_uses_them():
     ("gpus", "options", "expected"),
     [
         (0, {"device": "auto"}, None),
-        (2, {"device": "auto"}, Placement(2, 1, 1, 0)),
-        (2, {"hosts": "auto", "gpus_per_host": 0.6}, Placement(2, 1, 0.6, 0)),
-        (2, {"hosts": 2, "gpus_per_host": 0.5}, Placement(2, 0.5, 0.5, 1)),  # leaves room for another run, as asked
+        (2, {"device": "auto"}, GpuPlacement(2, 1, 1, 0)),
+        (2, {"hosts": "auto", "gpus_per_host": 0.6}, GpuPlacement(2, 1, 0.6, 0)),
+        (2, {"hosts": 2, "gpus_per_host": 0.5}, GpuPlacement(2, 0.5, 0.5, 1)),  # leaves room for another run, as asked
     ],
 )
 def test_placement_on_a_cluster(gpus, options, expected, monkeypatch):
     resources = {"CPU": 8.0, "GPU": float(gpus)}
     monkeypatch.setattr("ray.nodes", lambda: [{"Alive": True, "Resources": resources}])
     monkeypatch.setattr("ray.cluster_resources", lambda: resources)
-    monkeypatch.setattr("fedsim.backends.ray.autoscaler.status", lambda: None)
+    monkeypatch.setattr("fedsim.backends.ray.autoscaler.read_autoscaler_status", lambda: None)
     assert place_on_ray(Ray(address="auto", **options), 4, pytest.fail) == expected
 
 

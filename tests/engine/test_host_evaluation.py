@@ -82,7 +82,7 @@ def on_hosts(source: dict[str, Any], hosts: int) -> tuple[Any, HostEvaluation, l
 
 
 def evaluate(experiment: Any, run: Any = None) -> dict[str, float]:
-    models = [(experiment.trainer.initial(), None)]
+    models = [(experiment.trainer.create_initial_model(), None)]
     found = evaluate_models(experiment.evaluator, experiment.population, models, run)
     return found if experiment.judge is None else found | experiment.judge.evaluate(models, 1, run)[0]
 

@@ -92,7 +92,7 @@ def test_nodes_that_share_a_stream_train_as_if_alone(
     work = {"local_steps": 3, "batch_size": 16, "schedule": {"kind": "power", "exponent": 0.5, "by": "step"}}
     world = {**WORLD, "client": {**work, **option}, "rounds": 3}
     shared = fedsim.run(world, out=tmp_path / "shared")
-    monkeypatch.setattr("fedsim.clients.kernels.stream.spans", lambda kernel: False)
+    monkeypatch.setattr("fedsim.clients.kernels.stream.can_share_stream", lambda kernel: False)
     assert sha(fedsim.run(world, out=tmp_path / "alone")) == sha(shared)
 
 

@@ -12,7 +12,7 @@ import pytest
 
 import fedsim
 from fedsim.api import read
-from fedsim.clients.client_evaluation import by_presence, spread
+from fedsim.clients.client_evaluation import by_presence, summarize_distribution
 from fedsim.clients.training import Trainer
 from fedsim.core import FedsimError, LocalWork, ScenarioError, rng
 from fedsim.engine.experiment import Experiment, build
@@ -80,7 +80,7 @@ def test_a_personal_model_is_the_clients_own_training_judged_alone() -> None:
     trainer = Trainer(scenario.model, work, data, rng.digest(4, "evaluate.personal") >> 65)
     each = []
     for client in range(12):
-        (lane,) = trainer.lanes(params, np.array([client]), 3)
+        (lane,) = trainer.train_lanes(params, np.array([client]), 3)
         each.append(accuracy(params + lane.deltas[0], experiment, data.own_test, client))  # type: ignore[attr-defined]
     found, _ = experiment.judge.evaluate(((params, None),), 3)
     assert found["personal_accuracy_mean"] == pytest.approx(np.mean(each), abs=1e-12)
@@ -90,10 +90,10 @@ def test_a_personal_model_is_the_clients_own_training_judged_alone() -> None:
 
 def test_lower_is_worse_or_better_as_the_metric_says_and_nan_is_nobody() -> None:
     values = np.array([3.0, np.nan, 1.0, 2.0])
-    assert spread("client_mse", values, "lower")["client_mse_worst_decile"] == 3.0
-    assert spread("client_r2", values, "higher")["client_r2_worst_decile"] == 1.0
-    assert spread("client_r2", values, "higher")["client_r2_mean"] == 2.0
-    assert spread("client_auroc", np.array([np.nan]), "higher") == {}
+    assert summarize_distribution("client_mse", values, "lower")["client_mse_worst_decile"] == 3.0
+    assert summarize_distribution("client_r2", values, "higher")["client_r2_worst_decile"] == 1.0
+    assert summarize_distribution("client_r2", values, "higher")["client_r2_mean"] == 2.0
+    assert summarize_distribution("client_auroc", np.array([np.nan]), "higher") == {}
     told = by_presence("m", np.arange(11.0), np.full(11, 0.5) + np.arange(11) * 0.01)
     assert [told["m_p1"], told["m_p2"], told["m_p10"]] == [0.5, 2.0, 10.0]
 

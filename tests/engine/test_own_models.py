@@ -82,11 +82,11 @@ def by_hand(mode: str, rounds: int) -> dict[str, torch.Tensor]:
             optimizer = torch.optim.SGD(module.parameters(), lr=0.1)
             one = np.array([client])
             batches = draw(work, seed, round, one, data.num_examples[one])
-            for number, size in enumerate(batches.cuts.of(0), 1):
+            for number, size in enumerate(batches.cuts.get_client_sizes(0), 1):
                 examples = data.rows(one, batches.positions[:1, number - 1, :size])
                 optimizer.zero_grad()
-                with generators.kept():
-                    generators.turn(rng.digest(seed, "draws", round, int(client), number))
+                with generators.restoring_generators():
+                    generators.seed_from_key(rng.digest(seed, "draws", round, int(client), number))
                     output = module(torch.from_numpy(np.array(examples.x[0])))
                 cross_entropy(output, torch.from_numpy(np.array(examples.y[0]))).backward()
                 optimizer.step()
@@ -200,7 +200,7 @@ def test_a_file_gives_the_starting_values(tmp_path: Path) -> None:
     save_file(module.state_dict(), tmp_path / "w.safetensors")
     model = Normalised(init=Weights(file=str(tmp_path / "w.safetensors")))
     made = experiment_of(replace(read(WORLD, {}), model=model)).trainer
-    named = made.named(made.initial())
+    named = made.to_state_dict(made.create_initial_model())
     for name, value in module.state_dict().items():
         assert np.array_equal(named[name].reshape(value.shape), value.numpy())
     save_file(
@@ -244,8 +244,8 @@ def test_gossip_keeps_buffers_and_starts_each_node_by_its_own_draw(tmp_path: Pat
         assert arrays["nodes"].shape[1] == sum(value.size for name, value in arrays.items() if name != "nodes")
     assert shas["average"] != shas["local"]
     made = experiment_of(replace(read(WORLD, {}), model=Normalised())).trainer
-    assert not np.array_equal(made.initial(0), made.initial(1))
-    assert np.array_equal(made.initial(1), made.initial(1))
+    assert not np.array_equal(made.create_initial_model(0), made.create_initial_model(1))
+    assert np.array_equal(made.create_initial_model(1), made.create_initial_model(1))
 
 
 def test_stock_strategies_average_buffers_beside_what_they_see(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import fedsim
 from fedsim.core import Cohort, ScenarioError
 from fedsim.core.contracts import Sums, Vector
 from fedsim.scenario import Scenario, from_dict
-from fedsim.server.probe import family
+from fedsim.server.probe import list_default_strategies
 from fedsim.strategies import catalogue, shorthands
 from fedsim.strategies.fedavg import FedAvg
 
@@ -153,7 +153,7 @@ def test_a_rule_that_is_not_linear_cannot_be_probed_through_a_sketch(tmp_path: P
 
 
 def test_every_linear_rule_of_the_catalogue_is_in_the_family() -> None:
-    shown = family({})
+    shown = list_default_strategies({})
     # fedavg whose clients send something else, and rules that are not linear in what they send
     short = {module.name for module in iter_modules(shorthands.__path__)}
     others = {name for name, kind in catalogue().items() if name in short or not getattr(kind, "linear", False)}

@@ -13,10 +13,10 @@ from fedsim.api import read
 from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build
 from fedsim.engine.run import auto_engine
-from fedsim.engine.run.auto_engine import choose, training_s
+from fedsim.engine.run.auto_engine import choose_engine, training_s
 from fedsim.engine.run.run import resume
 from fedsim.scenario import Auto, Ray
-from fedsim.study.batch import Planned
+from fedsim.study.batch import PlannedRun
 
 WORLD: dict[str, Any] = {
     "name": "processes",
@@ -49,7 +49,7 @@ def test_any_number_of_hosts_gives_the_serial_results_whole_and_resumed(name: st
 
 def choice(**changes: Any) -> tuple[str, str]:
     experiment = build(read(WORLD | {"engine": {"kind": "auto"}} | changes, {}))
-    engine, why = choose(experiment, experiment.scenario.engine)
+    engine, why = choose_engine(experiment, experiment.scenario.engine)
     return engine.kind, why
 
 
@@ -78,7 +78,11 @@ def test_gpus_are_ray_for_a_run_and_for_those_of_a_study(address: str | None) ->
     scenario = read(WORLD | {"engine": {"kind": "auto", "nodes": 2, "gpus_per_host": 0.5, "address": address}}, {})
     assert isinstance(scenario.engine, Auto)
     wanted = Ray(nodes=2, gpus_per_host=0.5, address=address or "local")
-    assert choose(build(scenario), scenario.engine)[0] == Planned.of("one", scenario).scenario.engine == wanted
+    assert (
+        choose_engine(build(scenario), scenario.engine)[0]
+        == PlannedRun.from_scenario("one", scenario).scenario.engine
+        == wanted
+    )
 
 
 def test_what_was_taken_is_in_the_summary(tmp_path: Path) -> None:

@@ -9,8 +9,8 @@ import pytest
 
 from fedsim.api import read
 from fedsim.cli import main
-from fedsim.study.profiling.flame import bars
-from fedsim.study.profiling.profile import MEANING, PHASES, Profile, profile
+from fedsim.study.profiling.flame import build_timeline_bars
+from fedsim.study.profiling.profile import MEANING, PHASES, Profile, profile_run
 
 SCENARIO: dict[str, Any] = {
     "name": "profiled",
@@ -33,29 +33,29 @@ def adds_up(found: Profile) -> None:
 
 
 def test_a_serial_profile_is_of_one_actor_whose_phases_add_up_to_the_round(tmp_path: Path) -> None:
-    found = profile(read(SCENARIO, {}), tmp_path / "run")
+    found = profile_run(read(SCENARIO, {}), tmp_path / "run")
     assert found.actors == ["this process"]
     assert [one.round for one in found.rounds] == [2, 3, 4, 5, 6]
     adds_up(found)
-    assert found.mean("this process", "train") > 0
-    assert found.mean("this process", "save") > 0
+    assert found.compute_mean_seconds("this process", "train") > 0
+    assert found.compute_mean_seconds("this process", "save") > 0
     assert found.typical.phases["this process"].keys() >= {"train", "reduce"}
 
 
 def test_the_driver_waits_while_the_hosts_work(two_hosts: dict[str, Any], tmp_path: Path) -> None:
-    found = profile(read(SCENARIO | {"engine": two_hosts}, {}), tmp_path / "run")
+    found = profile_run(read(SCENARIO | {"engine": two_hosts}, {}), tmp_path / "run")
     assert found.actors == ["driver", "host-0", "host-1"]
     adds_up(found)
-    assert found.mean("driver", "train") == 0
-    assert found.mean("driver", "idle") > 0
+    assert found.compute_mean_seconds("driver", "train") == 0
+    assert found.compute_mean_seconds("driver", "idle") > 0
     for host in ("host-0", "host-1"):
-        assert found.mean(host, "train") > 0
-        assert found.mean(host, "step") == 0
+        assert found.compute_mean_seconds(host, "train") > 0
+        assert found.compute_mean_seconds(host, "step") == 0
 
 
 def test_bars_follow_each_other_without_overlap_and_stay_inside_the_round(tmp_path: Path) -> None:
-    one = profile(read(SCENARIO, {}), tmp_path / "run").typical
-    for laid in bars(one).values():
+    one = profile_run(read(SCENARIO, {}), tmp_path / "run").typical
+    for laid in build_timeline_bars(one).values():
         ends = [at + length for _, at, length in laid]
         begins = [at for _, at, _ in laid]
         assert all(begin == pytest.approx(end) for begin, end in zip(begins[1:], ends[:-1], strict=True))

@@ -36,7 +36,7 @@ class Server:
     def __init__(self, experiment: Experiment, grid: NodeGrid) -> None:
         self.grid = grid
         self.strategy: RuleStrategy = experiment.strategy(experiment.environment())
-        self.strategy.begin(experiment.trainer.initial())
+        self.strategy.begin(experiment.trainer.create_initial_model())
 
     @property
     def params(self) -> bytes:

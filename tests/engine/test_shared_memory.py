@@ -15,13 +15,13 @@ import pytest
 import fedsim
 from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.backends.ray import transport
-from fedsim.backends.shared_memory import Reader, SharedArrayRef, SharedMemory
+from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader
 
 READ = """
 import sys
-from fedsim.backends.shared_memory import SharedArrayRef, Reader
+from fedsim.backends.shared_memory import SharedArrayRef, SharedMemoryReader
 posted = eval(sys.argv[1])
-sys.stdout.buffer.write(Reader().read(SharedArrayRef(*posted)).tobytes())
+sys.stdout.buffer.write(SharedMemoryReader().read(SharedArrayRef(*posted)).tobytes())
 """
 
 
@@ -41,7 +41,7 @@ def test_another_process_reads_what_was_written(shared: SharedMemory) -> None:
 
 
 def test_a_reader_follows_memory_that_grows_and_is_written_anew(shared: SharedMemory) -> None:
-    reader = Reader()
+    reader = SharedMemoryReader()
     (small,) = shared.write([np.arange(4.0)])
     assert reader.read(small).tolist() == [0, 1, 2, 3]
     (large,) = shared.write([np.arange(100_000.0)])
@@ -55,12 +55,12 @@ def test_a_reader_follows_memory_that_grows_and_is_written_anew(shared: SharedMe
 def test_what_is_read_cannot_be_changed(shared: SharedMemory) -> None:
     (posted,) = shared.write([np.arange(4.0)])
     with pytest.raises(ValueError, match="read-only"):
-        Reader().read(posted)[0] = 1.0
+        SharedMemoryReader().read(posted)[0] = 1.0
 
 
 def test_shared_memory_leaves_no_file_open_and_cannot_be_read_after_its_end() -> None:
     before = len(os.listdir("/proc/self/fd"))
-    made, reader = SharedMemory(), Reader()
+    made, reader = SharedMemory(), SharedMemoryReader()
     for size in (10, 10**5, 10**6):
         (posted,) = made.write([np.zeros(size)])
         assert len(reader.read(posted)) == size
@@ -68,7 +68,7 @@ def test_shared_memory_leaves_no_file_open_and_cannot_be_read_after_its_end() ->
     del reader
     assert len(os.listdir("/proc/self/fd")) == before
     with pytest.raises(OSError, match=r"No such file|Invalid|Bad"):
-        Reader().read(SharedArrayRef(posted.process, 10**6, 0, 8, 0, "<f8", (1,)))
+        SharedMemoryReader().read(SharedArrayRef(posted.process, 10**6, 0, 8, 0, "<f8", (1,)))
 
 
 @pytest.mark.ray
@@ -80,8 +80,8 @@ def test_a_model_in_shared_memory_gives_the_results_of_one_in_the_object_store_a
     strategy: str, hosts: int, cluster: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     posts: list[int] = []
-    post = transport.post
-    monkeypatch.setattr(transport, "post", lambda shared, large: (posts.append(1), post(shared, large)))
+    post = transport.write_large_records
+    monkeypatch.setattr(transport, "write_large_records", lambda shared, large: (posts.append(1), post(shared, large)))
     scenario = {
         "name": "sharing",
         "rounds": 5,
@@ -95,7 +95,7 @@ def test_a_model_in_shared_memory_gives_the_results_of_one_in_the_object_store_a
     engine = {"kind": "ray", "hosts": hosts, "address": cluster}
     found.add(fedsim.run(scenario | {"engine": engine}, out=tmp_path / "sharing").summary["params_sha256"])
     assert len(posts) == 5
-    monkeypatch.setattr(ray_hosts, "available", lambda: False)
+    monkeypatch.setattr(ray_hosts, "has_shared_memory", lambda: False)
     found.add(fedsim.run(scenario | {"engine": engine}, out=tmp_path / "store").summary["params_sha256"])
     assert len(posts) == 5
     assert len(found) == 1

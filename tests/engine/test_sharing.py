@@ -85,7 +85,7 @@ def shared(folder: Path, world: dict[str, Any], monkeypatch: pytest.MonkeyPatch,
     dealt, send_all = [], ProcessGrid.send_all
 
     def noted(grid: ProcessGrid, jobs: list[NodeJob]) -> None:
-        dealt.append([sorted(c for _, clients in job.clients() for c in clients.tolist()) for job in jobs])
+        dealt.append([sorted(c for _, clients in job.iterate_task_clients() for c in clients.tolist()) for job in jobs])
         if kill and len(dealt) == 1:
             os.kill(grid.hosts.places[1].process, signal.SIGKILL)
         send_all(grid, jobs)

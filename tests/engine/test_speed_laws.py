@@ -135,7 +135,7 @@ def test_what_a_round_puts_into_the_object_store_is_freed(
 ) -> None:
     import ray
 
-    monkeypatch.setattr(ray_hosts, "available", lambda: sharing)
+    monkeypatch.setattr(ray_hosts, "has_shared_memory", lambda: sharing)
 
     counts: list[int] = []
 

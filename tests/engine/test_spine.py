@@ -106,7 +106,7 @@ def test_fedavg_on_digits_equals_a_plain_pytorch_loop_over_the_same_batches(
 
     model = torch.nn.Linear(64, 10)
     names = list(experiment.trainer.layout.names)
-    start = experiment.trainer.layout.views(experiment.trainer.initial())
+    start = experiment.trainer.layout.views(experiment.trainer.create_initial_model())
     model.load_state_dict({name.rsplit(".", 1)[1]: torch.tensor(start[name]) for name in names})
     for round in range(1, 5):
         cohort = experiment.process.cohort(round)
@@ -117,7 +117,7 @@ def test_fedavg_on_digits_equals_a_plain_pytorch_loop_over_the_same_batches(
             drawn = batches.draw(experiment.scenario.client, 5, round, who, counts[who])
             model.load_state_dict(before)
             optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-            for step, size in enumerate(drawn.cuts.of(0)):
+            for step, size in enumerate(drawn.cuts.get_client_sizes(0)):
                 batch = experiment.data.rows(who, drawn.positions[:, step, :size])
                 optimizer.zero_grad()
                 loss = cross_entropy(model(torch.tensor(batch.x[0]).flatten(1)), torch.tensor(batch.y[0]))

@@ -13,15 +13,15 @@ from weakref import WeakSet
 import pytest
 
 import fedsim
-from fedsim.clients.kernels.stream import Results
+from fedsim.clients.kernels.stream import LaneResults
 from fedsim.clients.node import Node
 from fedsim.clients.training import Trainer
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.study.compare import compare
-from fedsim.study.lanes import Grouping, grouping, lane_key
+from fedsim.study.lanes import StreamAssignment, group_into_streams, lane_key
 from fedsim.study.sweep import sweep
-from fedsim.system.signals import Stopped, listener
+from fedsim.system.signals import Stopped, get_stop_signals
 from tests.study_workers import kill_study_workers
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_studies")]
@@ -90,7 +90,7 @@ def test_a_member_that_diverges_stops_or_has_another_rate_touches_no_other(tmp_p
 
 
 def test_a_client_that_raises_is_its_own_runs_matter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    lanes = Trainer.lanes
+    lanes = Trainer.train_lanes
 
     def spoiled(self: Trainer, params: Any, clients: Any, round: int, *rest: Any, **named: Any) -> Iterator[Any]:
         for result in lanes(self, params, clients, round, *rest, **named):
@@ -98,17 +98,17 @@ def test_a_client_that_raises_is_its_own_runs_matter(tmp_path: Path, monkeypatch
                 raise ValueError("the disk is empty")
             yield result
 
-    of = Results.of
+    of = LaneResults.iterate_lanes
 
-    def torn(self: Results, numbers: range) -> Iterator[Any]:
+    def torn(self: LaneResults, numbers: range) -> Iterator[Any]:
         for number, result in zip(numbers, of(self, numbers), strict=True):
             kernel: Any = self._lanes[number].kernel
             if kernel.seed == 1 and 4 in result.clients:  # out of the common stream; each client is tried alone then
                 raise ValueError("the disk is empty")
             yield result
 
-    monkeypatch.setattr(Trainer, "lanes", spoiled)
-    monkeypatch.setattr(Results, "of", torn)
+    monkeypatch.setattr(Trainer, "train_lanes", spoiled)
+    monkeypatch.setattr(LaneResults, "iterate_lanes", torn)
     participation = {"kind": "full"}
     world = WORLD | {"participation": participation, "compare": RULES[:2]}
     together = compare(from_dict(world), seeds=3, out=tmp_path / "together", parallel=1)
@@ -122,7 +122,7 @@ def test_a_client_that_raises_is_its_own_runs_matter(tmp_path: Path, monkeypatch
 def test_an_interrupted_stream_saves_all_and_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from fedsim.engine.round import rounds
 
-    record = rounds.Rounds.record
+    record = rounds.RoundLoop.record
     count = 0
 
     def recorded(self: Any, round: int, *rest: Any, **named: Any) -> None:
@@ -132,10 +132,10 @@ def test_an_interrupted_stream_saves_all_and_goes_on(tmp_path: Path, monkeypatch
         if count == 10:
             os.kill(os.getpid(), signal.SIGINT)
 
-    monkeypatch.setattr(rounds.Rounds, "record", recorded)
+    monkeypatch.setattr(rounds.RoundLoop, "record", recorded)
     scenario = from_dict(WORLD | {"compare": RULES[:2]})
     with pytest.raises(Stopped):
-        compare(scenario, seeds=2, out=tmp_path / "together", parallel=1, signals=listener())
+        compare(scenario, seeds=2, out=tmp_path / "together", parallel=1, signals=get_stop_signals())
     saved = hashes(tmp_path / "together")
     assert {one["status"] for one in saved.values()} == {"interrupted"}
     assert sorted(one["rounds"] for one in saved.values()) == [2, 2, 3, 3]
@@ -152,10 +152,10 @@ def test_runs_are_put_together_by_what_they_share() -> None:
         for lr in (0.1, 0.2)
     ]
     other = from_dict(WORLD | {"model": {"name": "linear"}})
-    assert grouping([*scenarios, other], 1).groups == ((4, 5, 6, 7, 0, 1, 2, 3), (8,))
-    assert grouping(scenarios, 2).groups == ((0, 1, 2, 3), (4, 5, 6, 7))
-    assert max(len(group) for group in grouping(scenarios, 1, most=3).groups) == 3
-    assert grouping(scenarios, 1, lanes=False) == Grouping(tuple((place,) for place in range(8)), 1)
+    assert group_into_streams([*scenarios, other], 1).groups == ((4, 5, 6, 7, 0, 1, 2, 3), (8,))
+    assert group_into_streams(scenarios, 2).groups == ((0, 1, 2, 3), (4, 5, 6, 7))
+    assert max(len(group) for group in group_into_streams(scenarios, 1, most=3).groups) == 3
+    assert group_into_streams(scenarios, 1, lanes=False) == StreamAssignment(tuple((place,) for place in range(8)), 1)
     assert lane_key(from_dict(WORLD | {"client": {"lane": 1}})) is None
 
 
@@ -170,12 +170,14 @@ def test_runs_are_put_together_by_what_they_share() -> None:
 )
 def test_every_process_has_its_part_of_the_work(kinds: tuple[int, ...], parallel: int, sizes: list[int]) -> None:
     scenarios = [from_dict(WORLD | {"client": {"local_steps": steps + 1}}) for steps in range(len(kinds))]
-    found = grouping([one for one, count in zip(scenarios, kinds, strict=True) for _ in range(count)], parallel)
+    found = group_into_streams(
+        [one for one, count in zip(scenarios, kinds, strict=True) for _ in range(count)], parallel
+    )
     assert (found.parallel, [len(group) for group in found.groups]) == (parallel, sizes)
 
 
 def test_runs_without_room_wait_until_those_before_are_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    living, counts, begin = WeakSet[Trainer](), list[int](), Node.begin
+    living, counts, begin = WeakSet[Trainer](), list[int](), Node.begin_task
 
     def counted(node: Node, task: Any) -> Any:
         living.add(node.trainer)
@@ -184,7 +186,7 @@ def test_runs_without_room_wait_until_those_before_are_gone(tmp_path: Path, monk
 
     scenario = from_dict(WORLD | {"compare": [{"name": "mifa"}], "model": {"name": "mlp", "hidden": [300]}})
     compare(scenario, seeds=5, out=tmp_path / "at once", parallel=1)
-    monkeypatch.setattr(Node, "begin", counted)
+    monkeypatch.setattr(Node, "begin_task", counted)
     monkeypatch.setattr("fedsim.study.lanes.MEMORY_BUDGET_BYTES", 12 << 20)  # a run holds some 8 MB
     gc.disable()
     try:

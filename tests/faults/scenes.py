@@ -89,7 +89,7 @@ def assert_resumes_as_undisturbed(folder: Path, strategy: str) -> None:
         return round == last_round
 
     serial = fedsim.run(scene(strategy, rounds=ENDLESS), out=folder.parent / "serial" / "run", callbacks=is_last)
-    with open_existing_run(folder, callbacks=Callbacks.of(is_last)) as session:
+    with open_existing_run(folder, callbacks=Callbacks.from_argument(is_last)) as session:
         resumed = Run.of(session, session.run())
     assert resumed.summary["rounds"] == last_round
     assert_as_undisturbed(resumed, serial)
@@ -114,7 +114,7 @@ def poisoned_host(deed: str) -> type[Host]:
         def __init__(self, *arguments: Any) -> None:
             super().__init__(*arguments)
             trainer: Trainer = self.trainer
-            lanes = trainer.lanes
+            lanes = trainer.train_lanes
 
             def spoiled(params: Any, clients: Any, round: int, *rest: Any, **named: Any) -> Any:
                 if round == bad_round and bad in clients:
@@ -127,7 +127,7 @@ def poisoned_host(deed: str) -> type[Host]:
                             continue
                 return lanes(params, clients, round, *rest, **named)
 
-            trainer.lanes = spoiled  # type: ignore[method-assign]
+            trainer.train_lanes = spoiled  # type: ignore[method-assign]
             trainer.cutter = None  # Turn off streamed training, so that all lanes go through `lanes`.
 
     return PoisonedHost

@@ -19,19 +19,19 @@ import pytest
 
 from fedsim.analysis.outcome import RunResult
 from fedsim.backends.hosted_grid import HostedGrid
-from fedsim.backends.processes.hosts import Hosts
+from fedsim.backends.processes.hosts import ProcessHosts
 from fedsim.engine.checkpoint.local import FOLDER, list_checkpoints
 from fedsim.engine.round import suspension
-from fedsim.engine.round.server_loop import Loop
+from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.round.suspension import Suspendable
 from fedsim.engine.run import session
 from fedsim.engine.run.run import execute, open_new_run, resume
-from fedsim.engine.run.session import Session
+from fedsim.engine.run.session import RunSession
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
-from fedsim.study.batch import Batch
+from fedsim.study.batch import SequentialRunner
 from fedsim.study.lanes import batched_runs, run_together
-from fedsim.system.signals import Stopped, listener
+from fedsim.system.signals import Stopped, get_stop_signals
 
 pytestmark = pytest.mark.faults
 
@@ -72,17 +72,20 @@ class Moment:
 def test_a_signal_between_a_run_and_its_driver_costs_no_round(
     drive: Callable[[Plays], object], file: str, runs: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ready, scenario = Session._check_folder, from_dict(SCENARIO)
+    ready, scenario = RunSession._check_folder, from_dict(SCENARIO)
 
-    def watched(self: Session, round: int) -> None:
+    def watched(self: RunSession, round: int) -> None:
         if self.folder.path.name == str(runs - 1):  # the last one: all others have a round behind them, too
             sys.setprofile(moment if round in (2, 3) else None)
         ready(self, round)
 
-    monkeypatch.setattr(Session, "_check_folder", watched)
+    monkeypatch.setattr(RunSession, "_check_folder", watched)
     for number in count(1):
         moment, folders = Moment(file, number), [tmp_path / str(number) / str(run) for run in range(runs)]
-        plays = {run: Batch(listener()).play(scenario, folder) for run, folder in enumerate(folders)}
+        plays = {
+            run: SequentialRunner(get_stop_signals()).run_suspendable(scenario, folder)
+            for run, folder in enumerate(folders)
+        }
         try:
             drive(plays)
         except Stopped:
@@ -100,7 +103,7 @@ def test_a_signal_between_a_run_and_its_driver_costs_no_round(
 
 @pytest.mark.parametrize(
     ("engine", "owner", "name"),
-    [("serial", session, "peak_rss_bytes"), ("processes", Hosts, "close"), ("serial", session, "write_summary")],
+    [("serial", session, "peak_rss_bytes"), ("processes", ProcessHosts, "close"), ("serial", session, "write_summary")],
 )
 def test_a_signal_behind_the_last_round_lets_the_run_complete(
     engine: str, owner: object, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -123,7 +126,7 @@ def test_a_signal_behind_the_last_round_lets_the_run_complete(
 def test_a_signal_before_a_loop_stands_anywhere_is_reported_as_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Loop, "initial_progress", lambda _: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr(ServerLoop, "initial_progress", lambda _: signal.raise_signal(signal.SIGINT))
     with pytest.raises(Stopped, match="interrupted before the first round was done"):
         execute(from_dict(SCENARIO), out=tmp_path / "cut")
     assert read_summary(tmp_path / "cut")["status"] == "interrupted"
@@ -146,12 +149,17 @@ def signalling(real: Callable[..., Any], due: Callable[[], object]) -> Callable[
 @pytest.mark.parametrize(
     ("strategy", "phase", "owner", "name"),
     [
-        ("mifa", "choose", Hosts, "_end"),
-        ("mifa", "choose", Hosts, "_fork"),
-        ("mifa", "choose", Hosts, "replace"),
+        ("mifa", "choose", ProcessHosts, "_end"),
+        ("mifa", "choose", ProcessHosts, "_fork"),
+        ("mifa", "choose", ProcessHosts, "replace"),
         ("mifa", "choose", HostedGrid, "replace_lost"),
-        ("gossip", "choose", Hosts, "replace"),
-        ("gossip", "step", Hosts, "_diagnose_loss"),  # the signal is held back, and then takes the place of the loss
+        ("gossip", "choose", ProcessHosts, "replace"),
+        (
+            "gossip",
+            "step",
+            ProcessHosts,
+            "_diagnose_loss",
+        ),  # the signal is held back, and then takes the place of the loss
     ],
 )
 @pytest.mark.usefixtures("quick_hosts")
@@ -197,14 +205,14 @@ def test_a_signal_inside_a_finaliser_stops_the_run_all_the_same(tmp_path: Path) 
 
 
 def test_another_thread_neither_holds_a_signal_back_nor_gets_it() -> None:
-    inside, signals = Barrier(2), listener()
+    inside, signals = Barrier(2), get_stop_signals()
 
     def work() -> None:
-        with signals.shielded():
+        with signals.deferring():
             inside.wait()
             inside.wait()
 
-    with ThreadPoolExecutor(1) as pool, signals.caught():
+    with ThreadPoolExecutor(1) as pool, signals.handling():
         working = pool.submit(work)
         inside.wait()
         try:

@@ -190,9 +190,9 @@ def test_what_an_interrupted_write_left_at_a_url_is_none_of_those_to_keep(tmp_pa
     save(6)
     with pytest.raises(Cut):
         save(7, cut)
-    assert place.names() == ["round-00000003", "round-00000006", "round-00000007"]
+    assert place.list_names() == ["round-00000003", "round-00000006", "round-00000007"]
     save(9)
-    assert place.names() == ["round-00000006", "round-00000009"]
+    assert place.list_names() == ["round-00000006", "round-00000009"]
 
 
 def test_a_damaged_checkpoint_at_a_url_is_passed_over(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.cli import main
 from fedsim.clients.kernels import LaneResult
-from fedsim.clients.kernels.stream import Cutter
+from fedsim.clients.kernels.stream import LaneSplitter
 from fedsim.clients.training import Trainer
 from fedsim.core import ClientError, FedsimError, NonFiniteError
 from fedsim.engine.experiment import build
@@ -90,14 +90,16 @@ def misbehave(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[LaneResult
     """Have the bad client do something in the bad round."""
 
     def install(deed: Callable[[LaneResult], LaneResult]) -> None:
-        lanes = Trainer.lanes
+        lanes = Trainer.train_lanes
 
         def spoiled(self: Trainer, params: Any, clients: Any, round: int, *rest: Any) -> Iterator[LaneResult]:
             for result in lanes(self, params, clients, round, *rest):
                 yield deed(result) if round == ROUND and BAD in result.clients else result
 
-        monkeypatch.setattr(Trainer, "lanes", spoiled)
-        monkeypatch.setattr(Cutter, "cut", lambda *_: [])  # no common stream: lanes come from there alone
+        monkeypatch.setattr(Trainer, "train_lanes", spoiled)
+        monkeypatch.setattr(
+            LaneSplitter, "split_into_lanes", lambda *_: []
+        )  # no common stream: lanes come from there alone
 
     return install
 

@@ -19,8 +19,8 @@ from fedsim.backends.hosted_grid import NodeJob
 from fedsim.backends.ray import grid as ray_grid
 from fedsim.backends.ray import hosts as ray_hosts
 from fedsim.backends.ray.grid import RayGrid
-from fedsim.backends.ray.hosts import Hosts
-from fedsim.backends.ray.session import RaySession, session
+from fedsim.backends.ray.hosts import RayHosts
+from fedsim.backends.ray.session import RaySession, open_ray_session
 from fedsim.core import CapacityError, ClientError
 from fedsim.engine.run.run import execute
 from fedsim.store.database import Store
@@ -51,7 +51,7 @@ MANY_FAULTS = KILL_AND_FREEZE | {("send", 6): ([0, 1], signal.SIGKILL), ("checkp
 @pytest.fixture(scope="module")
 def ray() -> Iterator[RaySession]:
     """A session of Ray with places for two hosts."""
-    with session("local", 2) as opened:
+    with open_ray_session("local", 2) as opened:
         yield opened
 
 
@@ -61,14 +61,14 @@ class Killer:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, plan: dict[tuple[str, int], tuple[Sequence[int], int]]) -> None:
         self.plan = dict(plan)
         self.places: dict[int, int] = {}
-        ready = Hosts._await_ready
+        ready = RayHosts._await_ready
 
-        def noted(hosts: Hosts, host: int) -> str:
+        def noted(hosts: RayHosts, host: int) -> str:
             training = ready(hosts, host)
             self.places[host] = hosts._places[host][0]
             return training
 
-        monkeypatch.setattr(Hosts, "_await_ready", noted)
+        monkeypatch.setattr(RayHosts, "_await_ready", noted)
 
     def at(self, point: str, round: int) -> None:
         """Strike when the time has come."""
@@ -114,7 +114,7 @@ def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_resul
             process, _ = grid.hosts._places[job.host]
             killed.append(process)
             os.kill(process, signal.SIGKILL)
-            grid.hosts.reader.forget(process)
+            grid.hosts.reader.unmap_segment(process)
             while Path(f"/proc/{process}/fd/0").exists():
                 time.sleep(0.01)
         return whole(grid, job, answer)

@@ -12,10 +12,10 @@ import pytest
 from fedsim.api import read
 from fedsim.backends.grid import HostLostError
 from fedsim.backends.serial import SerialGrid
-from fedsim.engine.round.server_loop import Loop
+from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.run.run import execute, resume
 from fedsim.strategies.stock import Stock
-from fedsim.system.signals import Signals, Stopped
+from fedsim.system.signals import Stopped, StopSignals
 
 pytestmark = pytest.mark.faults
 
@@ -93,9 +93,9 @@ def test_a_host_that_is_lost_after_the_last_round_costs_no_model(
 def test_an_evaluation_that_was_waited_for_in_vain_is_not_lost() -> None:
     under_way, told = Mock(), Mock()
     under_way.result.side_effect = [Stopped(signal.SIGINT), ({"test_loss": 1.0}, 0.1)]
-    loop = Mock(_evaluations=[(4, under_way)], report_evaluation=told, signals=Signals())
+    loop = Mock(_evaluations=[(4, under_way)], report_evaluation=told, signals=StopSignals())
     with pytest.raises(Stopped):
-        Loop.report_evaluations(loop, wait=True)
-    Loop.report_evaluations(loop, wait=True)
+        ServerLoop.report_evaluations(loop, wait=True)
+    ServerLoop.report_evaluations(loop, wait=True)
     told.assert_called_once_with(4, {"test_loss": 1.0}, 0.1)
     assert not loop._evaluations

@@ -21,11 +21,11 @@ from fedsim.api import read
 from fedsim.backends import hosted_grid
 from fedsim.backends.processes import hosts as process_hosts
 from fedsim.backends.processes.grid import ProcessGrid
-from fedsim.backends.processes.hosts import Hosts
+from fedsim.backends.processes.hosts import ProcessHosts
 from fedsim.backends.processes.worker import Worker
 from fedsim.core import CapacityError, ClientError
 from fedsim.engine.run.run import execute
-from fedsim.metrics.peak_rss import family
+from fedsim.metrics.peak_rss import list_process_tree
 from fedsim.system.portable import command_of
 from tests.faults.scenes import (
     BAD,
@@ -52,13 +52,13 @@ class Killer:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, plan: dict[tuple[str, int], tuple[Sequence[int], int]]) -> None:
         self.plan = dict(plan)
         self.places: dict[int, int] = {}
-        ready = Hosts._await_ready
+        ready = ProcessHosts._await_ready
 
-        def noted(hosts: Hosts, host: int) -> str:
+        def noted(hosts: ProcessHosts, host: int) -> str:
             self.places |= {host: hosts.places[host].process, -1: hosts._zygote._process.pid}
             return ready(hosts, host)
 
-        monkeypatch.setattr(Hosts, "_await_ready", noted)
+        monkeypatch.setattr(ProcessHosts, "_await_ready", noted)
 
     def at(self, point: str, round: int) -> None:
         """Strike when the time has come."""
@@ -129,18 +129,18 @@ def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_resul
     # its sums are large, and stay with the host until they are read
     model = {"model": {"name": "mlp", "hidden": [512]}}
     killed: list[int] = []
-    opened = Hosts._unpack_answer
+    opened = ProcessHosts._unpack_answer
 
-    def unread(hosts: Hosts, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
+    def unread(hosts: ProcessHosts, answer: tuple[bool, Any], host: int, *, copy: bool) -> Any:
         if not copy and not killed:  # the answer to a round's messages
             killed.append(hosts.places[host].process)
             os.kill(killed[0], signal.SIGKILL)
-            hosts.reader.forget(killed[0])
+            hosts.reader.unmap_segment(killed[0])
             while Path(f"/proc/{killed[0]}/fd/0").exists():
                 time.sleep(0.01)
         return opened(hosts, answer, host, copy=copy)
 
-    monkeypatch.setattr(Hosts, "_unpack_answer", unread)
+    monkeypatch.setattr(ProcessHosts, "_unpack_answer", unread)
     alone = fedsim.run(scene(strategy, **model), out=tmp_path / "alone")
     run = execute(read(scene(strategy, **model, engine=TWO), {}), out=tmp_path / "a" / "run")
     assert killed
@@ -239,7 +239,7 @@ def test_whatever_ends_the_driver_no_process_stays_and_a_resume_ends_the_run(
         while not rows.exists() or len(rows.read_text().splitlines()) < 6:
             assert driver.poll() is None
             time.sleep(0.02)
-        all_of_it = family(driver.pid)
+        all_of_it = list_process_tree(driver.pid)
         assert len(all_of_it) == 4  # driver, parent, two hosts
         driver.send_signal(signum)
         assert driver.wait() != 0

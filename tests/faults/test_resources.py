@@ -9,8 +9,8 @@ import pytest
 import ray as rays
 
 from fedsim.api import read
-from fedsim.backends.ray.hosts import Hosts
-from fedsim.backends.ray.session import session
+from fedsim.backends.ray.hosts import RayHosts
+from fedsim.backends.ray.session import open_ray_session
 from fedsim.engine.run.run import execute
 from tests.faults.scenes import scene
 
@@ -45,14 +45,14 @@ def test_five_hundred_rounds_need_no_more_memory_than_two_hundred(
     strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     places: dict[int, int] = {}
-    ready = Hosts._await_ready
+    ready = RayHosts._await_ready
 
-    def noted(hosts: Hosts, host: int) -> str:
+    def noted(hosts: RayHosts, host: int) -> str:
         training = ready(hosts, host)
         places[host] = hosts._places[host][0]
         return training
 
-    monkeypatch.setattr(Hosts, "_await_ready", noted)
+    monkeypatch.setattr(RayHosts, "_await_ready", noted)
     samples: dict[str, list[int]] = {"driver": [], "host-0": [], "host-1": [], "store": []}
 
     def at(point: str, round: int) -> None:
@@ -71,7 +71,7 @@ def test_five_hundred_rounds_need_no_more_memory_than_two_hundred(
         checkpoint={"every": 50},
         engine={"kind": "ray", "hosts": 2},
     )
-    with session("local", 2) as ray:
+    with open_ray_session("local", 2) as ray:
         run = execute(read(scenario, {}), out=tmp_path / "run", ray=ray, at=at)
     assert run.summary["rounds"] == 500
     for name, values in samples.items():

@@ -13,7 +13,7 @@ from fedsim.api import read
 from fedsim.backends import heartbeat, hosted_grid
 from fedsim.backends.processes.grid import ProcessGrid
 from fedsim.backends.processes.worker import Worker
-from fedsim.backends.ray.session import session
+from fedsim.backends.ray.session import open_ray_session
 from fedsim.engine.run.run import execute
 from tests.faults.scenes import scene
 
@@ -58,6 +58,6 @@ def test_a_local_ray_session_does_not_wait_for_its_agents(tmp_path, monkeypatch)
 
     (tmp_path / "sitecustomize.py").write_text(HELD_AGENTS)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    with session("local", 1):
+    with open_ray_session("local", 1):
         assert ray.get(ray.remote(lambda: 7).remote()) == 7
         assert until(lambda: len(list(tmp_path.glob("held-*"))) == 2)

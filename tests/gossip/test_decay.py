@@ -8,16 +8,16 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from fedsim.clients.gossip.merge import Row, Tensors, merge, moments
+from fedsim.clients.gossip.merge import MergeInputs, TensorSlices, compute_moments, merge
 from fedsim.core import Layout, World
 from fedsim.graphs import topology as kinds
 from fedsim.graphs.graph import Graph, Topology
-from fedsim.strategies.peers.mixing import Rows, rows
+from fedsim.strategies.peers.mixing import MixingRows, build_mixing_rows
 
 pytestmark = pytest.mark.slow
 
 SIZE = 4000
-TENSORS = Tensors.of(Layout(("w",), ((SIZE // 10, 10),)), "weights")
+TENSORS = TensorSlices.from_layout(Layout(("w",), ((SIZE // 10, 10),)), "weights")
 SAMPLING = np.sqrt(2 / SIZE)
 GRAPHS: dict[str, tuple[Topology, int]] = {
     "ring": (kinds.Ring(), 12),
@@ -40,19 +40,19 @@ few_graphs = pytest.mark.parametrize(
 Models = npt.NDArray[np.float32]
 
 
-def mixing(graph: Graph, **options: Any) -> Rows:
+def mixing(graph: Graph, **options: Any) -> MixingRows:
     sent = np.ones_like(graph.senders)
-    return rows(graph.receivers, graph.senders, sent, graph.out_degrees[graph.senders], 1, **options)
+    return build_mixing_rows(graph.receivers, graph.senders, sent, graph.out_degrees[graph.senders], 1, **options)
 
 
-def merged(models: Models, mixed: Rows, *, correct: bool) -> Models:
-    found = moments(models, TENSORS)
+def merged(models: Models, mixed: MixingRows, *, correct: bool) -> Models:
+    found = compute_moments(models, TENSORS)
     made = []
     for k in range(len(mixed.clients)):
         entries = slice(mixed.starts[k], mixed.starts[k + 1])
         who = mixed.senders[entries]
         share, aim = mixed.weights[entries], mixed.targets[entries]
-        made.append(Row(list(models[who]), found.means[who], found.variances[who], share, aim))
+        made.append(MergeInputs(list(models[who]), found.means[who], found.variances[who], share, aim))
     out = np.empty_like(models)
     merge(made, out, TENSORS, correct=correct)
     return out

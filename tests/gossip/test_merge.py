@@ -10,31 +10,33 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedsim.clients.gossip.merge import Merged, Row, Tensors, merge, moments
+from fedsim.clients.gossip.merge import MergeInputs, MergeStatistics, TensorSlices, compute_moments, merge
 from fedsim.core import Layout
 
 Array = npt.NDArray[np.float32]
 LAYOUT = Layout(("one", "two", "bias"), ((4, 5), (3, 4), (4,)))
-ALL, WEIGHTS = Tensors.of(LAYOUT, "all"), Tensors.of(LAYOUT, "weights")
+ALL, WEIGHTS = TensorSlices.from_layout(LAYOUT, "all"), TensorSlices.from_layout(LAYOUT, "weights")
 
 
-def flat(size: int) -> Tensors:
-    return Tensors.of(Layout(("w",), ((size,),)), "all")
+def flat(size: int) -> TensorSlices:
+    return TensorSlices.from_layout(Layout(("w",), ((size,),)), "all")
 
 
 def merged(
     models: Sequence[Sequence[float]] | Array,
     weights: Sequence[float] | None = None,
     *,
-    tensors: Tensors | None = None,
+    tensors: TensorSlices | None = None,
     targets: Sequence[float] | None = None,
     correct: bool = True,
-) -> tuple[Array, Merged]:
+) -> tuple[Array, MergeStatistics]:
     given = np.asarray(models, np.float32)
     shares = np.full(len(given), 1 / len(given)) if weights is None else np.asarray(weights, np.float64)
     parts = tensors or flat(given.shape[1])
-    found = moments(given, parts)
-    row = Row(list(given), found.means, found.variances, shares, shares if targets is None else np.asarray(targets))
+    found = compute_moments(given, parts)
+    row = MergeInputs(
+        list(given), found.means, found.variances, shares, shares if targets is None else np.asarray(targets)
+    )
     out = np.empty((1, given.shape[1]), np.float32)
     return out[0], merge([row], out, parts, correct=correct)
 
@@ -107,7 +109,7 @@ def test_a_zero_target_from_others_keeps_the_average() -> None:
 
 def test_a_flat_tensor_with_a_large_mean_is_measured_exactly() -> None:
     one = np.float32(1000.0) + np.arange(64, dtype=np.float32) / 1024
-    found = moments(one[None], flat(64))
+    found = compute_moments(one[None], flat(64))
     assert found.variances[0, 0] == pytest.approx(one.astype(np.float64).var(), rel=1e-9)
 
 
@@ -144,7 +146,7 @@ def test_scaling_all_models_by_a_power_of_two_scales_the_result_exactly(
 @given(models_of, st.sampled_from([-4.0, 1.0, 16.0]))
 @settings(max_examples=60, deadline=None)
 def test_shifting_one_tensor_shifts_its_result_and_no_other(models: list[list[float]], shift: float) -> None:
-    tensors = Tensors.of(Layout(("a", "b"), ((2, 3), (3, 2))), "all")
+    tensors = TensorSlices.from_layout(Layout(("a", "b"), ((2, 3), (3, 2))), "all")
     plain = np.round(np.asarray(models, np.float64) * 64).astype(np.float32) / 64
     moved = plain.copy()
     moved[:, :6] += np.float32(shift)
@@ -188,19 +190,19 @@ def test_the_factor_follows_the_closed_form_of_correlated_models() -> None:
 @pytest.mark.parametrize("size", [3, 5000, 70_000])
 def test_a_row_has_identical_results_alone_and_in_company(size: int) -> None:
     rng = np.random.default_rng(4)
-    tensors = Tensors.of(Layout(("a", "b"), ((1, size), (size, 1))), "all")
+    tensors = TensorSlices.from_layout(Layout(("a", "b"), ((1, size), (size, 1))), "all")
     models = rng.normal(size=(12, 2 * size)).astype(np.float32)
-    found = moments(models, tensors)
+    found = compute_moments(models, tensors)
     rows = []
     for k in range(12):
         who = np.array([k, (k + 1) % 12, (k + 5) % 12])
         share = np.array([0.5, 0.2, 0.3])
-        rows.append(Row(list(models[who]), found.means[who], found.variances[who], share, share))
+        rows.append(MergeInputs(list(models[who]), found.means[who], found.variances[who], share, share))
     together = np.empty_like(models)
     merge(rows, together, tensors, correct=True)
     for k in range(12):
         alone = np.empty((1, 2 * size), np.float32)
         merge(rows[k : k + 1], alone, tensors, correct=True)
         assert alone[0].tobytes() == together[k].tobytes()
-        single = moments(models[k : k + 1], tensors)
+        single = compute_moments(models[k : k + 1], tensors)
         assert single.variances.tobytes() == found.variances[k : k + 1].tobytes()

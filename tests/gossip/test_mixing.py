@@ -16,8 +16,8 @@ from fedsim.graphs import topology as kinds
 from fedsim.graphs.graph import Graph, Topology, from_networkx
 from fedsim.scenario import expand
 from fedsim.strategies.gossip import Gossip
-from fedsim.strategies.peers.mixing import Rows, rows, spectral_gap
-from fedsim.study.strategies import label
+from fedsim.strategies.peers.mixing import MixingRows, build_mixing_rows, spectral_gap
+from fedsim.study.strategies import build_label
 
 UNDIRECTED: dict[str, tuple[Topology, int]] = {
     "ring": (kinds.Ring(), 9),
@@ -38,13 +38,13 @@ UNDIRECTED: dict[str, tuple[Topology, int]] = {
 each_graph = pytest.mark.parametrize(("topology", "count"), UNDIRECTED.values(), ids=UNDIRECTED.keys())
 
 
-def mixing(graph: Graph, **options: Any) -> Rows:
+def mixing(graph: Graph, **options: Any) -> MixingRows:
     sent = np.ones_like(graph.senders)
-    return rows(graph.receivers, graph.senders, sent, graph.out_degrees[graph.senders], 1, **options)
+    return build_mixing_rows(graph.receivers, graph.senders, sent, graph.out_degrees[graph.senders], 1, **options)
 
 
 def matrix(graph: Graph, **options: Any) -> np.ndarray[Any, Any]:
-    return mixing(graph, **options).matrix(graph.num_clients)
+    return mixing(graph, **options).to_dense(graph.num_clients)
 
 
 def test_every_kind_of_graph_is_tested_and_has_one_word() -> None:
@@ -71,7 +71,7 @@ def test_metropolis_is_doubly_stochastic_also_where_clients_and_edges_are_missin
     present = np.flatnonzero(np.arange(count) % 4 != 1)
     for round in range(1, 4):
         _, exchange = rule.exchange(rule.start(world), world, round, present, present)
-        mixed = exchange.rows.matrix(count)
+        mixed = exchange.rows.to_dense(count)
         np.testing.assert_allclose(mixed.sum(axis=0), 1.0, rtol=0, atol=1e-14)
         np.testing.assert_allclose(mixed.sum(axis=1), 1.0, rtol=0, atol=1e-14)
         absent = np.setdiff1d(np.arange(count), present)
@@ -142,7 +142,7 @@ GAPS: dict[str, Graph] = {
 @pytest.mark.parametrize("graph", GAPS.values(), ids=GAPS.keys())
 def test_spectral_gaps_equal_those_of_the_eigenvalues(graph: Graph) -> None:
     mixed = mixing(graph)
-    eigenvalues = np.sort(np.abs(np.linalg.eigvalsh(mixed.matrix(graph.num_clients))))
+    eigenvalues = np.sort(np.abs(np.linalg.eigvalsh(mixed.to_dense(graph.num_clients))))
     assert spectral_gap([mixed], graph.num_clients) == pytest.approx(1 - eigenvalues[-2], abs=1e-12)
     assert spectral_gap([mixed] * 4, graph.num_clients) == pytest.approx(1 - eigenvalues[-2], abs=1e-7)
 
@@ -156,7 +156,7 @@ def test_known_gaps_in_closed_form() -> None:
 def test_the_gap_of_many_clients_comes_from_power_iteration() -> None:
     graph = kinds.Regular(degree=8).graph(World(1, 400), 1)
     mixed = mixing(graph)
-    exact = 1 - np.sort(np.abs(np.linalg.eigvalsh(mixed.matrix(400))))[-2]
+    exact = 1 - np.sort(np.abs(np.linalg.eigvalsh(mixed.to_dense(400))))[-2]
     assert spectral_gap([mixed], 400) == pytest.approx(exact, rel=0.02)
 
 
@@ -222,7 +222,7 @@ def test_what_is_written_wins_over_a_preset_also_where_it_is_the_default() -> No
 
 
 def test_a_label_tells_what_is_written_beside_a_preset() -> None:
-    assert label(Gossip(preset="corrected", correction="none")) == "gossip:preset=corrected:correction=none"
+    assert build_label(Gossip(preset="corrected", correction="none")) == "gossip:preset=corrected:correction=none"
 
 
 def test_the_shipped_sweep_over_topologies_has_rows_with_and_without_correction() -> None:

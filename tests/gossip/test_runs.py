@@ -120,10 +120,10 @@ def test_models_start_independent_or_from_the_same_draw(tmp_path: Path) -> None:
     still = {**DIGITS, "client": {"lr": 0}, "rounds": 1}
     apart = fedsim.run(gossip(still, self_weight=1.0), out=tmp_path / "independent")
     experiment = build(read(still, {}))
-    assert nodes(apart)[3].tobytes() == experiment.trainer.initial(3).tobytes()
+    assert nodes(apart)[3].tobytes() == experiment.trainer.create_initial_model(3).tobytes()
     assert len({row.tobytes() for row in nodes(apart)}) == 12
     same = fedsim.run(gossip(still, initialisation="common"), out=tmp_path / "common")
-    assert {row.tobytes() for row in nodes(same)} == {experiment.trainer.initial().tobytes()}
+    assert {row.tobytes() for row in nodes(same)} == {experiment.trainer.create_initial_model().tobytes()}
     assert series(same, "consensus_distance") == [0.0, 0.0]
 
 
@@ -152,7 +152,9 @@ def test_variances_are_reported_per_layer_and_biases_have_none(tmp_path: Path) -
     tagged = {name.split(".", 1)[1] for name in told if name.startswith("variance_merged.")}
     assert tagged == {name for name, shape in zip(layout.names, layout.shapes, strict=True) if len(shape) == 2}
     first = layout.names[0]
-    starts = np.stack([layout.views(experiment.trainer.initial(k))[first].astype(np.float64) for k in range(12)])
+    starts = np.stack(
+        [layout.views(experiment.trainer.create_initial_model(k))[first].astype(np.float64) for k in range(12)]
+    )
     ends = layout.views(nodes(run))[first].astype(np.float64)
     before = np.mean([start.var() for start in starts])
     assert series(run, f"variance_before.{first}") == [pytest.approx(before)]

@@ -9,8 +9,8 @@ from fedsim.clients import device, formats
 from fedsim.clients.device import ArrayDevice, DeviceArray
 from fedsim.clients.gpu import total_bytes
 from fedsim.clients.memory import Memory
-from fedsim.clients.sketch import EXACT, Sketch
-from fedsim.privacy.clipping import shorten
+from fedsim.clients.sketch import EXACT, RandomProjection
+from fedsim.privacy.clipping import clip_rows
 from tests.gpu import simulated_cuda
 
 ROWS = np.random.default_rng(0).standard_normal((4, 50)).astype(np.float32)
@@ -28,7 +28,7 @@ def assigned(rows):
 
 def clipped(rows):
     rows[1], rows[2, 0], rows[3] = 0.0, np.inf, ROWS[3] / 100
-    shorten(rows, 1.0)
+    clip_rows(rows, 1.0)
     return rows
 
 
@@ -76,7 +76,7 @@ def test_other_functions_run_on_the_cpu_and_no_write_is_lost():
 
 @pytest.mark.parametrize("dtype", ["bfloat16", "int8"])
 def test_number_formats_have_the_results_of_the_cpu(dtype):
-    number_format, clients = formats.Format(dtype, 50, 3, "delta"), np.array([0, 5, 6, 900])
+    number_format, clients = formats.StorageFormat(dtype, 50, 3, "delta"), np.array([0, 5, 6, 900])
     rows = ROWS * np.array([[1], [0], [1e-20], [1e20]], np.float32)
     stored = number_format.encode(ArrayDevice("cuda").put(rows), clients, 2)
     expected = number_format.encode(rows, clients, 2)
@@ -86,17 +86,17 @@ def test_number_formats_have_the_results_of_the_cpu(dtype):
 
 
 def test_the_sketch_equals_that_of_the_cpu():
-    gpu, sketch = ArrayDevice("cuda"), Sketch(1, EXACT + 1)
+    gpu, sketch = ArrayDevice("cuda"), RandomProjection(1, EXACT + 1)
     rows = np.random.default_rng(1).standard_normal((2, EXACT + 1)).astype(np.float32)
-    np.testing.assert_allclose(sketch.on(gpu).apply(gpu.put(rows)), sketch.apply(rows), atol=1e-12)
+    np.testing.assert_allclose(sketch.to_device(gpu).apply(gpu.put(rows)), sketch.apply(rows), atol=1e-12)
 
 
 def test_a_cached_upload_follows_the_values_and_not_the_object():
     gpu, values = ArrayDevice("cuda"), np.zeros(3, np.float32)
-    first = gpu.cached("model", values)
-    assert gpu.cached("model", values.copy()) is first
+    first = gpu.put_cached("model", values)
+    assert gpu.put_cached("model", values.copy()) is first
     values[1] = -0.0
-    assert np.signbit(np.asarray(gpu.cached("model", values))).tolist() == [False, True, False]
+    assert np.signbit(np.asarray(gpu.put_cached("model", values))).tolist() == [False, True, False]
     assert not np.signbit(np.asarray(first)).any()
 
 

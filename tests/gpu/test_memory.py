@@ -24,7 +24,7 @@ def trainer_and_start(source):
     from fedsim.backends.host_factory import create_host
 
     experiment = build(from_dict(source))
-    return create_host(experiment.host_plan(), experiment.data, [0]).trainer, experiment.trainer.initial()
+    return create_host(experiment.host_plan(), experiment.data, [0]).trainer, experiment.trainer.create_initial_model()
 
 
 @pytest.fixture(autouse=True)
@@ -39,7 +39,7 @@ def test_a_lane_synchronizes_at_most_twice():
     client = {"local_steps": 20, "batch_size": 256, "augment": ["crop", "flip"]}
     trainer, start = trainer_and_start(scenario(client, data=IMAGES, **EVERYBODY))
     simulated_cuda.reset()
-    (lane,) = trainer.lanes(start, np.arange(3), 1)
+    (lane,) = trainer.train_lanes(start, np.arange(3), 1)
     assert lane.steps.tolist() == [20] * 3
     assert simulated_cuda.counts()["waits"] <= 2
 
@@ -63,7 +63,7 @@ def test_an_automatic_lane_stays_within_lane_bytes(client, model, data, lane_byt
     gc.collect()
     simulated_cuda.reset()
     before = simulated_cuda.counts()["live"] + start.nbytes  # the global model is there once for all lanes
-    list(trainer.lanes(start, np.arange(trainer.plan.lane), 1))
+    list(trainer.train_lanes(start, np.arange(trainer.plan.lane), 1))
     used = simulated_cuda.counts()["peak"] - before
     assert lane_bytes / 3 < used <= lane_bytes
 

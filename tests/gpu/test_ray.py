@@ -59,6 +59,6 @@ def test_auto_finds_the_gpus_of_a_cluster(cluster):
 
 
 def test_hosts_that_cannot_fit_are_rejected_before_ray_starts(monkeypatch):
-    monkeypatch.setattr("fedsim.backends.ray.session.session", lambda *_: pytest.fail("Ray was started"))
+    monkeypatch.setattr("fedsim.backends.ray.session.open_ray_session", lambda *_: pytest.fail("Ray was started"))
     with pytest.raises(CapacityError, match=r"engine\.gpus_per_host"):
         run(scenario(engine=RAY | {"hosts": 2, "gpus_per_host": torch.cuda.device_count()}))

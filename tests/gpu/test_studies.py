@@ -9,8 +9,8 @@ import pytest
 import fedsim
 from fedsim.scenario import from_dict
 from fedsim.study import workers
-from fedsim.study.batch import Planned
-from fedsim.study.lanes import grouping
+from fedsim.study.batch import PlannedRun
+from fedsim.study.lanes import group_into_streams
 from tests.gpu import simulated_cuda
 from tests.gpu.scenarios import parameters, run, scenario
 
@@ -37,16 +37,19 @@ def test_the_runs_of_a_study_share_one_host_and_equal_single_runs():
 @pytest.mark.parametrize("kind", ["auto", "processes", "ray"])
 def test_a_study_with_device_auto_is_planned_like_one_with_cuda(kind):
     planned = [
-        Planned.of("a", from_dict(scenario(seed=seed, engine={"kind": kind, "device": "auto"}))) for seed in (1, 2)
+        PlannedRun.from_scenario("a", from_dict(scenario(seed=seed, engine={"kind": kind, "device": "auto"})))
+        for seed in (1, 2)
     ]
     assert [one.scenario.engine.kind for one in planned] == ["serial"] * 2
-    assert grouping([one.scenario for one in planned], 1).groups == ((0,), (1,))
+    assert group_into_streams([one.scenario for one in planned], 1).groups == ((0,), (1,))
 
 
 @pytest.mark.simulated
 @pytest.mark.parametrize(("client", "saving"), [(None, 4), (UNEVEN, 1)], ids=["equal batches", "uneven batches"])
 def test_nondeterministic_runs_are_batched(client, saving, monkeypatch):
-    monkeypatch.setattr(workers, "objects", lambda scenario: True)  # The runs stay in this process, with its counters.
+    monkeypatch.setattr(
+        workers, "list_python_objects", lambda scenario: True
+    )  # The runs stay in this process, with its counters.
     products = []
     for out, deterministic in (("exact", True), ("batched", False)):
         simulated_cuda.reset()
@@ -71,6 +74,6 @@ def test_each_gpu_gets_one_worker(monkeypatch):
 
     original = workers._Worker._start
     monkeypatch.setattr(workers._Worker, "_start", start)
-    monkeypatch.setattr("fedsim.clients.gpu.visible", lambda: ["3", "5"])
+    monkeypatch.setattr("fedsim.clients.gpu.list_visible_gpus", lambda: ["3", "5"])
     assert {one["status"] for one in compare("study", {"kind": "auto"})} == {"completed"}
     assert started == ["3", "5"]

@@ -5,11 +5,11 @@ import pytest
 
 import fedsim
 from fedsim.analysis.budgets import arrange_panels, place_on_budgets
-from fedsim.analysis.comparison import tables
-from fedsim.analysis.curves.plot import Drawn
+from fedsim.analysis.comparison import build_tables
+from fedsim.analysis.curves.plot import CurveFigure
 from fedsim.analysis.figures import Panel
 from fedsim.analysis.frames import open_for_reading
-from fedsim.analysis.report import report
+from fedsim.analysis.report import build_report
 from fedsim.analysis.staleness import build_staleness_panels
 from fedsim.scenario.figure import Figure
 
@@ -83,10 +83,10 @@ def test_comparisons_reports_and_figures_use_the_axes(tmp_path):
     }
     found = fedsim.compare(scenario, ["fedavg", "mifa"], seeds=2, out=tmp_path, parallel=1)
     assert [curves.common_budget for curves in found.budgets] == pytest.approx([8.0, 8.0])
-    assert sum("after 8 simulated seconds" in table.title for table in tables(found)) == 1
+    assert sum("after 8 simulated seconds" in table.title for table in build_tables(found)) == 1
     with open_for_reading(tmp_path) as store:
         rows = tuple(store.runs([entry.outcome.summary["run"] for entry in found.entries]))
-        for panels in (found.panels, report(store, rows).panels):
+        for panels in (found.panels, build_report(store, rows).panels):
             assert {"virtual_s", "client_updates"} <= {getattr(panel, "over", None) for panel in panels}
-        (panel,) = Drawn(store, rows, Figure(x="client_updates")).panels
+        (panel,) = CurveFigure(store, rows, Figure(x="client_updates")).panels
     assert [curve.rounds[-1] for curve in panel.curves.values()] == [8, 8]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from fedsim.analysis.cards.claims import check_claim, check_rounds_claim
-from fedsim.analysis.paired import Reached
+from fedsim.analysis.paired import RoundsToTarget
 from fedsim.scenario.claim import ROUNDS, Claim
 
 BASE = [0.50, 0.60, 0.70]
@@ -54,17 +54,17 @@ def test_a_seed_that_failed_is_left_out_in_pairs() -> None:
 
 
 def test_rounds_to_the_target_are_paired_where_all_got_there() -> None:
-    fast, slow = ([Reached(n) for n in rounds] for rounds in ((50, 60, 50), (90, 101, 90)))
+    fast, slow = ([RoundsToTarget(n) for n in rounds] for rounds in ((50, 60, 50), (90, 101, 90)))
     faster = claim(metric=ROUNDS, below="b")
     assert check_rounds_claim(faster, fast, slow).verdict == "holds"
     assert check_rounds_claim(faster, slow, fast).verdict == "fails"
     assert check_rounds_claim(faster, fast[:1], slow[:1]).verdict == "undecided"
-    seldom = [Reached(50, apart=50)] * 3  # evaluated in rounds 50 and 100
+    seldom = [RoundsToTarget(50, apart=50)] * 3  # evaluated in rounds 50 and 100
     assert check_rounds_claim(claim(metric=ROUNDS, within="b", by=1), seldom, seldom).verdict == "undecided"
 
 
 def test_runs_that_never_got_there_are_judged_by_the_log_rank_test() -> None:
-    fast, never = [Reached(50)] * 4, [Reached(100, censored=True)] * 4
+    fast, never = [RoundsToTarget(50)] * 4, [RoundsToTarget(100, censored=True)] * 4
     holds = check_rounds_claim(claim(metric=ROUNDS, below="b"), fast, never)
     assert (holds.verdict, holds.note.endswith("p = 0.029")) == ("holds", True)  # 2 of 70 splits
     assert check_rounds_claim(claim(metric=ROUNDS, below="b"), fast[:3], never[:3]).verdict == "undecided"  # p = 0.1

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.analysis.curves.plot import Drawn, leave
+from fedsim.analysis.curves.plot import CurveFigure, write_study_figure
 from fedsim.analysis.outcome import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
@@ -49,26 +49,26 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Store:
 def test_bytes_of_rounds_add_up_and_times_are_times(store: Store) -> None:
     rows = tuple(row for row in store.runs() if "0.1" in row.run)
     for x, places in (("bytes_up", [0, 10, 40]), ("virtual_s", [0, 0.5, 1]), ("round", [0, 1, 2])):
-        (panel,) = Drawn(store, rows, Figure(x=x, y=("test_loss",))).panels
+        (panel,) = CurveFigure(store, rows, Figure(x=x, y=("test_loss",))).panels
         assert [*panel.curves] == ["fedavg", "mifa"]
         assert panel.curves["mifa"].rounds.tolist() == places
         assert panel.curves["mifa"].mean.tolist() == [8, 4, 2]
 
 
 def test_a_key_has_a_panel_for_each_value(store: Store) -> None:
-    found = Drawn(store, tuple(store.runs()), Figure(panels="client.lr"))
+    found = CurveFigure(store, tuple(store.runs()), Figure(panels="client.lr"))
     assert [(panel.title, [*panel.curves]) for panel in found.panels] == [
         ("test loss, lr 0.1", ["fedavg", "mifa"]),
         ("test loss, lr 0.2", ["fedavg", "mifa"]),
     ]
-    assert [*found.files("svg")] == ["test-loss-lr-0-1", "test-loss-lr-0-2"]
+    assert [*found.render_panels("svg")] == ["test-loss-lr-0-1", "test-loss-lr-0-2"]
 
 
 def test_a_study_leaves_a_figure_of_its_own_runs_alone(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = Path("runs/study")  # where earlier studies were, too
     folder.mkdir()
-    monkeypatch.setattr(Drawn, "file", lambda drawn, _: " ".join(row.run for row in drawn.rows).encode())
-    leave(folder, [RunResult(folder, "completed", {"run": "mifa-1-0.1", "store": "fedsim.db"})], Figure())
+    monkeypatch.setattr(CurveFigure, "render", lambda drawn, _: " ".join(row.run for row in drawn.rows).encode())
+    write_study_figure(folder, [RunResult(folder, "completed", {"run": "mifa-1-0.1", "store": "fedsim.db"})], Figure())
     assert (folder / "figure.pdf").read_text() == "mifa-1-0.1"
 
 

@@ -7,7 +7,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedsim.analysis.frames import COLUMNS, load, load_run, load_runs, rounds
+from fedsim.analysis.frames import COLUMNS, load, load_run, load_runs, read_rounds_csv
 from fedsim.analysis.outcome import RunResult
 from fedsim.core import ScenarioError
 from fedsim.metrics import columns
@@ -117,7 +117,7 @@ def test_an_empty_store_loads_as_an_empty_frame(tmp_path: Path) -> None:
 
 
 def test_rounds_is_the_csv_as_a_wide_frame_exactly(home: Path) -> None:
-    frame = rounds(home / "one")
+    frame = read_rounds_csv(home / "one")
     assert frame["round"].tolist() == [1, 2, 3]
     assert frame["train_loss"].tolist() == [1.0, 0.5, 1 / 3]
     assert frame["test_loss"].isna().all()
@@ -125,7 +125,7 @@ def test_rounds_is_the_csv_as_a_wide_frame_exactly(home: Path) -> None:
 
 def test_rounds_of_no_run_folder_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match=r"is .* a run folder"):
-        rounds(tmp_path)
+        read_rounds_csv(tmp_path)
 
 
 def test_a_run_loads_the_same_from_its_store_and_without_it(home: Path) -> None:

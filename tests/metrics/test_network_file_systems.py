@@ -17,7 +17,7 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.spool import SPOOL, Spool
 from fedsim.store.database import Store
 from fedsim.store.engines import JOURNAL_VARIABLE
-from fedsim.store.sink import Database, deliver
+from fedsim.store.sink import DatabaseSink, deliver_spool
 from fedsim.system import filesystems, portable
 from tests.metrics.conftest import done, started
 
@@ -142,14 +142,14 @@ def test_without_locks_the_spool_of_a_running_run_is_left_alone(
     spool.close()  # its owner's lock is on another machine
     (folder / ".lock").touch()
     with pytest.raises(BlockingIOError):
-        deliver(folder / SPOOL, folder / "fedsim.db")
+        deliver_spool(folder / SPOOL, folder / "fedsim.db")
     (folder / ".lock").unlink()
-    assert deliver(folder / SPOOL, folder / "fedsim.db") == 2
+    assert deliver_spool(folder / SPOOL, folder / "fedsim.db") == 2
 
 
 def test_a_replaced_store_is_noticed_without_a_write_ahead_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = mount_as("nfs4", "rw", tmp_path, monkeypatch) / "fedsim.db"
-    sink = Database(file, tmp_path / SPOOL)
+    sink = DatabaseSink(file, tmp_path / SPOOL)
     sink.write([started(), done(1)])
     file.unlink()
     sink.write([done(2)])
@@ -165,7 +165,7 @@ def test_the_environment_overrides_the_mode(tmp_path: Path, monkeypatch: pytest.
     assert journal_mode(file) == "wal"
     monkeypatch.setenv(JOURNAL_VARIABLE, "fast")
     with pytest.raises(ScenarioError, match=JOURNAL_VARIABLE):
-        Database(file, tmp_path / SPOOL)
+        DatabaseSink(file, tmp_path / SPOOL)
 
 
 @pytest.mark.slow

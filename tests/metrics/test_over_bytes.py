@@ -11,16 +11,16 @@ import pytest
 from matplotlib.figure import Figure
 
 import fedsim
-from fedsim.analysis.bands import band
+from fedsim.analysis.bands import compute_band
 from fedsim.analysis.curves.x_axis import over_bytes
-from fedsim.analysis.figures import Panel, compose, draw
+from fedsim.analysis.figures import Panel, draw, draw_panel_grid
 from fedsim.analysis.page.page import page
 
 ROUNDS = np.array([1, 2, 3, 4])
 
 
 def panel(*labels: str) -> Panel:
-    curves = {label: band([(np.array([0, 2, 4]), np.array([0.1, 0.5, 0.9]))] * 2) for label in labels}
+    curves = {label: compute_band([(np.array([0, 2, 4]), np.array([0.1, 0.5, 0.9]))] * 2) for label in labels}
     return Panel("test accuracy", curves, "test_accuracy")
 
 
@@ -64,9 +64,9 @@ def test_a_comparison_of_codecs_draws_them_over_bytes_by_itself(tmp_path: Path) 
 
 def test_logarithmic_axes_show_numbers_and_no_tex() -> None:
     ends = {"short": 10, "long": 10_000}
-    curves = {label: band([(np.array([1, end]), np.array([1e2, 1e-5]))] * 2) for label, end in ends.items()}
+    curves = {label: compute_band([(np.array([1, end]), np.array([1e2, 1e-5]))] * 2) for label, end in ends.items()}
     figure = Figure()
-    compose(figure, "s", [Panel("loss", curves, "test_loss", over="bytes_up")])
+    draw_panel_grid(figure, "s", [Panel("loss", curves, "test_loss", over="bytes_up")])
     axes = figure.axes[0]
     shown = [one.get_text() for axis in (axes.xaxis, axes.yaxis) for one in axis.get_ticklabels(which="both")]
     assert axes.get_xscale() == axes.get_yscale() == "log"

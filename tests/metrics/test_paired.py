@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 from scipy.stats import fisher_exact
 
-from fedsim.analysis.bands import band
+from fedsim.analysis.bands import compute_band
 from fedsim.analysis.paired import (
-    Difference,
-    Reached,
-    holm,
+    PairedDifference,
+    RoundsToTarget,
+    adjust_by_holm,
     log_rank,
     log_rank_z,
     median_reached,
@@ -85,27 +85,27 @@ def test_a_constant_difference_is_certain() -> None:
 
 def test_a_difference_of_one_seed_has_no_verdict() -> None:
     found = paired_difference([2.0], [1.0])
-    assert isinstance(found, Difference)
+    assert isinstance(found, PairedDifference)
     assert found.verdict == ""
     assert isnan(found.p_value)
 
 
 def test_holm_multiplies_the_smallest_p_by_their_number_and_never_decreases() -> None:
-    assert holm([0.02, 0.01, 0.9, 0.03]) == pytest.approx([0.06, 0.04, 0.9, 0.06])
-    assert holm([0.6, 0.7]) == [1.0, 1.0]
-    found = holm([nan, 0.01])
+    assert adjust_by_holm([0.02, 0.01, 0.9, 0.03]) == pytest.approx([0.06, 0.04, 0.9, 0.06])
+    assert adjust_by_holm([0.6, 0.7]) == [1.0, 1.0]
+    found = adjust_by_holm([nan, 0.01])
     assert isnan(found[0])
     assert found[1] == 0.01
 
 
 def test_the_first_round_at_the_target_counts_even_if_it_is_lost_again() -> None:
-    assert rounds_to_target([0, 5, 10], [0.1, 0.8, 0.7], 0.8, higher=True) == Reached(5, apart=5)
-    assert rounds_to_target([0, 5, 10], [9.0, 2.0, 3.0], 2.5, higher=False) == Reached(5, apart=5)
+    assert rounds_to_target([0, 5, 10], [0.1, 0.8, 0.7], 0.8, higher=True) == RoundsToTarget(5, apart=5)
+    assert rounds_to_target([0, 5, 10], [9.0, 2.0, 3.0], 2.5, higher=False) == RoundsToTarget(5, apart=5)
 
 
 def test_a_target_that_is_never_reached_is_censored_at_the_last_round() -> None:
     found = rounds_to_target([0, 5, 10], [0.1, 0.2, nan], 0.8, higher=True)
-    assert (found, str(found)) == (Reached(10, censored=True), ">10")
+    assert (found, str(found)) == (RoundsToTarget(10, censored=True), ">10")
     assert rounds_to_target([], [], 0.8, higher=True).censored
 
 
@@ -121,7 +121,7 @@ def test_a_target_that_is_never_reached_is_censored_at_the_last_round() -> None:
 def test_rounds_to_a_target_are_known_up_to_the_evaluation_before(
     ours: list[int], theirs: list[int], times: float, expected: tuple[float, ...]
 ) -> None:
-    found = rounds_difference(*([Reached(n, apart=10) for n in those] for those in (ours, theirs)), times)
+    found = rounds_difference(*([RoundsToTarget(n, apart=10) for n in those] for those in (ours, theirs)), times)
     assert (found.mean, found.low, found.high, found.p_value) == pytest.approx(expected, nan_ok=True)
 
 
@@ -130,20 +130,22 @@ def test_the_log_rank_test_is_that_of_paper_and_pencil() -> None:
     # 2 - (1/2 + 1/3 + 1/2), and the variance 1/4 + 2/9 + 1/4
     z = (2 - 4 / 3) / (13 / 18) ** 0.5
     # The scores are 3/4, -1/12 against 5/12, -13/12; four of the six pairs sum to at least 2/3 in magnitude.
-    assert log_rank_z([Reached(10), Reached(30)], [Reached(20), Reached(40)]) == pytest.approx((z, 4 / 6))
+    assert log_rank_z(
+        [RoundsToTarget(10), RoundsToTarget(30)], [RoundsToTarget(20), RoundsToTarget(40)]
+    ) == pytest.approx((z, 4 / 6))
 
 
 @pytest.mark.parametrize(("ours", "theirs"), [(3, 3), (5, 5), (4, 7)])
 def test_the_log_rank_p_value_counts_all_permutations(ours: int, theirs: int) -> None:
     rounds = np.random.default_rng(theirs).integers(1, 7, ours + theirs)
-    runs = [Reached(min(int(one), 4), censored=bool(one > 4)) for one in rounds]
+    runs = [RoundsToTarget(min(int(one), 4), censored=bool(one > 4)) for one in rounds]
 
     def excess(group: tuple[int, ...]) -> float:
         """Return the group's observed minus expected events."""
         total = 0.0
         for round in range(1, 5):
             at_risk = {k for k, run in enumerate(runs) if run.round >= round}
-            events = {k for k in at_risk if runs[k] == Reached(round)}
+            events = {k for k in at_risk if runs[k] == RoundsToTarget(round)}
             total += len(events & {*group}) - len(events) * len(at_risk & {*group}) / max(len(at_risk), 1)
         return abs(total)
 
@@ -153,31 +155,31 @@ def test_the_log_rank_p_value_counts_all_permutations(ours: int, theirs: int) ->
 
 @pytest.mark.parametrize(("seeds", "tolerance"), [(20, 1e-12), (25, 0.005)])
 def test_the_log_rank_p_value_with_one_event_time_is_fishers_exact_test(seeds: int, tolerance: float) -> None:
-    ours, theirs = ([Reached(10, censored=seed >= count) for seed in range(seeds)] for count in (14, 8))
+    ours, theirs = ([RoundsToTarget(10, censored=seed >= count) for seed in range(seeds)] for count in (14, 8))
     expected = fisher_exact([[14, seeds - 14], [8, seeds - 8]]).pvalue
     assert log_rank(ours, theirs) == pytest.approx(expected, abs=tolerance)
 
 
 def test_all_at_the_target_in_the_same_round_are_equally_soon() -> None:
-    assert log_rank([Reached(5), Reached(5)], [Reached(5), Reached(5)]) == 1.0
+    assert log_rank([RoundsToTarget(5), RoundsToTarget(5)], [RoundsToTarget(5), RoundsToTarget(5)]) == 1.0
 
 
 def test_one_seed_makes_no_test_nor_do_runs_that_were_never_followed_together() -> None:
-    assert isnan(log_rank([Reached(5)], [Reached(6)]))
-    assert isnan(log_rank([Reached(8, censored=True)] * 5, [Reached(20)] * 5))
+    assert isnan(log_rank([RoundsToTarget(5)], [RoundsToTarget(6)]))
+    assert isnan(log_rank([RoundsToTarget(8, censored=True)] * 5, [RoundsToTarget(20)] * 5))
 
 
 def test_the_median_is_the_round_by_which_half_of_the_seeds_were_there() -> None:
-    late = Reached(50, censored=True)
-    assert median_reached([Reached(30), Reached(10), Reached(20)]) == Reached(20)
-    assert median_reached([Reached(10), Reached(20), late, late]) == Reached(20)
-    assert median_reached([Reached(10), late, late]) == late
+    late = RoundsToTarget(50, censored=True)
+    assert median_reached([RoundsToTarget(30), RoundsToTarget(10), RoundsToTarget(20)]) == RoundsToTarget(20)
+    assert median_reached([RoundsToTarget(10), RoundsToTarget(20), late, late]) == RoundsToTarget(20)
+    assert median_reached([RoundsToTarget(10), late, late]) == late
 
 
 def test_a_band_is_the_interval_of_every_round() -> None:
     rounds = np.array([0, 10])
     values = [np.array([1.0, 5.0]), np.array([2.0, 5.0]), np.array([3.0, 5.0])]
-    found = band([(rounds, one) for one in values])
+    found = compute_band([(rounds, one) for one in values])
     assert found.mean.tolist() == [2.0, 5.0]
     expected = t_interval([1.0, 2.0, 3.0])
     assert found.low[0] == pytest.approx(expected.low)
@@ -186,19 +188,19 @@ def test_a_band_is_the_interval_of_every_round() -> None:
 
 def test_a_seed_that_has_ended_stays_in_the_mean_but_where_it_was_not_finite() -> None:
     long, short = (np.array([0, 1, 2]), np.array([1.0, 1.0, 4.0])), (np.array([0, 1]), np.array([3.0, 2.0]))
-    found = band([long, short, (np.array([0, 1]), np.array([5.0, nan]))])
+    found = compute_band([long, short, (np.array([0, 1]), np.array([5.0, nan]))])
     assert found.count.tolist() == [3, 2, 2]
     assert found.mean.tolist() == [3.0, 1.5, 3.0]
-    assert band([long, short], ended=False).count.tolist() == [2, 2, 1]  # one that goes on is not there yet
+    assert compute_band([long, short], ended=False).count.tolist() == [2, 2, 1]  # one that goes on is not there yet
 
 
 def test_a_long_curve_is_thinned_to_means_of_stretches() -> None:
     rounds = np.arange(1, 1001)
-    found = band([(rounds, rounds.astype(float)), (rounds, rounds + 2.0)], places=10)
+    found = compute_band([(rounds, rounds.astype(float)), (rounds, rounds + 2.0)], places=10)
     assert len(found.rounds) == 10
     assert found.rounds[0] == pytest.approx(50.5)
     assert found.mean == pytest.approx(found.rounds + 1.0)
 
 
 def test_no_seeds_make_no_curve() -> None:
-    assert len(band([]).rounds) == 0
+    assert len(compute_band([]).rounds) == 0

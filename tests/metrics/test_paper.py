@@ -13,13 +13,13 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedsim.analysis.bands import band
-from fedsim.analysis.comparison import ComparedRun, Comparison, tables
-from fedsim.analysis.figures import Forest, Panel
+from fedsim.analysis.bands import compute_band
+from fedsim.analysis.comparison import ComparedRun, Comparison, build_tables
+from fedsim.analysis.figures import ForestPlot, Panel
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.paired import paired_difference
-from fedsim.analysis.paper_figure import COLUMN, TEXT, figure
-from fedsim.analysis.paper_table import as_csv, as_markdown, as_tex, best
+from fedsim.analysis.paper_figure import COLUMN, TEXT, render_vector_figure
+from fedsim.analysis.paper_table import as_csv, as_markdown, as_tex, find_significant_winner
 from fedsim.metrics import Evaluated, RunEnded
 from fedsim.store.database import Store
 from tests.metrics.conftest import started
@@ -52,7 +52,7 @@ CLOSE = {**CLEAR, "mifa": [0.60, 0.75, 0.80]}
 
 def test_the_best_is_bold_where_it_beats_every_other_by_the_paired_test(tmp_path: Path) -> None:
     found = compared(tmp_path, CLEAR)
-    assert best(found, found.measures[0]) == "b&c"
+    assert find_significant_winner(found, found.measures[0]) == "b&c"
     assert as_tex(found).count(r"\mathbf{") == 1
     assert r"b\&c & $\mathbf{0.722} \pm 0.050$" in as_tex(found)
     assert "| b&c | **0.722** ± 0.050 |" in as_markdown(found)
@@ -62,14 +62,14 @@ def test_a_higher_mean_that_the_test_does_not_tell_apart_is_not_bold(tmp_path: P
     found = compared(tmp_path, CLOSE)
     assert paired_difference(CLOSE["b&c"], CLOSE["fed_avg"]).p_value < 0.05  # the baseline alone is beaten
     assert paired_difference(CLOSE["b&c"], CLOSE["mifa"]).p_value > 0.05
-    assert best(found, found.measures[0]) is None
+    assert find_significant_winner(found, found.measures[0]) is None
     assert "mathbf" not in as_tex(found)
     assert "**" not in as_markdown(found)
 
 
 def test_the_lowest_loss_is_the_best(tmp_path: Path) -> None:
     found = compared(tmp_path, CLEAR, metric="test_loss")
-    assert best(found, found.measures[0]) == "fed_avg"
+    assert find_significant_winner(found, found.measures[0]) == "fed_avg"
     assert r"test loss $\downarrow$" in as_tex(found)
 
 
@@ -80,17 +80,17 @@ def test_the_rounding_of_equal_values_is_no_interval(tmp_path: Path) -> None:
 
 def test_a_mean_says_of_how_many_seeds_it_is_where_some_have_none(tmp_path: Path) -> None:
     found = compared(tmp_path, {"a": [0.5, 0.6, np.nan], "b": [0.5, 0.6, 0.7]})
-    table = tables(found)[0]
+    table = build_tables(found)[0]
     assert (table.header[2], [row[2] for row in table.rows]) == ("seeds", ["2/3", "3/3"])
     assert pd.read_csv(io.StringIO(as_csv(found)))["test_accuracy_seeds"].tolist() == [2, 3]
     assert found.table["test_accuracy_seeds"].tolist() == [2, 3]
-    assert "seeds" not in tables(compared(tmp_path / "all", CLEAR))[0].header
+    assert "seeds" not in build_tables(compared(tmp_path / "all", CLEAR))[0].header
 
 
 def test_the_untrained_model_is_in_no_mean_of_the_last_evaluations(tmp_path: Path) -> None:
     found = replace(compared(tmp_path, CLEAR), last=3)
     assert found.table.loc["fed_avg", "test_accuracy"] == pytest.approx(0.62)
-    assert "mean of the last 1 evaluations, although 3 were requested" in tables(found)[0].title
+    assert "mean of the last 1 evaluations, although 3 were requested" in build_tables(found)[0].title
 
 
 @pytest.mark.parametrize("metric", ["update_variance", "probe_variance.fedvarp", "probe_bias2.mifa"])
@@ -101,13 +101,13 @@ def test_variances_and_biases_are_means_over_rounds_whatever_their_tag(metric: s
 
 def test_one_seed_makes_nothing_bold(tmp_path: Path) -> None:
     found = compared(tmp_path, {label: values[:1] for label, values in CLEAR.items()})
-    assert best(found, found.measures[0]) is None
+    assert find_significant_winner(found, found.measures[0]) is None
     assert "$0.7$" in as_tex(found)
 
 
 def test_a_strategy_whose_runs_all_failed_has_a_dash_and_is_not_compared_with(tmp_path: Path) -> None:
     found = compared(tmp_path, CLOSE, failed=["mifa"])
-    assert best(found, found.measures[0]) == "b&c"
+    assert find_significant_winner(found, found.measures[0]) == "b&c"
     assert re.search(r"^mifa & -- &", as_tex(found), re.MULTILINE)
     assert "3 failed runs" in as_markdown(found)
 
@@ -143,38 +143,41 @@ def test_the_latex_table_compiles_with_pdflatex(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout[-2000:]
 
 
-def panels(count: int = 1) -> list[Panel | Forest]:
+def panels(count: int = 1) -> list[Panel | ForestPlot]:
     series = [(np.array([0, 1, 2]), np.array([0.1, level, 0.99])) for level in (0.5, 1.0)]
-    return [Panel("test accuracy", {"fedavg": band(series).within(0, 1)}, "test_accuracy") for _ in range(count)]
+    return [
+        Panel("test accuracy", {"fedavg": compute_band(series).clip_to_range(0, 1)}, "test_accuracy")
+        for _ in range(count)
+    ]
 
 
 @pytest.mark.parametrize(("count", "width"), [(1, COLUMN), (3, COLUMN), (4, TEXT)])
 def test_a_figure_is_as_wide_as_a_column_or_as_the_text(count: int, width: float) -> None:
-    box = re.search(rb"/MediaBox \[ 0 0 ([0-9.]+) ", figure("x", panels(count), "pdf"))
+    box = re.search(rb"/MediaBox \[ 0 0 ([0-9.]+) ", render_vector_figure("x", panels(count), "pdf"))
     assert box is not None
     assert float(box[1]) / 72 == pytest.approx(width, abs=0.01)
 
 
 def test_fonts_are_in_the_pdf_as_truetype() -> None:
-    made = figure("x", panels(), "pdf")
+    made = render_vector_figure("x", panels(), "pdf")
     assert b"/FontFile2" in made
     assert b"/Type3" not in made
 
 
 def test_an_svg_needs_no_font() -> None:
-    made = figure("x", panels(), "svg").decode()
+    made = render_vector_figure("x", panels(), "svg").decode()
     assert made.startswith("<?xml")
     assert "<text" not in made
 
 
 @pytest.mark.parametrize("kind", ["pdf", "svg"])
 def test_the_same_input_gives_the_same_bytes(kind: str) -> None:
-    assert figure("x", panels(), kind) == figure("x", panels(), kind)  # type: ignore[arg-type]
+    assert render_vector_figure("x", panels(), kind) == render_vector_figure("x", panels(), kind)  # type: ignore[arg-type]
 
 
 def test_a_band_of_an_accuracy_ends_at_0_and_at_1(tmp_path: Path) -> None:
     found = compared(tmp_path, {"fedavg": [0.5, 0.99, 0.999]})
-    raw = band(found.series("test_accuracy", "fedavg"))
+    raw = compute_band(found.series("test_accuracy", "fedavg"))
     curve = found.curves("test_accuracy")["fedavg"]
     assert raw.high[-1] > 1
     assert (curve.high.max(), curve.mean.tolist()) == (1.0, raw.mean.tolist())
@@ -183,7 +186,7 @@ def test_a_band_of_an_accuracy_ends_at_0_and_at_1(tmp_path: Path) -> None:
 
 def test_a_band_of_a_loss_ends_at_0(tmp_path: Path) -> None:
     found = compared(tmp_path, {"fedavg": [0.01, 0.5, 3.0]}, metric="test_loss")
-    assert band(found.series("test_loss", "fedavg")).low[-1] < 0
+    assert compute_band(found.series("test_loss", "fedavg")).low[-1] < 0
     assert found.curves("test_loss")["fedavg"].low[-1] == 0
 
 
@@ -192,7 +195,7 @@ def test_axes_show_whole_rounds_and_units() -> None:
 
     from fedsim.analysis.figures import draw_curves
 
-    one = band([(np.array([0, 1, 2]), np.array([1.0, 2.0, 2.0]))])
+    one = compute_band([(np.array([0, 1, 2]), np.array([1.0, 2.0, 2.0]))])
     axes = Figure().add_subplot()
     draw_curves(axes, Panel("clients that came", {"a": one}, "cohort_size"), ["a"])
     assert axes.get_ylabel() == "clients"

@@ -19,7 +19,7 @@ from fedsim.core import ScenarioError
 from fedsim.metrics.spool import SPOOL
 from fedsim.store import engines
 from fedsim.store.database import Store
-from fedsim.store.sink import Database
+from fedsim.store.sink import DatabaseSink
 from tests.metrics.conftest import done, started
 
 # The id lets ./check leave these tests out on a machine without PostgreSQL.
@@ -112,9 +112,9 @@ def test_a_missing_driver_stops_a_new_run_but_not_a_resumed_one(
 ) -> None:
     monkeypatch.setattr(engines, "find_spec", lambda name: None)
     with pytest.raises(ScenarioError, match=r"^metrics\.store: .*psycopg"):
-        Database("postgresql://me@127.0.0.1:1/lab", tmp_path / SPOOL)
+        DatabaseSink("postgresql://me@127.0.0.1:1/lab", tmp_path / SPOOL)
     (tmp_path / "rounds.csv").touch()
-    sink = Database("postgresql://me@127.0.0.1:1/lab", tmp_path / SPOOL)
+    sink = DatabaseSink("postgresql://me@127.0.0.1:1/lab", tmp_path / SPOOL)
     sink.write([started()])
     sink.close()
     assert (tmp_path / SPOOL).exists()

@@ -17,7 +17,7 @@ from fedsim.metrics.recorder import Recorder
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.spool import Spool
 from fedsim.store.database import Store
-from fedsim.store.sink import Database
+from fedsim.store.sink import DatabaseSink
 from tests.metrics.conftest import done, started
 
 Table = list[tuple[str, int, str, float]]
@@ -49,8 +49,8 @@ def spool(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def database(file: Path, spool: Path) -> Callable[[], Database]:
-    return lambda: Database(file, spool, busy_s=0.05)
+def database(file: Path, spool: Path) -> Callable[[], DatabaseSink]:
+    return lambda: DatabaseSink(file, spool, busy_s=0.05)
 
 
 LOCKER = """
@@ -168,7 +168,7 @@ def test_a_sink_that_hangs_neither_slows_the_run_nor_loses_what_it_did_not_read(
 
 
 def test_a_quiet_run_is_in_the_store_and_leaves_no_spool(
-    database: Callable[[], Database], file: Path, spool: Path
+    database: Callable[[], DatabaseSink], file: Path, spool: Path
 ) -> None:
     with Recorder([database()]) as recorder:
         recorder.emit(started())
@@ -183,14 +183,14 @@ def test_a_quiet_run_is_in_the_store_and_leaves_no_spool(
 
 @pytest.mark.slow
 def test_a_run_on_postgresql_is_in_the_store(address: str, tmp_path: Path) -> None:
-    with Recorder([Database(address, tmp_path / "spool.jsonl")]) as recorder:
+    with Recorder([DatabaseSink(address, tmp_path / "spool.jsonl")]) as recorder:
         recorder.emit(started())
         tell(recorder, 1, 20)
     assert table(address) == expected(20)
 
 
 def test_while_the_store_is_locked_events_wait_in_the_spool_and_come_home_after(
-    database: Callable[[], Database],
+    database: Callable[[], DatabaseSink],
     file: Path,
     spool: Path,
     lock: Callable[[], Callable[[], None]],
@@ -214,7 +214,7 @@ def test_while_the_store_is_locked_events_wait_in_the_spool_and_come_home_after(
 
 
 def test_a_store_locked_to_the_end_leaves_a_spool_that_the_next_run_brings_home(
-    database: Callable[[], Database],
+    database: Callable[[], DatabaseSink],
     file: Path,
     spool: Path,
     lock: Callable[[], Callable[[], None]],
@@ -230,7 +230,7 @@ def test_a_store_locked_to_the_end_leaves_a_spool_that_the_next_run_brings_home(
     assert str(file) in caplog.messages[-1]
     release()
     assert table(file) == []
-    neighbour = Database(file, file.parent / "two" / "spool.jsonl")
+    neighbour = DatabaseSink(file, file.parent / "two" / "spool.jsonl")
     neighbour.write([started("b")])
     neighbour.close()
     assert table(file) == expected(10)
@@ -243,7 +243,7 @@ def test_a_spool_in_a_study_or_away_from_its_store_comes_home_too(file: Path, ru
     left = Spool(file.parent / runs / "one" / "spool.jsonl", str(file))
     left.append([started(), done(1)])
     left.close()
-    neighbour = Database(file, file.parent / ("two" if runs == "study" else f"{runs}/two") / "spool.jsonl")
+    neighbour = DatabaseSink(file, file.parent / ("two" if runs == "study" else f"{runs}/two") / "spool.jsonl")
     neighbour.write([started("b")])
     neighbour.close()
     assert table(file) == expected(1)
@@ -253,14 +253,14 @@ def test_a_neighbor_does_not_take_a_spool_that_waits_for_another_store(file: Pat
     elsewhere = Spool(spool, "postgresql://db/fedsim")
     elsewhere.append([started(), done(1)])
     elsewhere.close()
-    neighbour = Database(file, file.parent / "two" / "spool.jsonl")
+    neighbour = DatabaseSink(file, file.parent / "two" / "spool.jsonl")
     neighbour.write([started("b")])
     neighbour.close()
     assert (table(file), spool.exists()) == ([], True)
 
 
 def test_a_resumed_run_delivers_what_its_killed_self_spooled_before_anything_new(
-    database: Callable[[], Database], file: Path, spool: Path
+    database: Callable[[], DatabaseSink], file: Path, spool: Path
 ) -> None:
     before = Spool(spool)
     before.append([started(), done(1), done(2, train_loss=9.0), done(3, train_loss=9.0)])
@@ -276,7 +276,7 @@ def test_a_resumed_run_delivers_what_its_killed_self_spooled_before_anything_new
     "content", [b"garbage, and long enough for a header of a database " * 40, b"SQLite format 3\0"]
 )
 def test_a_file_that_is_no_database_costs_one_warning_and_a_spool(
-    database: Callable[[], Database], file: Path, spool: Path, content: bytes, caplog: pytest.LogCaptureFixture
+    database: Callable[[], DatabaseSink], file: Path, spool: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     file.write_bytes(content)
     with Recorder([database()]) as recorder:
@@ -292,7 +292,7 @@ def test_a_file_that_is_no_database_costs_one_warning_and_a_spool(
 
 
 def test_a_folder_in_place_of_the_store_costs_a_spool(
-    database: Callable[[], Database], file: Path, spool: Path
+    database: Callable[[], DatabaseSink], file: Path, spool: Path
 ) -> None:
     file.mkdir()
     with Recorder([database()]) as recorder:
@@ -301,7 +301,7 @@ def test_a_folder_in_place_of_the_store_costs_a_spool(
 
 
 def test_a_newer_store_is_left_alone(
-    database: Callable[[], Database], file: Path, spool: Path, caplog: pytest.LogCaptureFixture
+    database: Callable[[], DatabaseSink], file: Path, spool: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Store(file) as store, store.writing() as connection:
         connection.exec_driver_sql("UPDATE fedsim_schema SET version = 2")
@@ -314,9 +314,9 @@ def test_a_newer_store_is_left_alone(
 def test_a_full_store_costs_a_spool_and_takes_it_when_there_is_room(
     file: Path, spool: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sink = Database(file, spool)
+    sink = DatabaseSink(file, spool)
     sink.write([started(), done(1)])
-    store, _ = sink._shared.opened()
+    store, _ = sink._shared.open_store()
     with store.writing() as connection:
         connection.exec_driver_sql("PRAGMA max_page_count = 20")
     large = RoundDone(run="a", round=2, values={"train_loss": 0.5}, vectors={"v": np.zeros(100_000)})
@@ -329,7 +329,7 @@ def test_a_full_store_costs_a_spool_and_takes_it_when_there_is_room(
 
 
 def test_a_store_that_was_removed_is_made_anew_and_knows_the_run(file: Path, spool: Path) -> None:
-    sink = Database(file, spool)
+    sink = DatabaseSink(file, spool)
     sink.write([started(), done(1)])
     for path in file.parent.glob("fedsim.db*"):
         path.unlink()
@@ -341,7 +341,7 @@ def test_a_store_that_was_removed_is_made_anew_and_knows_the_run(file: Path, spo
 
 
 def test_the_runs_of_a_process_share_one_connection_and_the_last_one_closes_it(file: Path, tmp_path: Path) -> None:
-    sinks = [Database(file, tmp_path / str(number) / "spool.jsonl") for number in range(20)]
+    sinks = [DatabaseSink(file, tmp_path / str(number) / "spool.jsonl") for number in range(20)]
     for number, sink in enumerate(sinks):
         sink.write([started(f"run-{number}"), done(1, f"run-{number}")])
     assert held_open(file) == 1
@@ -360,7 +360,7 @@ def held_open(file: Path) -> int:
 
 def test_when_store_and_spool_both_reject_events_stay_in_memory(file: Path, tmp_path: Path) -> None:
     file.mkdir(parents=True)
-    sink = Database(file, tmp_path / "nowhere" / "spool.jsonl")
+    sink = DatabaseSink(file, tmp_path / "nowhere" / "spool.jsonl")
     sink.write([started(), done(1)])
     sink.write([done(2)])
     file.rmdir()
@@ -370,12 +370,12 @@ def test_when_store_and_spool_both_reject_events_stay_in_memory(file: Path, tmp_
 
 def test_an_address_that_is_none_is_rejected_before_the_run(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match="mysql"):
-        Database("mysql://x/y", tmp_path / "spool.jsonl")
+        DatabaseSink("mysql://x/y", tmp_path / "spool.jsonl")
 
 
 def test_an_unreachable_server_costs_a_spool(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     spool = tmp_path / "spool.jsonl"
-    with Recorder([Database("postgresql://fedsim:secret@127.0.0.1:1/none", spool)]) as recorder:
+    with Recorder([DatabaseSink("postgresql://fedsim:secret@127.0.0.1:1/none", spool)]) as recorder:
         recorder.emit(started())
     assert spool.exists()
     assert "secret" not in caplog.text
@@ -386,7 +386,7 @@ def test_sixteen_recorders_start_one_store_together(tmp_path: Path) -> None:
     folders = [tmp_path / "runs" / str(k) for k in range(16)]
     for folder in folders:
         folder.mkdir(parents=True)
-    recorders = [Recorder([Database(file, folder / "spool.jsonl")]) for folder in folders]
+    recorders = [Recorder([DatabaseSink(file, folder / "spool.jsonl")]) for folder in folders]
     for k, recorder in enumerate(recorders):
         recorder.emit(started(str(k)))
         recorder.emit(done(1, str(k)))
@@ -401,8 +401,8 @@ KILLED = """
 import os, sys
 from fedsim.metrics import RoundDone, RunStarted
 from fedsim.metrics.recorder import Recorder
-from fedsim.store.sink import Database
-recorder = Recorder([Database(sys.argv[1], sys.argv[2], busy_s=0.05)])
+from fedsim.store.sink import DatabaseSink
+recorder = Recorder([DatabaseSink(sys.argv[1], sys.argv[2], busy_s=0.05)])
 recorder.emit(RunStarted(run="a", name="toy", strategy="fedavg", seed=1, num_clients=3, rounds=5))
 for r in range(1, 11):
     recorder.emit(RoundDone(run="a", round=r, values={"train_loss": 1.0 / r}))
@@ -414,7 +414,7 @@ os.kill(os.getpid(), 9)
 @pytest.mark.slow
 @pytest.mark.parametrize("locked", [False, True])
 def test_what_was_flushed_before_a_kill_is_in_the_store_exactly_once_after_the_resume(
-    database: Callable[[], Database],
+    database: Callable[[], DatabaseSink],
     file: Path,
     spool: Path,
     lock: Callable[[], Callable[[], None]],

@@ -3,7 +3,7 @@
 import pytest
 
 from fedsim.metrics import METRICS, Metric, columns, register
-from fedsim.metrics.registry import check, find
+from fedsim.metrics.registry import check, find_metric
 
 
 def test_a_second_registration_is_our_mistake() -> None:
@@ -30,7 +30,7 @@ def test_an_unregistered_name_is_our_mistake(name: str) -> None:
 
 
 def test_a_tagged_metric_is_found_by_its_family() -> None:
-    assert find("probe_variance.fedstale(beta=0.5)") is METRICS["probe_variance"]
+    assert find_metric("probe_variance.fedstale(beta=0.5)") is METRICS["probe_variance"]
     check(["probe_variance.fedstale(beta=0.5)", "train_loss"])
 
 

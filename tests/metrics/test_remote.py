@@ -14,7 +14,7 @@ from fedsim.core import ScenarioError
 from fedsim.metrics import Event, MetricsConfig, RoundDone
 from fedsim.metrics.event_json import from_plain, to_json
 from fedsim.metrics.sinks import remote
-from fedsim.metrics.sinks.remote import HttpSink, batches, split
+from fedsim.metrics.sinks.remote import HttpSink, parse_address, split_into_batches
 from tests.metrics.conftest import done, started
 
 
@@ -159,7 +159,7 @@ def test_spools_for_another_service_are_left_alone(service: Service, spool: Path
 def test_large_batches_are_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote, "BATCH_BYTES", 1000)
     events = [done(round) for round in range(1, 101)]
-    cut = list(batches(events))
+    cut = list(split_into_batches(events))
     assert all(sum(map(len, batch)) <= 1000 for batch in cut)
     assert len(cut) > 5
     assert [text for batch in cut for text in batch] == texts(events)
@@ -186,7 +186,7 @@ def test_what_is_never_taken_is_set_aside_and_the_rest_arrives(
 )  # fmt: skip
 def test_an_address_that_is_none_is_rejected(address: str) -> None:
     with pytest.raises(ScenarioError, match=r"^metrics\.service: "):
-        split(address)
+        parse_address(address)
 
 
 @pytest.mark.parametrize("address", ["http://lab:8080", "https://lab.example/fedsim/", "http://[::1]:8080"])

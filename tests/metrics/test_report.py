@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedsim.analysis.curves.plot import Drawn
-from fedsim.analysis.figures import Forest
+from fedsim.analysis.curves.plot import CurveFigure
+from fedsim.analysis.figures import ForestPlot
 from fedsim.analysis.paired import paired_difference
-from fedsim.analysis.report import Report, report
+from fedsim.analysis.report import Report, build_report
 from fedsim.core import ScenarioError
 from fedsim.metrics import Evaluated, Event, RoundDone, RunEnded
 from fedsim.scenario.figure import Figure
@@ -47,7 +47,7 @@ def made(tmp_path: Path) -> Report:
     store = Store(tmp_path / "fedsim.db")
     for seed in (1, 2, 3):
         store.write([*run("fedavg", seed, 0.6 + 0.01 * seed), *run("fedstale", seed, 0.7 + 0.02 * seed)])
-    return report(store, store.runs())
+    return build_report(store, store.runs())
 
 
 def test_runs_are_grouped_by_all_but_the_seed_and_the_first_is_the_baseline(made: Report) -> None:
@@ -59,7 +59,7 @@ def test_runs_are_grouped_by_all_but_the_seed_and_the_first_is_the_baseline(made
 
 def test_the_final_table_is_the_paired_test(made: Report) -> None:
     expected = paired_difference([0.72, 0.74, 0.76], [0.61, 0.62, 0.63])
-    found = made.differences("test_accuracy")["fedstale"]
+    found = made.compute_differences("test_accuracy")["fedstale"]
     assert (found.mean, found.low, found.p_value) == pytest.approx((expected.mean, expected.low, expected.p_value))
     table = made.tables[0]
     assert table.title == "test accuracy (last evaluation; higher is better)"
@@ -69,9 +69,9 @@ def test_the_final_table_is_the_paired_test(made: Report) -> None:
 
 def test_a_metric_that_its_runs_alone_know_is_shown_without_a_direction(made: Report) -> None:
     made.store.write([Evaluated(run=row.run, round=9, values={"test_hits": row.seed}) for row in made.rows])
-    again = report(made.store, made.rows)
+    again = build_report(made.store, made.rows)
     assert again.tables[1].title == "test hits (last evaluation)"
-    assert "test hits" in again.html()
+    assert "test hits" in again.to_html()
 
 
 def test_what_diverged_is_no_result_and_of_repeated_runs_the_latest_is(tmp_path: Path) -> None:
@@ -81,18 +81,18 @@ def test_what_diverged_is_no_result_and_of_repeated_runs_the_latest_is(tmp_path:
     end = RunEnded(run="fedstale-0.5-3", status="diverged", summary={})
     again = [replace(event, run="again") for event in run("fedavg", 1, 0.9)]
     store.write([end, replace(again[0], wall_time=9.0), *again[1:]])  # type: ignore[call-arg]
-    made = report(store, store.runs())
-    assert made.values("test_accuracy") == [{1: 0.9, 2: 0.6, 3: 0.6}, {1: 0.7, 2: 0.7}]
+    made = build_report(store, store.runs())
+    assert made.compute_final_values("test_accuracy") == [{1: 0.9, 2: 0.6, 3: 0.6}, {1: 0.7, 2: 0.7}]
     assert made.not_counted == "fedavg: 1 superseded; fedstale: 1 diverged"
     assert made.setup.rows[1] == ("not counted", "1 superseded", "1 diverged")
-    (panel,) = Drawn(store, tuple(store.runs()), Figure(y=("test_accuracy",))).panels
+    (panel,) = CurveFigure(store, tuple(store.runs()), Figure(y=("test_accuracy",))).panels
     assert [curve.count.tolist()[-1] for curve in panel.curves.values()] == [3, 2]
     assert panel.curves["fedavg"].mean[-1] == pytest.approx(0.7)
 
 
 def test_a_variance_is_a_mean_over_rounds(made: Report) -> None:
     harmonic = sum(1 / r for r in range(1, 31)) / 30
-    assert made.values("update_variance")[0][1] == pytest.approx(0.61 * harmonic)
+    assert made.compute_final_values("update_variance")[0][1] == pytest.approx(0.61 * harmonic)
 
 
 def test_set_up_shows_what_differs_first(made: Report) -> None:
@@ -108,12 +108,12 @@ def test_curves_have_bands_and_differences_follow_the_first(made: Report) -> Non
         "test accuracy", "test loss", "test accuracy: paired difference to fedavg", "update variance over the cohort",
     ]  # fmt: skip
     forest = made.panels[2]
-    assert isinstance(forest, Forest)
+    assert isinstance(forest, ForestPlot)
     assert list(forest.rows) == ["fedstale"]
 
 
 def test_the_page_is_self_contained(made: Report) -> None:
-    page = made.html()
+    page = made.to_html()
     body = re.sub(r"<script[^>]*>.*?</script>", "", page, flags=re.DOTALL)
     assert not re.search(r"(src|href)=[\"'](?!data:|#)", body)
     assert len(page) < 200_000
@@ -132,13 +132,13 @@ def test_the_page_is_self_contained(made: Report) -> None:
 def test_what_runs_are_called_is_escaped(tmp_path: Path) -> None:
     with Store(tmp_path / "fedsim.db") as store:
         store.write([*run("fedavg", 1, 0.5, name=SCRIPT), *run("fedavg", 2, 0.5, name=SCRIPT)])
-        page = report(store, store.runs(), title=f"{SCRIPT} again").html()
+        page = build_report(store, store.runs(), title=f"{SCRIPT} again").to_html()
     assert SCRIPT not in page
     assert "&lt;script&gt;alert(1)&lt;/script&gt; again" in page
 
 
 def test_the_picture_is_a_png_of_everything(made: Report) -> None:
-    picture = made.png()
+    picture = made.to_png()
     assert picture.startswith(b"\x89PNG")
     width, height = (int.from_bytes(picture[k : k + 4], "big") for k in (16, 20))
     assert width > 1000
@@ -148,29 +148,29 @@ def test_the_picture_is_a_png_of_everything(made: Report) -> None:
 def test_one_run_alone_has_a_report(tmp_path: Path) -> None:
     with Store(tmp_path / "fedsim.db") as store:
         store.write(run("fedavg", 1, 0.5))
-        found = report(store, store.runs())
+        found = build_report(store, store.runs())
         assert found.title == "toy"
         assert [panel.title for panel in found.panels] == [
             "test accuracy", "test loss", "update variance over the cohort",
         ]  # fmt: skip
         assert found.tables[0].rows[0] == ("test accuracy", "0.5")
         assert len(found.tables) == 1, "nothing is tested of one number"
-        assert found.png().startswith(b"\x89PNG")
+        assert found.to_png().startswith(b"\x89PNG")
 
 
 def test_a_run_that_measured_nothing_has_a_report(tmp_path: Path) -> None:
     with Store(tmp_path / "fedsim.db") as store:
         store.write([started("a")])
-        found = report(store, store.runs())
-        assert found.participation() is None
-        assert "toy" in found.html()
-        assert found.png().startswith(b"\x89PNG")
+        found = build_report(store, store.runs())
+        assert found.draw_participation() is None
+        assert "toy" in found.to_html()
+        assert found.to_png().startswith(b"\x89PNG")
 
 
 def test_participation_is_drawn_once_where_all_saw_the_same(made: Report) -> None:
-    same = made.participation()
+    same = made.draw_participation()
     made.store.write([RoundDone(run="fedstale-0.5-1", round=1, values={}, vectors={"participants": np.array([3])})])
-    other = Report(made.store, made.rows, made.title).participation()
+    other = Report(made.store, made.rows, made.title).draw_participation()
     assert same is not None
     assert other is not None
     heights = [int.from_bytes(picture[20:24], "big") for picture in (same, other)]
@@ -181,4 +181,4 @@ def test_a_figure_of_runs_that_measured_nothing_is_rejected(tmp_path: Path) -> N
     with Store(tmp_path / "fedsim.db") as store:
         store.write([started("a")])
         with pytest.raises(ScenarioError, match="no metrics"):
-            report(store, store.runs()).figure("pdf")
+            build_report(store, store.runs()).to_vector_figure("pdf")

@@ -61,13 +61,13 @@ def test_a_round_waits_for_its_evaluation_and_later_ones_wait_behind_it(opened: 
     file.add(1, {"train_loss": 1.0}, awaits_evaluation=True)
     file.add(2, {"train_loss": 2.0})
     assert (rows(path)[1:], file.written) == ([], 0)
-    file.evaluated(1, {"test_loss": 9.0})
+    file.add_evaluation(1, {"test_loss": 9.0})
     assert (rows(path)[1:], file.written) == (["1,,1.0,9.0", "2,,2.0,"], 2)
 
 
 def test_the_evaluation_of_the_initial_model_has_no_row(opened: Opening, path: Path) -> None:
     file = opened(1)
-    file.evaluated(0, {"test_loss": 9.0})
+    file.add_evaluation(0, {"test_loss": 9.0})
     assert len(rows(path)) == 2
 
 
@@ -88,14 +88,14 @@ def test_a_round_out_of_order_is_our_mistake(opened: Opening, path: Path) -> Non
 def test_an_evaluation_that_nobody_awaits_is_our_mistake(opened: Opening, path: Path) -> None:
     file = opened(1)
     with pytest.raises(AssertionError, match="awaits no evaluation"):
-        file.evaluated(1, {"test_loss": 1.0})
+        file.add_evaluation(1, {"test_loss": 1.0})
 
 
 def test_cut_keeps_rounds_up_to_the_checkpoint_and_the_run_goes_on(opened: Opening, path: Path) -> None:
     opened(4).close()
     file = opened()
     assert file.written == 4
-    file.cut(2)
+    file.truncate(2)
     assert (file.written, len(rows(path))) == (2, 3)
     file.add(3, {"train_loss": 0.5})
     assert rows(path)[1:] == ["1,1,1.0,", "2,2,0.5,", "3,,0.5,"]
@@ -104,7 +104,7 @@ def test_cut_keeps_rounds_up_to_the_checkpoint_and_the_run_goes_on(opened: Openi
 def test_cut_forgets_what_waits(opened: Opening, path: Path) -> None:
     file = opened(2)
     file.add(3, {"train_loss": 1.0}, awaits_evaluation=True)
-    file.cut(2)
+    file.truncate(2)
     file.add(3, {"train_loss": 4.0})
     assert rows(path)[3:] == ["3,,4.0,"]
 
@@ -112,7 +112,7 @@ def test_cut_forgets_what_waits(opened: Opening, path: Path) -> None:
 def test_a_resumed_run_has_the_same_bytes_as_an_undisturbed_one(opened: Opening, path: Path, tmp_path: Path) -> None:
     opened(3).close()
     file = opened()
-    file.cut(1)
+    file.truncate(1)
     for r in (2, 3):
         file.add(r, {"cohort_size": r, "train_loss": 1 / r})
     with RoundsCsv(tmp_path / "undisturbed.csv", COLUMNS) as undisturbed:

@@ -7,10 +7,10 @@ from sqlalchemy import select
 
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.senders import NOBODY, CustomRunError, named
+from fedsim.store.senders import NOBODY, CustomRunError, hash_token
 from tests.metrics.conftest import done, started
 
-ALICE, BOB = named("alice"), named("bob")
+ALICE, BOB = hash_token("alice"), hash_token("bob")
 
 
 def owners(store: Store) -> dict[str, str]:

@@ -15,7 +15,7 @@ from fedsim.metrics import Event, Notice, RolledBack, RoundDone, RunEnded
 from fedsim.metrics.event_json import from_json, to_json
 from fedsim.metrics.spool import CHUNK, Spool
 from fedsim.store.database import Store
-from fedsim.store.sink import deliver
+from fedsim.store.sink import deliver_spool
 from tests.metrics.conftest import done, started
 
 
@@ -68,7 +68,7 @@ def test_another_process_starts_from_what_a_killed_one_left(spool: Spool) -> Non
 def test_the_spool_of_a_living_run_is_left_alone(spool: Spool, tmp_path: Path) -> None:
     spool.append([done(1)])
     with pytest.raises(BlockingIOError):
-        deliver(spool.path, tmp_path / "fedsim.db")
+        deliver_spool(spool.path, tmp_path / "fedsim.db")
     assert spool.waiting
 
 
@@ -99,18 +99,18 @@ def test_a_line_that_is_no_event_is_set_aside_and_the_rest_delivered(
 
 def test_the_spool_says_which_store_it_waits_for(spool: Spool) -> None:
     spool.append([done(1)])
-    assert spool.intended() == "here.db"
+    assert spool.read_target_address() == "here.db"
 
 
 def test_deliver_brings_a_spool_into_a_store_and_a_second_time_does_nothing(store: Store, spool: Spool) -> None:
     spool.append([started(), done(1), done(2), RolledBack(run="a", round=1), done(2, train_loss=7.0)])
     content = spool.path.read_bytes()
     spool.close()
-    assert deliver(spool.path, store) == 5
-    assert deliver(spool.path, store) == 0
+    assert deliver_spool(spool.path, store) == 5
+    assert deliver_spool(spool.path, store) == 0
     before = store.values()
     spool.path.write_bytes(content)  # as after a kill between the store's commit and the file's removal
-    assert deliver(spool.path, store) == 5
+    assert deliver_spool(spool.path, store) == 5
     assert store.values() == before == [("a", 1, "train_loss", 1.0), ("a", 2, "train_loss", 7.0)]
 
 

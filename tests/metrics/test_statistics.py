@@ -4,7 +4,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedsim.core.sums import NOTHING, add, total
+from fedsim.core.sums import NOTHING, add, add_exactly
 from fedsim.engine.round.measure import update_variance
 
 # whole numbers of this size add without rounding, so that the laws hold to the bit
@@ -38,7 +38,7 @@ def test_addition_changes_no_operand(a: dict[str, float], b: dict[str, float]) -
 def test_the_results_of_a_total_do_not_depend_on_the_order(parts: list[dict[str, float]], random: object) -> None:
     shuffled = list(parts)
     random.shuffle(shuffled)  # type: ignore[attr-defined]
-    assert total(shuffled) == total(parts)
+    assert add_exactly(shuffled) == add_exactly(parts)
 
 
 @given(st.integers(1, 8), st.integers(1, 6), st.integers(0, 2**32 - 1))

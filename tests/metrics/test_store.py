@@ -11,7 +11,7 @@ from sqlalchemy.exc import DatabaseError, OperationalError
 
 from fedsim.core import ScenarioError
 from fedsim.metrics import Evaluated, Notice, RolledBack, RoundDone, RunEnded
-from fedsim.metrics.address import parse, shown
+from fedsim.metrics.address import hide_password, parse
 from fedsim.store.database import Store
 from fedsim.store.schema import StoreError
 from tests.metrics.conftest import done, started
@@ -194,11 +194,13 @@ def test_an_address_that_is_none_is_rejected_in_words(given: str, words: str) ->
 
 def test_relative_files_start_in_the_working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert {shown(parse(form)) for form in ("runs/x.db", "sqlite:///runs/x.db")} == {str(tmp_path / "runs/x.db")}
+    assert {hide_password(parse(form)) for form in ("runs/x.db", "sqlite:///runs/x.db")} == {
+        str(tmp_path / "runs/x.db")
+    }
 
 
 def test_a_password_is_never_shown() -> None:
-    assert shown(parse("postgresql://me:secret@db:5432/fedsim")) == "postgresql://me:***@db:5432/fedsim"
+    assert hide_password(parse("postgresql://me:secret@db:5432/fedsim")) == "postgresql://me:***@db:5432/fedsim"
 
 
 def test_readers_go_on_while_a_run_writes(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from fedsim.core import DiskError
-from fedsim.metrics.peak_rss import family, peak_rss_bytes
+from fedsim.metrics.peak_rss import list_process_tree, peak_rss_bytes
 from fedsim.metrics.summary import REQUIRED, read_summary, write_summary
 from fedsim.system.portable import peak_of
 
@@ -54,7 +54,7 @@ def test_the_peak_counts_memory_that_is_free_again_and_children(monkeypatch: pyt
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         child.stdout.readline()
-        assert child.pid in family(child.pid)
+        assert child.pid in list_process_tree(child.pid)
         assert peak_rss_bytes(child.pid) > 80_000_000
         # each is read once: the kernel's count of a living process may also fall, and other tests leave children
         peaks = {process: peak_of(process) for process in (os.getpid(), child.pid)}

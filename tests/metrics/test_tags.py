@@ -11,7 +11,7 @@ from fedsim.engine.run.folder import NOTE, SCENARIO, reopen
 from fedsim.metrics import Notice
 from fedsim.store import schema
 from fedsim.store.database import Store
-from fedsim.store.tags import add, forget, remove, tags_of
+from fedsim.store.tags import add, delete_run_rows, remove, tags_of
 from tests.metrics.conftest import done, started
 
 TEXT = "{{strategy: {{name: fedavg}}, seed: {seed}, client: {{lr: {lr}}}}}"
@@ -34,7 +34,7 @@ def test_nothing_is_left_of_a_deleted_run_and_all_of_the_others(store: Store) ->
     for run in ("a", "b"):
         store.write([started(run), done(1, run), Notice(run=run, round=1, kind="x", text="y")], "0" * 16)
         add(store, [run], "mine")
-    forget(store, ["a"])
+    delete_run_rows(store, ["a"])
     with store.reading() as connection:
         for table in (schema.runs, schema.metrics, schema.notices, schema.senders, schema.tags):
             assert [row["run"] for row in connection.execute(table.select()).mappings()] == ["b"], table.name

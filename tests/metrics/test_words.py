@@ -11,9 +11,9 @@ from rich.console import Console
 from fedsim.analysis import comparison, report
 from fedsim.cli import main
 from fedsim.metrics import METRICS, Evaluated, RunEnded
-from fedsim.metrics.registry import HEADLINES, called
+from fedsim.metrics.registry import HEADLINES, get_display_name
 from fedsim.metrics.sinks.console import ConsoleSink
-from fedsim.service.assets import Words
+from fedsim.service.assets import DisplayNamesModule
 from fedsim.store.database import Store
 from tests.metrics.conftest import done, started
 
@@ -33,8 +33,10 @@ def test_a_run_says_the_words_while_it_goes_on_and_at_its_end() -> None:
     sink.write([started(), done(1, cohort_size=7.0, train_loss=0.25), Evaluated(run="a", round=1, values=FINAL)])
     progress = file.getvalue()
     sink.write([RunEnded(run="a", status="completed", summary={"final": FINAL})])
-    assert all(called(name) in progress for name in ("cohort_size", "train_loss", "test_loss", "test_accuracy"))
-    assert all(f"  {called(name)}" in file.getvalue().removeprefix(progress) for name in FINAL)
+    assert all(
+        get_display_name(name) in progress for name in ("cohort_size", "train_loss", "test_loss", "test_accuracy")
+    )
+    assert all(f"  {get_display_name(name)}" in file.getvalue().removeprefix(progress) for name in FINAL)
 
 
 def test_the_list_of_runs_has_the_words_at_its_head(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -42,19 +44,19 @@ def test_the_list_of_runs_has_the_words_at_its_head(tmp_path: Path, capsys: pyte
         store.write([started(), RunEnded(run="a", status="completed", summary={"final": FINAL})])
     assert main(["runs", "--store", str(tmp_path)]) == 0
     head = re.split(r"  +", capsys.readouterr().out.splitlines()[0].strip())
-    assert head[-2:] == [called("test_accuracy"), called("test_loss")]
+    assert head[-2:] == [get_display_name("test_accuracy"), get_display_name("test_loss")]
 
 
 def test_reports_and_comparisons_call_a_measure_alike() -> None:
     shown = {measure.metric: measure.title for measure in comparison.MEASURES}
-    assert shown == {metric: called(metric) for metric in report.MEASURES}
+    assert shown == {metric: get_display_name(metric) for metric in report.MEASURES}
 
 
 def test_the_page_has_the_words_of_the_registry() -> None:
-    page = Words("fedsim.metrics", "words.js")  # made now: tasks of other tests bring metrics of their own
+    page = DisplayNamesModule("fedsim.metrics", "words.js")  # made now: tasks of other tests bring metrics of their own
     told = re.fullmatch(r"export const TITLES = (\{.*\});\n", page.content.decode())
     assert told is not None
-    assert json.loads(told[1]) == {name: called(name) for name in METRICS}
+    assert json.loads(told[1]) == {name: get_display_name(name) for name in METRICS}
 
 
 def test_panels_of_the_page_have_no_titles_of_their_own() -> None:
@@ -69,5 +71,5 @@ def test_panels_of_the_page_have_no_titles_of_their_own() -> None:
 def test_the_docs_have_the_words_of_the_registry() -> None:
     page = (ROOT / "docs" / "reference/metrics.md").read_text(encoding="utf-8")
     rows = dict(re.findall(r"^\| `([a-z0-9_]+)` \| ([^|]+) \|", page, re.MULTILINE))
-    assert rows == {name: called(name) for name in rows}
+    assert rows == {name: get_display_name(name) for name in rows}
     assert {*HEADLINES} <= rows.keys()

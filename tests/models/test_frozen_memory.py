@@ -15,7 +15,7 @@ import fedsim
 from fedsim.backends.host import Host
 from fedsim.clients.evaluation_batch import choose_batch_size, measure_example_bytes
 from fedsim.core import ScenarioError
-from fedsim.core.config.accepted import accepted
+from fedsim.core.config.accepted import accepting_stored_input
 from fedsim.engine.experiment import build
 from fedsim.models.modules import frozen_memory
 from fedsim.models.modules.frozen_memory import share_frozen
@@ -158,7 +158,7 @@ def test_tensors_that_do_not_grow_with_the_batch_are_not_counted():
 def test_a_frozen_backbone_limits_batches_and_lanes_except_in_a_run_of_an_old_release():
     scenario = load("s.yaml", ["model.name=./net.py:Wide"])
     new = build(scenario)
-    with accepted(old_release=True):
+    with accepting_stored_input(old_release=True):
         old = build(scenario)
     assert (new.evaluator.batch_size, new.trainer.plan.lane) == (42, 5)
     assert (old.evaluator.batch_size, old.trainer.plan.lane) == (512, 4096)
@@ -171,7 +171,7 @@ def test_a_frozen_backbone_limits_batches_and_lanes_except_in_a_run_of_an_old_re
 def test_the_batch_size_is_used_and_changes_only_rounding():
     scenario = load("s.yaml", ["model.name=linear", "evaluate.clients=all"])
     usual, small = build(scenario), build(replace(scenario, evaluate=replace(scenario.evaluate, batch_size=7)))
-    params, rows = usual.trainer.initial(), []
+    params, rows = usual.trainer.create_initial_model(), []
     small.evaluator._module.register_forward_pre_hook(lambda _, given: rows.append(len(given[0])))
     assert small.evaluator.evaluate(params) == pytest.approx(usual.evaluator.evaluate(params), rel=1e-6)
     np.testing.assert_array_equal(small.judge.clients.evaluate(params), usual.judge.clients.evaluate(params))

@@ -15,8 +15,8 @@ from fedsim.models.cnn import Cnn
 from fedsim.models.lenet import LeNet
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build, layout
-from fedsim.models.modules.pooling import halve
+from fedsim.models.modules.building import build, build_layout
+from fedsim.models.modules.pooling import pool_and_relu
 from fedsim.models.point import Point
 from fedsim.models.resnet18_gn import ResNet18
 
@@ -42,7 +42,7 @@ def test_a_model_has_the_published_number_of_parameters_and_one_logit_per_class(
     config: Model, shape: tuple[int, ...], size: int
 ) -> None:
     module = build(config, shape, 10)
-    assert layout(module).size == size
+    assert build_layout(module).size == size
     assert module(torch.zeros(3, *shape)).shape == (3, 10)
 
 
@@ -75,16 +75,16 @@ def test_a_shape_that_a_model_cannot_take_is_rejected(config: Model, shape: tupl
 
 def test_buffers_stand_behind_the_parameters_and_frozen_ones_are_no_part_of_the_model() -> None:
     module = nn.Sequential(nn.Linear(2, 3), nn.BatchNorm1d(3))
-    found = layout(module)
+    found = build_layout(module)
     assert (found.size, found.total, found.nbytes) == (2 * 3 + 3 + 6, 15 + 3 + 3 + 1, 4 * 15 + 4 * 6 + 8)
     assert found.buffers.names == ("1.running_mean", "1.running_var", "1.num_batches_tracked")
-    assert layout(module, "local").nbytes == 4 * 15
-    assert layout(module, "frozen").total == 15
+    assert build_layout(module, "local").nbytes == 4 * 15
+    assert build_layout(module, "frozen").total == 15
 
 
 def test_pooling_with_channels_last_equals_the_usual_relu_and_pooling() -> None:
     images = torch.randn(2, 3, 7, 9, generator=torch.Generator().manual_seed(0)).requires_grad_()
-    usual, ours = torch.nn.functional.max_pool2d(images.relu(), 2), halve(images)
+    usual, ours = torch.nn.functional.max_pool2d(images.relu(), 2), pool_and_relu(images)
     assert torch.equal(ours, usual)
     (gradient,) = torch.autograd.grad(ours.square().sum(), images)
     assert torch.equal(gradient, torch.autograd.grad(usual.square().sum(), images)[0])

@@ -12,8 +12,8 @@ from fedsim.core import Examples, LocalWork, ScenarioError
 from fedsim.data import Partitioned
 from fedsim.engine.experiment.assembly import build as assemble
 from fedsim.models.embedding_gru import EmbeddingGru
-from fedsim.models.modules.building import build, layout
-from fedsim.models.sequences import Sequence
+from fedsim.models.modules.building import build, build_layout
+from fedsim.models.sequences import SequenceModel
 from fedsim.models.transformer_tiny import TransformerTiny
 from fedsim.scenario import from_dict
 from tests.clients.fakes import ragged, train
@@ -22,9 +22,9 @@ from tests.clients.test_kernels import assert_close
 MODELS = [EmbeddingGru(embedding=3, hidden=5), TransformerTiny(width=8, heads=2, layers=1)]
 
 
-def filled(config: Sequence, length: int = 6, classes: int = 7) -> torch.nn.Module:
+def filled(config: SequenceModel, length: int = 6, classes: int = 7) -> torch.nn.Module:
     module = build(config, (length,), classes)
-    start = config.start(layout(module), 3)
+    start = config.start(build_layout(module), 3)
     assert start is not None
     torch.nn.utils.vector_to_parameters(torch.from_numpy(start), module.parameters())
     return module
@@ -38,7 +38,7 @@ def rows_of_tokens() -> Partitioned:
 
 
 @pytest.mark.parametrize("config", MODELS, ids=lambda config: config.name)
-def test_no_output_depends_on_a_later_token(config: Sequence) -> None:
+def test_no_output_depends_on_a_later_token(config: SequenceModel) -> None:
     module, x = filled(config), torch.arange(12).reshape(2, 6) % 7
     other = x.clone()
     other[:, 4:] = (other[:, 4:] + 1) % 7
@@ -51,7 +51,7 @@ def test_no_output_depends_on_a_later_token(config: Sequence) -> None:
 
 
 @pytest.mark.parametrize("config", MODELS, ids=lambda config: config.name)
-def test_a_lane_equals_the_plain_loop(config: Sequence) -> None:
+def test_a_lane_equals_the_plain_loop(config: SequenceModel) -> None:
     data, work = rows_of_tokens(), LocalWork(batch_size=2, lr=0.1, lane=1, local_epochs=1)
     everyone = np.arange(3)
     assert_close(train(config, replace(work, lane=3), data, everyone), train(config, work, data, everyone))
@@ -68,7 +68,7 @@ def test_the_gates_are_those_of_pytorch() -> None:
 
 
 @pytest.mark.parametrize("config", MODELS, ids=lambda config: config.name)
-def test_what_is_no_row_of_tokens_is_rejected(config: Sequence) -> None:
+def test_what_is_no_row_of_tokens_is_rejected(config: SequenceModel) -> None:
     with pytest.raises(ScenarioError, match=r"model\.name: .*token"):
         build(config, (1, 8, 8), 10)
 

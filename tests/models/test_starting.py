@@ -15,7 +15,7 @@ from fedsim.models import Model
 from fedsim.models.cnn import Cnn
 from fedsim.models.linear import Linear
 from fedsim.models.mlp import Mlp
-from fedsim.models.modules.building import build, layout
+from fedsim.models.modules.building import build, build_layout
 from fedsim.models.point import Point
 from fedsim.models.resnet18_gn import ResNet18
 
@@ -23,7 +23,7 @@ LARGE = Mlp(hidden=(300, 100))
 
 
 def tensors(config: Model, shape: tuple[int, ...] = (400,), seed: int = 1) -> dict[str, np.ndarray]:
-    made = layout(build(config, shape, 10))
+    made = build_layout(build(config, shape, 10))
     return made.views(config.start(made, seed))
 
 
@@ -97,7 +97,7 @@ def test_a_law_draws_all_matrices_and_leaves_scales_as_they_are() -> None:
 
 
 def test_glorot_is_also_called_xavier() -> None:
-    made = layout(build(Linear(), (9,), 4))
+    made = build_layout(build(Linear(), (9,), 4))
     assert np.array_equal(Linear(init="xavier").start(made, 1), Linear().start(made, 1))
 
 
@@ -110,7 +110,7 @@ def test_normalization_starts_as_the_identity() -> None:
 
 
 def test_starting_parameters_are_a_function_of_seed_and_node() -> None:
-    made = layout(build(Linear(), (9,), 4))
+    made = build_layout(build(Linear(), (9,), 4))
     first = Linear().start(made, 1, 5)
     torch.manual_seed(99)
     np.random.default_rng().random()

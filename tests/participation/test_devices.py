@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from fedsim.core import ScenarioError, World
-from fedsim.participation.clock import Clock
-from fedsim.participation.devices import Devices, environment
+from fedsim.participation.clock import VirtualClock
+from fedsim.participation.devices import Devices, build_environment
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.full import Full
 from fedsim.participation.processes.schedule import Schedule
@@ -31,7 +31,7 @@ def test_work_may_differ_between_clients() -> None:
 
 
 def test_a_round_lasts_as_long_as_its_slowest_client() -> None:
-    arrived = LADDER.clock(WORLD).realise(1, np.array([1, 3]), 8, 0, 0)
+    arrived = LADDER.clock(WORLD).simulate_arrivals(1, np.array([1, 3]), 8, 0, 0)
     assert arrived.kept.tolist() == [1, 3]
     assert arrived.seconds == 4.0
     assert arrived.late.size == arrived.surplus.size == 0
@@ -39,80 +39,80 @@ def test_a_round_lasts_as_long_as_its_slowest_client() -> None:
 
 def test_a_deadline_turns_late_clients_into_absences() -> None:
     clock = Devices(steps_per_s=(1.0, 2.0, 4.0, 8.0), up_bytes_per_s=1e9, down_bytes_per_s=1e9, deadline_s=4.0)
-    arrived = clock.clock(WORLD).realise(1, ALL, 8, 0, 0)
+    arrived = clock.clock(WORLD).simulate_arrivals(1, ALL, 8, 0, 0)
     assert arrived.kept.tolist() == [1, 2, 3]  # at the deadline is in time
     assert arrived.late.tolist() == [0]
     assert arrived.seconds == 4.0
 
 
 def test_a_deadline_that_nobody_meets_makes_an_empty_round_of_its_length() -> None:
-    arrived = Devices(steps_per_s=1.0, deadline_s=2.0).clock(WORLD).realise(1, ALL, 8, 0, 0)
+    arrived = Devices(steps_per_s=1.0, deadline_s=2.0).clock(WORLD).simulate_arrivals(1, ALL, 8, 0, 0)
     assert arrived.kept.size == 0
     assert arrived.late.tolist() == [0, 1, 2, 3]
     assert arrived.seconds == 2.0
 
 
 def test_a_round_in_which_nobody_is_invited_takes_no_time() -> None:
-    arrived = Devices(deadline_s=2.0, invite=1.5).clock(WORLD).realise(1, ALL[:0], 8, 0, 0)
+    arrived = Devices(deadline_s=2.0, invite=1.5).clock(WORLD).simulate_arrivals(1, ALL[:0], 8, 0, 0)
     assert (arrived.kept.size, arrived.seconds) == (0, 0.0)
 
 
 def test_over_selection_keeps_the_first_replies_and_closes_the_round_with_them() -> None:
-    clock = Clock(1, np.array([1.0, 2.0, 4.0, 8.0]), np.ones(4), np.ones(4), invite=2.0)
-    arrived = clock.realise(1, ALL, 8, 0, 0)
+    clock = VirtualClock(1, np.array([1.0, 2.0, 4.0, 8.0]), np.ones(4), np.ones(4), invite=2.0)
+    arrived = clock.simulate_arrivals(1, ALL, 8, 0, 0)
     assert arrived.kept.tolist() == [2, 3]
     assert arrived.surplus.tolist() == [0, 1]
     assert arrived.seconds == 2.0
 
 
 def test_ties_in_time_go_to_the_smaller_id() -> None:
-    clock = Clock(1, np.ones(4), np.ones(4), np.ones(4), invite=4.0)
-    assert clock.realise(1, ALL, 8, 0, 0).kept.tolist() == [0]
+    clock = VirtualClock(1, np.ones(4), np.ones(4), np.ones(4), invite=4.0)
+    assert clock.simulate_arrivals(1, ALL, 8, 0, 0).kept.tolist() == [0]
 
 
 def test_a_deadline_and_over_selection_work_together() -> None:
     speeds = np.array([1.0, 2.0, 4.0, 8.0])
-    clock = Clock(1, speeds, np.ones(4), np.ones(4), deadline_s=1.5, invite=2.0)
-    arrived = clock.realise(1, ALL, 8, 0, 0)
+    clock = VirtualClock(1, speeds, np.ones(4), np.ones(4), deadline_s=1.5, invite=2.0)
+    arrived = clock.simulate_arrivals(1, ALL, 8, 0, 0)
     assert (arrived.kept.tolist(), arrived.late.tolist(), arrived.surplus.tolist()) == ([3], [0, 1, 2], [])
     assert arrived.seconds == 1.5
 
 
 @pytest.mark.parametrize(("factor", "size"), [(1.3, 10), (1.1, 10), (1.3, 7), (1.5, 1), (1.25, 37), (3.0, 33)])
 def test_a_uniform_cohort_invites_more_and_keeps_its_size(factor: float, size: int) -> None:
-    process, clock = environment(Uniform(size=size), Devices(invite=factor), World(1, 100))
+    process, clock = build_environment(Uniform(size=size), Devices(invite=factor), World(1, 100))
     invited = process.cohort(1)
     assert clock is not None
     assert invited.size == int(np.ceil(round(factor * size, 9)))
-    assert clock.realise(1, invited, 5, 100, 100).kept.size == size
+    assert clock.simulate_arrivals(1, invited, 5, 100, 100).kept.size == size
 
 
 def test_where_some_are_away_a_round_still_wants_as_many_replies() -> None:
     there = [list(range(count)) for count in (20, 12, 10, 4)]
     chosen = Schedule(cohorts=tuple(map(tuple, there)), select=Select(size=10))
-    process, clock = environment(chosen, Devices(invite=1.5), World(1, 20))
+    process, clock = build_environment(chosen, Devices(invite=1.5), World(1, 20))
     assert clock is not None
-    kept = [clock.realise(round, process.cohort(round), 5, 100, 100).kept.size for round in range(1, 5)]
+    kept = [clock.simulate_arrivals(round, process.cohort(round), 5, 100, 100).kept.size for round in range(1, 5)]
     assert kept == [10, 10, 10, 4]  # 15, 12, 10 and 4 are invited
 
 
 def test_the_invited_contain_the_cohort_without_over_selection() -> None:
     world = World(1, 100)
-    more, _ = environment(Uniform(size=20), Devices(invite=1.3), world)
-    plain, none = environment(Uniform(size=20), None, world)
+    more, _ = build_environment(Uniform(size=20), Devices(invite=1.3), world)
+    plain, none = build_environment(Uniform(size=20), None, world)
     assert none is None
     assert set(plain.cohort(3).tolist()) < set(more.cohort(3).tolist())
 
 
 def test_other_processes_keep_the_first_part_of_those_present() -> None:
-    process, clock = environment(Full(), Devices(invite=2.0), World(1, 10))
+    process, clock = build_environment(Full(), Devices(invite=2.0), World(1, 10))
     assert clock is not None
-    assert clock.realise(1, process.cohort(1), 5, 0, 0).kept.size == 5
+    assert clock.simulate_arrivals(1, process.cohort(1), 5, 0, 0).kept.size == 5
 
 
 def test_over_selection_beyond_the_population_is_rejected() -> None:
     with pytest.raises(ScenarioError, match=r"devices\.invite: .*1\.3.*\b80\b.*\b104\b.*\b100\b"):
-        environment(Uniform(size=80), Devices(invite=1.3), World(1, 100))
+        build_environment(Uniform(size=80), Devices(invite=1.3), World(1, 100))
 
 
 def test_a_clock_that_leaves_clients_out_says_so() -> None:
@@ -201,6 +201,6 @@ def test_wrong_options_are_rejected_by_key(devices: Devices, said: str) -> None:
 
 def test_the_clock_draws_nothing_that_participation_draws() -> None:
     world = World(1, 100)
-    with_devices, _ = environment(Bernoulli(probabilities=0.3), Devices(steps_per_s=LogNormal(median=3)), world)
-    without, _ = environment(Bernoulli(probabilities=0.3), None, world)
+    with_devices, _ = build_environment(Bernoulli(probabilities=0.3), Devices(steps_per_s=LogNormal(median=3)), world)
+    without, _ = build_environment(Bernoulli(probabilities=0.3), None, world)
     assert with_devices.cohort(5).tolist() == without.cohort(5).tolist()

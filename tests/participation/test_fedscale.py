@@ -9,7 +9,7 @@ import pytest
 
 from fedsim.core import ScenarioError, World
 from fedsim.participation.devices import Devices
-from fedsim.participation.fit import recorded
+from fedsim.participation.fit import read_trace_availability
 from fedsim.participation.processes.trace import Trace
 
 BEHAVIOUR = {
@@ -48,7 +48,7 @@ def test_capacities_become_speeds(tmp_path: Path) -> None:
 
 def test_such_a_trace_can_be_fitted(tmp_path: Path) -> None:
     there(tmp_path, BEHAVIOUR)
-    presence, told = recorded(tmp_path / "trace")
+    presence, told = read_trace_availability(tmp_path / "trace")
     assert (presence.shape, told) == ((8, 2), "8 rounds of 5 s")
 
 

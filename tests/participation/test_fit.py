@@ -12,7 +12,15 @@ from typer.testing import CliRunner
 from fedsim.cli.scenario.participation import participation
 from fedsim.core import ScenarioError, World
 from fedsim.participation.config import Participation
-from fedsim.participation.fit import Presence, cyclic, fitted, markov, presence, recorded, sine
+from fedsim.participation.fit import (
+    Presence,
+    fit_cyclic,
+    fit_markov,
+    fit_process,
+    fit_sine,
+    read_trace_availability,
+    sample_availability,
+)
 from fedsim.participation.modulations.sine import Sine
 from fedsim.participation.processes.bernoulli import Bernoulli
 from fedsim.participation.processes.cyclic import Cyclic
@@ -23,7 +31,7 @@ app.command()(participation)
 
 
 def made(config: Participation, clients: int = 60, rounds: int = 400) -> Presence:
-    return presence(config.process(World(3, clients)), rounds)
+    return sample_availability(config.process(World(3, clients)), rounds)
 
 
 def write(path: Path, there: Presence, round_s: int) -> str:
@@ -34,21 +42,21 @@ def write(path: Path, there: Presence, round_s: int) -> str:
 
 
 def test_a_chain_of_four_rounds_is_fitted_by_hand() -> None:
-    found = markov(np.array([[0, 1], [1, 1], [1, 0], [0, 1]], bool))
+    found = fit_markov(np.array([[0, 1], [1, 1], [1, 0], [0, 1]], bool))
     # away before 2 steps, both come; present before 4 steps, 2 leave
     assert isinstance(found.config, Markov)
     assert (found.config.activation, found.config.probabilities) == (1.0, pytest.approx(2 / 3))
 
 
 def test_fits_give_back_what_made_the_trace() -> None:
-    chain = markov(made(Markov(probabilities=0.3, activation=0.1)))
+    chain = fit_markov(made(Markov(probabilities=0.3, activation=0.1)))
     assert isinstance(chain.config, Markov)
     assert abs(chain.config.probabilities - 0.3) < 4 * chain.errors["p"] < 0.1  # type: ignore[operator]
     assert abs(chain.config.activation - 0.1) < 4 * chain.errors["activation"] < 0.02
-    turns = cyclic(made(Cyclic(probabilities=0.25, period=24)))
+    turns = fit_cyclic(made(Cyclic(probabilities=0.25, period=24)))
     assert turns.config == Cyclic(probabilities=0.25, period=24)
     assert turns.errors == {"share of client-rounds that differ": 0.0}
-    swing = sine(made(Bernoulli(probabilities=0.8, modulate=Sine(period=20, amplitude=0.3)), clients=400))
+    swing = fit_sine(made(Bernoulli(probabilities=0.8, modulate=Sine(period=20, amplitude=0.3)), clients=400))
     assert isinstance(swing.config, Bernoulli)
     assert isinstance(swing.config.modulate, Sine)
     assert swing.config.modulate.period == 20
@@ -59,7 +67,7 @@ def test_fits_give_back_what_made_the_trace() -> None:
 def test_a_trace_is_read_by_the_seconds_that_divide_its_times(tmp_path: Path) -> None:
     there = made(Markov(probabilities=0.5, activation=0.3), 8, 30)
     there[-1] = True
-    found, how = recorded(Path(write(tmp_path / "t.csv", there, 60)))
+    found, how = read_trace_availability(Path(write(tmp_path / "t.csv", there, 60)))
     np.testing.assert_array_equal(found, there)
     assert how == "30 rounds of 60 s"
 
@@ -93,8 +101,8 @@ def test_wrong_words_are_reported(words: list[str], told: str) -> None:
 def test_what_cannot_be_fitted_is_reported() -> None:
     always = np.ones((20, 3), bool)
     with pytest.raises(ScenarioError, match="--kind markov: "):
-        markov(always)
+        fit_markov(always)
     with pytest.raises(ScenarioError, match=r"markov, cyclic, sine.*'chain'"):
-        fitted("chain", always)
+        fit_process("chain", always)
     with pytest.raises(ScenarioError, match=r"--kind \w+: \d+ rounds"):
-        cyclic(always[:3])
+        fit_cyclic(always[:3])

@@ -31,7 +31,12 @@ from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.separation import Separation
 from fedsim.participation.processes.uniform import Uniform
 from fedsim.participation.processes.walk import Walk
-from fedsim.participation.redraw import independent, is_independent_bernoulli, redraws, settled
+from fedsim.participation.redraw import (
+    fix_one_time_draws,
+    get_independent_probabilities,
+    is_independent_bernoulli,
+    make_cohort_sampler,
+)
 from fedsim.participation.select import Select
 from fedsim.scenario import from_dict, load, scenario_hash
 
@@ -247,10 +252,10 @@ def test_modified_clients_toss_no_stationary_coins_and_are_drawn_again_as_they_a
     world = World(1, 200)
     config = Markov(probabilities=0.5, modulate=Staircase(period=4, low=0.1), select=Select(size=30))
     assert not is_independent_bernoulli(config)
-    assert independent(config, world) is None
+    assert get_independent_probabilities(config, world) is None
     assert is_independent_bernoulli(Bernoulli(probabilities=0.5))
     assert not is_independent_bernoulli(Groups(groups=(Group(process=Bernoulli(probabilities=0.5, modulate=Sine())),)))
-    drawn = redraws(config, world)
+    drawn = make_cohort_sampler(config, world)
     assert max(len(drawn(1, k)) for k in range(20)) == 30
     assert np.mean([len(drawn(3, k)) for k in range(200)]) == pytest.approx(10, abs=1)
 
@@ -270,7 +275,7 @@ LUCK = Bernoulli(probabilities=Beta(a=0.3, b=0.3))
 )
 def test_a_probe_draws_others_who_come_as_often(config: Participation) -> None:
     world, draws = World(1, 12), 300
-    drawn, known = redraws(config, world), config.process(world).probabilities
+    drawn, known = make_cohort_sampler(config, world), config.process(world).probabilities
     came = np.bincount(np.concatenate([drawn(2, k) for k in range(draws)]), minlength=12) / draws
     assert known is not None
     assert np.abs(came - known).max() < 0.15  # five standard errors of the draws
@@ -280,18 +285,18 @@ def test_a_probe_leaves_a_separation_the_chains_on_which_its_rounds_depend() -> 
     chain = Markov(probabilities=(0.3,) * 12)
     groups = Groups(groups=(Group(process=AllOf(processes=(chain, Full()))),))
     config = Separation(rounds=5, size=4, of=groups)
-    assert settled(config, World(1, 12)) == config
-    assert settled(groups, World(1, 12)) != groups
+    assert fix_one_time_draws(config, World(1, 12)) == config
+    assert fix_one_time_draws(groups, World(1, 12)) != groups
 
 
 def test_a_probe_has_others_come_in_turns() -> None:
-    drawn = redraws(Cyclic(probabilities=0.25, period=20, phase="turns"), World(1, 12))
+    drawn = make_cohort_sampler(Cyclic(probabilities=0.25, period=20, phase="turns"), World(1, 12))
     assert {tuple(drawn(5, k)) for k in range(40)} == {(0, 1, 2), (3, 4, 5)}
 
 
 def test_a_probe_has_others_walk_on_the_same_graph() -> None:
     walk, world = Walk(topology=Regular(degree=3)), World(1, 12)
-    again = settled(walk, world)
+    again = fix_one_time_draws(walk, world)
     assert isinstance(again, Walk)
     found, graph = again.topology.graph(World(2, 12), 0), walk.topology.graph(world, 0)
     assert (found.receivers.tolist(), found.senders.tolist()) == (graph.receivers.tolist(), graph.senders.tolist())

@@ -12,8 +12,13 @@ from fedsim.participation.processes.full import Full
 from fedsim.participation.processes.markov import Markov
 from fedsim.participation.processes.schedule import Schedule
 from fedsim.participation.processes.uniform import Uniform
-from fedsim.participation.schedules.report import facts, gap_bins, rows
-from fedsim.participation.schedules.statistics import ScheduleSummary, correlations, label_shares, summarise
+from fedsim.participation.schedules.report import build_table_rows, gap_bins, summarize_as_numbers
+from fedsim.participation.schedules.statistics import (
+    ScheduleSummary,
+    compute_label_correlations,
+    label_shares,
+    summarize_process,
+)
 
 #         round 1  2      3   4     5
 COHORTS = ((0,), (0, 1), (), (0, 2), (2,))
@@ -21,7 +26,7 @@ COHORTS = ((0,), (0, 1), (), (0, 2), (2,))
 
 @pytest.fixture
 def by_hand() -> ScheduleSummary:
-    return summarise(Schedule(cohorts=COHORTS).process(World(1, 4)), 5)
+    return summarize_process(Schedule(cohorts=COHORTS).process(World(1, 4)), 5)
 
 
 def test_sizes_and_participations_are_counted(by_hand: ScheduleSummary) -> None:
@@ -55,7 +60,7 @@ def test_presence_is_the_matrix_itself_when_it_is_small(by_hand: ScheduleSummary
 @settings(max_examples=100, deadline=None)
 def test_one_pass_agrees_with_the_whole_matrix(cohorts: list[set[int]]) -> None:
     rounds = len(cohorts)
-    found = summarise(Schedule(cohorts=tuple(map(tuple, cohorts))).process(World(1, 7)), rounds)
+    found = summarize_process(Schedule(cohorts=tuple(map(tuple, cohorts))).process(World(1, 7)), rounds)
     present = np.array([[client in cohort for client in range(7)] for cohort in cohorts])
     last = np.maximum.accumulate(np.where(present, np.arange(1, rounds + 1)[:, None], 0), axis=0)
     age = np.arange(1, rounds + 1)[:, None] - last
@@ -70,7 +75,7 @@ def test_one_pass_agrees_with_the_whole_matrix(cohorts: list[set[int]]) -> None:
 
 def test_presence_of_many_clients_and_rounds_is_the_mean_of_each_cell() -> None:
     process = Bernoulli(probabilities=0.3).process(World(1, 997))
-    found = summarise(process, 1003)
+    found = summarize_process(process, 1003)
     assert found.presence.shape == (240, 480)
     whole = np.zeros((997, 1003))
     for round in range(1, 1004):
@@ -83,16 +88,16 @@ def test_presence_of_many_clients_and_rounds_is_the_mean_of_each_cell() -> None:
 
 def test_the_probability_of_an_empty_round_is_known_for_independent_clients() -> None:
     world = World(1, 10)
-    assert summarise(Bernoulli(probabilities=0.1).process(world), 3).empty_probability == pytest.approx(0.9**10)
-    assert summarise(Markov(probabilities=0.1).process(world), 3).empty_probability == pytest.approx(0.9**10)
-    assert summarise(Uniform(size=1).process(world), 3).empty_probability == 0
-    assert summarise(Full().process(world), 3).empty_probability == 0
-    assert summarise(Bernoulli(probabilities=1.0).process(world), 3).empty_probability == 0
-    assert summarise(Cyclic(probabilities=0.1).process(world), 3).empty_probability is None
+    assert summarize_process(Bernoulli(probabilities=0.1).process(world), 3).empty_probability == pytest.approx(0.9**10)
+    assert summarize_process(Markov(probabilities=0.1).process(world), 3).empty_probability == pytest.approx(0.9**10)
+    assert summarize_process(Uniform(size=1).process(world), 3).empty_probability == 0
+    assert summarize_process(Full().process(world), 3).empty_probability == 0
+    assert summarize_process(Bernoulli(probabilities=1.0).process(world), 3).empty_probability == 0
+    assert summarize_process(Cyclic(probabilities=0.1).process(world), 3).empty_probability is None
 
 
 def test_run_lengths_are_those_of_the_chain() -> None:
-    found = summarise(Markov(probabilities=0.4, activation=0.2).process(World(1, 3000)), 300)
+    found = summarize_process(Markov(probabilities=0.4, activation=0.2).process(World(1, 3000)), 300)
     assert found.mean_run_present == pytest.approx(1 / 0.3, rel=0.01)
     assert found.mean_run_away == pytest.approx(1 / 0.2, rel=0.01)
 
@@ -100,8 +105,8 @@ def test_run_lengths_are_those_of_the_chain() -> None:
 def test_correlations_with_labels_by_hand() -> None:
     counts = np.array([[1, 0], [1, 0], [0, 1], [0, 0]])
     rates = np.array([0.5, 0.5, 0.1, 0.9])
-    np.testing.assert_allclose(correlations(rates, counts), [1.0, -1.0])
-    assert np.isnan(correlations(np.full(4, 0.3), counts)).all()
+    np.testing.assert_allclose(compute_label_correlations(rates, counts), [1.0, -1.0])
+    assert np.isnan(compute_label_correlations(np.full(4, 0.3), counts)).all()
 
 
 def test_label_shares_weigh_examples_by_participation() -> None:
@@ -111,11 +116,11 @@ def test_label_shares_weigh_examples_by_participation() -> None:
 
 
 def test_facts_and_rows_say_what_was_counted(by_hand: ScheduleSummary) -> None:
-    known = facts(by_hand, np.array([[2, 0], [2, 0], [0, 2], [0, 2]]), by_hand.rates)
+    known = summarize_as_numbers(by_hand, np.array([[2, 0], [2, 0], [0, 2], [0, 2]]), by_hand.rates)
     assert (known["cohort_mean"], known["empty_rounds"], known["clients_never_seen"]) == (1.2, 1, 1)
     assert (known["gap_mean"], known["gap_median"], known["gap_max"]) == (pytest.approx(4 / 3), 1, 2)
     assert known["cohort_expected"] is None
-    text = {name: (expected, realised) for name, expected, realised in rows(known)}
+    text = {name: (expected, realised) for name, expected, realised in build_table_rows(known)}
     assert text["cohort size"] == ("-", "1.2 (0 to 2)")
     assert text["empty rounds"] == ("-", "1 of 5")
     assert text["age, worst"] == ("", "5")
@@ -123,12 +128,12 @@ def test_facts_and_rows_say_what_was_counted(by_hand: ScheduleSummary) -> None:
 
 
 def test_facts_of_a_process_without_gaps_are_none() -> None:
-    known = facts(summarise(Full().process(World(1, 2)), 1))
+    known = summarize_as_numbers(summarize_process(Full().process(World(1, 2)), 1))
     assert known["gap_mean"] is None
     assert known["run_present_mean"] is None
-    assert rows(known)
+    assert build_table_rows(known)
 
 
 def test_gap_bins_double() -> None:
-    found = summarise(Schedule(cohorts=((0,), (0,), (), (0,), (), (), (), (0,))).process(World(1, 1)), 8)
+    found = summarize_process(Schedule(cohorts=((0,), (0,), (), (0,), (), (), (), (0,))).process(World(1, 1)), 8)
     assert gap_bins(found) == [("1", 1 / 3), ("2", 1 / 3), ("3-4", 1 / 3)]

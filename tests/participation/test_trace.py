@@ -132,7 +132,7 @@ def test_a_wrong_line_is_named(tmp_path: Path, rows: str, said: str) -> None:
 def test_tables_are_read_as_other_programs_write_them(tmp_path: Path, content: str) -> None:
     (tmp_path / "trace.csv").write_text(content)
     table = read_table(tmp_path / "trace.csv", ("client", "start_s", "end_s"))
-    table.refuse([])
+    table.raise_problems([])
     assert {name: column.tolist() for name, column in table.columns.items()} == {
         "client": [0, 1],
         "start_s": [0, 5],

@@ -15,7 +15,7 @@ from fedsim.engine.run.run import resume
 from fedsim.graphs.topology import Complete, Edges, Regular
 from fedsim.participation.modulations.interleaved import Interleaved
 from fedsim.participation.modulations.staircase import Staircase
-from fedsim.participation.processes.walk import BLOCK, Steps, Walk
+from fedsim.participation.processes.walk import BLOCK, Walk, WalkTransitions
 from fedsim.participation.select import Select
 from fedsim.scenario import from_dict
 from fedsim.server import round_blocks
@@ -26,19 +26,19 @@ GRAPH = Edges(pairs=CHORD).draw(World(0, 5), 0)
 X = np.array([3, 1, 2, 1, 1]) / 8
 
 
-def dense(steps: Steps, rows: np.ndarray) -> np.ndarray:
+def dense(steps: WalkTransitions, rows: np.ndarray) -> np.ndarray:
     """Return rows that are told by neighbour as a matrix (N, N)."""
     matrix = np.zeros((5, 5))
     np.add.at(matrix, (np.arange(5)[:, None], steps.neighbours), rows)
     return matrix
 
 
-def kernel(steps: Steps, x: np.ndarray) -> np.ndarray:
-    return dense(steps, steps.row(np.broadcast_to(x, (5, 5)), np.arange(5)))
+def kernel(steps: WalkTransitions, x: np.ndarray) -> np.ndarray:
+    return dense(steps, steps.compute_row(np.broadcast_to(x, (5, 5)), np.arange(5)))
 
 
 def test_rows_are_those_of_the_metropolis_walk_and_avoid_what_was_visited() -> None:
-    steps = Steps(GRAPH, 1.0)
+    steps = WalkTransitions(GRAPH, 1.0)
     np.testing.assert_allclose(dense(steps, steps.chances)[0], [0, 1 / 3, 1 / 3, 0, 1 / 3], atol=1e-15)
     np.testing.assert_allclose(kernel(steps, X)[0], [0, 0.4, 0.2, 0, 0.4], atol=1e-15)
     np.testing.assert_allclose(dense(steps, steps.chances)[3], [0, 0, 1 / 3, 1 / 6, 1 / 2], atol=1e-15)
@@ -46,7 +46,7 @@ def test_rows_are_those_of_the_metropolis_walk_and_avoid_what_was_visited() -> N
 
 @pytest.mark.parametrize("alpha", [0.0, 1.0, 5.0])
 def test_the_walk_is_in_detailed_balance_whatever_was_visited(alpha: float) -> None:
-    steps = Steps(GRAPH, alpha)
+    steps = WalkTransitions(GRAPH, alpha)
     r = (X * 5) ** -alpha
     pi = r * (dense(steps, steps.chances) @ r)
     flow = (pi / pi.sum())[:, None] * kernel(steps, X)
@@ -54,14 +54,14 @@ def test_the_walk_is_in_detailed_balance_whatever_was_visited(alpha: float) -> N
 
 
 def test_a_large_alpha_overflows_nothing() -> None:
-    rows = Steps(GRAPH, 1e5).row(np.broadcast_to(X * 1e-200, (5, 5)), np.arange(5))
+    rows = WalkTransitions(GRAPH, 1e5).compute_row(np.broadcast_to(X * 1e-200, (5, 5)), np.arange(5))
     np.testing.assert_allclose(rows.sum(axis=1), 1.0)
     np.testing.assert_allclose(rows[0], [0.5, 0, 0.5, 0], atol=1e-15)
 
 
 def spread(alpha: float, runs: int, rounds: int) -> float:
     """Return T tr Cov(x_T) over many walks, gamma 1."""
-    steps, chance = Steps(GRAPH, alpha), np.random.default_rng(int(alpha))
+    steps, chance = WalkTransitions(GRAPH, alpha), np.random.default_rng(int(alpha))
     x, at, everyone = np.full((runs, 5), 0.2), chance.integers(5, size=runs), np.arange(runs)
     for n in range(1, rounds + 1):
         at = steps.move(x, at, chance.random(runs))
@@ -71,7 +71,7 @@ def spread(alpha: float, runs: int, rounds: int) -> float:
 
 
 def theory(alpha: float) -> float:
-    steps = Steps(GRAPH, alpha)
+    steps = WalkTransitions(GRAPH, alpha)
     values = np.sort(np.linalg.eigvalsh(dense(steps, steps.chances)))[:-1]
     return float(((1 + values) / (1 - values) / (2 * alpha * (1 + values) + 1)).sum() / 5)
 
@@ -92,7 +92,7 @@ def test_the_process_is_the_walk_by_hand() -> None:
     x, (at,) = np.full(5, 0.2), process.state(0)[1]
     for round in range(1, 200):
         (came,) = process.cohort(round)
-        row = kernel(Steps(GRAPH, 2.0), x)[at]
+        row = kernel(WalkTransitions(GRAPH, 2.0), x)[at]
         assert row[came] > 0
         x, at = x + (np.eye(5)[came] - x) / (round + 1), came
         np.testing.assert_allclose(process.state(round)[0], x, atol=1e-13)

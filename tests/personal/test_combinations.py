@@ -11,7 +11,7 @@ from fedsim.engine.experiment import build
 from fedsim.engine.run.capacity import memory_need
 from fedsim.models import catalogue as list_models
 from fedsim.models.modules.building import build as build_module
-from fedsim.models.modules.building import layout
+from fedsim.models.modules.building import build_layout
 from tests.personal.scenarios import METHODS, digits, read_client_models, read_metric, run_file
 
 BERNOULLI = {"kind": "bernoulli", "probabilities": 0.7}
@@ -80,7 +80,7 @@ def test_the_methods_are_found():
 )
 def test_default_patterns_of_shipped_models(name, shape, head, normalization):
     module = build_module(list_models()[name](), shape, 3)
-    whole = layout(module)
+    whole = build_layout(module)
     fedper, lg = (find_segments(module, whole, catalogue()[method]()) for method in ("fedper", "lg"))
     assert fedper.private.names == lg.shared.names == head
     if normalization:

@@ -10,11 +10,11 @@ import pytest
 import fedsim
 from fedsim.analysis.frames import open_for_reading
 from fedsim.analysis.per_client import VIEWS, describe_client_scores
-from fedsim.analysis.report import report
+from fedsim.analysis.report import build_report
 from fedsim.cli import main
 from fedsim.metrics.client_scores import ClientScores
 from fedsim.study.personal_variants import add_personal_variants
-from fedsim.study.strategies import lineup, read_with_strategies
+from fedsim.study.strategies import get_compared_entries, read_with_strategies
 
 SCENARIO = {
     "name": "case",
@@ -57,10 +57,10 @@ def test_methods_are_compared_with_both_baselines_on_personal_accuracy():
     assert curve.mean == pytest.approx(np.mean(deciles, axis=0))
     assert curve.rounds == pytest.approx(np.linspace(0.4, 0.9, 20).reshape(10, 2).mean(axis=1))
     with open_for_reading(found.entries[0].outcome.summary["store"]) as store:
-        shown = report(store, store.runs())
+        shown = build_report(store, store.runs())
         assert [panel.over for panel in shown.panels[-3:]] == AXES
-        assert [len(seeds) for seeds in shown.values("personal_accuracy_mean")] == [2] * 4
-        assert sorted(len(seeds) for seeds in shown.values("test_accuracy")) == [0, 0, 2, 2]
+        assert [len(seeds) for seeds in shown.compute_final_values("personal_accuracy_mean")] == [2] * 4
+        assert sorted(len(seeds) for seeds in shown.compute_final_values("test_accuracy")) == [0, 0, 2, 2]
 
 
 @pytest.mark.slow
@@ -81,7 +81,7 @@ def test_a_wrong_method_is_rejected(methods, capsys):
 def test_the_scenarios_own_method_keeps_its_options_and_the_first_entry_is_global():
     lines, overrides = add_personal_variants("s.yaml", None, "fedper,lg", ["personal={method: fedper, private: [a]}"])
     scenario = read_with_strategies("s.yaml", lines, overrides)
-    entries = lineup(scenario)
+    entries = get_compared_entries(scenario)
     assert scenario.personal is None
     assert [entries[name].scenario.personal.private for name in ("fedper", "lg", "local")] == [("a",), None, None]
 

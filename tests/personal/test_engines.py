@@ -10,7 +10,7 @@ import pytest
 
 import fedsim
 from fedsim.cli import main
-from fedsim.clients.kernels.stream import Results
+from fedsim.clients.kernels.stream import LaneResults
 from fedsim.clients.personal.trainer import PersonalTrainer
 from tests import commands
 from tests.personal.scenarios import METHODS, NORMALIZED, assert_same_bits, digits, ref, run_file
@@ -46,7 +46,9 @@ def test_lanes_of_several_nodes_give_the_same_bits_together_and_alone(method, tm
     monkeypatch.setattr(PersonalTrainer, "train_together", record)
     together = run_file(tmp_path, scenario)
     assert len(joined) == 2  # Round 2 has only one node.
-    monkeypatch.setattr(Results, "_window", lambda self, k: {k: self._lanes[k].alone(self._lanes[k].beside)})
+    monkeypatch.setattr(
+        LaneResults, "_train_window", lambda self, k: {k: self._lanes[k].train_separately(self._lanes[k].beside)}
+    )
     assert_same_bits(together, run_file(tmp_path, scenario))
 
 

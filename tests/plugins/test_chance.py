@@ -18,8 +18,8 @@ from fedsim.core import FedsimError
 from fedsim.data.plugin import EXTENSION_POINT
 from fedsim.models.modules import generators
 from fedsim.plugins.content_hash import digest_of
-from fedsim.plugins.randomness import UnseededError, keyed, no_unseeded
-from fedsim.plugins.reference import Object
+from fedsim.plugins.randomness import UnseededError, no_unseeded, seeded_from_key
+from fedsim.plugins.reference import PythonObject
 
 CODE = """
 import random
@@ -108,7 +108,7 @@ class Noisy:
 
 @pytest.mark.parametrize("given", [Noisy, Noisy()], ids=["class", "object"])
 def test_drawn_items_of_a_dataset_follow_the_seed(given: Any) -> None:
-    found = EXTENSION_POINT.choose(Object(given), ".")(clients=2)
+    found = EXTENSION_POINT.resolve_config_class(PythonObject(given), ".")(clients=2)
     first, again, other = (found.load(seed).x for seed in (1, 1, 2))
     np.testing.assert_array_equal(first, again)
     assert not np.isin(other, first).any()
@@ -131,26 +131,26 @@ UNSEEDED: tuple[Callable[[], Any], ...] = (
 
 @pytest.mark.parametrize("ask", UNSEEDED)
 def test_every_way_to_ask_the_system_is_rejected_inside_alone(ask: Callable[[], Any]) -> None:
-    with keyed(1):  # which puts the global generators back
+    with seeded_from_key(1):  # which puts the global generators back
         with no_unseeded(), pytest.raises(UnseededError):
             ask()
         ask()
 
 
 def test_what_has_a_seed_or_a_key_may_be_made() -> None:
-    with keyed(1), no_unseeded():
+    with seeded_from_key(1), no_unseeded():
         random.seed(1)
         random.Random(1)
         np.random.default_rng(1)
         np.random.Philox(key=1)
 
 
-@pytest.mark.parametrize("block", [generators.kept, lambda: keyed(1)])
+@pytest.mark.parametrize("block", [generators.restoring_generators, lambda: seeded_from_key(1)])
 def test_an_evaluation_in_another_thread_waits_for_the_generators(
     block: Callable[[], AbstractContextManager[None]],
 ) -> None:
     def drawn() -> float:
-        with keyed(2):
+        with seeded_from_key(2):
             return random.random()
 
     alone = drawn()

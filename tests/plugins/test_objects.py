@@ -15,8 +15,8 @@ from fedsim.api import read
 from fedsim.core import LinearSum, Rule, ScenarioError, World
 from fedsim.metrics.summary import read_summary
 from fedsim.plugins.errors import PluginError
-from fedsim.study.batch import Batch, Planned, recognised
-from fedsim.system.signals import listener
+from fedsim.study.batch import PlannedRun, SequentialRunner, find_finished_run
+from fedsim.system.signals import get_stop_signals
 
 BASE = {
     "name": "objects",
@@ -237,13 +237,15 @@ def test_a_finished_run_is_known_again_only_by_the_same_objects_as_they_were(
         return lambda: nn.Sequential(nn.Flatten(), nn.Linear(64, hidden), nn.Linear(hidden, 10))
 
     def known(model: Any) -> bool:
-        return recognised(tmp_path / "r", Planned.of("one", read(BASE, {"model": model}))) is not None
+        return (
+            find_finished_run(tmp_path / "r", PlannedRun.from_scenario("one", read(BASE, {"model": model}))) is not None
+        )
 
     def train(model: Any) -> Any:
         return batch.run(read(BASE, {"model": model}), tmp_path / "r").summary["params_sha256"]
 
     narrow, module = wide(2), nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
-    with Batch(listener()) as batch:
+    with SequentialRunner(get_stop_signals()) as batch:
         first = train(narrow)
         assert known(narrow)
         assert not known(wide(3))

@@ -10,7 +10,7 @@ import fedsim
 from fedsim.api import read
 from fedsim.core import ScenarioError
 from fedsim.plugins.errors import PluginError
-from fedsim.plugins.reference import find
+from fedsim.plugins.reference import resolve_reference
 from fedsim.study.checking import check
 
 FOLDER = Path(__file__).parents[2] / "examples" / "my_strategy"
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 def test_the_file_and_the_object_end_at_identical_results(tmp_path: Path) -> None:
     named = fedsim.run(FOLDER / "scenario.yaml", out=tmp_path / "file")
-    rule = find("./rule.py:Fading", str(FOLDER), "fedsim.strategies").target(fade=0.05)
+    rule = resolve_reference("./rule.py:Fading", str(FOLDER), "fedsim.strategies").target(fade=0.05)
     given = fedsim.run(FOLDER / "scenario.yaml", strategy=rule, out=tmp_path / "object")
     assert named.summary["params_sha256"] == given.summary["params_sha256"]
     assert named.final["test_accuracy"] > 0.7

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from fedsim.plugins.reference import PluginRef, find, of_object
+from fedsim.plugins.reference import PluginRef, of_object, resolve_reference
 
 NET = """
 import json
@@ -66,22 +66,22 @@ def proj(tmp_path: Path) -> Path:
 
 
 def test_a_file_of_a_package_finds_its_neighbors_as_a_script_does(proj: Path) -> None:
-    near = find("./proj/net.py:net", str(proj), "")
+    near = resolve_reference("./proj/net.py:net", str(proj), "")
     assert near.target() == (8, 8, "1")
     assert sorted(near.files) == ["proj/__init__.py", "proj/net.py:net", "proj/parts.py"]
     (proj / "parts.py").unlink()
-    assert find("./proj/net.py:net", str(proj), "").target is near.target
+    assert resolve_reference("./proj/net.py:net", str(proj), "").target is near.target
 
 
 def test_a_module_of_a_package_finds_what_stands_beside_the_package(proj: Path) -> None:
-    above = find("proj.net:net", str(proj), "")
+    above = resolve_reference("proj.net:net", str(proj), "")
     assert above.target() == (99, 99, "1")
     assert sorted(above.files) == ["parts.py", "proj/__init__.py", "proj/net.py:net"]
 
 
 @pytest.mark.slow
 def test_neighbors_are_found_on_another_machine_too(proj: Path) -> None:
-    assert elsewhere(find("./proj/net.py:net", str(proj), ""), "thing.target()", proj) == "(8, 8, '1')"
+    assert elsewhere(resolve_reference("./proj/net.py:net", str(proj), ""), "thing.target()", proj) == "(8, 8, '1')"
 
 
 @pytest.fixture
@@ -93,12 +93,12 @@ def registry(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("word", ["reg:widths", "./reg/__init__.py:widths"])
 def test_a_package_finds_its_own_modules_by_its_path(registry: Path, word: str) -> None:
-    assert find(word, str(registry), "").target() == {"small": 4}
+    assert resolve_reference(word, str(registry), "").target() == {"small": 4}
 
 
 @pytest.mark.slow
 def test_a_package_finds_its_own_modules_on_another_machine_too(registry: Path) -> None:
-    assert elsewhere(find("reg:widths", str(registry), ""), "thing.target()", registry) == "{'small': 4}"
+    assert elsewhere(resolve_reference("reg:widths", str(registry), ""), "thing.target()", registry) == "{'small': 4}"
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_a_package_finds_its_own_modules_on_another_machine_too(registry: Path) 
 def test_what_is_imported_by_a_name_that_the_code_puts_together_is_part_of_it(tmp_path: Path, text: str) -> None:
     files = {"pkg/__init__.py": "", "pkg/make.py": f"from importlib import import_module\n{text}", "other.py": ""}
     write(tmp_path, {**files, "pkg/nets/small.py": "WIDTH = 4", "pkg/nets/more/large.py": "WIDTH = 9"})
-    plugin_ref = find("./pkg/make.py:f", str(tmp_path), "")
+    plugin_ref = resolve_reference("./pkg/make.py:f", str(tmp_path), "")
     assert plugin_ref.target("small").WIDTH == 4
     assert sorted(plugin_ref.files) == [
         "pkg/__init__.py",
@@ -136,7 +136,7 @@ def f(kind):
 @pytest.mark.slow
 def test_import_module_finds_a_scripts_neighbors_as_import_does(tmp_path: Path) -> None:
     write(tmp_path, {"make.py": MAKE, "nets/small.py": "WIDTH = 4", "nets/large.py": "WIDTH = 9"})
-    plugin_ref = find("./make.py:f", str(tmp_path), "")
+    plugin_ref = resolve_reference("./make.py:f", str(tmp_path), "")
     assert plugin_ref.target("small") == (4, '"small"')
     assert "nets" not in sys.modules
     assert elsewhere(plugin_ref, "thing.target('large')", tmp_path) == "(9, '\"large\"')"

@@ -19,7 +19,7 @@ from fedsim.core import ScenarioError
 from fedsim.engine.experiment import build
 from fedsim.metrics.summary import read_summary
 from fedsim.plugins.entry_points import entry_points
-from fedsim.plugins.reference import find
+from fedsim.plugins.reference import resolve_reference
 from fedsim.scenario import dump, from_dict, json_schema, load, scenario_hash, to_mapping
 from fedsim.study.verify import verify
 
@@ -98,8 +98,11 @@ def test_a_module_under_two_references_is_imported_once_and_files_of_one_name_do
     (own / "other" / "helpers.py").write_text("def share(population, cohort):\n    return 1.0\n")
     (own / "other" / "rule.py").write_text((own / "rule.py").read_text())
     folder = str(own)
-    one, again = find("./rule.py:Fading", folder, ""), find("./other/../rule.py:share", folder, "")
-    other = find("./other/rule.py:Fading", folder, "")
+    one, again = (
+        resolve_reference("./rule.py:Fading", folder, ""),
+        resolve_reference("./other/../rule.py:share", folder, ""),
+    )
+    other = resolve_reference("./other/rule.py:Fading", folder, "")
     assert sys.modules[one.target.__module__].share is again.target
     assert sys.modules[other.target.__module__].share(None, None) == 1.0
     assert one.target is not other.target

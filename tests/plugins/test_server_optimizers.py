@@ -10,7 +10,7 @@ import pytest
 import fedsim
 from fedsim.api import read
 from fedsim.core import ScenarioError
-from fedsim.plugins.reference import find
+from fedsim.plugins.reference import resolve_reference
 from fedsim.scenario import scenario_hash
 
 CODE = """
@@ -108,7 +108,7 @@ def test_what_writes_in_place_writes_to_nothing_of_ours(
 
 
 def test_an_object_inside_of_an_object_is_what_its_references_say(world: dict[str, Any], tmp_path: Path) -> None:
-    mean, part = (find(f"./mine.py:{name}", str(tmp_path), "").target for name in ("Mean", "Part"))
+    mean, part = (resolve_reference(f"./mine.py:{name}", str(tmp_path), "").target for name in ("Mean", "Part"))
     server = {"name": "./mine.py:Mean", "server_optimizer": {"kind": "./mine.py:Part", "by": 0.25}}
     written = read(world, {"strategy": server})
     given = read(world, {"strategy": mean(server_optimizer=part(by=0.25))})

@@ -18,13 +18,13 @@ import fedsim
 from fedsim.cli import main
 from fedsim.core import World
 from fedsim.core.config import inputs as reading
-from fedsim.core.config.inputs import reads
+from fedsim.core.config.inputs import get_input_marker
 from fedsim.participation.processes.full import Full
 from fedsim.participation.schedules.file import write_schedule
 from fedsim.scenario import Scenario, from_dict, load, read_inputs, scenario_hash
 from fedsim.scenario.raw import read_scenario
-from fedsim.scenario.tree import plain
-from fedsim.scenario.types import keys_of, shape
+from fedsim.scenario.tree import to_plain_value
+from fedsim.scenario.types import get_allowed_values, keys_of
 
 NO_INPUTS = {
     ("Figure", "panels"),
@@ -73,7 +73,7 @@ NO_INPUTS = {
 
 def configs(annotation: Any, seen: dict[str, type]) -> Iterator[type]:
     """Yield every config class that a place of a scenario allows, those inside it too."""
-    allowed = shape(annotation)
+    allowed = get_allowed_values(annotation)
     for cls in [*(allowed.members or {}).values()]:
         if f"{cls.__module__}.{cls.__qualname__}" not in seen:
             seen[f"{cls.__module__}.{cls.__qualname__}"] = cls
@@ -98,7 +98,9 @@ APP = {("LocalWork", "run_config"), ("LocalWork", "train_config")}
 
 def test_every_field_of_free_text_is_marked_as_an_input_or_known_to_be_none() -> None:
     free = {(cls.__name__, name) for cls in ALL for name, key in keys_of(cls).items() if free_text(key.annotation)}
-    marked = {(cls.__name__, name) for cls in ALL for name, key in keys_of(cls).items() if reads(key.annotation)}
+    marked = {
+        (cls.__name__, name) for cls in ALL for name, key in keys_of(cls).items() if get_input_marker(key.annotation)
+    }
     mappings = {
         ("Ray", "resources"),
         ("HostClass", "resources"),
@@ -310,7 +312,7 @@ def test_paths_of_a_study_in_a_base_start_at_the_base(tmp_path: Path) -> None:
     moved = STUDY.replace("./", f"{tmp_path}/base/").replace("in.npz", f"{tmp_path}/base/in.npz")
     tree = read_scenario(tmp_path / "s.yaml", ()).tree
     assert tree is not None
-    assert plain(tree) == BASE | yaml.safe_load(moved)
+    assert to_plain_value(tree) == BASE | yaml.safe_load(moved)
 
 
 @pytest.mark.parametrize("beside", ["own", "base"])

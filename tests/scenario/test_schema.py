@@ -9,11 +9,11 @@ from jsonschema import Draft7Validator
 
 from fedsim.core import ScenarioError
 from fedsim.scenario import json_schema, load, schema_text
-from fedsim.scenario.checks.triggers import checks
+from fedsim.scenario.checks.triggers import list_checks
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 SHIPPED = sorted(SCENARIOS.rglob("*.yaml"))
-CHECKS_WITHOUT_FILES = tuple(check for check in checks() if check.asks.__name__ != "check_data_files")
+CHECKS_WITHOUT_FILES = tuple(check for check in list_checks() if check.asks.__name__ != "check_data_files")
 CORPUS = Path(__file__).parent / "corpus"
 
 
@@ -38,7 +38,7 @@ def test_shipped_scenarios_tell_the_editor_where_the_schema_is_and_meet_it(path:
 def test_shipped_scenarios_load_unless_their_data_files_are_not_there(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("fedsim.scenario.checks.consistency.checks", lambda: CHECKS_WITHOUT_FILES)
+    monkeypatch.setattr("fedsim.scenario.checks.consistency.list_checks", lambda: CHECKS_WITHOUT_FILES)
     assert load(path).rounds >= 1
 
 

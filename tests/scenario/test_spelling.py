@@ -17,7 +17,7 @@ from fedsim.core import ScenarioError
 from fedsim.scenario import dump, expand, from_dict, json_schema, load, scenario_hash, sources
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedvarp import FedVARP
-from fedsim.study.strategies import lineup, read_with_strategies
+from fedsim.study.strategies import get_compared_entries, read_with_strategies
 
 BASE: dict[str, Any] = {"name": "x", "rounds": 2, "data": {"dataset": "digits", "clients": 4}, "model": "linear"}
 SECTIONS = [
@@ -68,7 +68,7 @@ def test_strategy_options_and_variants_accept_it() -> None:
         {"name": "fedavg", "normalise": "population", "rounds": 3},
         {"name": "mine", "strategy.normalise": "population"},
     ]
-    found, expected = (lineup(read_with_strategies(BASE, one, [])) for one in (american(lines), lines))
+    found, expected = (get_compared_entries(read_with_strategies(BASE, one, [])) for one in (american(lines), lines))
     assert list(found) == list(expected)
     assert found[lines[0]] == FedAvg(normalise="population")
     assert found["mine"].scenario == expected["mine"].scenario

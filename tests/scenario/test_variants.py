@@ -11,7 +11,7 @@ from jsonschema import Draft7Validator
 from fedsim.core import ScenarioError
 from fedsim.scenario import from_dict, json_schema, load, override, to_mapping
 from fedsim.study.compare import compare
-from fedsim.study.strategies import lineup, read_with_strategies, with_variants
+from fedsim.study.strategies import get_compared_entries, read_with_strategies, with_variants
 
 WORLD: dict[str, Any] = {
     "name": "noisy",
@@ -37,7 +37,7 @@ SLOW = {"client": {"local_steps": 8}}
 
 
 def test_a_variant_is_the_scenario_with_some_keys_changed() -> None:
-    lines = lineup(from_dict(WORLD))
+    lines = get_compared_entries(from_dict(WORLD))
     assert list(lines) == ["fedavg", "slow", "mifa", "all, x10"]
     slow, fast = lines["slow"].scenario, lines["all, x10"].scenario
     assert (slow.client.lr, slow.client.local_steps, slow.strategy.beta) == (0.05, 2, 0.3)
@@ -55,31 +55,31 @@ def test_a_variant_is_the_scenario_with_some_keys_changed() -> None:
 )
 def test_a_strategy_may_have_keys_of_the_scenario_beside_its_options(line: dict[str, Any], name: str) -> None:
     scenario = from_dict(WORLD | {"compare": [*WORLD["compare"], line]})
-    found = lineup(scenario)[name].scenario
+    found = get_compared_entries(scenario)[name].scenario
     assert (found.strategy.name, found.client.lr, found.client.local_steps) == (line["name"], 0.05, 2)
     assert getattr(found.strategy, "beta", None) == line.get("beta")
     assert Draft7Validator(json_schema()).is_valid(WORLD | {"compare": [line]})
-    (alone,) = lineup(read_with_strategies(WORLD, [line], [])).values()
+    (alone,) = get_compared_entries(read_with_strategies(WORLD, [line], [])).values()
     assert (alone.scenario.strategy, alone.scenario.client) == (found.strategy, found.client)
 
 
 def test_lines_of_one_strategy_are_distinguished_by_what_else_they_say() -> None:
     rule = {"name": "fedstale", "beta": 0.3}
     listed = [rule, rule | {"client": {"lr": 0.05}}, rule | {"client": {"lr": 0.01}}]
-    lines = lineup(from_dict(WORLD | {"compare": listed}))
+    lines = get_compared_entries(from_dict(WORLD | {"compare": listed}))
     assert list(lines) == ["fedstale:beta=0.3", "fedstale:beta=0.3:client.lr=0.05", "fedstale:beta=0.3:client.lr=0.01"]
 
 
 def test_a_strategy_of_the_command_line_may_have_them_too() -> None:
     own = with_variants(WORLD, "mifa,fedvarp:client.lr=0.05", ["fedstale:beta=0.1,client.lr=0.05"], [])
-    lines = lineup(read_with_strategies(WORLD, own, []))
+    lines = get_compared_entries(read_with_strategies(WORLD, own, []))
     assert list(lines) == ["mifa", "fedvarp:client.lr=0.05", "fedstale:beta=0.1:client.lr=0.05"]
     assert [one.scenario.client.lr for one in [*lines.values()][1:]] == [0.05, 0.05]
 
 
 def test_overrides_reach_variants_and_a_written_scenario_is_without_them() -> None:
     scenario = override(from_dict(WORLD), ["client.local_steps=7"])
-    assert lineup(scenario)["slow"].scenario.client.local_steps == 7
+    assert get_compared_entries(scenario)["slow"].scenario.client.local_steps == 7
     assert [one["name"] for one in to_mapping(scenario)["compare"]] == ["fedavg", "mifa"]
 
 
@@ -109,7 +109,7 @@ def test_a_wrong_variant_is_reported_by_its_key(line: dict[str, Any], told: str)
 
 @pytest.mark.parametrize("name", ["lr:high", "fedavg:lr", "K: 5", "slow"])
 def test_a_name_of_a_variant_may_hold_a_colon(name: str) -> None:
-    lines = lineup(from_dict(WORLD | {"compare": [{"name": name, "client": {"lr": 0.1}}]}))
+    lines = get_compared_entries(from_dict(WORLD | {"compare": [{"name": name, "client": {"lr": 0.1}}]}))
     assert lines[name].scenario.strategy.name == "fedstale"
 
 
@@ -123,11 +123,16 @@ def test_a_word_of_the_command_line_that_is_no_strategy_names_none(word: str) ->
 
 def test_variants_of_the_command_line_stand_behind_the_files_lines(tmp_path: Path) -> None:
     given = ["x2:client.lr=0.2,client.local_steps=1", "two, three:strategy={name: mifa}"]
-    lines = lineup(read_with_strategies(WORLD, with_variants(WORLD, None, given, []), []))
+    lines = get_compared_entries(read_with_strategies(WORLD, with_variants(WORLD, None, given, []), []))
     assert list(lines) == ["fedavg", "slow", "mifa", "all, x10", "x2", "two, three"]
     own = {key: value for key, value in WORLD.items() if key != "compare"}
-    assert list(lineup(read_with_strategies(own, with_variants(own, None, given, []), [])))[1:] == ["x2", "two, three"]
-    assert list(lineup(read_with_strategies(own, with_variants(own, "fedavg,mifa", given[:1], []), []))) == [
+    assert list(get_compared_entries(read_with_strategies(own, with_variants(own, None, given, []), [])))[1:] == [
+        "x2",
+        "two, three",
+    ]
+    assert list(
+        get_compared_entries(read_with_strategies(own, with_variants(own, "fedavg,mifa", given[:1], []), []))
+    ) == [
         "fedavg",
         "mifa",
         "x2",

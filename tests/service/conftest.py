@@ -15,8 +15,8 @@ from fastapi import FastAPI
 
 from fedsim.metrics import Evaluated, RoundDone, RunEnded, RunStarted
 from fedsim.service.app import create_app
-from fedsim.service.guard import Access
-from fedsim.service.listening import Server, listener
+from fedsim.service.guard import AccessRules
+from fedsim.service.listening import Server, open_listening_socket
 from fedsim.store.database import Store
 from tests.metrics.conftest import postgres_server
 
@@ -84,7 +84,7 @@ def client(store: Store) -> Client:
 @pytest.fixture
 def locked(store: Store) -> Client:
     """A client of a service that has a token."""
-    return Client(create_app(store, Access(token=TOKEN, hosts=())), "lab:8080")
+    return Client(create_app(store, AccessRules(token=TOKEN, hosts=())), "lab:8080")
 
 
 @pytest.fixture(scope="session")
@@ -104,7 +104,7 @@ def visitor(empty_store: Store) -> Client:
 @pytest.fixture(scope="session")
 def stranger(empty_store: Store) -> Client:
     """A client of a shared service that has no runs and requires a token."""
-    return Client(create_app(empty_store, Access(token=TOKEN, hosts=())), "lab:8080")
+    return Client(create_app(empty_store, AccessRules(token=TOKEN, hosts=())), "lab:8080")
 
 
 def free_port() -> int:
@@ -115,10 +115,10 @@ def free_port() -> int:
 
 
 @contextmanager
-def listening(store: Store, access: Access | None = None) -> Iterator[str]:
+def listening(store: Store, access: AccessRules | None = None) -> Iterator[str]:
     """Run the service in a thread, on a free local port, and yield its address."""
     server = Server(create_app(store, access, poll_s=0.05))
-    with listener("127.0.0.1", 0) as opened:
+    with open_listening_socket("127.0.0.1", 0) as opened:
         thread = threading.Thread(target=server.run, kwargs={"sockets": [opened]}, daemon=True)
         thread.start()
         address = f"http://127.0.0.1:{opened.getsockname()[1]}"

@@ -7,7 +7,7 @@ import pytest
 
 from fedsim.service.app import create_app
 from fedsim.service.assets import ASSETS
-from fedsim.service.guard import Access, Limits
+from fedsim.service.guard import AccessRules, RequestLimits
 from fedsim.store.database import Store
 from tests.service.conftest import TOKEN, Client, begun
 
@@ -78,10 +78,10 @@ def test_a_login_is_short(locked: Client) -> None:
 
 
 def test_tokens_are_compared_whole() -> None:
-    access = Access(token="é", hosts=())
-    assert access.knows("é")
-    assert not access.knows("e")
-    assert not access.knows("")
+    access = AccessRules(token="é", hosts=())
+    assert access.is_valid_token("é")
+    assert not access.is_valid_token("e")
+    assert not access.is_valid_token("")
 
 
 @pytest.mark.parametrize("host", ["evil.example", "127.0.0.1.evil.example", "", "10.0.0.1:8080"])
@@ -96,7 +96,7 @@ def test_names_of_this_machine_are_answered(visitor: Client, host: str) -> None:
 
 
 def test_a_body_beyond_the_limit_is_413_whether_announced_or_not(store: Store) -> None:
-    client = Client(create_app(store, Access(limits=Limits(body_bytes=1000))), "localhost")
+    client = Client(create_app(store, AccessRules(limits=RequestLimits(body_bytes=1000))), "localhost")
 
     async def pieces():  # type: ignore[no-untyped-def]  # a body of unknown length is sent in chunks
         for _ in range(30):

@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 import httpx
 import pytest
 
-from fedsim.analysis.grouping import flat
+from fedsim.analysis.grouping import flatten_yaml
 from fedsim.service import protocol
-from fedsim.service.tally import MAX_EVENTS, Tally
+from fedsim.service.tally import MAX_EVENTS, JsonTokenCounter
 from fedsim.store.database import Store
 from tests.service.conftest import Client, begun
 
@@ -45,9 +45,9 @@ def test_many_small_values_are_rejected_at_once_and_take_no_memory(client: Clien
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 1000])
 def test_the_count_does_not_depend_on_how_a_body_is_cut(size: int) -> None:
     text = json.dumps([{"a": 'x\\"],[{', "b": "\\", "c": ["{", "}"]}, [], {}, [[]]]).encode()
-    tally = Tally()
+    tally = JsonTokenCounter()
     for at in range(0, len(text), size):
-        tally.take(text[at : at + size])
+        tally.count_piece(text[at : at + size])
     assert tally.events == 4
 
 
@@ -87,14 +87,14 @@ def test_a_store_that_holds_such_a_time_is_still_read(client: Client, store: Sto
 )  # fmt: skip
 def test_keys_that_are_no_words_cost_little(text: str) -> None:
     tracemalloc.start()
-    flat(text)
+    flatten_yaml(text)
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert peak < 20_000_000
 
 
 def test_what_stands_beside_a_complex_key_is_still_known() -> None:
-    assert flat("{? [a, {b: 1}] : {c: 2}, d: {e: 3}, f: [4, 5]}") == {"d.e": "3", "f.0": "4", "f.1": "5"}
+    assert flatten_yaml("{? [a, {b: 1}] : {c: 2}, d: {e: 3}, f: [4, 5]}") == {"d.e": "3", "f.0": "4", "f.1": "5"}
 
 
 def _half(address: str) -> socket.socket:
@@ -104,14 +104,14 @@ def _half(address: str) -> socket.socket:
 
 
 def test_a_request_that_does_not_end_is_hung_up_on(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(protocol.Protocol, "request_s", 0.1)
+    monkeypatch.setattr(protocol.TimeoutProtocol, "request_s", 0.1)
     with _half(address) as opened:
         assert opened.recv(1) == b""
 
 
 def test_half_open_requests_lock_nobody_out(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(protocol, "connection_limit", lambda: 20)
-    monkeypatch.setattr(protocol.Protocol, "request_s", 600)  # The half-open requests must not simply time out.
+    monkeypatch.setattr(protocol.TimeoutProtocol, "request_s", 600)  # The half-open requests must not simply time out.
     held = [_half(address) for _ in range(60)]
     assert httpx.get(f"{address}/healthz", timeout=120).status_code == 200
     for opened in held:

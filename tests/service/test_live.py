@@ -70,7 +70,7 @@ def test_every_metric_that_a_panel_names_is_sent(store: Store) -> None:
     names = {f"{one.name}.this" if one.tagged else one.name for one in named}
     names |= {"client_mse_mean", "client_mse_worst_decile", "client_mse_q10", "client_mse_q90", "personal_mse_mean"}
     store.write([begun("a"), RoundDone(run="a", round=1, values=dict.fromkeys(names, 1.0))])
-    assert names == {*live.shown(store, "a")}
+    assert names == {*live.select_page_metrics(store, "a")}
 
 
 def test_a_run_that_went_back_is_shown_anew(watched: Iterator[tuple[str, Any]], store: Store) -> None:

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedsim.analysis.grouping import About, flat, groups
+from fedsim.analysis.grouping import RunDescription, flatten_yaml, group_by_scenario
 from fedsim.analysis.paired import paired_difference
 from fedsim.metrics import RoundDone, RunEnded
-from fedsim.service.thinning import kept
+from fedsim.service.thinning import select_point_indices
 from fedsim.store.database import Store
 from tests.service.conftest import Client, begun, judged, whole
 
@@ -19,7 +19,7 @@ from tests.service.conftest import Client, begun, judged, whole
 @given(st.lists(st.floats(width=32), max_size=400), st.integers(4, 60))
 def test_thinning_keeps_ends_extremes_and_order(values: list[float], points: int) -> None:
     array = np.array(values, np.float64)
-    places = kept(array, points)
+    places = select_point_indices(array, points)
     assert len(places) <= max(points, 4)
     assert (np.diff(places) > 0).all()
     if values:
@@ -137,30 +137,40 @@ def test_a_metric_that_nobody_reports_is_an_empty_picture(client: Client, store:
     assert [group["mean"] for group in found["groups"]] == [[], []]
 
 
-def about(run: str, text: str, name: str = "x", seed: int = 1) -> About:
-    return About(run, name, "fedstale", seed, text)
+def about(run: str, text: str, name: str = "x", seed: int = 1) -> RunDescription:
+    return RunDescription(run, name, "fedstale", seed, text)
 
 
 def test_a_group_is_called_what_sets_it_apart() -> None:
     text = "name: x\nmodel: {{name: mlp}}\nstrategy: {{name: fedstale, beta: {}}}\ndata: {{alpha: {}}}\n"
     made = [about(f"r{k}", text.format(b, a)) for k, (b, a) in enumerate([(0.1, 1), (0.5, 1), (0.5, 2)])]
-    assert [group.label for group in groups(made)] == ["beta=0.1 alpha=1", "beta=0.5 alpha=1", "beta=0.5 alpha=2"]
+    assert [group.label for group in group_by_scenario(made)] == [
+        "beta=0.1 alpha=1",
+        "beta=0.5 alpha=1",
+        "beta=0.5 alpha=2",
+    ]
 
 
 def test_names_that_differ_are_the_labels() -> None:
     made = [about("r1", "strategy: {name: a}", "first"), about("r2", "strategy: {name: b}", "second")]
-    assert [group.label for group in groups(made)] == ["first", "second"]
+    assert [group.label for group in group_by_scenario(made)] == ["first", "second"]
 
 
 def test_labels_are_distinguished_even_when_nothing_else_tells() -> None:
-    made = [About("a", "x", "mifa", 1, "data: {p: [1, 2]}"), About("b", "x", "mifa", 1, "data: {p: [1, 2, null]}")]
-    assert len({group.label for group in groups(made)}) == 2
+    made = [
+        RunDescription("a", "x", "mifa", 1, "data: {p: [1, 2]}"),
+        RunDescription("b", "x", "mifa", 1, "data: {p: [1, 2, null]}"),
+    ]
+    assert len({group.label for group in group_by_scenario(made)}) == 2
 
 
 def test_long_data_before_the_strategy_hide_no_difference() -> None:
     text = "data:\n" + "  - 1\n" * 21_000 + "strategy:\n  beta: {}\nseed: {}\n"
     made = [about(f"r{k}", text.format(k // 2, k % 2), seed=k % 2) for k in range(4)]
-    assert [(group.label, [*group.results]) for group in groups(made)] == [("beta=0", [0, 1]), ("beta=1", [0, 1])]
+    assert [(group.label, [*group.results]) for group in group_by_scenario(made)] == [
+        ("beta=0", [0, 1]),
+        ("beta=1", [0, 1]),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -168,10 +178,10 @@ def test_long_data_before_the_strategy_hide_no_difference() -> None:
     ["", "[1, 2]", "a: [", "\t", "{" * 5000, "a: &a [*a]", "a: &a [*a, *a]", "x: " + "[" * 3000, "&a a: *a", "? : ?"],
 )
 def test_texts_that_are_no_scenario_do_no_harm(text: str) -> None:
-    assert isinstance(flat(text), dict)
+    assert isinstance(flatten_yaml(text), dict)
 
 
 def test_an_exploding_text_is_cut_short() -> None:
     lines = ["a0: &a0 [x, x, x, x, x, x, x, x, x]"]
     lines += [f"a{k}: &a{k} [{', '.join([f'*a{k - 1}'] * 9)}]" for k in range(1, 30)]
-    assert len(flat("\n".join(lines))) <= 20_000
+    assert len(flatten_yaml("\n".join(lines))) <= 20_000

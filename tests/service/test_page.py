@@ -12,10 +12,10 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
-from fedsim.analysis.report import report
+from fedsim.analysis.report import build_report
 from fedsim.metrics import Evaluated, RoundDone, RunEnded
 from fedsim.metrics.client_scores import ClientScores
-from fedsim.service.guard import Access
+from fedsim.service.guard import AccessRules
 from fedsim.store import tags
 from fedsim.store.database import Store
 from tests.service.conftest import TOKEN, begun, listening
@@ -325,7 +325,7 @@ def test_no_page_is_wider_than_a_phone(browser: Browser, address: str, filled: S
 
 
 def test_a_token_is_asked_for_once(browser: Browser, filled: Store) -> None:
-    with listening(filled, Access(token=TOKEN)) as address:
+    with listening(filled, AccessRules(token=TOKEN)) as address:
         page = browser.new_page()
         page.goto(address)
         page.get_by_label("Token").fill("wrong")
@@ -355,7 +355,7 @@ def faults(page: Page) -> list[str]:
 def test_pages_and_reports_are_for_everybody(page: Page, address: str, filled: Store) -> None:
     scheme: Literal["light", "dark"] = "light" if page.viewport_size == WIDE else "dark"
     page.emulate_media(color_scheme=scheme)
-    written = report(filled, [row for row in filled.runs() if row.run != "live"]).html()
+    written = build_report(filled, [row for row in filled.runs() if row.run != "live"]).to_html()
     for place, there in {
         f"{address}/": "tr[data-run]",
         f"{address}/#/runs/live": ".scatterlayer .trace",

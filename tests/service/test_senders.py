@@ -13,9 +13,9 @@ from fedsim.metrics import Event
 from fedsim.metrics.event_json import to_json
 from fedsim.metrics.sinks.remote import SPOOL, HttpSink
 from fedsim.service.app import create_app
-from fedsim.service.guard import Access
+from fedsim.service.guard import AccessRules
 from fedsim.store.database import Store
-from fedsim.store.senders import named
+from fedsim.store.senders import hash_token
 from tests.service.conftest import Client, begun, listening, round_done, whole
 
 ALICE, BOB = "token of alice", "token of bob"
@@ -23,7 +23,7 @@ BOTH = f"{ALICE}, {BOB}"
 
 
 def _client(store: Store, token: str | None) -> Client:
-    return Client(create_app(store, Access(token=token, hosts=("lab",))), "lab")
+    return Client(create_app(store, AccessRules(token=token, hosts=("lab",))), "lab")
 
 
 def _send(client: Client, token: str | None, *events: Any) -> httpx.Response:
@@ -49,10 +49,10 @@ def test_each_of_several_tokens_logs_a_browser_in(store: Store) -> None:
     for token in (ALICE, BOB):
         cookie = client.post("/login", data={"token": token}).headers["set-cookie"].partition(";")[0]
         assert client.get("/api/runs", headers={"cookie": cookie}).status_code == 200
-        body = f"[{to_json(begun(named(token)))}]"
+        body = f"[{to_json(begun(hash_token(token)))}]"
         told = {"cookie": cookie, "content-type": "application/json"}
         assert client.post("/api/events", content=body, headers=told).status_code == 200
-    assert _owners(store) == {named(token): named(token) for token in (ALICE, BOB)}
+    assert _owners(store) == {hash_token(token): hash_token(token) for token in (ALICE, BOB)}
 
 
 def test_a_run_goes_on_under_its_token(store: Store) -> None:
@@ -62,7 +62,7 @@ def test_a_run_goes_on_under_its_token(store: Store) -> None:
         assert _send(client, ALICE, event).status_code == 200
     assert _send(client, ALICE, *events).status_code == 200
     assert store.runs()[0].status == "completed"
-    assert _owners(store) == {"a": named(ALICE)}
+    assert _owners(store) == {"a": hash_token(ALICE)}
 
 
 @pytest.mark.parametrize("token", [BOB, BOTH])
@@ -88,7 +88,7 @@ def test_one_foreign_run_rejects_all_that_came_with_it(store: Store) -> None:
     _send(client, ALICE, begun("a"))
     assert _send(client, BOB, begun("b"), round_done("a", 1)).status_code == 403
     assert [row.run for row in store.runs()] == ["a"]
-    assert _owners(store) == {"a": named(ALICE)}
+    assert _owners(store) == {"a": hash_token(ALICE)}
 
 
 @pytest.mark.slow
@@ -112,14 +112,14 @@ def test_an_old_store_gains_the_table_and_keeps_what_it_holds(tmp_path: Path) ->
         assert (opened.runs(), opened.values()) == kept
         assert _owners(opened) == {}
         assert _send(_client(opened, ALICE), ALICE, begun("b")).status_code == 200
-        assert _owners(opened) == {"b": named(ALICE)}
+        assert _owners(opened) == {"b": hash_token(ALICE)}
 
 
 def test_a_sink_that_is_rejected_says_so_once_and_keeps_its_spool(
     store: Store, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     events: list[Event] = [begun("a"), round_done("a", 1), round_done("a", 2)]
-    with listening(store, Access(token=BOTH)) as address:
+    with listening(store, AccessRules(token=BOTH)) as address:
         ours = HttpSink(address, tmp_path / "ours" / SPOOL, token=ALICE)
         (tmp_path / "ours").mkdir()
         ours.write(events[:2])
@@ -142,7 +142,7 @@ def test_an_error_is_reported_even_after_the_service_was_away(
     store: Store, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     store.write([begun("a")])
-    with listening(store, Access(token=ALICE)) as address:
+    with listening(store, AccessRules(token=ALICE)) as address:
         sink = HttpSink("http://127.0.0.1:9", tmp_path / SPOOL, token=ALICE)
         sink.write([round_done("a", 1)])
         sink._parts = HttpSink(address, tmp_path / "other" / SPOOL)._parts

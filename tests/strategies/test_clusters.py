@@ -13,7 +13,7 @@ from sklearn.metrics import adjusted_rand_score
 import fedsim
 from fedsim.analysis.frames import open_for_reading
 from fedsim.analysis.paired import paired_difference
-from fedsim.analysis.pictures.clusters import clusters, memberships
+from fedsim.analysis.pictures.clusters import draw_clusters, read_cluster_assignments
 from fedsim.core import ScenarioError
 from fedsim.engine.run.run import resume
 from fedsim.optimizers.schedules.linear import Linear
@@ -153,10 +153,10 @@ def test_opposite_labels_are_two_clusters_and_serve_their_clients_better(tmp_pat
     bare = fedsim.run(DIGITS | {"rounds": 12, "seed": 3, "strategy": rules["clustered"]}, out=tmp_path / "bare")
     assert bare.summary["params_sha256"] == last["params_sha256"]  # personal training leaves no trace
     with open_for_reading(str(tmp_path / "bare")) as store:
-        read = memberships(store, last["run"])
+        read = read_cluster_assignments(store, last["run"])
     assert read is not None
     assert read.of.shape == (8, 2)
-    assert clusters([("ours", read)], 10.8).startswith(b"\x89PNG")
+    assert draw_clusters([("ours", read)], 10.8).startswith(b"\x89PNG")
 
 
 @pytest.mark.slow

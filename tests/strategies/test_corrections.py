@@ -12,7 +12,7 @@ import yaml
 
 import fedsim
 from fedsim.conformance import CORRECTION_LAWS, LAWS, Problem, controls_are_means, play, reaches_the_optimum
-from fedsim.conformance.play import bernoulli, one_by_one
+from fedsim.conformance.play import draw_bernoulli_cohorts, one_by_one
 from fedsim.core import Cohort, Correction, Rule, ScenarioError
 from fedsim.core.client_hooks import Before, Given, Trained
 from fedsim.core.sums import LinearSum, Sums, Vector
@@ -23,7 +23,7 @@ from fedsim.strategies.corrections.fedadmm import FedADMM
 from fedsim.strategies.corrections.feddyn import FedDyn
 from fedsim.strategies.corrections.mime_lite import MimeLite
 from fedsim.strategies.corrections.scaffnew import Scaffnew
-from fedsim.strategies.corrections.scaffold import Control, Scaffold
+from fedsim.strategies.corrections.scaffold import Scaffold, ScaffoldState
 from fedsim.strategies.fedau import FedAU
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fedstale import FedStale
@@ -162,7 +162,7 @@ def test_controls_are_gradients_under_momentum_too(strategy: str, nesterov: bool
 class AddsControls(Scaffold):
     """The server adds c_i in place of its change."""
 
-    def ask(self, state: Control, cohort: Cohort) -> dict[str, LinearSum]:
+    def ask(self, state: ScaffoldState, cohort: Cohort) -> dict[str, LinearSum]:
         return {"gain": LinearSum(state.population.weights[cohort.clients], of="control")}
 
 
@@ -170,7 +170,7 @@ class AddsControls(Scaffold):
 class DividesByCohort(Scaffold):
     """The server divides by |S|, and not by N."""
 
-    def step(self, state: Control, cohort: Cohort, sums: Sums, update: Vector | None) -> Any:
+    def step(self, state: ScaffoldState, cohort: Cohort, sums: Sums, update: Vector | None) -> Any:
         share = len(state.population.weights) / max(1, len(cohort))
         return super().step(state, cohort, {"gain": share * sums["gain"]}, update)
 
@@ -202,7 +202,7 @@ def test_with_one_client_a_round_only_the_mean_of_controls_tells_the_wrong_divis
     *_, last = play(rule, Problem(), one_by_one(1500, 2, 7))
     assert float(last.params[0]) == pytest.approx(3.0, abs=1e-9)
     assert not controls_are_means(rule).holds
-    *_, last = play(rule, Problem(), bernoulli(1500, 2, 0.5, 7))
+    *_, last = play(rule, Problem(), draw_bernoulli_cohorts(1500, 2, 0.5, 7))
     assert abs(float(last.params[0]) - 3.0) > 1e-3
 
 

@@ -13,7 +13,7 @@ import fedsim
 from fedsim.core import Cohort, Population, ScenarioError
 from fedsim.core.client_hooks import Pace
 from fedsim.engine.run.run import resume
-from fedsim.optimizers.pacing import Pacing
+from fedsim.optimizers.pacing import AdaptiveRates
 from fedsim.scenario import from_dict
 from fedsim.strategies.corrections.fedhyper import FedHyper, StartingRate
 
@@ -120,8 +120,8 @@ strategy: {{name: fedavg, correction: {{name: fedhyper, form: cl, step_rule: aut
 
 def test_orthogonal_gradients_leave_the_rate_of_a_step_and_both_bounds_hold() -> None:
     def rates(*gradients: list[float], last: Any = None) -> list[float]:
-        pacing = Pacing(Pace(3.0, 0.2, last), 1.0)
-        return [float(pacing.follow([torch.tensor([one])])) for one in gradients]
+        pacing = AdaptiveRates(Pace(3.0, 0.2, last), 1.0)
+        return [float(pacing.compute_factors([torch.tensor([one])])) for one in gradients]
 
     assert rates([5.0, 0.0], [0.0, 7.0]) == [1.0, 1.0]
     assert rates([1.0, 0.0], [0.5, 0.0]) == [1.0, 1.5]

@@ -17,7 +17,7 @@ from fedsim.core.client_hooks import Before, Trained
 from fedsim.data.digits import Digits
 from fedsim.engine.run.run import resume
 from fedsim.models.linear import Linear
-from fedsim.models.modules.fisher import information
+from fedsim.models.modules.fisher import compute_fisher_information
 from fedsim.scenario import from_dict
 from fedsim.strategies.fedavg import FedAvg
 from fedsim.strategies.fisher import Fisher
@@ -83,21 +83,21 @@ def test_information_is_the_expectation_over_all_classes() -> None:
             logs = log_softmax(module(one), dim=0)
             parts = torch.autograd.grad(logs[label], list(module.parameters()))
             wanted += logs[label].exp().detach() * torch.cat([part.flatten() for part in parts]).square()
-    torch.testing.assert_close(information(module, CrossEntropy(), weights, x).float(), wanted)
+    torch.testing.assert_close(compute_fisher_information(module, CrossEntropy(), weights, x).float(), wanted)
     p = torch.sigmoid(module(x)).detach()
     yes_or_no = (p * (1 - p)).T @ x.square()
-    torch.testing.assert_close(information(module, Bce(), weights, x).float()[:12].view(4, 3), yes_or_no)
-    squares = information(module, Mse(), weights, x).float()
+    torch.testing.assert_close(compute_fisher_information(module, Bce(), weights, x).float()[:12].view(4, 3), yes_or_no)
+    squares = compute_fisher_information(module, Mse(), weights, x).float()
     torch.testing.assert_close(squares, torch.cat([x.square().sum(0).repeat(4), torch.full((4,), 6.0)]))
 
 
 def test_a_clients_information_does_not_depend_on_its_company() -> None:
     data = Digits(clients=5).load(1, "")
     trainer = Trainer(Linear(), LocalWork(local_steps=1, lr=0.1), data, 1)
-    start = trainer.initial()
+    start = trainer.create_initial_model()
     deltas = np.random.default_rng(0).normal(size=(3, len(start))).astype(np.float32) * 0.1
-    together = trainer.fisher(start, deltas, np.array([0, 2, 3]))
-    alone = trainer.fisher(start, deltas[1:2], np.array([2]))
+    together = trainer.compute_fisher(start, deltas, np.array([0, 2, 3]))
+    alone = trainer.compute_fisher(start, deltas[1:2], np.array([2]))
     assert together[1].tobytes() == alone[0].tobytes()
     assert (together >= 0).all()
     assert together.max() > 0

@@ -14,7 +14,7 @@ import pytest
 from annotated_types import Ge, Le
 
 from fedsim.core import Cohort, Population, Rule
-from fedsim.core.coefficients import coefficients
+from fedsim.core.coefficients import compute_coefficients
 from fedsim.core.state import flatten, restore
 from fedsim.optimizers.server import Adam
 from fedsim.optimizers.server import catalogue as transforms
@@ -122,7 +122,7 @@ def test_a_linear_rule_moves_by_its_coefficients_of_deltas_and_memories(rule: Ru
     for number, clients in enumerate(COHORTS, start=2):
         strategy.participation = lambda round, clients=clients: np.array(clients, np.int64)
         outcome = play_on(strategy, grid, number)
-        used = coefficients(plain, outcome.before, outcome.cohort, crowd.weights)
+        used = compute_coefficients(plain, outcome.before, outcome.cohort, crowd.weights)
         deltas = np.array([noise(number, c) for c in clients], np.float32).reshape(-1, D)
         expected = used.fresh @ deltas
         if used.stale is not None:
@@ -136,7 +136,7 @@ def test_a_linear_rule_moves_by_its_coefficients_of_deltas_and_memories(rule: Ru
 def test_coefficients_do_not_depend_on_how_long_the_vectors_are(rule: Rule) -> None:
     cohort = Cohort(1, np.array([0, 2]))
     short, long = (
-        coefficients(rule, rule.start(np.zeros(size, np.float32), people(A)), cohort, people(A).weights)
+        compute_coefficients(rule, rule.start(np.zeros(size, np.float32), people(A)), cohort, people(A).weights)
         for size in (0, 100)
     )
     assert short.fresh.tobytes() == long.fresh.tobytes()
@@ -214,7 +214,7 @@ def test_the_first_round_does_not_depend_on_beta() -> None:
 def test_a_client_that_always_comes_cancels_its_own_memory() -> None:
     rule = FedStale(beta=1.0)
     state = rule.start(np.zeros(1, np.float32), people())
-    used = coefficients(rule, state, Cohort(2, np.array([0, 1])), people().weights)
+    used = compute_coefficients(rule, state, Cohort(2, np.array([0, 1])), people().weights)
     assert used.stale is not None
     assert used.stale[0] == 0.0
 

@@ -13,9 +13,9 @@ from scipy.stats import norm
 
 import fedsim
 from fedsim.core import Cohort, Population, ScenarioError
-from fedsim.core.config.accepted import accepted
+from fedsim.core.config.accepted import accepting_stored_input
 from fedsim.engine.run.run import resume
-from fedsim.privacy.accountant import epsilon
+from fedsim.privacy.accountant import compute_epsilon
 from fedsim.scenario import from_dict, scenario_hash
 from fedsim.server.privacy import largest_coefficient
 from fedsim.strategies.fedavg import FedAvg
@@ -222,13 +222,13 @@ PRIVATE = {"name": "fedavg", "normalise": "population", "server_noise": 4.0, "dp
 def test_epsilon_is_that_of_the_reference(
     sampling: Any, share: float, ratio: float, rounds: int, delta: float, expected: float
 ) -> None:
-    assert epsilon(sampling, share, ratio, rounds, delta) == pytest.approx(expected, rel=1e-9)
+    assert compute_epsilon(sampling, share, ratio, rounds, delta) == pytest.approx(expected, rel=1e-9)
 
 
 def test_a_plain_gaussian_is_bounded_by_its_exact_epsilon() -> None:
     """Delta of one Gaussian sum is Phi(1/2s - e s) - exp(e) Phi(-1/2s - e s) (Balle and Wang 2018), never more."""
     for ratio in (0.5, 1.0, 5.0):
-        told = epsilon("poisson", 1.0, ratio, 1, 1e-5)
+        told = compute_epsilon("poisson", 1.0, ratio, 1, 1e-5)
         exact = norm.cdf(0.5 / ratio - told * ratio) - np.exp(told) * norm.cdf(-0.5 / ratio - told * ratio)
         assert 1e-7 < exact <= 1e-5
 
@@ -242,7 +242,7 @@ def test_epsilon_is_reported_at_each_evaluation(
     with (run.folder / "rounds.csv").open() as file:
         rows = {int(row["round"]): row["dp_epsilon"] for row in csv.DictReader(file)}
     for round in (2, 4):
-        assert float(rows[round]) == pytest.approx(epsilon(sampling, 0.5, ratio, round, 1e-3), rel=1e-4)
+        assert float(rows[round]) == pytest.approx(compute_epsilon(sampling, 0.5, ratio, round, 1e-3), rel=1e-4)
     assert rows[1] == rows[3] == ""
     silent = {key: value for key, value in PRIVATE.items() if key != "dp_delta"}
     assert sha(fedsim.run({**told, "strategy": silent}, out=tmp_path / "silent")) == sha(run)
@@ -280,7 +280,7 @@ def test_carried_batches_are_accepted_under_poisson_sampling() -> None:
 def test_full_participation_is_the_gaussian_mechanism(tmp_path: Path) -> None:
     strategy = {**PRIVATE, "normalise": "participants", "weights": "examples"}
     run = fedsim.run({**WORLD, "strategy": strategy, "participation": {"kind": "full"}}, out=tmp_path / "run")
-    assert run.final["dp_epsilon"] == pytest.approx(epsilon("poisson", 1.0, 4.0, 4, 1e-3))
+    assert run.final["dp_epsilon"] == pytest.approx(compute_epsilon("poisson", 1.0, 4.0, 4, 1e-3))
 
 
 SUBCLASSES = """
@@ -322,7 +322,7 @@ def test_local_buffers_are_rejected_and_a_stored_run_resumes_without_epsilon(tmp
     scenario = {**WORLD, "strategy": PRIVATE, "model": model, "rounds": 2}
     with pytest.raises(ScenarioError, match=r"strategy\.dp_delta: .*model\.buffers"):
         from_dict(scenario)
-    with accepted():
+    with accepting_stored_input():
         fedsim.run(scenario, out=tmp_path / "stored")
     resumed = resume(tmp_path / "stored", rounds=4)
     assert resumed.summary["rounds"] == 4

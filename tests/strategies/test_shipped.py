@@ -72,8 +72,8 @@ def stock(name: str, inner: dict[str, Any] | None = None, **options: Any) -> dic
 
 
 def test_the_table_names_every_strategy_that_ships_with_flower() -> None:
-    assert sorted({*OPTIONS, *REFUSED}) == shipped.names()
-    assert len(shipped.names()) == 18
+    assert sorted({*OPTIONS, *REFUSED}) == shipped.list_strategy_names()
+    assert len(shipped.list_strategy_names()) == 18
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from ray import cloudpickle
 from fedsim.backends import arrays, pickling, records
 from fedsim.core import Failure, LinearSum, Reply, Task
 from fedsim.core.client_hooks import Order
-from fedsim.core.sums import Dot, plan
+from fedsim.core.sums import Dot, plan_sums
 
 AWKWARD = np.array([1 / 3, -0.0, 5e-324, np.pi * 1e300])
 
@@ -43,7 +43,7 @@ def test_a_task_comes_out_as_it_went_in(pickler: object, stale: np.ndarray | Non
 @pytest.mark.parametrize("given", [np.array([5, 7]), np.array([5, 7], np.float32), [5, 7]])
 def test_coefficients_of_any_type_arrive_as_numbers(given: Any) -> None:
     sums = {"sum": LinearSum(given, stale=given), "dot": Dot(given)}
-    sent = plan(sums, 2, coarse=False, variance=False).sent
+    sent = plan_sums(sums, 2, coarse=False, variance=False).sent
     task = Task(1, np.zeros(1, np.float32), np.array([0, 1]), sent, order=Order(numbers={"visits": given}))
     found = records.decode_task(records.encode_task(task, arrays.record(params=task.params)))
     arrived = [

@@ -17,10 +17,10 @@ import fedsim
 from fedsim.metrics.summary import read_summary
 from fedsim.scenario import from_dict
 from fedsim.store.database import Store
-from fedsim.study.batch import Planned
+from fedsim.study.batch import PlannedRun
 from fedsim.study.cluster import dispatch
 from fedsim.study.sweep import GridPoint, sweep
-from fedsim.system.signals import Stopped, listener
+from fedsim.system.signals import Stopped, get_stop_signals
 
 OWN = '''
 """A rule that ends its process, or says where it is, when it is told to."""
@@ -82,7 +82,7 @@ def _ends(folder: Path) -> dict[str, Any]:
 def test_runs_are_dealt_to_a_cluster_unless_they_say_what_hosts_they_have(
     engine: dict[str, Any], cluster: str | None, kind: str, world: dict[str, Any]
 ) -> None:
-    planned = Planned.of("one", from_dict(world | {"engine": engine}))
+    planned = PlannedRun.from_scenario("one", from_dict(world | {"engine": engine}))
     assert (planned.cluster, planned.scenario.engine.kind) == (cluster, kind)
 
 
@@ -159,7 +159,7 @@ def test_an_interrupted_study_saves_its_runs_and_goes_on(cluster: str, world: di
     waiting = threading.Thread(target=interrupt)
     waiting.start()
     with pytest.raises(Stopped):
-        sweep(world, out=tmp_path / "there", parallel=1, signals=listener())
+        sweep(world, out=tmp_path / "there", parallel=1, signals=get_stop_signals())
     waiting.join()
     saved = [read_summary(path.parent) for path in (tmp_path / "there").glob("*/summary.json")]
     assert {one["status"] for one in saved} == {"interrupted"}

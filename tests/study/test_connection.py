@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from fedsim.study.cluster.connection import connected, disconnect, kept_open
+from fedsim.study.cluster.connection import connected_to_cluster, disconnect, kept_open
 
 
 @pytest.fixture
@@ -21,26 +21,26 @@ def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         yield
         found.append(f"close {address}")
 
-    monkeypatch.setattr("fedsim.backends.ray.session.session", session)
+    monkeypatch.setattr("fedsim.backends.ray.session.open_ray_session", session)
     return found
 
 
 def test_parts_of_a_study_share_a_connection(told: list[str]) -> None:
     with kept_open():
         for address in ("a", "a", "b"):
-            with connected(address):
+            with connected_to_cluster(address):
                 told.append("work")
     assert told == ["open a", "work", "work", "close a", "open b", "work", "close b"]
 
 
 def test_what_comes_after_it_may_open_a_session_of_its_own(told: list[str]) -> None:
     with kept_open():
-        with connected("a"):
+        with connected_to_cluster("a"):
             pass
         disconnect()
         assert told == ["open a", "close a"]
-        with connected("a"):
+        with connected_to_cluster("a"):
             pass
-    with connected("a"):
+    with connected_to_cluster("a"):
         pass
     assert told == ["open a", "close a"] * 3

@@ -7,7 +7,7 @@ import torch
 
 import fedsim
 from fedsim.analysis.cards.claims import check_rounds_limit
-from fedsim.analysis.paired import Reached
+from fedsim.analysis.paired import RoundsToTarget
 from fedsim.core import ScenarioError
 from fedsim.models.lenet import LeNet
 from fedsim.scenario.claim import Claim
@@ -59,11 +59,11 @@ def test_claims_use_the_value_that_they_name(tmp_path):
 @pytest.mark.parametrize(
     ("side", "reached", "verdict"),
     [
-        ("below", [Reached(40), Reached(41), Reached(42, censored=True)], "undecided"),
-        ("above", [Reached(90), Reached(91), Reached(92, censored=True)], "holds"),
-        ("above", [Reached(40), Reached(41), Reached(42, censored=True)], "undecided"),
+        ("below", [RoundsToTarget(40), RoundsToTarget(41), RoundsToTarget(42, censored=True)], "undecided"),
+        ("above", [RoundsToTarget(90), RoundsToTarget(91), RoundsToTarget(92, censored=True)], "holds"),
+        ("above", [RoundsToTarget(40), RoundsToTarget(41), RoundsToTarget(42, censored=True)], "undecided"),
         # The target may have been reached in any of the 50 rounds since the last evaluation.
-        ("above", [Reached(100, apart=50)] * 3, "undecided"),
+        ("above", [RoundsToTarget(100, apart=50)] * 3, "undecided"),
     ],
 )
 def test_a_lower_bound_on_the_rounds_cannot_show_that_fewer_are_enough(side, reached, verdict):

@@ -19,7 +19,7 @@ from fedsim.analysis.outcome import RunResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import Stop, from_dict, json_schema
-from fedsim.study.search.trials import TrialScorer, trials
+from fedsim.study.search.trials import TrialScorer, generate_trials
 from fedsim.study.sweep import sweep
 
 LR = {"low": 0.01, "high": 1.9, "log": True}
@@ -65,7 +65,7 @@ def test_values_drawn_twice_are_run_once_and_a_list_of_seeds_is_run_in_each_tria
     scenario = from_dict(TOY | {"sweep": {"search": "random", "trials": 9, "client.lr": [0.1, 0.2], "seed": [3, 4]}})
     assert scenario.origin is not None
     assert scenario.origin.search is not None
-    batch = next(trials(scenario, scenario.origin.search, TrialScorer(None)))
+    batch = next(generate_trials(scenario, scenario.origin.search, TrialScorer(None)))
     assert sorted((values["client.lr"], values["seed"]) for values, _ in batch) == [
         (0.1, 3),
         (0.1, 4),
@@ -81,7 +81,7 @@ def searched(stop: Any = None, **swept: Any) -> Any:
     assert scenario.origin is not None
     assert scenario.origin.search is not None
     scorer = TrialScorer(scenario.origin.search.how.metric)
-    return scorer, trials(scenario, scenario.origin.search, scorer)
+    return scorer, generate_trials(scenario, scenario.origin.search, scorer)
 
 
 def outcomes(folder: Path, batch: Any) -> list[RunResult]:

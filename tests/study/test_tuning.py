@@ -10,11 +10,11 @@ import pytest
 
 import fedsim
 from fedsim.analysis.comparison import Comparison
-from fedsim.analysis.tuned import Tried, Tuning
+from fedsim.analysis.tuned import Tuning, TuningResult
 from fedsim.cli import main
 from fedsim.core import ScenarioError
 from fedsim.scenario import Stop, from_dict
-from fedsim.study.search.tuning import Asked, grid
+from fedsim.study.search.tuning import Asked, build_tuning_grid
 
 TOY: dict[str, Any] = {
     "name": "toy",
@@ -114,10 +114,14 @@ def test_a_comparison_said_again_tunes_nothing_again(tmp_path: Path, capsys: pyt
 
 def test_a_value_with_a_diverged_run_is_the_worst_and_of_equal_ones_the_first_is_picked() -> None:
     nan = float("nan")
-    cells = (Tried("a", {"x": 1}, (0.1, nan)), Tried("a", {"x": 2}, (9.0, 9.0)), Tried("a", {"x": 3}, (9.0, 9.0)))
+    cells = (
+        TuningResult("a", {"x": 1}, (0.1, nan)),
+        TuningResult("a", {"x": 2}, (9.0, 9.0)),
+        TuningResult("a", {"x": 3}, (9.0, 9.0)),
+    )
     found = Tuning("test_loss", 0.2, {"x": (1, 2, 3)}, (7, 8), cells)
     assert found.picked["a"].values == {"x": 2}
-    assert found.mark(found.picked["a"]) == "picked"
+    assert found.describe_point(found.picked["a"]) == "picked"
     lost = Tuning("test_loss", 0.2, {"x": (1,)}, (7, 8), cells[:1])
     assert lost.sentences == ["picked for a: x=1 (although every setting had an unfinished run)"]
 
@@ -134,7 +138,7 @@ def test_the_untrained_model_says_nothing_of_a_value(tmp_path: Path) -> None:
 
 def test_values_are_not_judged_by_how_far_they_overshoot_a_target() -> None:
     scenario = from_dict(TOY | {"stop": {"metric": "test_loss", "target": 0.1, "max_bytes": 99}})
-    (cell,) = grid(Asked({"client.lr": (0.1,)}), {"fedavg": scenario}, {"fedavg": ()}, [0]).cells
+    (cell,) = build_tuning_grid(Asked({"client.lr": (0.1,)}), {"fedavg": scenario}, {"fedavg": ()}, [0]).cells
     assert (cell.tried.stop, cell.compared.stop) == (Stop(max_bytes=99), scenario.stop)
 
 

@@ -63,7 +63,7 @@ def test_the_parent_starts_before_the_scenario_is_read_for_many_seeds_alone(
     monkeypatch.setattr(forking, "_servers", {})
     monkeypatch.setattr(forking, "start", lambda: started.append(True))
     monkeypatch.setattr(forking, "cores_here", lambda: cores)
-    with forking.ahead(seeds, parallel):
+    with forking.prestart_fork_server(seeds, parallel):
         assert bool(started) == early
 
 

@@ -295,7 +295,7 @@ def test_encoding_delimiter_and_sheet_can_be_given(tmp_path: Path) -> None:
 def test_layouts_of_other_programs(text: str, tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text(text)
     cells = read_cells(tmp_path / "t.csv", ["y"], row_names=True)
-    assert [cells.column(matching_columns(cells.names, name)[0]) for name in "ay"] == [["1", "2"], ["b", "c"]]
+    assert [cells.get_column(matching_columns(cells.names, name)[0]) for name in "ay"] == [["1", "2"], ["b", "c"]]
 
 
 @pytest.mark.parametrize("form", ["%.18e", "%f", "%d"])

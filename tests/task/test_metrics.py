@@ -15,10 +15,10 @@ from torchmetrics.functional import classification, regression
 from torchmetrics.functional.text import perplexity
 
 from fedsim.core import ScenarioError, Targets
-from fedsim.metrics.registry import bounds, higher_is_better, metric_of
+from fedsim.metrics.registry import get_metric_bounds, higher_is_better, metric_of
 from fedsim.task import LearningTask, TaskMetric
 from fedsim.task.losses import catalogue as losses
-from fedsim.task.metrics import catalogue, named
+from fedsim.task.metrics import catalogue, find_builtin_metric
 
 stream = np.random.default_rng(4)
 SCORES = stream.standard_normal((90, 6)).astype(np.float32)
@@ -96,31 +96,31 @@ def _softmax(scores: Any) -> Any:
 def test_a_metric_is_that_of_the_libraries_however_batches_are_cut(case: str) -> None:
     name, output, y, expected = EXPECTED[case]
     wanted = float(expected(output, y))
-    assert measured(named(name), output, y) == pytest.approx(wanted, rel=2e-6)
-    assert measured(named(name), output, y, (40, 41, 77)) == pytest.approx(wanted, rel=2e-6)
+    assert measured(find_builtin_metric(name), output, y) == pytest.approx(wanted, rel=2e-6)
+    assert measured(find_builtin_metric(name), output, y, (40, 41, 77)) == pytest.approx(wanted, rel=2e-6)
 
 
 @pytest.mark.parametrize(("output", "y"), [(SCORES, LABELS), (LOGITS, ANSWERS), (LOGITS[:, :2], ANSWERS[:, :2])])
 def test_binary_f1_rejects_other_tasks(output: Any, y: Any) -> None:
     with pytest.raises(ScenarioError, match=r"task\.metrics: "):
-        measured(named("f1_binary"), output, y)
+        measured(find_builtin_metric("f1_binary"), output, y)
 
 
 def test_squared_deviations_far_from_zero_do_not_cancel() -> None:
     y = (np.arange(64) % 2 + 1e6).astype(np.float32)
     output = (y + 0.25).astype(np.float32)
-    assert measured(named("r2"), output, y, (1, 30)) == pytest.approx(1 - 0.0625 / 0.25, rel=1e-12)
+    assert measured(find_builtin_metric("r2"), output, y, (1, 30)) == pytest.approx(1 - 0.0625 / 0.25, rel=1e-12)
 
 
 def test_targets_that_do_not_vary_have_an_r2_of_one_or_zero() -> None:
     y = np.full(4, 3.0, np.float32)
-    assert measured(named("r2"), y, y) == 1.0
-    assert measured(named("r2"), y + 1, y) == 0.0
+    assert measured(find_builtin_metric("r2"), y, y) == 1.0
+    assert measured(find_builtin_metric("r2"), y + 1, y) == 0.0
 
 
 def test_classes_with_equal_scores_are_named_by_their_number() -> None:
     flat, labels = np.zeros((4, 4), np.float32), np.arange(4)
-    assert [measured(named(f"top_{k}"), flat, labels) for k in (1, 2, 4)] == [0.25, 0.5, 1.0]
+    assert [measured(find_builtin_metric(f"top_{k}"), flat, labels) for k in (1, 2, 4)] == [0.25, 0.5, 1.0]
 
 
 @pytest.mark.parametrize("kind", catalogue())
@@ -130,7 +130,7 @@ def test_direction_and_bounds_come_with_the_metric(kind: str) -> None:
     assert told is not None
     assert (told.better, told.unit) == (metric.better, metric.unit)
     assert higher_is_better(told.name) == (metric.better == "higher")
-    low, high = bounds(told.name)
+    low, high = get_metric_bounds(told.name)
     assert all(low <= value <= high for value in (measured(metric, *_example(metric)),))
 
 
@@ -142,8 +142,13 @@ def _example(metric: TaskMetric) -> tuple[Any, Any]:
 
 def test_a_number_of_its_own_is_known_everywhere() -> None:
     assert higher_is_better("test_top_7")
-    assert bounds("test_top_7") == bounds("node_accuracy_mean") == bounds("cluster_accuracy.0") == (0.0, 1.0)
-    assert bounds("test_accuracy_percent")[1] == inf
+    assert (
+        get_metric_bounds("test_top_7")
+        == get_metric_bounds("node_accuracy_mean")
+        == get_metric_bounds("cluster_accuracy.0")
+        == (0.0, 1.0)
+    )
+    assert get_metric_bounds("test_accuracy_percent")[1] == inf
     assert metric_of("test_top_0") is metric_of("test_top_k") is metric_of("test_nonsense") is None
 
 
@@ -166,4 +171,4 @@ def test_targets_that_are_none_for_the_loss_are_rejected() -> None:
         with pytest.raises(ScenarioError, match=told):
             LearningTask(loss=losses()[kind]()).filled(targets)
     with pytest.raises(ScenarioError, match=r"task.metrics.0: r2 .*regression.* cross_entropy .*classification"):
-        LearningTask(metrics=(named("r2"),)).filled(Targets((), 9))
+        LearningTask(metrics=(find_builtin_metric("r2"),)).filled(Targets((), 9))

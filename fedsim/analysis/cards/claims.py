@@ -7,7 +7,14 @@ from dataclasses import dataclass, replace
 from math import isfinite
 from typing import Any, Literal
 
-from fedsim.analysis.paired import LEVEL, Difference, Reached, log_rank_z, paired_difference, rounds_difference
+from fedsim.analysis.paired import (
+    LEVEL,
+    PairedDifference,
+    RoundsToTarget,
+    log_rank_z,
+    paired_difference,
+    rounds_difference,
+)
 from fedsim.scenario.claim import Claim
 
 Verdict = Literal["holds", "fails", "undecided"]
@@ -20,7 +27,7 @@ class ClaimResult:
 
     claim: Claim
     verdict: Verdict
-    found: Difference
+    found: PairedDifference
     note: str = ""
 
     @property
@@ -58,7 +65,7 @@ def check_claim(claim: Claim, ours: Sequence[float], theirs: Sequence[float] | N
     return _check_difference(claim, paired_difference(ours, base), len(ours))
 
 
-def _check_difference(claim: Claim, found: Difference, seeds: int) -> ClaimResult:
+def _check_difference(claim: Claim, found: PairedDifference, seeds: int) -> ClaimResult:
     low, high = found.low, found.high
     if found.count < 2:
         why = "nothing was measured" if found.count == 0 else "an interval needs at least two seeds"
@@ -74,7 +81,7 @@ def _check_difference(claim: Claim, found: Difference, seeds: int) -> ClaimResul
     return ClaimResult(claim, "holds" if holds else "fails" if fails else "undecided", found, note)
 
 
-def check_rounds_claim(claim: Claim, ours: Sequence[Reached], theirs: Sequence[Reached]) -> ClaimResult:
+def check_rounds_claim(claim: Claim, ours: Sequence[RoundsToTarget], theirs: Sequence[RoundsToTarget]) -> ClaimResult:
     """Return the verdict on a claim about rounds to the target.
 
     If every run reached the target, the paired t-test decides. Otherwise there is no mean difference, and a claim
@@ -96,16 +103,16 @@ def check_rounds_claim(claim: Claim, ours: Sequence[Reached], theirs: Sequence[R
     return ClaimResult(claim, "holds" if sooner == (claim.side == "below") else "fails", none, note)
 
 
-def check_rounds_limit(claim: Claim, ours: Sequence[Reached]) -> ClaimResult:
+def check_rounds_limit(claim: Claim, ours: Sequence[RoundsToTarget]) -> ClaimResult:
     """Return the verdict on a claim that compares the rounds to the target with a number.
 
     A run that never reached the target counts with its last round, which is a lower bound. Such runs can therefore
     show that more rounds are needed than the number, but never that fewer are enough.
 
     >>> claim = Claim(says="", metric="rounds_to_target", of="a", below=87)
-    >>> check_rounds_limit(claim, [Reached(45), Reached(48), Reached(46)]).verdict
+    >>> check_rounds_limit(claim, [RoundsToTarget(45), RoundsToTarget(48), RoundsToTarget(46)]).verdict
     'holds'
-    >>> [check_rounds_limit(claim, [Reached(last, censored=True)] * 3).verdict for last in (50, 100)]
+    >>> [check_rounds_limit(claim, [RoundsToTarget(last, censored=True)] * 3).verdict for last in (50, 100)]
     ['undecided', 'fails']
     """
     limit = float(claim.other)

@@ -9,7 +9,7 @@ from math import isfinite
 from typing import Any
 
 from fedsim.analysis.cards.claims import ClaimResult, check_claim, check_rounds_claim, check_rounds_limit
-from fedsim.analysis.comparison import Comparison, list_budget_tables, tables
+from fedsim.analysis.comparison import Comparison, build_tables, list_budget_tables
 from fedsim.analysis.paired import t_interval
 from fedsim.analysis.tables import TextTable, format_difference, format_with_interval
 from fedsim.scenario.card import Card, Published
@@ -52,10 +52,10 @@ class CardResult:
             if isinstance(other, str):
                 return check_rounds_claim(claim, ours, self.found.reached[other])
             return check_rounds_limit(claim, ours)
-        theirs = self._values(claim.metric, other, claim.at) if isinstance(other, str) else None
-        return check_claim(claim, self._values(claim.metric, claim.of, claim.at), theirs)
+        theirs = self._get_values(claim.metric, other, claim.at) if isinstance(other, str) else None
+        return check_claim(claim, self._get_values(claim.metric, claim.of, claim.at), theirs)
 
-    def _values(self, metric: str, label: str, at: At) -> list[float]:
+    def _get_values(self, metric: str, label: str, at: At) -> list[float]:
         if at is not None:
             return self.found.values_at(metric, label, at)
         measure = next((one for one in self.found.measures if metric in (one.name, one.metric)), None)
@@ -65,7 +65,7 @@ class CardResult:
         """Return the measured counterpart of a published number."""
         if published.metric == ROUNDS:
             return ", ".join(map(str, self.found.reached[published.of]))
-        interval = t_interval(self._values(published.metric, published.of, published.at))
+        interval = t_interval(self._get_values(published.metric, published.of, published.at))
         return format_with_interval(interval) if interval.count else "–"
 
     @property
@@ -127,7 +127,7 @@ class CardResult:
         """Published numbers, and the tables of the comparison by their metrics."""
         names = [*(measure.name for measure in self.found.measures), *[ROUNDS] * (self.found.target is not None)]
         published = [] if self.published is None else [("published", self.published)]
-        return [*published, *zip(names, tables(self.found), strict=False), *list_budget_tables(self.found)]
+        return [*published, *zip(names, build_tables(self.found), strict=False), *list_budget_tables(self.found)]
 
     def as_json(self) -> dict[str, Any]:
         """Return the content of card.json: verdicts, tables, the values of each run, and hashes."""
@@ -146,12 +146,12 @@ class CardResult:
             "claims": [one.as_json() for one in self.claim_results],
             "hours": {"expected": vars(self.card.hours), "spent": round(self.hours, 4), "cores": self.cores},
             "data": dict(self.data),
-            "schedules": self._schedules(),
+            "schedules": self._collect_schedule_hashes(),
             "tables": [{"metric": metric, **vars(table)} for metric, table in self._measured],
             "comparison": found,
         }
 
-    def _schedules(self) -> dict[str, str]:
+    def _collect_schedule_hashes(self) -> dict[str, str]:
         """Return the schedule hashes by seed, or by label and seed for a method with its own setting."""
         found: dict[str, str] = {}
         for entry in self.found.entries:

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedsim.analysis.bands import Band, Rounds, Vector, band
+from fedsim.analysis.bands import ConfidenceBand, Rounds, Vector, compute_band
 from fedsim.analysis.figures import Panel
-from fedsim.metrics.registry import reported
+from fedsim.metrics.registry import get_metric_or_placeholder
 
 Measured = tuple[Rounds, Vector]
 UP = "bytes_up"
@@ -20,11 +20,11 @@ ALIKE = 1.01
 """If total bytes differ by at most this factor, a plot against bytes would only repeat the plot against rounds."""
 
 
-def over(curve: Band, metric: str, measured: Sequence[Measured]) -> Band:
+def replace_x_axis(curve: ConfidenceBand, metric: str, measured: Sequence[Measured]) -> ConfidenceBand:
     """Replace a curve's rounds by the values of `metric` in these rounds, averaged over the seeds in `measured`."""
     ways = [accumulate_x_values(metric, one) for one in measured]
     if not ways:
-        return band([])
+        return compute_band([])
     places = np.mean([np.interp(curve.rounds, rounds, values) for rounds, values in ways], axis=0)
     return replace(curve, rounds=places)
 
@@ -36,7 +36,7 @@ def find_source(axis: str) -> str:
 
 def accumulate_x_values(metric: str, found: Measured) -> Measured:
     """Convert the series of an axis's source to x values. Per-round amounts are added up, and totals start at 0."""
-    (rounds, values), about = found, reported(metric)
+    (rounds, values), about = found, get_metric_or_placeholder(metric)
     if about.adds_up or metric == UPDATES:
         values = np.cumsum(np.nan_to_num(values))
     if rounds[0] > 0 and (about.unit in ("bytes", "s") or metric == UPDATES):
@@ -49,7 +49,7 @@ def over_bytes(panel: Panel, sent: Mapping[str, Sequence[Measured]]) -> Panel | 
 
     `sent` maps each label to one series of bytes per round for each seed.
     """
-    curves = {label: over(curve, UP, sent[label]) for label, curve in panel.curves.items()}
+    curves = {label: replace_x_axis(curve, UP, sent[label]) for label, curve in panel.curves.items()}
     last = [float(curve.rounds[-1]) if len(curve.rounds) else 0.0 for curve in curves.values()]
     if len(last) < 2 or min(last) <= 0 or max(last) <= ALIKE * min(last):
         return None

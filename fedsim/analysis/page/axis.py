@@ -13,7 +13,7 @@ Vector = npt.NDArray[np.float64]
 
 
 @dataclass(frozen=True)
-class Axis:
+class ChartAxis:
     """An axis from `low` to `high`. The limits are finite and distinct, and positive on a log axis."""
 
     low: float
@@ -23,7 +23,7 @@ class Axis:
     """Whether ticks are restricted to integers."""
 
     @classmethod
-    def around(cls, values: Vector, *, log: bool = False, whole: bool = False, margin: float = 0.04) -> Axis:
+    def from_values(cls, values: Vector, *, log: bool = False, whole: bool = False, margin: float = 0.04) -> ChartAxis:
         """Return an axis that covers the finite `values` with a small margin."""
         there = values[np.isfinite(values)]
         low, high = (float(there.min()), float(there.max())) if len(there) else (0.0, 1.0)
@@ -32,7 +32,7 @@ class Axis:
         padding = margin * (high - low) or 0.5 * abs(high) * bool(margin) or 0.5
         return cls(low - padding, high + padding, False, whole)
 
-    def places(self, values: Any) -> Vector:
+    def to_positions(self, values: Any) -> Vector:
         """Map values to positions: 0 at the low end of the axis and 1 at the high end."""
         given, ends = np.asarray(values, np.float64), np.array([self.low, self.high])
         if self.log:
@@ -40,12 +40,12 @@ class Axis:
                 given, ends = np.log10(given), np.log10(ends)
         return np.asarray((given - ends[0]) / (ends[1] - ends[0]), np.float64)
 
-    def ticks(self, most: int = 6) -> list[tuple[float, str]]:
+    def compute_ticks(self, most: int = 6) -> list[tuple[float, str]]:
         """Return the position and label of each tick.
 
-        >>> Axis(0, 1).ticks(4)
+        >>> ChartAxis(0, 1).compute_ticks(4)
         [(0.0, '0'), (0.25, '0.25'), (0.5, '0.5'), (0.75, '0.75'), (1.0, '1')]
-        >>> [text for _, text in Axis(0.9, 30, log=True).ticks()]
+        >>> [text for _, text in ChartAxis(0.9, 30, log=True).compute_ticks()]
         ['1', '2', '5', '10', '20']
         """
         from matplotlib.ticker import MaxNLocator
@@ -59,7 +59,7 @@ class Axis:
             found = [float(value) for value in locator.tick_values(self.low, self.high)]
         # a tick may miss the end by a rounding error
         inside = [value for value in found if self.low <= value * (1 + 1e-12) and value <= self.high * (1 + 1e-12)]
-        return [(round(float(self.places(value)), 6), _format_tick(value)) for value in inside]
+        return [(round(float(self.to_positions(value)), 6), _format_tick(value)) for value in inside]
 
 
 def _format_tick(value: float) -> str:

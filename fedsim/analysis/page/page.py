@@ -8,14 +8,14 @@ from dataclasses import dataclass
 from html import escape
 from importlib.resources import files
 
-from fedsim.analysis.figures import Forest, Panel, labels_of
+from fedsim.analysis.figures import ForestPlot, Panel, labels_of
 from fedsim.analysis.page import chart
 from fedsim.analysis.tables import TextTable
-from fedsim.system.terminal import visible
+from fedsim.system.terminal import escape_control_characters
 
 
 @dataclass(frozen=True)
-class Section:
+class PageSection:
     """A titled section below the charts. `body` is HTML. A `folded` section starts collapsed."""
 
     title: str
@@ -23,7 +23,7 @@ class Section:
     folded: bool = False
 
     @classmethod
-    def of(cls, table: TextTable, *, folded: bool = False) -> Section:
+    def from_table(cls, table: TextTable, *, folded: bool = False) -> PageSection:
         """Return a table as a section; every cell is escaped."""
         head = "".join(f'<th scope="col">{escape(cell)}</th>' for cell in table.header)
         rows = (
@@ -39,7 +39,7 @@ class Section:
         """The section's anchor in the page."""
         return re.sub(r"\W+", "-", self.title.partition(" (")[0].lower()).strip("-")
 
-    def html(self) -> str:
+    def to_html(self) -> str:
         """Return the section's HTML, with a heading that links to itself."""
         title = escape(self.title)
         if self.folded:
@@ -48,7 +48,7 @@ class Section:
         return f'<section class="card part" id="{self.name}">{heading}{self.body}</section>'
 
 
-def page(title: str, panels: Sequence[Panel | Forest], sections: Sequence[Section] = ()) -> str:
+def page(title: str, panels: Sequence[Panel | ForestPlot], sections: Sequence[PageSection] = ()) -> str:
     """Return a self-contained HTML page with interactive charts. It supports dark mode, small screens and printing."""
     labels = labels_of(panels)
     sample = '<svg viewBox="0 0 28 8" width="28" height="8" aria-hidden="true"><path d="M0 4h28"/></svg>'
@@ -58,19 +58,20 @@ def page(title: str, panels: Sequence[Panel | Forest], sections: Sequence[Sectio
         for k, label in enumerate(labels)
     )
     charts = "".join(
-        chart.curves(panel, labels) if isinstance(panel, Panel) else chart.forest(panel, labels) for panel in panels
+        chart.render_curves(panel, labels) if isinstance(panel, Panel) else chart.render_forest_plot(panel, labels)
+        for panel in panels
     )
     links = "".join(f'<li><a href="#{one.name}">{escape(one.title.partition(" (")[0])}</a></li>' for one in sections)
     package = files(__package__)
     style, script = ((package / name).read_text("utf-8") for name in ("look.css", "page.js"))
     return _PAGE.format(
-        title=escape(visible(title)),
+        title=escape(escape_control_characters(title)),
         style=style + (package / "page.css").read_text("utf-8"),
         script=script,
         links=f'<nav aria-label="Sections"><ul class="links">{links}</ul></nav>' if len(sections) > 2 else "",
         legend=f'<ul class="legend" aria-label="Curves">{legend}</ul>' if labels else "",
         charts=f'<div class="charts">{charts}</div>' if charts else "",
-        sections=visible("".join(one.html() for one in sections)),
+        sections=escape_control_characters("".join(one.to_html() for one in sections)),
     )
 
 

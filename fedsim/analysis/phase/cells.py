@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.paired import Interval, t_interval
+from fedsim.analysis.paired import ConfidenceInterval, t_interval
 from fedsim.core.contracts import Vector
 
 MIN_ERROR = 1e-12
@@ -27,7 +27,7 @@ MIN_ERROR = 1e-12
 
 
 @dataclass(frozen=True)
-class Axis:
+class PhaseAxis:
     """A scenario key and its values, in plotting order."""
 
     key: str
@@ -39,37 +39,40 @@ class Axis:
 
 
 @dataclass(frozen=True)
-class Errors:
+class UpdateErrors:
     """A strategy's bias^2 and variance divided by ||g||^2, with one entry per seed (NaN if the run is missing)."""
 
     bias2: Vector
     variance: Vector
 
-    def over(self, rounds: int) -> Vector:
+    def compute_error_over_rounds(self, rounds: int) -> Vector:
         """Return, for each seed, the squared error of the mean of `rounds` updates."""
         return self.bias2 + self.variance / rounds
 
 
 @dataclass(frozen=True)
-class Cell:
+class PhaseCell:
     """One setting in the grid: its position, its axis values, and the errors of every strategy."""
 
     column: int
     row: int
     x: Any
     y: Any
-    errors: Mapping[str, Errors]
+    errors: Mapping[str, UpdateErrors]
     rounds: int
     """K, the number of updates that are averaged."""
 
     @cached_property
     def logs(self) -> dict[str, Vector]:
         """Each strategy's log error per seed. Logarithms are used because errors vary by orders of magnitude."""
-        return {label: np.log(np.maximum(one.over(self.rounds), MIN_ERROR)) for label, one in self.errors.items()}
+        return {
+            label: np.log(np.maximum(one.compute_error_over_rounds(self.rounds), MIN_ERROR))
+            for label, one in self.errors.items()
+        }
 
-    def error(self, label: str) -> Interval:
+    def compute_error(self, label: str) -> ConfidenceInterval:
         """Return a strategy's error over the seeds: the geometric mean with its 95 % interval."""
-        return _exponentiate(t_interval(self.logs[label]))
+        return _exponentiate_interval(t_interval(self.logs[label]))
 
     @cached_property
     def ranking(self) -> list[str]:
@@ -78,12 +81,12 @@ class Cell:
         return sorted((label for label, mean in means.items() if np.isfinite(mean)), key=means.__getitem__)
 
     @cached_property
-    def margins(self) -> dict[str, Interval]:
+    def margins(self) -> dict[str, ConfidenceInterval]:
         """The ratio of each other strategy's error to the lowest error, paired over seeds."""
         if not self.ranking:
             return {}
         least = self.logs[self.ranking[0]]
-        return {label: _exponentiate(t_interval(self.logs[label] - least)) for label in self.ranking[1:]}
+        return {label: _exponentiate_interval(t_interval(self.logs[label] - least)) for label in self.ranking[1:]}
 
     @property
     def winner(self) -> str | None:
@@ -92,24 +95,24 @@ class Cell:
         return self.ranking[0] if self.ranking and clear else None
 
 
-def _exponentiate(found: Interval) -> Interval:
+def _exponentiate_interval(found: ConfidenceInterval) -> ConfidenceInterval:
     """Exponentiate an interval of logarithms."""
     mean, low, high = (float(np.exp(value)) for value in (found.mean, found.low, found.high))
-    return Interval(mean, low, high, found.count)
+    return ConfidenceInterval(mean, low, high, found.count)
 
 
-def borders(cells: Sequence[Cell]) -> list[tuple[Cell, str, str]]:
+def find_border_cells(cells: Sequence[PhaseCell]) -> list[tuple[PhaseCell, str, str]]:
     """Return (cell, its winner, the neighbor's winner) for each cell that borders a different winner, without repeats.
 
     Cells are neighbors if they are adjacent in a row or column after the cells without a winner are removed.
     """
-    lines: dict[tuple[str, int], list[Cell]] = {}
+    lines: dict[tuple[str, int], list[PhaseCell]] = {}
     for cell in sorted(cells, key=lambda one: (one.row, one.column)):
         if cell.winner is not None:
             lines.setdefault(("row", cell.row), []).append(cell)
             lines.setdefault(("column", cell.column), []).append(cell)
 
-    def both() -> Iterator[tuple[Cell, str, str]]:
+    def both() -> Iterator[tuple[PhaseCell, str, str]]:
         for line in lines.values():
             for one, other in pairwise(line):
                 if one.winner != other.winner:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.analysis.outcome import RunResult
-from fedsim.analysis.paired import Interval, t_interval
-from fedsim.analysis.phase.cells import Axis, Cell
+from fedsim.analysis.paired import ConfidenceInterval, t_interval
+from fedsim.analysis.phase.cells import PhaseAxis, PhaseCell
 from fedsim.analysis.tables import TextTable
 from fedsim.core.contracts import Vector
 
@@ -22,7 +22,7 @@ LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 
 
 @dataclass(frozen=True)
-class Trial:
+class BorderValidation:
     """Training runs that validate one border cell. They compare the cell's winner with its neighbor's winner.
 
     Attributes
@@ -33,27 +33,27 @@ class Trial:
     losses : for both strategies, the final test loss per seed.
     """
 
-    cell: Cell
+    cell: PhaseCell
     better: str
     other: str
     distances: tuple[Vector, Vector]
     losses: tuple[Vector, Vector]
 
     @property
-    def distance(self) -> Interval:
+    def distance(self) -> ConfidenceInterval:
         """The log ratio of the distances, paired over seeds. A negative value confirms the prediction."""
         # a distance of 0 has no logarithm
         better, other = (np.log(np.maximum(one, np.finfo(float).tiny)) for one in self.distances)
         return t_interval(better - other)
 
     @property
-    def loss(self) -> Interval:
+    def loss(self) -> ConfidenceInterval:
         """The difference in test loss, paired over seeds. A negative value confirms the prediction."""
         return t_interval(self.losses[0] - self.losses[1])
 
 
 @dataclass(frozen=True)
-class Share:
+class ConfirmedShare:
     """The number of trials that confirmed the prediction. It is printed with a 95% Wilson (1927) interval."""
 
     confirmed: int
@@ -62,7 +62,7 @@ class Share:
     """The number of trials with a significant difference in the opposite direction."""
 
     @classmethod
-    def of(cls, differences: Sequence[Interval]) -> Share:
+    def from_differences(cls, differences: Sequence[ConfidenceInterval]) -> ConfirmedShare:
         """Count differences that are below 0 as confirmed."""
         known = [one for one in differences if one.count]
         return cls(sum(one.mean < 0 for one in known), len(known), sum(one.low > 0 for one in known))
@@ -70,7 +70,7 @@ class Share:
     def __str__(self) -> str:
         """Format the counts for display.
 
-        >>> str(Share(9, 10, 0)), str(Share(0, 0, 0))
+        >>> str(ConfirmedShare(9, 10, 0)), str(ConfirmedShare(0, 0, 0))
         ('9 of 10 (90 %, interval 60 % to 98 %), 0 clearly contradicted', 'no trials')
         """
         if not self.trials:
@@ -101,13 +101,13 @@ class PhaseMap:
 
     name: str
     folder: Path
-    x: Axis
-    y: Axis
+    x: PhaseAxis
+    y: PhaseAxis
     strategies: tuple[str, ...]
     seeds: tuple[int, ...]
     updates: int | None
-    cells: tuple[Cell, ...]
-    trials: tuple[Trial, ...] = ()
+    cells: tuple[PhaseCell, ...]
+    trials: tuple[BorderValidation, ...] = ()
     failed: tuple[RunResult, ...] = ()
 
     @property
@@ -121,21 +121,21 @@ class PhaseMap:
         return {None: "a run's updates", 1: "one update"}.get(self.updates, f"the mean of {self.updates} updates")
 
     @property
-    def nearer(self) -> Share:
+    def nearer(self) -> ConfirmedShare:
         """How often the predicted strategy ended closer to the full-participation model."""
-        return Share.of([trial.distance for trial in self.trials])
+        return ConfirmedShare.from_differences([trial.distance for trial in self.trials])
 
     @property
-    def lower(self) -> Share:
+    def lower(self) -> ConfirmedShare:
         """How often the predicted strategy ended with the lower test loss."""
-        return Share.of([trial.loss for trial in self.trials])
+        return ConfirmedShare.from_differences([trial.loss for trial in self.trials])
 
     @property
     def table(self) -> pd.DataFrame:
         """A frame with one row per cell and strategy. Errors are relative to the squared norm of the full update."""
         import pandas as pd
 
-        return pd.DataFrame([_row(self, cell, label) for cell in self.cells for label in self.strategies])
+        return pd.DataFrame([_build_row(self, cell, label) for cell in self.cells for label in self.strategies])
 
     @property
     def borders(self) -> pd.DataFrame:
@@ -164,15 +164,15 @@ class PhaseMap:
         return TextTable(title, (f"{self.y.key}:", *("" for _ in self.x.values)), tuple(rows))
 
 
-def _choose_cell_letter(cell: Cell, letters: Mapping[str, str]) -> str:
+def _choose_cell_letter(cell: PhaseCell, letters: Mapping[str, str]) -> str:
     if not cell.ranking:
         return "–"
     letter = letters.get(cell.ranking[0], "?")
     return letter if cell.winner is not None else letter.lower()
 
 
-def _row(found: PhaseMap, cell: Cell, label: str) -> dict[str, Any]:
-    errors, error, margin = cell.errors[label], cell.error(label), cell.margins.get(label)
+def _build_row(found: PhaseMap, cell: PhaseCell, label: str) -> dict[str, Any]:
+    errors, error, margin = cell.errors[label], cell.compute_error(label), cell.margins.get(label)
     return {
         found.x.key: cell.x,
         found.y.key: cell.y,

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from fedsim.analysis.figures import COLOURS
-from fedsim.analysis.phase.cells import Axis, Cell
+from fedsim.analysis.phase.cells import PhaseAxis, PhaseCell
 from fedsim.system.plot_style import INK, SOFT, STYLE
-from fedsim.system.terminal import visible
+from fedsim.system.terminal import escape_control_characters
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -47,20 +47,20 @@ def draw(found: PhaseMap, kind: Literal["png", "pdf"]) -> bytes:
         _mark_trials(axes, found)
         _label_axes(axes, found.x, found.y)
         subject = found.judged
-        axes.set_title(f"Lowest squared error of {subject}, {visible(found.name)}")
+        axes.set_title(f"Lowest squared error of {subject}, {escape_control_characters(found.name)}")
         figure.text(0.015, 0.1 / height, _format_legend(found), fontsize=8, va="bottom", linespacing=1.4)
         file = io.BytesIO()
         about: dict[str, Any] = {"CreationDate": None} if kind == "pdf" else {}
-        figure.savefig(file, format=kind, dpi=150, metadata=about | {"Title": visible(found.name)})
+        figure.savefig(file, format=kind, dpi=150, metadata=about | {"Title": escape_control_characters(found.name)})
     return file.getvalue()
 
 
-def colour(label: str, strategies: Sequence[str]) -> str:
+def get_strategy_color(label: str, strategies: Sequence[str]) -> str:
     """Return a strategy's color, which depends on its index."""
     return COLOURS[strategies.index(label) % len(COLOURS)]
 
 
-def _draw_cell(axes: Axes, cell: Cell, strategies: Sequence[str]) -> None:
+def _draw_cell(axes: Axes, cell: PhaseCell, strategies: Sequence[str]) -> None:
     """Draw one cell."""
     from matplotlib.patches import Rectangle
 
@@ -68,7 +68,7 @@ def _draw_cell(axes: Axes, cell: Cell, strategies: Sequence[str]) -> None:
     if not cell.ranking:
         axes.add_patch(Rectangle(corner, 1, 1, facecolor="white", edgecolor=SOFT, hatch="xx", lw=0))
         return
-    shade = colour(cell.ranking[0], strategies)
+    shade = get_strategy_color(cell.ranking[0], strategies)
     if cell.winner is None:
         axes.add_patch(Rectangle(corner, 1, 1, facecolor=shade, alpha=0.16, lw=0))
         axes.add_patch(Rectangle(corner, 1, 1, fill=False, edgecolor=shade, hatch="///", lw=0, alpha=0.55))
@@ -78,7 +78,7 @@ def _draw_cell(axes: Axes, cell: Cell, strategies: Sequence[str]) -> None:
     axes.add_patch(Rectangle(corner, 1, 1, facecolor=shade, alpha=0.45 + 0.5 * strength, edgecolor="white", lw=0.8))
 
 
-def _label_region(axes: Axes, label: str, cells: Sequence[Cell]) -> None:
+def _label_region(axes: Axes, label: str, cells: Sequence[PhaseCell]) -> None:
     """Label a strategy's largest region. If it wins nowhere, use the cells where its lead is not significant."""
     from matplotlib.patheffects import withStroke
 
@@ -109,7 +109,7 @@ def _label_region(axes: Axes, label: str, cells: Sequence[Cell]) -> None:
     )
 
 
-def _find_connected_regions(cells: Sequence[Cell]) -> list[list[Cell]]:
+def _find_connected_regions(cells: Sequence[PhaseCell]) -> list[list[PhaseCell]]:
     """Split cells into connected regions."""
     left = {(cell.column, cell.row): cell for cell in cells}
     found = []
@@ -140,11 +140,11 @@ def _mark_trials(axes: Axes, found: PhaseMap) -> None:
         axes.plot(place[0] + 0.36 - 0.19 * k, place[1] - 0.36, color=INK, zorder=6, **marker)
 
 
-def _label_axes(axes: Axes, x: Axis, y: Axis) -> None:
+def _label_axes(axes: Axes, x: PhaseAxis, y: PhaseAxis) -> None:
     axes.set_xlim(-0.5, len(x.values) - 0.5)
     axes.set_ylim(-0.5, len(y.values) - 0.5)
-    axes.set_xticks(range(len(x.values)), [shown(value) for value in x.values])
-    axes.set_yticks(range(len(y.values)), [shown(value) for value in y.values])
+    axes.set_xticks(range(len(x.values)), [format_axis_value(value) for value in x.values])
+    axes.set_yticks(range(len(y.values)), [format_axis_value(value) for value in y.values])
     axes.tick_params(length=0)
     axes.set_xlabel(x.key)
     axes.set_ylabel(y.key)
@@ -152,9 +152,9 @@ def _label_axes(axes: Axes, x: Axis, y: Axis) -> None:
         side.set_visible(False)
 
 
-def shown(value: Any) -> str:
+def format_axis_value(value: Any) -> str:
     """Return a value of an axis as short text."""
-    text = f"{value:g}" if isinstance(value, float) else visible(str(value))
+    text = f"{value:g}" if isinstance(value, float) else escape_control_characters(str(value))
     return text if len(text) <= 14 else f"{text[:13]}…"
 
 

@@ -12,7 +12,7 @@ DPI = 130
 """The same resolution as in `figures.draw`."""
 
 
-def blank(width: float, height: float) -> Figure:
+def create_figure(width: float, height: float) -> Figure:
     """Return an empty figure, in inches."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
@@ -22,7 +22,7 @@ def blank(width: float, height: float) -> Figure:
     return figure
 
 
-def saved(figure: Figure) -> bytes:
+def render_png(figure: Figure) -> bytes:
     """Return a figure as a PNG."""
     file = io.BytesIO()
     figure.savefig(file, format="png", dpi=DPI)

@@ -11,13 +11,13 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.analysis.figures import COLOURS
-from fedsim.analysis.pictures.canvas import blank, saved
+from fedsim.analysis.pictures.canvas import create_figure, render_png
 from fedsim.store.database import Store
 from fedsim.system.plot_style import INK
 
 
 @dataclass(frozen=True)
-class Memberships:
+class ClusterAssignments:
     """The cluster assignments of a run.
 
     Attributes
@@ -33,7 +33,7 @@ class Memberships:
     joined: npt.NDArray[np.float64]
 
 
-def memberships(store: Store, run: str) -> Memberships | None:
+def read_cluster_assignments(store: Store, run: str) -> ClusterAssignments | None:
     """Read the cluster assignments of a run. Returns None if the run always had a single model."""
     found = store.vectors(run, "cluster")
     if not found or all((one == 0).all() for one in found.values()):
@@ -42,10 +42,10 @@ def memberships(store: Store, run: str) -> Memberships | None:
     last = max(trees, default=0)
     joined = trees[last].reshape(-1, 4) if last else np.zeros((0, 4))
     of = np.stack([*found.values()], axis=1).astype(np.int64)
-    return Memberships(np.array([*found]), of, leaves.get(last, np.zeros(0, np.int64)), joined)
+    return ClusterAssignments(np.array([*found]), of, leaves.get(last, np.zeros(0, np.int64)), joined)
 
 
-def clusters(drawn: Sequence[tuple[str, Memberships]], width: float) -> bytes:
+def draw_clusters(drawn: Sequence[tuple[str, ClusterAssignments]], width: float) -> bytes:
     """Return a PNG with each run's dendrogram, if it has one, next to its cluster assignments by round.
 
     Clients are ordered like the dendrogram's leaves, or otherwise by their final cluster.
@@ -53,7 +53,7 @@ def clusters(drawn: Sequence[tuple[str, Memberships]], width: float) -> bytes:
     from matplotlib.colors import ListedColormap
     from matplotlib.ticker import MaxNLocator
 
-    figure = blank(width, 3.4 * len(drawn))
+    figure = create_figure(width, 3.4 * len(drawn))
     figure.set_layout_engine("constrained", w_pad=0.13, h_pad=0.12)
     grid = figure.add_gridspec(len(drawn), 2)
     for place, (label, found) in enumerate(drawn):
@@ -74,19 +74,19 @@ def clusters(drawn: Sequence[tuple[str, Memberships]], width: float) -> bytes:
         else:
             axes.set_yticks([])
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-        axes.xaxis.set_major_formatter(partial(_round, found.rounds))
+        axes.xaxis.set_major_formatter(partial(_format_round_tick, found.rounds))
         for cluster in range(count):
             axes.plot([], [], "s", color=colours(cluster), label=f"cluster {cluster}")
         if count <= len(COLOURS):
             axes.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0), frameon=False, fontsize=8)
-    return saved(figure)
+    return render_png(figure)
 
 
-def _round(rounds: npt.NDArray[np.int64], at: float, _: int | None = None) -> str:
+def _format_round_tick(rounds: npt.NDArray[np.int64], at: float, _: int | None = None) -> str:
     return str(rounds[int(at)]) if 0 <= at < len(rounds) and at == int(at) else ""
 
 
-def _draw_dendrogram(axes: Any, found: Memberships, title: str) -> npt.NDArray[np.int64]:
+def _draw_dendrogram(axes: Any, found: ClusterAssignments, title: str) -> npt.NDArray[np.int64]:
     """Draw the dendrogram and return its leaves from top to bottom."""
     from scipy.cluster.hierarchy import dendrogram
 

@@ -7,16 +7,16 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.analysis.pictures.canvas import blank, saved
+from fedsim.analysis.pictures.canvas import create_figure, render_png
 
 
-def presence(drawn: Sequence[tuple[str, dict[str, Any]]], width: float) -> bytes:
+def draw_participation_heat_maps(drawn: Sequence[tuple[str, dict[str, Any]]], width: float) -> bytes:
     """Return a PNG with one heat map per (label, result of `attendance.blocks`). Dark cells mark participation."""
     from matplotlib.colors import LinearSegmentedColormap
     from matplotlib.ticker import MaxNLocator
 
     ramp = LinearSegmentedColormap.from_list("presence", ["#F4F6F9", "#9CC7E4", "#00508A"])
-    figure = blank(width, 2.9 * len(drawn))
+    figure = create_figure(width, 2.9 * len(drawn))
     figure.set_layout_engine("constrained", w_pad=0.13, h_pad=0.12)
     for place, (label, found) in enumerate(drawn):
         axes = figure.add_subplot(len(drawn), 1, place + 1)
@@ -33,4 +33,4 @@ def presence(drawn: Sequence[tuple[str, dict[str, Any]]], width: float) -> bytes
         axes.set(xlabel="round", ylabel="client")
         for axis in (axes.xaxis, axes.yaxis):
             axis.set_major_locator(MaxNLocator(integer=True))
-    return saved(figure)
+    return render_png(figure)

@@ -15,7 +15,7 @@ from flwr.supercore.object_ref import load_app
 
 from fedsim.core import ScenarioError
 from fedsim.plugins.source_files import is_library
-from fedsim.plugins.stale_modules import edited
+from fedsim.plugins.stale_modules import find_edited_files
 from fedsim.scenario.messages import did_you_mean
 
 PAIR = re.compile(r"(\S+?)=('[^']*'|\"[^\"]*\"|\S+)")
@@ -23,7 +23,7 @@ PAIR = re.compile(r"(\S+?)=('[^']*'|\"[^\"]*\"|\S+)")
 
 
 @dataclass(frozen=True)
-class App:
+class FlowerApp:
     """A Flower app: its folder, the references to its ServerApp and ClientApp, and its run configuration."""
 
     folder: Path
@@ -32,7 +32,7 @@ class App:
     config: Mapping[str, Any]
 
 
-def read_app(folder: Path, overrides: Sequence[str] = ()) -> App:
+def read_app(folder: Path, overrides: Sequence[str] = ()) -> FlowerApp:
     """Read the Flower app in a folder. `overrides` have the syntax of `flwr run --run-config`.
 
     Raises
@@ -54,7 +54,7 @@ def read_app(folder: Path, overrides: Sequence[str] = ()) -> App:
     wrong = [text for key, text in zip(given, unknown, strict=True) if key not in config]
     if wrong:
         raise ScenarioError("\n".join(wrong))
-    return App(folder.absolute(), server, client, {**config, **given})
+    return FlowerApp(folder.absolute(), server, client, {**config, **given})
 
 
 def _describe_options(key: str, config: Mapping[str, Any]) -> str:
@@ -96,7 +96,7 @@ def _split_overrides(text: str) -> Iterator[tuple[str, str]]:
     yield from ((f"{key}={value}", f"{key} = {value}") for key, value in PAIR.findall(text))
 
 
-def load(app: App, half: str) -> Any:
+def load(app: FlowerApp, half: str) -> Any:
     """Import and return the app's `serverapp` or `clientapp`. The app's modules shadow others with the same names.
 
     Raises
@@ -108,7 +108,7 @@ def load(app: App, half: str) -> Any:
     _prepare_import(app.folder, module.partition(".")[0])
     try:
         found = load_app(reference, ScenarioError, app.folder)
-        edited(_loaded_modules(app.folder).values())  # record the files' contents, to detect later edits
+        find_edited_files(_loaded_modules(app.folder).values())  # record the files' contents, to detect later edits
         return found
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
@@ -133,7 +133,7 @@ def _prepare_import(folder: Path, wanted: str) -> None:
     Existing references to those modules stay valid. The app's own modules are unloaded too if their files were edited.
     """
     mine = _loaded_modules(folder)
-    for name in mine if edited(mine.values()) else ():
+    for name in mine if find_edited_files(mine.values()) else ():
         del sys.modules[name]
     sys.path[:] = [str(folder), *(place for place in sys.path if place != str(folder))]
     if not ((folder / wanted).is_dir() or (folder / f"{wanted}.py").is_file()):

@@ -22,9 +22,9 @@ from flwr.server.superlink.linkstate import utils as flower
 from flwr.server.utils.validator import validate_message
 from flwr.supercore import log
 
-from fedsim.backends.flower.app_folder import App
+from fedsim.backends.flower.app_folder import FlowerApp
 from fedsim.backends.flower.app_host import RUN_ID, copy_message
-from fedsim.backends.flower.app_participation import AppWorld
+from fedsim.backends.flower.app_participation import AppParticipation
 from fedsim.backends.grid import FIRST_NODE_ID, FixedGrid
 from fedsim.core import ClusterLostError
 
@@ -55,11 +55,11 @@ class AppGrid(FixedGrid):
 
     def __init__(
         self,
-        app: App,
+        app: FlowerApp,
         num_nodes: int,
         num_hosts: int,
         settled: Callable[[], None] | None = None,
-        world: AppWorld | None = None,
+        world: AppParticipation | None = None,
     ) -> None:
         super().__init__(num_nodes)
         self.world = world
@@ -92,19 +92,19 @@ class AppGrid(FixedGrid):
         with self._changed:
             self._check()
         if self.world is not None:
-            self.available = self.world.present(look=True).tolist()
+            self.available = self.world.list_available_nodes(look=True).tolist()
         return super().get_node_ids()
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Send messages and return their ids immediately. As in Flower, invalid messages are logged and dropped."""
-        return self._push(messages, time.monotonic())
+        return self._queue_messages(messages, time.monotonic())
 
-    def _push(self, messages: Iterable[Message], free_at: float) -> list[str]:
+    def _queue_messages(self, messages: Iterable[Message], free_at: float) -> list[str]:
         ids, messages = [], list(messages)
         # Availability is decided once for the whole batch.
-        there = None if self.world is None else set(self.world.present(look=False).tolist())
+        there = None if self.world is None else set(self.world.list_available_nodes(look=False).tolist())
         if self.world is not None:
-            self.world.sent(messages)
+            self.world.count_sent_batch(messages)
         for message in messages:
             with self._changed:
                 self._check()
@@ -122,7 +122,7 @@ class AppGrid(FixedGrid):
                     log(ERROR, "; ".join(wrong))
                     continue
                 if self.world is not None and there is not None:
-                    self.world.asked(message, node)
+                    self.world.record_invitation(message, node)
                     if node not in there:
                         key, away = message.metadata.message_id, "node_unavail"
                         self._sent[key] = message
@@ -142,9 +142,9 @@ class AppGrid(FixedGrid):
         """Return the available replies in id order, once per id. As in Flower, a lost message gets an error reply."""
         with self._changed:
             self._check()
-            return list(self._pull(dict.fromkeys(message_ids)).values())
+            return list(self._collect_replies(dict.fromkeys(message_ids)).values())
 
-    def _pull(self, keys: Iterable[str]) -> dict[str, Message]:
+    def _collect_replies(self, keys: Iterable[str]) -> dict[str, Message]:
         found = {}
         now = time.time()
         for key in keys:
@@ -164,12 +164,12 @@ class AppGrid(FixedGrid):
         """Send messages and wait up to `timeout` seconds. Return the replies in message order."""
         began = time.monotonic()
         limit = inf if timeout is None else began + timeout
-        keys = self._push(messages, inf if timeout is None else began + OWN_HOST_WAIT * timeout)
+        keys = self._queue_messages(messages, inf if timeout is None else began + OWN_HOST_WAIT * timeout)
         found: dict[str, Message] = {}
         with self._changed:
             while True:
                 self._check()
-                found.update(self._pull(key for key in keys if key not in found))
+                found.update(self._collect_replies(key for key in keys if key not in found))
                 # Wake up every second, because a message can expire without any notification.
                 left = min(limit - time.monotonic(), 1.0)
                 if len(found) == len(keys) or left <= 0:
@@ -182,13 +182,13 @@ class AppGrid(FixedGrid):
 
     # Called by the hosts
 
-    def take(self, host: int, patience_s: float = 1.0) -> tuple[PendingMessage, Context] | None:
+    def wait_for_message(self, host: int, patience_s: float = 1.0) -> tuple[PendingMessage, Context] | None:
         """Wait up to `patience_s` seconds for a message for this host, and return it with its node's context."""
         until = time.monotonic() + patience_s
         with self._changed:
             while not self.closed:
                 now = time.monotonic()
-                asked = self._next(host, now)
+                asked = self._find_next_message(host, now)
                 if asked is not None:
                     self._waiting.remove(asked)
                     self._busy.add(asked.node)
@@ -198,7 +198,7 @@ class AppGrid(FixedGrid):
                 self._changed.wait(min([until, *(a.free_at for a in self._waiting if a.free_at > now)]) - now)
         return None
 
-    def _next(self, host: int, now: float) -> PendingMessage | None:
+    def _find_next_message(self, host: int, now: float) -> PendingMessage | None:
         """Return the first message that this host may handle. Each node's messages are handled in order."""
         engaged = set(self._busy)
         for asked in list(self._waiting):  # iterate over a copy, because expired messages are removed
@@ -211,7 +211,7 @@ class AppGrid(FixedGrid):
             engaged.add(asked.node)  # the node's later messages must wait for this one
         return None
 
-    def bring(self, asked: PendingMessage, reply: Message, context: Context | None) -> None:
+    def deliver_reply(self, asked: PendingMessage, reply: Message, context: Context | None) -> None:
         """Deliver a reply, and store the node's new context if there is one."""
         reply.metadata.__dict__.update(_message_id=f"r{asked.key}", _reply_to_message_id=asked.key)
         with self._changed:
@@ -219,14 +219,14 @@ class AppGrid(FixedGrid):
                 self._contexts[asked.node] = context
             self._busy.discard(asked.node)
             if self.world is not None:
-                self.world.brought(asked.node, reply)
+                self.world.record_reply(asked.node, reply)
             if asked.key in self._sent:  # otherwise the ServerApp has stopped waiting for it
                 self._replies[asked.key] = reply
             if self._settled is not None and not self._busy and not self._waiting:
                 self._settled()
             self._changed.notify_all()
 
-    def fail(self, error: BaseException) -> None:
+    def record_failure(self, error: BaseException) -> None:
         """Record a host's failure and wake up all waiting threads."""
         with self._changed:
             self._failure = self._failure or error

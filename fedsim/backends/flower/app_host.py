@@ -18,7 +18,7 @@ from flwr.clientapp import ClientApp
 from flwr.common.constant import ErrorCode
 from flwr.supercore.task_identity import TaskIdentity
 
-from fedsim.backends.flower.app_folder import App, load
+from fedsim.backends.flower.app_folder import FlowerApp, load
 from fedsim.clients import numerics
 from fedsim.clients.custom.generators import seed_generators
 from fedsim.core import ScenarioError
@@ -33,9 +33,9 @@ CapturedOutput = list[tuple[str, str]]
 class AppHost:
     """Runs the ClientApp of an app for any of its nodes."""
 
-    def __init__(self, app: App, seed: int) -> None:
-        numerics.pin()
-        identify()
+    def __init__(self, app: FlowerApp, seed: int) -> None:
+        numerics.pin_numerics()
+        set_task_identity()
         self.seed = seed
         self.folder = app.folder
         self.app: ClientApp = load(app, "clientapp")
@@ -46,7 +46,9 @@ class AppHost:
         As in Flower, an exception in the app becomes an error reply and leaves the context unchanged. `key` seeds the
         app's random draws.
         """
-        mine = Context(**{**vars(context), "state": copied(context.state), "run_config": dict(context.run_config)})
+        mine = Context(
+            **{**vars(context), "state": copy_records(context.state), "run_config": dict(context.run_config)}
+        )
         seed_generators(self.seed, *key)
         try:
             reply: Any = self.app(message, mine)
@@ -72,7 +74,7 @@ class AppHost:
 class RemoteAppHost:
     """An `AppHost` in a separate process. The app's printed and logged output is returned with each reply."""
 
-    def __init__(self, app: App, seed: int) -> None:
+    def __init__(self, app: FlowerApp, seed: int) -> None:
         self._output: CapturedOutput = []
         sys.stdout, sys.stderr = _CapturingStream("stdout", self._output), _CapturingStream("stderr", self._output)
         for handler in logging.getLogger("flwr").handlers:
@@ -87,15 +89,15 @@ class RemoteAppHost:
 
     def ready(self) -> tuple[str | None, CapturedOutput]:
         """Return the error from loading the app, or None, and the output so far."""
-        return None if self._problem is None else str(self._problem), self._take()
+        return None if self._problem is None else str(self._problem), self._read_output()
 
     def handle(
         self, message: Message, context: Context, key: tuple[int, ...]
     ) -> tuple[Message, Context | None, CapturedOutput]:
         """Answer a message."""
-        return *self._host.handle(message, context, key), self._take()
+        return *self._host.handle(message, context, key), self._read_output()
 
-    def _take(self) -> CapturedOutput:
+    def _read_output(self) -> CapturedOutput:
         output = list(self._output)
         self._output.clear()
         return output
@@ -117,16 +119,16 @@ class _CapturingStream(TextIOBase):
         return len(text)
 
 
-def identify() -> None:
+def set_task_identity() -> None:
     """Set Flower's task identity for this process. Flower cannot create a Message without one."""
     TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id = 1, RUN_ID, SERVER_ID
 
 
-def copied(content: RecordDict) -> RecordDict:
+def copy_records(content: RecordDict) -> RecordDict:
     """Copy records, so that changes by the receiver do not affect the sender.
 
     >>> sent = RecordDict({"config": ConfigRecord({"lr": 1.0, "steps": [1, 2]})})
-    >>> got = copied(sent)
+    >>> got = copy_records(sent)
     >>> got["config"]["lr"] *= 0.5
     >>> got["config"]["steps"].append(3)
     >>> sent["config"]
@@ -154,7 +156,7 @@ def copy_message(message: Message) -> Message:
     if message.has_error():
         made = Message(error=copy.copy(message.error), metadata=metadata)  # type: ignore[call-overload]
     else:
-        made = Message(content=copied(message.content), metadata=metadata)  # type: ignore[call-overload]
+        made = Message(content=copy_records(message.content), metadata=metadata)  # type: ignore[call-overload]
     made.metadata.delivered_at = delivered
     result: Message = made
     return result

@@ -45,7 +45,7 @@ class ObservedRound:
     metrics: dict[str, dict[str, float]] = field(default_factory=dict)
 
 
-class AppWorld:
+class AppParticipation:
     """Decides which nodes are available, and records each round. `over` receives a round's record when it ends."""
 
     def __init__(self, process: Process, over: Callable[[ObservedRound], None] | None = None) -> None:
@@ -60,7 +60,7 @@ class AppWorld:
         self._lock = threading.RLock()  # reentrant, because `present` calls `close` with the lock held
 
     @contextmanager
-    def turn(self, round: int) -> Iterator[None]:
+    def configuring_round(self, round: int) -> Iterator[None]:
         """Mark the block in which the strategy configures a round. That round stays current until the next call."""
         with self._lock:
             self._round, self._polls = round, 0
@@ -69,7 +69,7 @@ class AppWorld:
         finally:
             self._polls = None
 
-    def present(self, *, look: bool) -> Ids:
+    def list_available_nodes(self, *, look: bool) -> Ids:
         """Return the available nodes. `look` means that the ServerApp is polling, which may advance the process."""
         with self._lock:
             round = self._batches + 1 if self._round is None else self._round
@@ -85,17 +85,17 @@ class AppWorld:
                 self._now.present = there
             return there
 
-    def asked(self, message: Message, node: int) -> None:
+    def record_invitation(self, message: Message, node: int) -> None:
         """Record that a node was asked to train."""
         if message.metadata.message_type.startswith(MessageType.TRAIN) and self._now is not None:
             with self._lock:
                 self._now.asked.add(node)
 
-    def sent(self, messages: Iterable[Message]) -> None:
+    def count_sent_batch(self, messages: Iterable[Message]) -> None:
         """Count a batch of messages if it contains a training message."""
         self._batches += any(message.metadata.message_type.startswith(MessageType.TRAIN) for message in messages)
 
-    def brought(self, node: int, reply: Message) -> None:
+    def record_reply(self, node: int, reply: Message) -> None:
         """Record a node's reply to a training message."""
         with self._lock:
             if self._now is None or not reply.metadata.message_type.startswith(MessageType.TRAIN):
@@ -122,7 +122,7 @@ class AppWorld:
             self._now = None
 
     @contextmanager
-    def recording(self) -> Iterator[None]:
+    def recording_rounds(self) -> Iterator[None]:
         """Patch Flower's `Strategy.start` within the block, to record its rounds, metrics and final model."""
         world, start = self, Strategy.start
 
@@ -145,7 +145,7 @@ class AppWorld:
                     # The wrappers were set on the instance, so removing them restores the class's methods.
                     vars(strategy).pop(method, None)
                 world._round = None
-            world._keep(result.arrays)
+            world._store_arrays(result.arrays)
             return result
 
         with patch.object(Strategy, "start", starting):
@@ -154,7 +154,7 @@ class AppWorld:
     def _wrap_configure(self, configure: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(configure)
         def configure_round(server_round: int, *given: Any, **named: Any) -> Any:
-            with self.turn(server_round):
+            with self.configuring_round(server_round):
                 # Consume a generator here, or it would run after the block has ended.
                 return list(configure(server_round, *given, **named))
 
@@ -175,5 +175,5 @@ class AppWorld:
         self.record_metrics("server", found, round)
         return found
 
-    def _keep(self, arrays: ArrayRecord | None) -> None:
+    def _store_arrays(self, arrays: ArrayRecord | None) -> None:
         self.params = {} if arrays is None else {name: np.array(array.numpy()) for name, array in arrays.items()}

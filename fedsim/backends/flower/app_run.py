@@ -17,13 +17,13 @@ from flwr.app import Context, RecordDict
 from flwr.serverapp import ServerApp
 from flwr.supercore import log
 
-from fedsim.backends.flower.app_folder import App, load
+from fedsim.backends.flower.app_folder import FlowerApp, load
 from fedsim.backends.flower.app_grid import AppGrid
 from fedsim.backends.flower.app_host import RUN_ID, AppHost, CapturedOutput, RemoteAppHost
-from fedsim.backends.flower.app_participation import AppWorld
-from fedsim.backends.ray.session import session
+from fedsim.backends.flower.app_participation import AppParticipation
+from fedsim.backends.ray.session import open_ray_session
 from fedsim.backends.ray.version_check import check_versions
-from fedsim.clients.custom.generators import generators, put_back, seeded
+from fedsim.clients.custom.generators import get_generator_states, put_back, seeded_generators
 from fedsim.core import ClusterLostError, ScenarioError
 
 WAITS = {"sample_nodes": ("min_available_nodes", "sample_size"), "wait_for": ("num_clients",)}
@@ -34,7 +34,13 @@ _PRINT_LOCK = threading.Lock()
 
 
 def run_app(
-    app: App, num_nodes: int, *, hosts: int = 0, address: str = "local", seed: int = 0, world: AppWorld | None = None
+    app: FlowerApp,
+    num_nodes: int,
+    *,
+    hosts: int = 0,
+    address: str = "local",
+    seed: int = 0,
+    world: AppParticipation | None = None,
 ) -> float:
     """Run a Flower app to completion, and return the ServerApp's duration in seconds.
 
@@ -54,12 +60,12 @@ def run_app(
     """
     if hosts == 0:
         return _run_here(app, num_nodes, seed, world)
-    with session(address, hosts):
+    with open_ray_session(address, hosts):
         check_versions()
         return _run_on_ray(app, num_nodes, min(hosts, num_nodes), seed, world)
 
 
-def _run_here(app: App, num_nodes: int, seed: int, world: AppWorld | None) -> float:
+def _run_here(app: FlowerApp, num_nodes: int, seed: int, world: AppParticipation | None) -> float:
     host = AppHost(app, seed)
     before: list[Any] = []
 
@@ -70,19 +76,19 @@ def _run_here(app: App, num_nodes: int, seed: int, world: AppWorld | None) -> fl
     with _run_server(app, grid, seed) as server:
         while server.is_alive():
             server.check()
-            taken = grid.take(0)
+            taken = grid.wait_for_message(0)
             if taken is None:
                 continue
             asked, context = taken
             if not before:  # save the ServerApp's random state, which is restored once no client work remains
-                before.append(generators())
+                before.append(get_generator_states())
             reply, after = host.handle(asked.message, context, (asked.node + 1, asked.place))
             _log_failure(asked.node, reply.error.reason if after is None else None)
-            grid.bring(asked, reply, after)
+            grid.deliver_reply(asked, reply, after)
     return server.seconds
 
 
-def _run_on_ray(app: App, num_nodes: int, num_hosts: int, seed: int, world: AppWorld | None) -> float:
+def _run_on_ray(app: FlowerApp, num_nodes: int, num_hosts: int, seed: int, world: AppParticipation | None) -> float:
     import ray
 
     # No restarts, because a new actor would lack the state that the app keeps in its modules.
@@ -113,16 +119,16 @@ def _forward_messages(grid: AppGrid, number: int, actor: Any) -> None:
     """Forward messages to one Ray host and return its replies, one at a time, until the grid is closed."""
     try:
         while not grid.closed:
-            taken = grid.take(number)
+            taken = grid.wait_for_message(number)
             if taken is not None:
                 asked, context = taken
                 place = (asked.node + 1, asked.place)
                 reply, after, output = _get(actor.handle.remote(asked.message, context, place))
                 _print_output(output)
                 _log_failure(asked.node, reply.error.reason if after is None else None)
-                grid.bring(asked, reply, after)
+                grid.deliver_reply(asked, reply, after)
     except ClusterLostError as error:
-        grid.fail(error)
+        grid.record_failure(error)
 
 
 def _get(reference: Any) -> Any:
@@ -151,10 +157,10 @@ def _log_failure(node: int, reason: str | None) -> None:
         log(ERROR, "node %d: %s", node, reason)
 
 
-class _Server:
+class _ServerAppThread:
     """Runs the ServerApp in a thread."""
 
-    def __init__(self, app: App, grid: AppGrid) -> None:
+    def __init__(self, app: FlowerApp, grid: AppGrid) -> None:
         self.grid = grid
         self.seconds = 0.0
         self.failure: BaseException | None = None
@@ -167,13 +173,13 @@ class _Server:
             run_id=RUN_ID, node_id=0, node_config={}, state=RecordDict(), run_config=dict(app.config)
         )
         # A daemon thread, so that a ServerApp that never returns does not keep the process alive.
-        self._thread = threading.Thread(target=self._work, name="server-app", daemon=True)
+        self._thread = threading.Thread(target=self._run_server_app, name="server-app", daemon=True)
 
     def start(self) -> None:
         """Start the ServerApp."""
         self._thread.start()
 
-    def _work(self) -> None:
+    def _run_server_app(self) -> None:
         began = time.perf_counter()
         try:
             self._app(self.grid, self._context)
@@ -213,10 +219,10 @@ class _Server:
 
 
 @contextmanager
-def _run_server(app: App, grid: AppGrid, seed: int) -> Iterator[_Server]:
+def _run_server(app: FlowerApp, grid: AppGrid, seed: int) -> Iterator[_ServerAppThread]:
     """Run the ServerApp during the block, and raise its exception, if any, afterward."""
-    server = _Server(app, grid)
-    with seeded(seed, 0, 0), nullcontext() if grid.world is None else grid.world.recording():
+    server = _ServerAppThread(app, grid)
+    with seeded_generators(seed, 0, 0), nullcontext() if grid.world is None else grid.world.recording_rounds():
         server.start()
         try:
             yield server

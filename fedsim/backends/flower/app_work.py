@@ -21,16 +21,16 @@ from flwr.proto.recorddict_pb2 import RecordDict as ProtoRecordDict
 
 from fedsim.backends.arrays import ArrayView
 from fedsim.backends.flower import legacy_client
-from fedsim.backends.flower.app_folder import App
+from fedsim.backends.flower.app_folder import FlowerApp
 from fedsim.backends.flower.app_host import RUN_ID, AppHost
 from fedsim.backends.grid import FIRST_NODE_ID
 from fedsim.clients import gpu
-from fedsim.clients.custom.generators import generators, put_back
-from fedsim.clients.custom.kernel import CustomResult, Shared, numbers
-from fedsim.clients.custom.model import Loaded
+from fedsim.clients.custom.generators import get_generator_states, put_back
+from fedsim.clients.custom.kernel import CustomResult, Shared, convert_metrics
+from fedsim.clients.custom.model import VectorizedModule
 from fedsim.core import ClientData, LocalWork
 from fedsim.core.contracts import Parameters
-from fedsim.core.flower_project import Project, rate_among
+from fedsim.core.flower_project import FlowerProject, rate_among
 from fedsim.plugins.errors import PluginError
 from fedsim.system.files import atomic_folder
 
@@ -41,27 +41,29 @@ EXAMPLES = "num-examples"
 class AppWork:
     """A ClientApp that is not loaded yet. It includes its source files, for machines that lack the app's folder."""
 
-    project: Project
+    project: FlowerProject
     run_config: Mapping[str, Any]
     train_config: Mapping[str, Any]
     sources: Mapping[str, bytes]
 
     @classmethod
-    def of(cls, project: Project, run_config: Mapping[str, Any], train_config: Mapping[str, Any]) -> AppWork:
+    def from_scenario(
+        cls, project: FlowerProject, run_config: Mapping[str, Any], train_config: Mapping[str, Any]
+    ) -> AppWork:
         """Read the app's source files, and apply the scenario's `run_config` and `train_config`."""
-        sources = {name: path.read_bytes() for name, path in project.sources().items()}
+        sources = {name: path.read_bytes() for name, path in project.read_sources().items()}
         return cls(project, {**project.options, **run_config}, train_config, sources)
 
-    def open(self, model: Loaded, data: ClientData, work: LocalWork, seed: int) -> _LoadedApp:
+    def open(self, model: VectorizedModule, data: ClientData, work: LocalWork, seed: int) -> _LoadedApp:
         """Load the ClientApp. Raises ScenarioError if that fails."""
-        app = App(self.folder(), "", self.project.client, self.run_config)
+        app = FlowerApp(self.locate_folder(), "", self.project.client, self.run_config)
         return _LoadedApp(AppHost(app, seed), self, model, data.num_clients, work)
 
     def describe(self) -> str:
         """Describe the training method for the run's log."""
         return f"the ClientApp of {self.project.folder.name}"
 
-    def folder(self) -> Path:
+    def locate_folder(self) -> Path:
         """Return the app's folder on this machine: the original if it matches, and otherwise a temporary copy."""
         place = self.project.folder
         # Another machine may have a different or older app at the same path.
@@ -80,7 +82,9 @@ class AppWork:
 class _LoadedApp:
     """A ClientApp that is loaded on a host."""
 
-    def __init__(self, host: AppHost, plan: AppWork, model: Loaded, num_clients: int, work: LocalWork) -> None:
+    def __init__(
+        self, host: AppHost, plan: AppWork, model: VectorizedModule, num_clients: int, work: LocalWork
+    ) -> None:
         self._host, self._plan, self._model, self._num_clients, self._work = host, plan, model, num_clients, work
         self._where = str(plan.project.module or plan.project.folder)
         self._legacy = legacy_client.is_legacy(host.app)
@@ -93,7 +97,7 @@ class _LoadedApp:
         config |= {**self._plan.train_config, "server-round": round}
         self._model.load(start)
         arrays = ArrayRecord()
-        for name, values in self._model.state().items():
+        for name, values in self._model.copy_state_dict().items():
             arrays[name] = ArrayView(values)
         content = RecordDict({"arrays": arrays, "config": ConfigRecord(config)})
         if self._legacy:
@@ -101,11 +105,11 @@ class _LoadedApp:
         message = Message(content, dst_node_id=FIRST_NODE_ID + client, message_type=MessageType.TRAIN)
         # The id has no setter. Flower's own ids would differ between runs.
         message.metadata.__dict__["_message_id"] = f"{round:x}-{client:x}"
-        before = generators()  # the random generators are global, so restore them afterward
+        before = get_generator_states()  # the random generators are global, so restore them afterward
         try:
             # The key is client + 1, as in `run_app`, where 0 is the ServerApp's.
             with gpu.hidden_on_cpu(self._model.device):
-                reply, after = self._host.handle(message, self._context(client, state), (client + 1, round))
+                reply, after = self._host.handle(message, self._create_context(client, state), (client + 1, round))
         finally:
             put_back(before)
         if after is None:
@@ -115,7 +119,7 @@ class _LoadedApp:
             reply_content = legacy_client.from_fit_result(reply_content, [*arrays], EXAMPLES, self._where)
         return self._read_reply(reply_content, [*arrays], start, _serialize_state(after.state))
 
-    def _context(self, client: int, state: bytes | None) -> Context:
+    def _create_context(self, client: int, state: bytes | None) -> Context:
         return Context(
             run_id=RUN_ID,
             node_id=FIRST_NODE_ID + client,
@@ -154,9 +158,11 @@ class _LoadedApp:
                 wanted = f"the model's state_dict() has {len(names)}: {', '.join(names)}"
                 raise PluginError(f"{self._where}: the reply holds a list of {len(arrays)} arrays, but {wanted}")
             arrays = {name: arrays[str(place)] for place, name in enumerate(names)}
-        moved = self._model.take(arrays, self._where, "of the arrays in the reply,")
-        delta = self._model.finite(moved - start[: self._model.layout.size], self._where)
-        return CustomResult(delta, self._model.buffers(), 1, int(examples), numbers(metrics, self._where), state)
+        moved = self._model.load_state_dict(arrays, self._where, "of the arrays in the reply,")
+        delta = self._model.require_finite(moved - start[: self._model.layout.size], self._where)
+        return CustomResult(
+            delta, self._model.read_buffers(), 1, int(examples), convert_metrics(metrics, self._where), state
+        )
 
 
 def _serialize_state(state: RecordDict) -> bytes:

@@ -17,12 +17,12 @@ from flwr.clientapp import ClientApp
 
 from fedsim.backends import arrays, records
 from fedsim.backends.host import Host
-from fedsim.clients.custom.states import States
+from fedsim.clients.custom.states import ClientStateStore
 from fedsim.clients.memory import Memory
 from fedsim.clients.node import Node
-from fedsim.core.config.inputs import Input
+from fedsim.core.config.inputs import HashedInput
 from fedsim.core.sums import DELTA
-from fedsim.system.remote_folder import CheckpointURL, called
+from fedsim.system.remote_folder import CheckpointURL, call_node_method
 
 NODE = "node"
 TIMING = "timing"
@@ -42,7 +42,7 @@ class NodeApp(ClientApp):
     """
 
     def __init__(
-        self, host: Callable[[Context], Host], read: Callable[[Context], Sequence[Input]] = lambda context: ()
+        self, host: Callable[[Context], Host], read: Callable[[Context], Sequence[HashedInput]] = lambda context: ()
     ) -> None:
         super().__init__()
         self.host = host
@@ -68,7 +68,7 @@ class NodeApp(ClientApp):
         node = host.nodes[index]
         _load_state(node, host, context)
         if records.RECORD in content:
-            answer = _call(node, action, records.unpack_values(content))
+            answer = _call_node_method(node, action, records.unpack_values(content))
         else:
             began = perf_counter()
             answer = host.handle(index, content)
@@ -85,25 +85,27 @@ def _load_state(node: Node, host: Host, context: Context) -> None:
     for part, key in _persistent_parts(node):
         part.clear()
         if key in context.state:
-            part.take({name: array.numpy() for name, array in context.state.array_records[key].items()})
+            part.load_snapshot({name: array.numpy() for name, array in context.state.array_records[key].items()})
 
 
-def _persistent_parts(node: Node) -> list[tuple[Memory | States, str]]:
+def _persistent_parts(node: Node) -> list[tuple[Memory | ClientStateStore, str]]:
     """Return a node's persistent client data, each part with its key in the context."""
-    kept: list[tuple[Memory | States, str]] = [(one, _key(node.index, name)) for name, one in node.memories.items()]
+    kept: list[tuple[Memory | ClientStateStore, str]] = [
+        (one, _build_state_key(node.index, name)) for name, one in node.memories.items()
+    ]
     return kept if node.states is None else [*kept, (node.states, f"states-{node.index}")]
 
 
-def _key(node: int, name: str) -> str:
+def _build_state_key(node: int, name: str) -> str:
     return f"memory-{node}" if name == DELTA else f"memory-{node}.{name}"
 
 
-def _call(node: Node, action: str, values: list[Any]) -> RecordDict:
+def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
     """Call a node's `save` or `restore` method, or one of `QUERIES`."""
     assert action in ("save", "restore", *QUERIES), f"nodes under Flower cannot {action}"
     if action not in QUERIES and values[0] is not None:
         values[0] = CheckpointURL(values[0]) if "://" in values[0] else Path(values[0])
-    return records.pack_values(action, [called(node, action, values)])
+    return records.pack_values(action, [call_node_method(node, action, values)])
 
 
 class StoredHost:

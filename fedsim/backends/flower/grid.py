@@ -20,7 +20,7 @@ from flwr.supercore.task_identity import TaskIdentity
 from fedsim.backends import records
 from fedsim.backends.flower.client_app import NODE, TIMING, WHERE
 from fedsim.backends.grid import HostLostError, NodeGrid, Notice
-from fedsim.core.config.inputs import Input, changes
+from fedsim.core.config.inputs import HashedInput, describe_input_changes
 from fedsim.core.errors import ClusterLostError, InputsChangedError
 
 PAUSE_S, LOOK_S, PATIENCE_S = 0.02, 1.0, 10.0
@@ -61,7 +61,7 @@ class FlowerGrid(NodeGrid):
         check: Callable[[], None] = lambda: None,
         notice: Notice | None = None,
         training: str = "",
-        inputs: Sequence[Input] = (),
+        inputs: Sequence[HashedInput] = (),
     ) -> None:
         identity = TaskIdentity.task_id, TaskIdentity.run_id, TaskIdentity.node_id
         super().__init__(num_nodes, notice)
@@ -79,7 +79,7 @@ class FlowerGrid(NodeGrid):
         self._seen: set[int] = set()
         self._wait_for_nodes()
 
-    def _part(self, node: int) -> int:
+    def _get_partition_id(self, node: int) -> int:
         """Return the partition id of the SuperNode that holds a node. One SuperNode may hold several nodes."""
         return node % self._parts
 
@@ -126,8 +126,8 @@ class FlowerGrid(NodeGrid):
 
     def _check_inputs(self, part: int, files: Sequence[Sequence[Any]]) -> None:
         """Reject a SuperNode whose input files differ from the server's."""
-        read = [Input(tuple(key), role, path, sha256) for key, role, path, sha256 in files]
-        lines = changes(self.inputs, read) if read else []
+        read = [HashedInput(tuple(key), role, path, sha256) for key, role, path, sha256 in files]
+        lines = describe_input_changes(self.inputs, read) if read else []
         if lines:
             where = f"SuperNode with partition-id {part}"
             advice = "there; give it the same files as the server"
@@ -145,11 +145,11 @@ class FlowerGrid(NodeGrid):
 
         Flower would process two concurrently, and keep the state changes of only one.
         """
-        busy = {self._part(asked.node) for asked in self._asked.values()}
+        busy = {self._get_partition_id(asked.node) for asked in self._asked.values()}
         waiting, self._waiting = self._waiting, deque()
         envelopes, sent = [], []
         for asked in waiting:
-            part = self._part(asked.node)
+            part = self._get_partition_id(asked.node)
             if part in busy:
                 self._waiting.append(asked)
                 continue
@@ -200,13 +200,13 @@ class FlowerGrid(NodeGrid):
         """Check that every node with a pending reply is still connected."""
         connected = set(self.link.get_node_ids())
         for message_id, asked in list(self._asked.items()):  # iterate over a copy, because entries are removed
-            if self._ids.get(self._part(asked.node)) not in connected:
+            if self._ids.get(self._get_partition_id(asked.node)) not in connected:
                 del self._asked[message_id]
                 self._handle_loss(asked, "its SuperNode is no longer connected")
 
     def _handle_loss(self, asked: _Request, reason: str | None) -> None:
         """Handle a lost node: raise HostLostError if it had state, and otherwise retry on a replacement."""
-        part = self._part(asked.node)
+        part = self._get_partition_id(asked.node)
         self.emptied = True
         self._ids.pop(part, None)
         text = f"node {asked.node} was lost: {reason}"
@@ -223,7 +223,7 @@ class FlowerGrid(NodeGrid):
     def replace_lost(self) -> None:
         """Wait for replacements for the lost nodes, and let the other nodes finish their tasks."""
         self._waiting.clear()
-        lost = [key for key, asked in self._asked.items() if self._part(asked.node) not in self._ids]
+        lost = [key for key, asked in self._asked.items() if self._get_partition_id(asked.node) not in self._ids]
         for message_id in lost:
             del self._asked[message_id]
         self._wait_for_nodes()

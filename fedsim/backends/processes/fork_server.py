@@ -57,7 +57,7 @@ class ForkServer:
     def __init__(self, *preload: str, detached: bool = True) -> None:
         here, there = socket.socketpair()
         self._process = subprocess.Popen(
-            _command(f"_serve({there.fileno()}, {[LOADED, *preload]!r})"),
+            _build_command(f"_serve({there.fileno()}, {[LOADED, *preload]!r})"),
             stdin=subprocess.DEVNULL,
             pass_fds=[there.fileno()],
             start_new_session=detached,
@@ -101,17 +101,17 @@ class ForkServer:
         heartbeat.setblocking(False)
         beating.setblocking(False)
         with here, there, heartbeat, beating:
-            pid = self._request(target, 0, [there.fileno(), beating.fileno()])
+            pid = self._send_request(target, 0, [there.fileno(), beating.fileno()])
             return pid, Connection(here.detach()), heartbeat.detach()
 
-    def end(self, pid: int) -> int:
+    def stop_worker(self, pid: int) -> int:
         """Make sure that a worker has ended. Return its exit code, or minus the signal that ended it."""
         try:
-            return self._request("", pid)
+            return self._send_request("", pid)
         except ClusterLostError:  # hosts are killed when the server ends
             return -signal.SIGKILL
 
-    def _request(self, target: str, pid: int, files: Sequence[int] = ()) -> int:
+    def _send_request(self, target: str, pid: int, files: Sequence[int] = ()) -> int:
         with self._lock:  # a response belongs to the last request
             try:
                 socket.send_fds(self._socket, [REQUEST.pack(target.encode(), pid)], files)
@@ -129,7 +129,7 @@ class ForkServer:
         self._process.wait()
 
 
-def _command(call: str) -> list[str]:
+def _build_command(call: str) -> list[str]:
     """Return the command line that makes a call in this module, with the module search path of this process."""
     path = [str(entry) for entry in sys.path]
     return [sys.executable, "-c", f"import sys; sys.path[:] = {path!r}; import {__name__} as server; server.{call}"]
@@ -150,7 +150,7 @@ def _serve(descriptor: int, preload: Sequence[str]) -> NoReturn:
                 break
             padded, pid = REQUEST.unpack(request)
             target = padded.rstrip(b"\0").decode()
-            control.sendall(RESPONSE.pack(_start(target, files, control) if target else _end(pid)))
+            control.sendall(RESPONSE.pack(_start(target, files, control) if target else _stop_worker(pid)))
     os._exit(0)
 
 
@@ -160,17 +160,17 @@ def _start(target: str, files: Sequence[int], control: socket.socket) -> int:
         pid = os.fork()
         if pid == 0:
             control.close()  # otherwise the driver would not notice the end of the server
-            _work(target, files)
+            _run_worker(target, files)
     else:
         for file in files:
             os.set_inheritable(file, True)
-        pid = os.posix_spawn(sys.executable, _command(f"_work({target!r}, {list(files)!r})"), os.environ)
+        pid = os.posix_spawn(sys.executable, _build_command(f"_work({target!r}, {list(files)!r})"), os.environ)
     for file in files:
         os.close(file)  # otherwise the driver would not notice the end of the worker
     return pid
 
 
-def _work(target: str, files: Sequence[int]) -> NoReturn:
+def _run_worker(target: str, files: Sequence[int]) -> NoReturn:
     """Run a worker's main function, and exit with the code that it returns."""
     code = 1
     try:
@@ -190,7 +190,7 @@ def _work(target: str, files: Sequence[int]) -> NoReturn:
         os._exit(code)  # not sys.exit: the server's exit handlers are not the worker's
 
 
-def _end(pid: int) -> int:
+def _stop_worker(pid: int) -> int:
     """Wait briefly for a worker to exit, then kill it. Return its exit code, or minus its signal."""
     deadline = time.monotonic() + ENDING_S
     try:

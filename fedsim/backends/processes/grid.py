@@ -8,11 +8,11 @@ from typing import Any, ClassVar
 from flwr.app import RecordDict
 
 from fedsim.backends import records
-from fedsim.backends.grid import Collected, Sent, Work
+from fedsim.backends.grid import CollectedReplies, SentWork, Work
 from fedsim.backends.host import HostPlan
 from fedsim.backends.hosted_grid import HostedGrid, NodeJob
 from fedsim.backends.processes.fork_server import ForkServer
-from fedsim.backends.processes.hosts import Hosts
+from fedsim.backends.processes.hosts import ProcessHosts
 from fedsim.backends.processes.work_stealing import Cost, balance_load, merge_replies
 from fedsim.backends.processes.worker import Worker
 
@@ -27,7 +27,7 @@ class ProcessGrid(HostedGrid):
     kind = "processes"
     near: ClassVar[bool] = True
     worker_type: ClassVar[type[Worker]] = Worker
-    hosts: Hosts
+    hosts: ProcessHosts
 
     def __init__(
         self,
@@ -42,9 +42,9 @@ class ProcessGrid(HostedGrid):
     ) -> None:
         super().__init__(plan.work.timeout_s, costs, hosts, **options)
         self._cost = cost
-        self.hosts = Hosts(self.worker_type, plan, data, self.held_by, zygote, self.notice)
+        self.hosts = ProcessHosts(self.worker_type, plan, data, self.held_by, zygote, self.notice)
 
-    def send_work(self, work: Work) -> Sent:
+    def send_work(self, work: Work) -> SentWork:
         """Send a round's work to the hosts. Tasks are sent directly, without Flower messages."""
         if not isinstance(work, Mapping):
             return super().send_work(work)
@@ -55,14 +55,14 @@ class ProcessGrid(HostedGrid):
             pieces = balance_load(work, host_of, len(self.nodes_of), self._cost)
         sent = {str(number): piece for number, piece in enumerate(pieces)}
         self.dispatch_to_hosts(next((task.round for task in work.values()), 0), sent)
-        return Sent([*sent], work)
+        return SentWork([*sent], work)
 
-    def collect(self, sent: Sent) -> Collected:
+    def collect(self, sent: SentWork) -> CollectedReplies:
         """Wait for the replies to the work that was sent, and return them with the hosts' timings."""
         if sent.tasks is None:
             return super().collect(sent)
         replies: Any = self.gather(sent.ids).values()  # Tasks are answered with `Reply` objects.
-        return Collected(merge_replies(replies), self.host_seconds)
+        return CollectedReplies(merge_replies(replies), self.host_seconds)
 
     def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, Any]]]]) -> Iterable[NodeJob]:
         """Build one job for each host, with its calls in node order."""
@@ -72,14 +72,16 @@ class ProcessGrid(HostedGrid):
 
     def send_all(self, jobs: Sequence[NodeJob]) -> None:
         """Serialize all calls of a round together, so that shared arrays are written to shared memory only once."""
-        for job, packed in zip(jobs, self.hosts.packer.write([self._arguments(job) for job in jobs]), strict=True):
+        for job, packed in zip(
+            jobs, self.hosts.packer.write([self._build_arguments(job) for job in jobs]), strict=True
+        ):
             job.reference = self.hosts.send(job.host, "handle_all", packed)
 
     def send(self, job: NodeJob) -> Any:
         """Send one job again, for a retry."""
-        return self.hosts.call(job.host, "handle_all", *self._arguments(job))
+        return self.hosts.call(job.host, "handle_all", *self._build_arguments(job))
 
-    def _arguments(self, job: NodeJob) -> tuple[Any, ...]:
+    def _build_arguments(self, job: NodeJob) -> tuple[Any, ...]:
         return [(node, _decode_if_task(asked)) for node, asked in job.calls], self.published
 
     def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:

@@ -19,14 +19,14 @@ from fedsim.backends import hosted_grid
 from fedsim.backends.grid import Notice
 from fedsim.backends.heartbeat import PATIENCE_S, SilenceTimer
 from fedsim.backends.host import HostPlan
-from fedsim.backends.hosted_grid import LostError, host_name, lighter
+from fedsim.backends.hosted_grid import LostError, host_name, suggest_memory_savings
 from fedsim.backends.processes.fork_server import ForkServer
-from fedsim.backends.processes.transport import Packed, Packer
-from fedsim.backends.shared_memory import Reader
+from fedsim.backends.processes.transport import PackedValue, Packer
+from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
-from fedsim.plugins.reference import carried
+from fedsim.plugins.reference import attach_sources
 from fedsim.system.portable import kills_for_memory
-from fedsim.system.signals import listener
+from fedsim.system.signals import get_stop_signals
 
 START_S = 300.0
 """How long a starting host may send no heartbeat. Loading libraries blocks the heartbeat thread, and can take minutes
@@ -48,11 +48,11 @@ class HostProcess:
     ready: bool = False
     silence: SilenceTimer = field(default_factory=SilenceTimer)
 
-    def take(self, patience_s: float) -> None:
+    def receive_answer(self, patience_s: float) -> None:
         """Wait up to `patience_s` for an answer. Raise EOFError or OSError if the process has ended."""
         if self.connection.poll(patience_s):
             # Defer signals: after a partial read the connection would be unusable, and no checkpoint could be saved.
-            with listener().shielded():
+            with get_stop_signals().deferring():
                 number, succeeded, answer = pickle.loads(self.connection.recv_bytes())
                 self.answers[number] = succeeded, answer
 
@@ -75,8 +75,8 @@ class HostProcess:
             os.kill(self.process, signal.SIGKILL)  # A frozen process would never handle SIGTERM.
 
 
-class Hosts:
-    """The host processes of one run; see `fedsim.backends.hosted_grid.Backend`.
+class ProcessHosts:
+    """The host processes of one run; see `fedsim.backends.hosted_grid.HostBackend`.
 
     Parameters
     ----------
@@ -99,7 +99,7 @@ class Hosts:
     ) -> None:
         self.plan, self.nodes_of, self.notice = plan, nodes_of, notice
         self.limit_s: float | None = None
-        self.packer, self.reader = Packer(), Reader()
+        self.packer, self.reader = Packer(), SharedMemoryReader()
         self._zygote = zygote
         self._own: ForkServer | None = None
         self._numbers = count(1)
@@ -108,7 +108,7 @@ class Hosts:
         # A separate segment, which rounds do not overwrite, because a replacement host reads the data again.
         self._start_packer = Packer()
         # cloudpickle can serialize classes that are defined in the user's script.
-        (self._start,) = self._start_packer.write([(worker, plan, carried(data))], cloudpickle.dumps)
+        (self._start,) = self._start_packer.write([(worker, plan, attach_sources(data))], cloudpickle.dumps)
         # Fork all hosts before waiting for any, so that they start in parallel.
         self.places = [self._fork(host) for host in range(len(nodes_of))]
         self.training = ""
@@ -121,19 +121,19 @@ class Hosts:
 
     def call(self, host: int, method: str, *arguments: Any) -> int:
         """Start a call; return its number."""
-        return self.send(host, method, self.packer.again(arguments))
+        return self.send(host, method, self.packer.pack_without_writing(arguments))
 
-    def send(self, host: int, method: str, packed: Packed) -> int:
+    def send(self, host: int, method: str, packed: PackedValue) -> int:
         """Start a call with arguments that are already serialized; return its number."""
         number, place = next(self._numbers), self.places[host]
-        with listener().shielded(), suppress(OSError):  # A host that has ended is detected in `wait`.
+        with get_stop_signals().deferring(), suppress(OSError):  # A host that has ended is detected in `wait`.
             while place.taken:
                 del place.answers[place.taken.pop()]
             place.connection.send_bytes(pickle.dumps((number, method, packed)))
         return number
 
     def wait(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Wait for a call's result, which is valid until the host's next call; see `Backend.wait`."""
+        """Wait for a call's result, which is valid until the host's next call; see `HostBackend.wait`."""
         return self._unpack_answer(self._await_answer(reference, host, doing, limit_s), host, copy=False)
 
     def _await_answer(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> tuple[bool, Any]:
@@ -141,7 +141,7 @@ class Hosts:
         began = said = time.monotonic()
         while reference not in place.answers:
             try:
-                place.take(1.0)
+                place.receive_answer(1.0)
             except (EOFError, OSError) as error:
                 raise self._diagnose_loss(host) from error
             now = time.monotonic()
@@ -172,20 +172,22 @@ class Hosts:
             raise LostError("host-lost", f"{self.name(host)} was lost with its reply ({gone})") from gone
 
     def kept(self, reference: int, host: int, doing: str) -> Any:
-        """Wait for a call's result and return a copy that stays valid; see `Backend.kept`."""
+        """Wait for a call's result and return a copy that stays valid; see `HostBackend.kept`."""
         return self._unpack_answer(self._await_answer(reference, host, doing), host, copy=True)
 
     def replace(self, host: int) -> None:
         """Kill a host if it is still running, and start a new one with empty state."""
-        with listener().shielded():  # Defer signals, so that the new process is recorded and can be ended later.
-            self._end(host)
+        with (
+            get_stop_signals().deferring()
+        ):  # Defer signals, so that the new process is recorded and can be ended later.
+            self._stop_host(host)
             self.places[host] = self._fork(host)
         self._await_ready(host)
 
     def close(self) -> None:
         """End all hosts."""
         for host in range(len(self.places)):
-            self._end(host)
+            self._stop_host(host)
         self.places = []
         self.packer.close()
         self._start_packer.close()
@@ -196,9 +198,11 @@ class Hosts:
         if not self._zygote.alive:  # The fork server was killed, and its hosts with it.
             self._zygote = self._own = ForkServer()
         place = HostProcess(*self._zygote.fork())
-        packed = self.packer.again((self._start, self.nodes_of[host], self.plan.gpus[host] if self.plan.gpus else None))
+        packed = self.packer.pack_without_writing(
+            (self._start, self.nodes_of[host], self.plan.gpus[host] if self.plan.gpus else None)
+        )
         # Regular calls are numbered from 1, so these numbers are free.
-        for number, method, given in ((0, "open", packed), (-1, "ready", self.packer.again(()))):
+        for number, method, given in ((0, "open", packed), (-1, "ready", self.packer.pack_without_writing(()))):
             with suppress(OSError):
                 place.connection.send_bytes(pickle.dumps((number, method, given)))
         return place
@@ -221,20 +225,20 @@ class Hosts:
         self.places[host].silence.record_check(heartbeat=True)
         return str(description)
 
-    def _end(self, host: int) -> None:
+    def _stop_host(self, host: int) -> None:
         place = self.places[host]
-        self.reader.forget(place.process)
+        self.reader.unmap_segment(place.process)
         place.close()
-        self._zygote.end(place.process)  # The fork server must reap the process, or it stays a zombie.
+        self._zygote.stop_worker(place.process)  # The fork server must reap the process, or it stays a zombie.
 
     def _diagnose_loss(self, host: int) -> LostError:
         """Find out why a host ended, and return the matching error."""
-        code = self._zygote.end(self.places[host].process)
+        code = self._zygote.stop_worker(self.places[host].process)
         kills = kills_for_memory()
         # Require both signs: another process may have run out of memory, and a user may have killed the host.
         if kills > self._killed_for_memory and code == -signal.SIGKILL:
             self._killed_for_memory = kills
-            text = f"{self.name(host)} was killed for memory; {lighter(self.plan, len(self.nodes_of))}"
+            text = f"{self.name(host)} was killed for memory; {suggest_memory_savings(self.plan, len(self.nodes_of))}"
             return LostError("out-of-memory", text)
         how = f"ended by {signal.Signals(-code).name}" if code < 0 else f"it exited with code {code}"
         return LostError("host-lost", f"{self.name(host)} was lost ({how})")

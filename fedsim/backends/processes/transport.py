@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.backends.shared_memory import Reader, SharedArrayRef, SharedMemory, available
+from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader, has_shared_memory
 
 INLINE_BYTES = 16_384
 """Arrays up to this size are sent with the pickle."""
@@ -26,13 +26,13 @@ Place = tuple[int, int]
 
 
 @dataclass(frozen=True)
-class Packed:
+class PackedValue:
     """A pickled value and its arrays in order. Each array is either bytes or a location in shared memory."""
 
     body: bytes
     arrays: tuple[SharedArrayRef | bytes, ...]
 
-    def read(self, reader: Reader, *, copy: bool = False) -> Any:
+    def read(self, reader: SharedMemoryReader, *, copy: bool = False) -> Any:
         """Unpickle the value. Unless `copy` is true, its arrays are valid only until the sender writes again.
 
         Raises
@@ -46,35 +46,39 @@ class Packed:
 class Packer:
     """Serializes values. The large arrays of all values in one `write` share one shared memory segment.
 
-    >>> packer, reader = Packer(), Reader()
+    >>> packer, reader = Packer(), SharedMemoryReader()
     >>> same = np.arange(10_000.0)
     >>> first, second = packer.write([("a", same), ("b", same)])
-    >>> first.arrays == second.arrays, first.read(reader)[1].sum(), packer.again(("c", same)).arrays == first.arrays
-    (True, np.float64(49995000.0), True)
+    >>> first.arrays == second.arrays
+    True
+    >>> first.read(reader)[1].sum()
+    np.float64(49995000.0)
+    >>> packer.pack_without_writing(("c", same)).arrays == first.arrays
+    True
     >>> packer.close()
     """
 
     def __init__(self) -> None:
-        self._shared = SharedMemory() if available() else None
+        self._shared = SharedMemory() if has_shared_memory() else None
         self._posted: dict[Place, SharedArrayRef] = {}
         self._held: list[Bytes] = []
 
-    def write(self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps) -> list[Packed]:
+    def write(self, values: Sequence[Any], dumps: Callable[..., bytes] = pickle.dumps) -> list[PackedValue]:
         """Serialize values. This overwrites the shared memory, so the results of an earlier `write` become invalid."""
         taken = [_pickle_with_buffers(value, dumps) for value in values]
-        large = {_place(one): one for _, arrays in taken for one in arrays if one.nbytes > INLINE_BYTES}
+        large = {_locate_array(one): one for _, arrays in taken for one in arrays if one.nbytes > INLINE_BYTES}
         # Keep the arrays alive, so that their addresses are not reused.
         self._posted, self._held = {}, list(large.values())
         if large and self._shared is not None:
             self._posted = dict(zip(large, self._shared.write(self._held), strict=True))
-        return [self._packed(body, arrays) for body, arrays in taken]
+        return [self._build_packed_value(body, arrays) for body, arrays in taken]
 
-    def again(self, value: Any) -> Packed:
+    def pack_without_writing(self, value: Any) -> PackedValue:
         """Serialize one more value without writing to shared memory. Arrays that are already there are referenced."""
-        return self._packed(*_pickle_with_buffers(value, pickle.dumps))
+        return self._build_packed_value(*_pickle_with_buffers(value, pickle.dumps))
 
-    def _packed(self, body: bytes, arrays: Sequence[Bytes]) -> Packed:
-        return Packed(body, tuple(self._posted.get(_place(one)) or one.tobytes() for one in arrays))
+    def _build_packed_value(self, body: bytes, arrays: Sequence[Bytes]) -> PackedValue:
+        return PackedValue(body, tuple(self._posted.get(_locate_array(one)) or one.tobytes() for one in arrays))
 
     def close(self) -> None:
         """Release the shared memory."""
@@ -89,5 +93,5 @@ def _pickle_with_buffers(value: Any, dumps: Callable[..., bytes]) -> tuple[bytes
     return body, [np.frombuffer(one.raw(), np.uint8) for one in buffers]
 
 
-def _place(array: Bytes) -> Place:
+def _locate_array(array: Bytes) -> Place:
     return array.__array_interface__["data"][0], array.nbytes

@@ -62,12 +62,14 @@ def balance_load(tasks: Mapping[int, Task], host_of: Mapping[int, int], hosts: i
     pieces = []
     for node, task in tasks.items():
         count = len(kept[node])
-        pieces.append((host_of[node], node, _part(task, np.arange(count)) if given[node] else task))
-        pieces += [(host, node, _part(task, np.array([place]))) for place, host in enumerate(given[node], count)]
+        pieces.append((host_of[node], node, _select_task_clients(task, np.arange(count)) if given[node] else task))
+        pieces += [
+            (host, node, _select_task_clients(task, np.array([place]))) for place, host in enumerate(given[node], count)
+        ]
     return pieces
 
 
-def _part(task: Task, places: Ids) -> Task:
+def _select_task_clients(task: Task, places: Ids) -> Task:
     """Return the part of a task for the clients at these indices."""
     sums = {name: one.at(places) for name, one in task.sums.items()}
     return replace(task, clients=task.clients[places], sums=sums, order=task.order.at(places))

@@ -21,8 +21,8 @@ from typing import Any, ClassVar
 
 from fedsim.backends.heartbeat import HEARTBEAT_S
 from fedsim.backends.host_factory import create_host
-from fedsim.backends.processes.transport import Packed, Packer
-from fedsim.backends.shared_memory import Reader
+from fedsim.backends.processes.transport import PackedValue, Packer
+from fedsim.backends.shared_memory import SharedMemoryReader
 from fedsim.clients import gpu
 from fedsim.core import FedsimError
 from fedsim.core.errors import HostLostError
@@ -48,13 +48,15 @@ class Worker:
 
     def gpu_name(self) -> str:
         """Return the model name of this host's GPU."""
-        return gpu.name()
+        return gpu.get_gpu_name()
 
-    def handle_all(self, calls: Sequence[Any], published: Sequence[Packed]) -> tuple[list[Any], float, list[Packed]]:
+    def handle_all(
+        self, calls: Sequence[Any], published: Sequence[PackedValue]
+    ) -> tuple[list[Any], float, list[PackedValue]]:
         """Answer a round's calls. Publications stay in shared memory, and the driver gets only their location."""
         try:
             # A new reader for each phase, because the next publications lie in other memory.
-            received = [packed.read(Reader()) for packed in published]
+            received = [packed.read(SharedMemoryReader()) for packed in published]
         except (OSError, ValueError) as gone:
             raise HostLostError(f"the models that a lost host had published are gone ({gone})") from gone
         replies, seconds, offers = self.host.handle_all(calls, received)
@@ -80,7 +82,7 @@ def serve(connection: Connection, pulse: int) -> None:
     _end_with_parent()
     # A separate thread sends the heartbeats, so that a long round does not look like a frozen host.
     threading.Thread(target=_send_heartbeats, args=(pulse,), daemon=True).start()
-    packer, reader = Packer(), Reader()
+    packer, reader = Packer(), SharedMemoryReader()
     worker: Any = None
     while True:
         try:
@@ -93,7 +95,9 @@ def serve(connection: Connection, pulse: int) -> None:
                 start, nodes, own_gpu = given
                 if own_gpu is not None:  # CUDA reads this when it initializes, which the fork server never does
                     os.environ["CUDA_VISIBLE_DEVICES"] = own_gpu
-                kind, plan, data = start.read(Reader())  # A separate reader keeps the data mapped for the whole run.
+                kind, plan, data = start.read(
+                    SharedMemoryReader()
+                )  # A separate reader keeps the data mapped for the whole run.
                 worker, answer = kind(plan, data, nodes), None
             else:
                 answer = getattr(worker, method)(*given)
@@ -110,7 +114,7 @@ def serve(connection: Connection, pulse: int) -> None:
 
 def _make_error_picklable(error: BaseException) -> Any:
     """Return a fedsim error unchanged, and any other error as text with the end of its traceback."""
-    error = gpu.explain(error) or error
+    error = gpu.explain_gpu_error(error) or error
     if isinstance(error, FedsimError):
         return error
     return f"{error!r}\n{''.join(traceback.format_exception(error)[-3:])}"

@@ -25,7 +25,7 @@ UNMANAGED = re.compile(r"node_[0-9a-f]+")
 """The node type under which autoscaler version 1 lists a machine that was started by hand."""
 
 
-class Status(NamedTuple):
+class AutoscalerStatus(NamedTuple):
     """One status report. `version` changes with every update; `launching` is true while machines are on their way."""
 
     version: float
@@ -33,7 +33,7 @@ class Status(NamedTuple):
 
 
 @contextmanager
-def requested(bundles: Sequence[Mapping[str, float]]) -> Iterator[None]:
+def requesting_resources(bundles: Sequence[Mapping[str, float]]) -> Iterator[None]:
     """Request each bundle of resources from the cluster, and withdraw the request when the block ends."""
     from ray.exceptions import RayError
     from ray.util.placement_group import placement_group, remove_placement_group
@@ -49,7 +49,7 @@ def requested(bundles: Sequence[Mapping[str, float]]) -> Iterator[None]:
                 remove_placement_group(group)
 
 
-def status() -> Status | None:
+def read_autoscaler_status() -> AutoscalerStatus | None:
     """Return the autoscaler's latest status, or None if no autoscaler manages the cluster."""
     from ray._private import ray_constants, worker
     from ray.core.generated import autoscaler_pb2
@@ -66,32 +66,32 @@ def status() -> Status | None:
         return None
 
 
-def _version_1(status: Mapping[str, Any]) -> Status | None:
+def _version_1(status: Mapping[str, Any]) -> AutoscalerStatus | None:
     report = status.get("autoscaler_report") or {}
     if all(UNMANAGED.fullmatch(kind) for kind in report.get("active_nodes", ())):
         return None
-    return Status(status["time"], bool(report.get("pending_nodes") or report.get("pending_launches")))
+    return AutoscalerStatus(status["time"], bool(report.get("pending_nodes") or report.get("pending_launches")))
 
 
-def _version_2(reply: Any) -> Status | None:
+def _version_2(reply: Any) -> AutoscalerStatus | None:
     if not any(node.instance_id for node in reply.cluster_resource_state.node_states):
         return None
     state = reply.autoscaling_state
     launching = bool(state.pending_instance_requests or state.pending_instances)
-    return Status(state.last_seen_cluster_resource_state_version, launching)
+    return AutoscalerStatus(state.last_seen_cluster_resource_state_version, launching)
 
 
-class Growth:
+class ClusterGrowthMonitor:
     """Follows the autoscaler's status after a request, to tell when the cluster has stopped growing."""
 
     def __init__(self) -> None:
-        self._last = status()
+        self._last = read_autoscaler_status()
         self._updated = time.monotonic()
         self._idle_updates = 0
 
-    def finished(self) -> bool:
+    def has_finished(self) -> bool:
         """Return whether no further machine is expected. Call this repeatedly, at least once per update."""
-        current = status()
+        current = read_autoscaler_status()
         if current is None:
             return True
         if current != self._last:

@@ -71,7 +71,7 @@ def dead_local_services() -> list[str]:
     return [name for kind, name in names.items() if kind in ended]
 
 
-class Watch:
+class ClusterLossDetector:
     """Detects the loss of the cluster. `advice` is appended to the error message and says how to continue."""
 
     def __init__(self, advice: str) -> None:
@@ -87,7 +87,7 @@ class Watch:
 
         ended = dead_local_services()
         if ended:
-            raise self._lost(f"its {' and '.join(ended)} on this machine ended")
+            raise self._build_loss_error(f"its {' and '.join(ended)} on this machine ended")
         now = time.monotonic()
         if not thoroughly and now - self._checked < WATCH_S:
             return
@@ -97,11 +97,11 @@ class Watch:
         try:
             socket.create_connection((address, int(port)), 5.0).close()
         except OSError as error:
-            raise self._lost(f"nothing answers at {address}:{port} ({error})") from error
+            raise self._build_loss_error(f"nothing answers at {address}:{port} ({error})") from error
         if thoroughly and context.get_node_id() not in live_machines():
-            raise self._lost("Ray on this machine has ended")
+            raise self._build_loss_error("Ray on this machine has ended")
 
-    def _lost(self, why: str) -> ClusterLostError:
+    def _build_loss_error(self, why: str) -> ClusterLostError:
         return ClusterLostError(f"the Ray cluster is lost: {why}; {self._advice}")
 
 
@@ -144,14 +144,14 @@ def count_hosts(
     needed = {**each, **resources}
     others = [{**each, **kind.resources} for kind in classes for _ in range(kind.hosts)]
     fits, shortage = _hosts_that_fit(needed, others)
-    if fits >= num_nodes or (fits > 0 and (not grow or autoscaler.status() is None)):
+    if fits >= num_nodes or (fits > 0 and (not grow or autoscaler.read_autoscaler_status() is None)):
         return min(fits, num_nodes)
     began = reported = time.monotonic()
-    with autoscaler.requested([*others, *[needed] * num_nodes]):
-        growth = autoscaler.Growth()
+    with autoscaler.requesting_resources([*others, *[needed] * num_nodes]):
+        growth = autoscaler.ClusterGrowthMonitor()
         while True:
             # The status is read first, so that a machine that has just left the pending list is counted below.
-            finished = not grow or growth.finished()
+            finished = not grow or growth.has_finished()
             fits, shortage = _hosts_that_fit(needed, others)
             now = time.monotonic()
             timed_out = now - began >= capacity_s

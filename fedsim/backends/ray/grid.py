@@ -13,8 +13,8 @@ from fedsim.backends import records
 from fedsim.backends.host import HostPlan
 from fedsim.backends.hosted_grid import HostedGrid, LostError, NodeJob
 from fedsim.backends.ray import transport
-from fedsim.backends.ray.hosts import HostActor, Hosts
-from fedsim.backends.ray.transport import Call, Large, PostedRecord, RayJob
+from fedsim.backends.ray.hosts import HostActor, RayHosts
+from fedsim.backends.ray.transport import Call, LargeRecord, PostedRecord, RayJob
 from fedsim.backends.shared_memory import SharedMemory
 from fedsim.core.errors import ClusterLostError, HostLostError
 
@@ -49,7 +49,7 @@ class RayGrid(HostedGrid):
 
     kind = "ray"
     actor_type: ClassVar[type[HostActor]] = _HostActor
-    hosts: Hosts
+    hosts: RayHosts
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class RayGrid(HostedGrid):
     ) -> None:
         super().__init__(plan.work.timeout_s, costs, hosts, **options)
         self._shared = SharedMemory()
-        self.hosts = Hosts(
+        self.hosts = RayHosts(
             self.actor_type,
             plan,
             data,
@@ -79,15 +79,15 @@ class RayGrid(HostedGrid):
 
     def pack(self, shares: Mapping[int, tuple[int, Mapping[str, tuple[int, RecordDict]]]]) -> Iterable[NodeJob]:
         """Detach the large records from the messages, and put them in shared memory for hosts on this machine."""
-        large: dict[int, Large] = {}
+        large: dict[int, LargeRecord] = {}
         jobs = [transport.pack(host, round, contents, large) for host, (round, contents) in shares.items()]
         if large and self.hosts.beside:
-            transport.post(self._shared, large.values())
+            transport.write_large_records(self._shared, large.values())
         return jobs
 
     def send(self, job: NodeJob) -> Any:
         """Call the host's actor."""
-        large = self._given(job)
+        large = self._build_arguments(job)
         return self.hosts.call(job.host, "handle_all", job.calls, len(large), *large, *self.published)
 
     def _collect(self, job: NodeJob) -> Any:
@@ -102,11 +102,11 @@ class RayGrid(HostedGrid):
 
     def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
         """Have the actor train one client; see `HostedGrid.alone`."""
-        return self.hosts.call(job.host, "alone", call, client, *self._given(job))
+        return self.hosts.call(job.host, "alone", call, client, *self._build_arguments(job))
 
-    def _given(self, job: NodeJob) -> list[Any]:
+    def _build_arguments(self, job: NodeJob) -> list[Any]:
         assert isinstance(job, RayJob)
-        return [large.to(job.host in self.hosts.beside) for large in job.large]
+        return [large.get_argument_for(job.host in self.hosts.beside) for large in job.large]
 
     def whole(self, job: NodeJob, answer: Any) -> Any:
         """Reattach the large records that a host left in shared memory to its replies.

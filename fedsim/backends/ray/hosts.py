@@ -21,13 +21,13 @@ from fedsim.backends import hosted_grid, pickling
 from fedsim.backends.grid import Notice
 from fedsim.backends.heartbeat import HEARTBEAT_S, PATIENCE_S, SilenceTimer
 from fedsim.backends.host_factory import create_host
-from fedsim.backends.hosted_grid import LostError, host_name, lighter
+from fedsim.backends.hosted_grid import LostError, host_name, suggest_memory_savings
 from fedsim.backends.ray import cluster as ray_cluster
 from fedsim.backends.ray import version_check
-from fedsim.backends.shared_memory import Reader, SharedArrayRef, SharedMemory, available
+from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader, has_shared_memory
 from fedsim.clients import gpu
 from fedsim.core import CapacityError, ClusterLostError, FedsimError
-from fedsim.plugins.reference import carried
+from fedsim.plugins.reference import attach_sources
 from fedsim.system.portable import command_of, free_ram, kills_for_memory
 
 ANSWER_S = 2.0
@@ -54,7 +54,7 @@ class HostActor:
     def __init__(self, plan: Any, data: Any, nodes: Sequence[int], pulse: str) -> None:
         pickling.register()
         threading.Thread(target=_send_heartbeats, args=(pulse,), daemon=True).start()
-        self.shared, self.reader, self.beside = SharedMemory(), Reader(), False
+        self.shared, self.reader, self.beside = SharedMemory(), SharedMemoryReader(), False
         self._free_ram = free_ram()
         self._failure: Exception | None = None
         try:
@@ -70,19 +70,19 @@ class HostActor:
 
     def gpu_name(self) -> str:
         """Return the model name of this host's GPU."""
-        return gpu.name()
+        return gpu.get_gpu_name()
 
     def reads_shared_memory(self, posted: SharedArrayRef, expected: bytes) -> bool:
         """Return whether this host can read the driver's shared memory, where `posted` holds the bytes `expected`."""
         try:
-            self.beside = available() and self.reader.read(posted).tobytes() == expected
+            self.beside = has_shared_memory() and self.reader.read(posted).tobytes() == expected
         except (OSError, ValueError):
             self.beside = False
         return self.beside
 
     def software(self) -> dict[str, str]:
         """Return this host's software versions."""
-        return version_check.software()
+        return version_check.read_software_versions()
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
         """Call a method of this host's nodes."""
@@ -101,7 +101,7 @@ def _send_heartbeats(pulse: str) -> None:
         time.sleep(HEARTBEAT_S)
 
 
-class Hosts:
+class RayHosts:
     """The actors of one run.
 
     Parameters
@@ -137,15 +137,15 @@ class Hosts:
         self._share = {"CPU": cpus, "GPU": gpus}
         self.limit_s: float | None = None
         self._versions = version_check.check_versions([{**self._share, **custom} for custom in resources])
-        self._data = ray.put(carried(data))  # one copy per machine, shared by its hosts
+        self._data = ray.put(attach_sources(data))  # one copy per machine, shared by its hosts
         # Ray must not restart an actor: the new one would silently lack the clients' state.
         self._type = ray.remote(num_cpus=cpus, num_gpus=gpus, max_restarts=0, scheduling_strategy="SPREAD")(actor)
         self._token = uuid4().hex
-        self._watch = ray_cluster.Watch("`fedsim resume` continues from the last checkpoint")
+        self._watch = ray_cluster.ClusterLossDetector("`fedsim resume` continues from the last checkpoint")
         self._killed_for_memory = kills_for_memory()
         self._places: dict[int, tuple[int, str]] = {}
         self.beside: set[int] = set()
-        self.reader = Reader()
+        self.reader = SharedMemoryReader()
         self._probe = SharedMemory()
         self._free_ram: dict[str, int] = {}
         self._departed_before: dict[int, int] = {}
@@ -163,7 +163,7 @@ class Hosts:
         """The number of machines that run hosts."""
         return len({node for _, node in self._places.values()})
 
-    def placement(self) -> list[Machine]:
+    def list_machines(self) -> list[Machine]:
         """Return the machines that run hosts."""
         machines: dict[str, Machine] = {}
         for host, (_, node) in sorted(self._places.items()):
@@ -190,18 +190,18 @@ class Hosts:
         ClusterLostError : the host raised any other exception, or the cluster is gone.
         """
         began = said = time.monotonic()
-        pulse = _Pulse(self._key(host))
+        pulse = _HeartbeatMonitor(self._build_host_key(host))
         while True:
             try:
                 return ray.get(reference, timeout=1.0)
             except GetTimeoutError:
                 pass
             except RayTaskError as error:
-                raise _plain(error, self.name(host)) from error
+                raise _unwrap_error(error, self.name(host)) from error
             except RayError as error:
                 # A lost cluster looks like a lost host, but then the host cannot be replaced.
                 self.check_cluster(thoroughly=True)
-                raise self._lost(host, error) from error
+                raise self._build_loss_error(host, error) from error
             except OSError as error:
                 raise self._cut_off(error) from error
             now = time.monotonic()
@@ -230,7 +230,7 @@ class Hosts:
 
     def replace(self, host: int) -> None:
         """Kill a host and start a new one without client state."""
-        self._end(host)
+        self._stop_host(host)
         self.actors[host] = self._start(host)
         self._await_ready(host)
 
@@ -245,15 +245,15 @@ class Hosts:
         self.actors = []
         self._probe.close()
 
-    def _key(self, host: int) -> str:
+    def _build_host_key(self, host: int) -> str:
         return f"fedsim-pulse-{self._token}-{host}"
 
     def _start(self, host: int) -> Any:
         self._departed_before[host] = _departed_machines()
         kind = self._type.options(resources=dict(self.resources[host]))
-        return kind.remote(self.plan, self._data, self.nodes_of[host], self._key(host))
+        return kind.remote(self.plan, self._data, self.nodes_of[host], self._build_host_key(host))
 
-    def _needs(self, host: int) -> str:
+    def _describe_needs(self, host: int) -> str:
         taken = {**self._share, **self.resources[host]}
         return ", ".join(f"{amount:g} {name}" for name, amount in taken.items() if amount)
 
@@ -281,14 +281,14 @@ class Hosts:
             except GetTimeoutError:
                 pass
             except RayTaskError as error:
-                raise _plain(error, self.name(host)) from error
+                raise _unwrap_error(error, self.name(host)) from error
             except RayError as error:
                 self.check_cluster(thoroughly=True)
-                lost = self._lost(host, error)
+                lost = self._build_loss_error(host, error)
                 if lost.kind == "out-of-memory":
                     raise CapacityError(f"{self.name(host)} cannot start: {lost}") from error
                 if _departed_machines() > self._departed_before[host]:
-                    self._end(host)
+                    self._stop_host(host)
                     self.actors[host] = self._start(host)
                 elif isinstance(error, ActorUnavailableError):  # Ray does not know yet what happened to the host
                     time.sleep(1.0)
@@ -302,7 +302,7 @@ class Hosts:
             self.check_cluster()
             now = time.monotonic()
             waited = f"waiting for {self.name(host)} to start for {now - began:.0f} s"
-            waiting = f"{waited}: it needs {self._needs(host)}, {_free()}"
+            waiting = f"{waited}: it needs {self._describe_needs(host)}, {_describe_free_resources()}"
             if now - began > self.capacity_s:
                 advice = "lower `engine.hosts` or `engine.gpus_per_host`"
                 raise CapacityError(f"{waiting}; {advice} (engine.capacity_timeout_s is {self.capacity_s:g})")
@@ -312,7 +312,7 @@ class Hosts:
 
     def _check_shared_memory(self, host: int, node: str) -> None:
         """Record whether a host can read the driver's shared memory."""
-        if node != ray.get_runtime_context().get_node_id() or not available():
+        if node != ray.get_runtime_context().get_node_id() or not has_shared_memory():
             return
         # Being on the same machine is not enough: the host may be in another container.
         expected = uuid4().bytes
@@ -326,12 +326,12 @@ class Hosts:
             found = ray.get(self.actors[host].software.remote(), timeout=version_check.CHECK_S)
             self._versions.check(node, _find_node_address(node), found)
 
-    def _end(self, host: int) -> None:
+    def _stop_host(self, host: int) -> None:
         """Kill a host, also by its process ID, because Ray forgets a frozen process without ending it."""
         ray.kill(self.actors[host], no_restart=True)
         process, node = self._places.pop(host, (0, ""))
         self.beside.discard(host)
-        self.reader.forget(process)
+        self.reader.unmap_segment(process)
         if not process:
             return
         if node == ray.get_runtime_context().get_node_id():
@@ -340,7 +340,7 @@ class Hosts:
         there = NodeAffinitySchedulingStrategy(node, soft=False)
         ray.remote(num_cpus=0, max_retries=0)(_kill_ray_process).options(scheduling_strategy=there).remote(process)
 
-    def _lost(self, host: int, error: RayError) -> LostError:
+    def _build_loss_error(self, host: int, error: RayError) -> LostError:
         """Return the error for a dead host. It distinguishes running out of memory from other causes."""
         reason = " ".join(str(error).split())
         kills = kills_for_memory()
@@ -348,13 +348,14 @@ class Hosts:
         if short or kills > self._killed_for_memory:
             self._killed_for_memory = kills
             return LostError(
-                "out-of-memory", f"{self.name(host)} was killed for memory; {lighter(self.plan, len(self.nodes_of))}"
+                "out-of-memory",
+                f"{self.name(host)} was killed for memory; {suggest_memory_savings(self.plan, len(self.nodes_of))}",
             )
         why = reason.rpartition("The actor ")[2].partition(". ")[0][:160]
         return LostError("host-lost", f"{self.name(host)} was lost ({type(error).__name__}: {why})")
 
 
-class _Pulse:
+class _HeartbeatMonitor:
     """Measures how long a host's heartbeat counter has not changed."""
 
     def __init__(self, key: str) -> None:
@@ -372,17 +373,19 @@ class _Pulse:
         return self._silence.record_check(heartbeat=beat != previous)
 
 
-def _nodes() -> list[dict[str, Any]]:
+def _list_ray_nodes() -> list[dict[str, Any]]:
     nodes: Callable[[], list[dict[str, Any]]] = ray.nodes
     return nodes()
 
 
 def _find_node_address(node: str) -> str:
-    return str(next((machine["NodeManagerAddress"] for machine in _nodes() if machine["NodeID"] == node), node))
+    return str(
+        next((machine["NodeManagerAddress"] for machine in _list_ray_nodes() if machine["NodeID"] == node), node)
+    )
 
 
 def _departed_machines() -> int:
-    return sum(not machine["Alive"] for machine in _nodes())
+    return sum(not machine["Alive"] for machine in _list_ray_nodes())
 
 
 def _kill_ray_process(process: int) -> None:
@@ -391,7 +394,7 @@ def _kill_ray_process(process: int) -> None:
             os.kill(process, signal.SIGKILL)
 
 
-def _free() -> str:
+def _describe_free_resources() -> str:
     """Describe the cluster's free CPUs and GPUs."""
     cluster_resources: Callable[[], dict[str, float]] = ray.cluster_resources
     available_resources: Callable[[], dict[str, float]] = ray.available_resources
@@ -400,7 +403,7 @@ def _free() -> str:
     return f"and {' and '.join(parts)} are free" if parts else "and the cluster has no CPU or GPU"
 
 
-def _plain(error: RayTaskError, where: str) -> FedsimError:
+def _unwrap_error(error: RayTaskError, where: str) -> FedsimError:
     """Return the exception that a host raised, as a `FedsimError`."""
-    cause = gpu.explain(error.cause) or error.cause
+    cause = gpu.explain_gpu_error(error.cause) or error.cause
     return cause if isinstance(cause, FedsimError) else ClusterLostError(f"{where} failed: {cause!r}")

@@ -26,7 +26,7 @@ PATIENCE_S = 10.0
 PROC = Path("/proc")
 
 
-def processes(folder: str) -> Iterator[int]:
+def find_session_processes(folder: str) -> Iterator[int]:
     """Yield the Ray processes of the session in `folder`."""
     if not PROC.is_dir():
         yield from _find_processes_with_psutil(folder)
@@ -68,7 +68,7 @@ def clear(folder: str) -> None:
     """Kill the remaining processes of a session, then remove its folder."""
     deadline = time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline:  # repeated, because a process may start another before it is killed
-        found = list(processes(folder))
+        found = list(find_session_processes(folder))
         for process in found:
             try:
                 os.kill(process, signal.SIGKILL)

@@ -25,7 +25,7 @@ from fedsim.backends.ray.cluster import check_reachable
 from fedsim.backends.ray.reaper import MARK, clear
 from fedsim.core import CapacityError, ClusterLostError
 from fedsim.system import cgroup, portable
-from fedsim.system.signals import listener
+from fedsim.system.signals import get_stop_signals
 from fedsim.variables import ONE_THREAD
 
 PINNED = {
@@ -97,7 +97,7 @@ def local_resources(cpus: int) -> dict[str, int]:
 
 
 @contextmanager
-def session(
+def open_ray_session(
     address: str, cpus: int, log: Path | None = None, notice: Callable[..., None] | None = None
 ) -> Iterator[RaySession]:
     """Open a Ray session, and close it when the block ends for any reason.
@@ -119,7 +119,7 @@ def session(
     import ray
 
     folder = Path(tempfile.mkdtemp(prefix="fs-", dir=temporary_root())) if address == "local" else None
-    watcher = None if folder is None else _reaper(folder)
+    watcher = None if folder is None else _start_reaper(folder)
     options: dict[str, Any] = {"namespace": "fedsim", "log_to_driver": False, "logging_level": logging.ERROR}
     if folder is not None:
         options |= {**local_resources(cpus), "include_dashboard": False, "_temp_dir": str(folder)}
@@ -127,7 +127,7 @@ def session(
         check_reachable(address)
     before = dict(os.environ)
     try:
-        with listener().shielded(), warnings.catch_warnings():  # a half-started session could not be shut down
+        with get_stop_signals().deferring(), warnings.catch_warnings():  # a half-started session could not be shut down
             warnings.simplefilter("ignore")  # Ray's warnings about its future versions
             _mute_worker_reports()
             if folder is None:
@@ -136,7 +136,7 @@ def session(
                 os.environ.pop(JOB_CONFIG, None)
                 _configure_ray_environment({**LOCAL, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)})
                 start(folder, lambda: ray.init(address=address, **options), notice)
-            listener().listen_again()  # ray.init has replaced the signal handlers
+            get_stop_signals().listen_again()  # ray.init has replaced the signal handlers
         yield RaySession(address, folder)
     except (ConnectionError, TimeoutError) as error:
         raise ClusterLostError(f"no Ray cluster at {address}: {error}") from error
@@ -149,7 +149,7 @@ def session(
             raise CapacityError(f"Ray could not start: {error}") from error
         raise
     finally:
-        with listener().shielded(), no_collection(), warnings.catch_warnings():
+        with get_stop_signals().deferring(), no_collection(), warnings.catch_warnings():
             warnings.simplefilter("ignore", ResourceWarning)  # Ray does not wait for the processes it ends
             ray.shutdown()
         if folder is not None and watcher is not None:
@@ -216,7 +216,7 @@ def start(folder: Path, init: Callable[[], Any], notice: Callable[..., None] | N
                 if notice is not None and now - said > PATIENCE_S:
                     said = now
                     notice(f"waiting for Ray to start for {now - began:.0f} s", kind="waiting")
-                listener().let_through()
+                get_stop_signals().let_through()
                 time.sleep(0.2)
 
     skipped: dict[str, Any] = dict.fromkeys(SKIPPED, lambda *_, **__: None)
@@ -277,7 +277,7 @@ def _mute_worker_reports() -> None:
     worker.print_to_stdstream = lambda data, ignore_prefix: ray_output.debug("%s", data["lines"])
 
 
-def _reaper(folder: Path) -> subprocess.Popen[bytes]:
+def _start_reaper(folder: Path) -> subprocess.Popen[bytes]:
     """Start the process that cleans up after the session even if the driver is killed. See `reaper`."""
     os.environ[MARK] = str(folder)
     # -S starts faster, but outside Linux the reaper needs psutil from site-packages.

@@ -17,7 +17,7 @@ from flwr.app import ArrayRecord, RecordDict
 from fedsim.backends import arrays
 from fedsim.backends.arrays import ArrayView
 from fedsim.backends.hosted_grid import NodeJob
-from fedsim.backends.shared_memory import Reader, SharedArrayRef, SharedMemory
+from fedsim.backends.shared_memory import SharedArrayRef, SharedMemory, SharedMemoryReader
 
 INLINE_BYTES = 100_000
 """Records up to this size are sent inside the call."""
@@ -27,7 +27,7 @@ Call = tuple[int, RecordDict, dict[str, int]]
 PostedRecord = dict[str, SharedArrayRef]
 
 
-class Large:
+class LargeRecord:
     """A large record that is sent separately, once for all messages that contain it."""
 
     def __init__(self, record: ArrayRecord) -> None:
@@ -35,7 +35,7 @@ class Large:
         self.posted: PostedRecord = {}
         self._reference: Any = None
 
-    def to(self, beside: bool) -> Any:
+    def get_argument_for(self, beside: bool) -> Any:
         """Return the argument for a host: a place in shared memory if it is `beside` the driver, else a reference."""
         if beside and self.posted:
             return self.posted
@@ -48,14 +48,14 @@ class Large:
 class RayJob(NodeJob):
     """One host's calls in one round, and the large records detached from them."""
 
-    large: list[Large]
+    large: list[LargeRecord]
 
 
-def pack(host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], known: dict[int, Large]) -> RayJob:
+def pack(host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], known: dict[int, LargeRecord]) -> RayJob:
     """Combine a host's messages into one job. `known` collects the round's large records by `id`."""
     keys = sorted(share, key=lambda key: share[key][0])
     calls: list[tuple[Any, ...]] = []
-    large: list[Large] = []
+    large: list[LargeRecord] = []
     places: dict[int, int] = {}
     for key in keys:
         node, content = share[key]
@@ -66,13 +66,15 @@ def pack(host: int, round: int, share: Mapping[str, tuple[int, RecordDict]], kno
                 continue
             if id(record) not in places:  # a record that several messages share is sent once
                 places[id(record)] = len(large)
-                large.append(known.setdefault(id(record), Large(record)))
+                large.append(known.setdefault(id(record), LargeRecord(record)))
             apart[name] = places[id(record)]
         calls.append((node, light, apart))
     return RayJob(host, round, keys, calls, large=large)
 
 
-def unpack(call: Call, given: Sequence[ArrayRecord | PostedRecord], reader: Reader) -> tuple[int, RecordDict]:
+def unpack(
+    call: Call, given: Sequence[ArrayRecord | PostedRecord], reader: SharedMemoryReader
+) -> tuple[int, RecordDict]:
     """Return a call's node and its message with the large records reattached."""
     node, content, apart = call
     for name, place in apart.items():
@@ -80,7 +82,7 @@ def unpack(call: Call, given: Sequence[ArrayRecord | PostedRecord], reader: Read
     return node, content
 
 
-def post(shared: SharedMemory, large: Iterable[Large]) -> None:
+def write_large_records(shared: SharedMemory, large: Iterable[LargeRecord]) -> None:
     """Write the large records of a round into the driver's shared memory."""
     chosen = list(large)
     for one, posted in zip(chosen, _write(shared, [one.record for one in chosen]), strict=True):
@@ -95,14 +97,16 @@ def detach(contents: Sequence[RecordDict], shared: SharedMemory) -> list[dict[st
     return [{name: next(posted) for name in mine} for mine in names]
 
 
-def attach(contents: Sequence[RecordDict], posted: Sequence[Mapping[str, PostedRecord]], reader: Reader) -> None:
+def attach(
+    contents: Sequence[RecordDict], posted: Sequence[Mapping[str, PostedRecord]], reader: SharedMemoryReader
+) -> None:
     """Reattach the records that `detach` removed. They stay valid until the host is called again."""
     for content, mine in zip(contents, posted, strict=True):
         for name, record in mine.items():
             content[name] = _open(record, reader)
 
 
-def _open(record: ArrayRecord | PostedRecord, reader: Reader) -> ArrayRecord:
+def _open(record: ArrayRecord | PostedRecord, reader: SharedMemoryReader) -> ArrayRecord:
     if isinstance(record, ArrayRecord):
         return record
     return arrays.record(**{name: reader.read(posted) for name, posted in record.items()})

@@ -16,9 +16,9 @@ CHECK_S = 300.0
 """Time limit for a machine to report its versions. Starting Python on a network file system can take minutes."""
 
 
-def software() -> dict[str, str]:
+def read_software_versions() -> dict[str, str]:
     """Return the versions of the software in this process's environment that can change a result."""
-    return installed(PACKAGES)
+    return read_installed_versions(PACKAGES)
 
 
 @dataclass
@@ -35,7 +35,7 @@ class VersionCheck:
     passed : Ray's node IDs of the machines that passed.
     """
 
-    driver: Mapping[str, str] = field(default_factory=software)
+    driver: Mapping[str, str] = field(default_factory=read_software_versions)
     first: tuple[str, Mapping[str, str]] | None = None
     passed: set[str] = field(default_factory=set)
 
@@ -84,7 +84,9 @@ def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> Ve
     }
     if own in addresses:
         versions.check(own, addresses.pop(own), versions.driver)
-    task = ray.remote(num_cpus=0, max_retries=0)(_by_value(installed))  # no CPU, because other jobs may use them all
+    task = ray.remote(num_cpus=0, max_retries=0)(
+        _by_value(read_installed_versions)
+    )  # no CPU, because other jobs may use them all
     answers = {
         node_id: task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id, soft=False)).remote(PACKAGES)
         for node_id in addresses
@@ -105,7 +107,7 @@ def check_versions(needs: Sequence[Mapping[str, float]] = ({"CPU": 1.0},)) -> Ve
     return versions
 
 
-def installed(packages: Mapping[str, str], ours: str = "fedsim") -> dict[str, str]:
+def read_installed_versions(packages: Mapping[str, str], ours: str = "fedsim") -> dict[str, str]:
     """Return the versions of Python and of `packages` (name: distribution), and a digest of fedsim's source files.
 
     A package that is not installed has the version "missing". This function does all its imports itself, because it is

@@ -32,7 +32,7 @@ def delete(
     from fedsim.analysis.frames import chosen, open_for_writing, store_for
     from fedsim.core.errors import ScenarioError
     from fedsim.engine.run.folder import reopen
-    from fedsim.store.tags import forget
+    from fedsim.store.tags import delete_run_rows
 
     with open_for_writing(store_for(runs, store)) as opened:
         # For a copied folder, the database row belongs to the original.
@@ -48,7 +48,7 @@ def delete(
             for row in held:  # Lock all folders first, so that an active run is rejected before anything is deleted.
                 taken.append(reopen(row.folder))
                 stack.callback(taken[-1].release)
-            forget(opened, [row.run for row in rows])
+            delete_run_rows(opened, [row.run for row in rows])
             for folder in taken if folders else ():
                 folder.clear()
         for row in held if folders else ():

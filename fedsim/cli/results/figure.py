@@ -43,7 +43,7 @@ def figure(
     --------
     fedsim figure runs/short --y test_accuracy,test_loss --out figure.pdf
     """
-    from fedsim.analysis.curves.plot import KINDS, Drawn
+    from fedsim.analysis.curves.plot import KINDS, CurveFigure
     from fedsim.analysis.frames import chosen, open_for_reading, store_for
     from fedsim.core import ScenarioError
     from fedsim.system.files import atomic_write
@@ -59,8 +59,8 @@ def figure(
     own = None if written is None else written.metrics.store
     with open_for_reading(store_for(what, store or own)) as opened:
         rows = chosen(opened.runs(), what) if written is None else _of_scenario(opened.runs(), written.name)
-        drawn = Drawn(opened, tuple(rows), asked)
-        parts, others = drawn.files(kind) if each else {"": drawn.file(kind)}, drawn.not_counted
+        drawn = CurveFigure(opened, tuple(rows), asked)
+        parts, others = drawn.render_panels(kind) if each else {"": drawn.render(kind)}, drawn.not_counted
     for word, content in parts.items():
         path = out.with_stem(f"{out.stem}-{word}") if word else out
         atomic_write(path, content)

@@ -34,15 +34,15 @@ def report(
         raise ScenarioError(f"--out {out}: the file name must end in .html, .png, .pdf or .svg")
     with open_for_reading(store_for(runs, store)) as opened:
         rows = chosen(opened.runs(), runs)
-        from fedsim.analysis.report import report as reported
+        from fedsim.analysis.report import build_report as reported
         from fedsim.system.files import atomic_write
 
         made = reported(opened, rows, title)
         written: dict[str, Callable[[], bytes]] = {
-            "html": lambda: made.html().encode(),
-            "png": made.png,
-            "pdf": lambda: made.figure("pdf"),
-            "svg": lambda: made.figure("svg"),
+            "html": lambda: made.to_html().encode(),
+            "png": made.to_png,
+            "pdf": lambda: made.to_vector_figure("pdf"),
+            "svg": lambda: made.to_vector_figure("svg"),
         }
         atomic_write(out, written[kind]())
     groups = len(made.grouped)

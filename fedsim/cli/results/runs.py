@@ -38,18 +38,18 @@ def runs(
     from rich.text import Text
 
     from fedsim.analysis.frames import open_for_reading
-    from fedsim.analysis.grouping import differences
-    from fedsim.metrics.registry import called
-    from fedsim.store.queries import changed
-    from fedsim.store.search import Filter, found
-    from fedsim.system.terminal import visible
+    from fedsim.analysis.grouping import find_distinguishing_settings
+    from fedsim.metrics.registry import get_display_name
+    from fedsim.store.queries import read_change_fingerprint
+    from fedsim.store.search import RunFilter, find_runs
+    from fedsim.system.terminal import escape_control_characters
 
     with open_for_reading(store) as opened:
-        every = found(opened, Filter(text=search, tag=tag))
+        every = find_runs(opened, RunFilter(text=search, tag=tag))
         rows = {row.run: row for row in opened.runs([one.run for one in every[:limit]])}
-        some = changed(opened)[0] > 0
+        some = read_change_fingerprint(opened)[0] > 0
     shown = [one for one in every[:limit] if one.run in rows]
-    apart = differences(list(rows.values()))
+    apart = find_distinguishing_settings(list(rows.values()))
     more = {
         "group": [one.group for one in shown],
         "differs": [apart[one.run] for one in shown],
@@ -64,11 +64,13 @@ def runs(
     for column in more:
         table.add_column(column, overflow="fold")
     for metric in FINAL:
-        table.add_column(called(metric), justify="right")
+        table.add_column(get_display_name(metric), justify="right")
     for place, one in enumerate(shown):
-        first, last = _cells(rows[one.run])
+        first, last = _build_cells(rows[one.run])
         cells = (*first, *(column[place] for column in more.values()), *last)
-        table.add_row(*(Text(visible(cell)) for cell in cells))  # Text() stops Rich from reading names as markup.
+        table.add_row(
+            *(Text(escape_control_characters(cell)) for cell in cells)
+        )  # Text() stops Rich from reading names as markup.
     console = Console()
     if not console.is_terminal:
         console = Console(width=10_000)  # Do not cut or wrap lines when the output is piped.
@@ -83,7 +85,7 @@ def runs(
         )
 
 
-def _cells(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _build_cells(row: RunRow) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return a run's table cells before and after the optional columns."""
     final = row.summary.get("final")
     final = final if isinstance(final, dict) else {}

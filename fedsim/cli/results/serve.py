@@ -43,10 +43,10 @@ def serve(
         )
     opened, writes = _open(store)
     from fedsim.service.app import create_app
-    from fedsim.service.guard import Access
+    from fedsim.service.guard import AccessRules
 
     # On a public address, the token protects the server, so any Host header is accepted.
-    access = Access(token, (*LOOPBACK, host) if near else ())
+    access = AccessRules(token, (*LOOPBACK, host) if near else ())
     with opened:
         _serve_until_signal(
             create_app(opened, access, writes=writes), host, port, f"{opened}" + ("" if writes else ", read only")
@@ -75,10 +75,10 @@ def _open(store: str) -> tuple[Store, bool]:
 def _serve_until_signal(app: FastAPI, host: str, port: int, what: str) -> None:
     """Open the port, print the address, and serve until a signal arrives."""
     from fedsim.core import ScenarioError
-    from fedsim.service.listening import Server, listener
+    from fedsim.service.listening import Server, open_listening_socket
 
     try:
-        opened = listener(host, port)
+        opened = open_listening_socket(host, port)
     except OSError as error:
         reason = error.strerror or str(error)
         raise ScenarioError(f"--host {host} --port {port}: cannot listen there: {reason}") from error

@@ -28,7 +28,7 @@ def tag(
 
     if remove and note is not None:
         raise ScenarioError("--note and --remove cannot be used together")
-    tags.checked(word)
+    tags.check_tag(word)
     with open_for_writing(store_for([run], store)) as opened:
         ids = [row.run for row in chosen(opened.runs(), [run])]
         if remove:

@@ -35,7 +35,7 @@ def demo(
     from rich.console import Console
 
     from fedsim.engine.run.run import execute
-    from fedsim.metrics.registry import called
+    from fedsim.metrics.registry import get_display_name
     from fedsim.metrics.sinks.console import ConsoleSink
 
     done = execute(loaded, out=out, overwrite=overwrite, sinks=[] if quiet else [ConsoleSink(Console())])
@@ -43,6 +43,6 @@ def demo(
         raise NonFiniteError(done.summary["reason"])
     accuracy = done.summary["final"]["test_accuracy"]
     typer.echo(
-        f"demo: {called('test_accuracy')} {accuracy:.4f} after {done.summary['rounds']} rounds;"
+        f"demo: {get_display_name('test_accuracy')} {accuracy:.4f} after {done.summary['rounds']} rounds;"
         " `fedsim new mine` creates your own scenario"
     )

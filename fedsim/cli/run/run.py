@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from fedsim.cli.options import DeviceOption, overrides
+from fedsim.cli.options import DeviceOption, collect_overrides
 
 
 def run(
@@ -28,7 +28,7 @@ def run(
     from fedsim.core import NonFiniteError
     from fedsim.scenario import load, warnings
 
-    loaded = load(scenario, overrides(set_, device))
+    loaded = load(scenario, collect_overrides(set_, device))
     for warning in () if quiet else warnings(loaded, alone=True):
         typer.echo(str(warning), err=True)
 

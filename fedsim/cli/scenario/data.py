@@ -40,7 +40,7 @@ def data(
     """
     from fedsim.core.errors import ScenarioError
     from fedsim.data import QuadraticData
-    from fedsim.data.summary import summarise
+    from fedsim.data.summary import summarize_labels
     from fedsim.scenario import load
 
     only_for_get = {"NAME": name, "--from": from_, "--source": source}
@@ -64,16 +64,16 @@ def data(
             raise ScenarioError("--out: quadratic has no labels to draw")
         _print_quadratic(loaded, split)
         return
-    summary = summarise(split)
+    summary = summarize_labels(split)
     if out is not None and not summary.labels.shape[1]:
         raise ScenarioError("--out: the targets are not class labels, so there is nothing to plot")
     _print_split(loaded, split, summary)
     if out is not None:
         from fedsim.data.picture import draw
         from fedsim.system.files import atomic_write
-        from fedsim.system.terminal import visible
+        from fedsim.system.terminal import escape_control_characters
 
-        atomic_write(out, draw(summary, visible(loaded.name), _describe(loaded, split)))
+        atomic_write(out, draw(summary, escape_control_characters(loaded.name), _describe(loaded, split)))
         typer.echo(f"picture: {out}")
 
 
@@ -158,7 +158,7 @@ def _print_split(scenario: Scenario, split: ClientData, summary: DataSummary) ->
         typer.echo("targets     the next token")
     elif targets.shape or targets.numbers:
         typer.echo(f"targets     {' x '.join(map(str, targets.shape)) or 'one'} of {kind}")
-    typer.echo(f"in memory   {_size(split.nbytes)}")
+    typer.echo(f"in memory   {_format_size(split.nbytes)}")
 
 
 def _print_quadratic(scenario: Scenario, split: QuadraticData) -> None:
@@ -192,7 +192,7 @@ def _format_partition_options(partition: Any) -> str:
     return "(" + ", ".join(f"{name} {value}" for name, value in values.items()) + ")" if values else ""
 
 
-def _size(count: int) -> str:
+def _format_size(count: int) -> str:
     size = float(count)
     for unit in ("bytes", "KB", "MB"):
         if size < 1000:

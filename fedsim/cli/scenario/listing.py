@@ -66,9 +66,9 @@ def listing(
     if what is not None and what not in known:
         raise ScenarioError(f"unknown category {what!r}; choose from {', '.join(known)}{did_you_mean(what, known)}")
     from fedsim.scenario import load
-    from fedsim.scenario.plugins import classes
+    from fedsim.scenario.plugins import list_plugin_classes
 
-    own = [] if with_ is None else classes(load(with_))
+    own = [] if with_ is None else list_plugin_classes(load(with_))
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     for number, word in enumerate([what] if what else known):
         place, catalogue = known[word]
@@ -77,7 +77,7 @@ def listing(
         found = {str(vars(cls)["plugin_ref"].text): cls for cls in own if vars(cls)["extension_point"].group == group}
         places = {text: f" ({vars(cls)['plugin_ref'].place})" for text, cls in found.items()}
         registered = {name: _describe_entry_point(point) for name, point in entry_points(group).items()}
-        lines = _table({**catalogue(), **found}, width, places)
+        lines = _format_table({**catalogue(), **found}, width, places)
         lines += [f"  {name}  {whose}" for name, whose in registered.items()]
         for line in lines:
             typer.echo(line)
@@ -88,7 +88,7 @@ def _describe_entry_point(point: EntryPoint) -> str:
     return f"{point.value}" + (f" (package {point.dist.name} {point.dist.version})" if point.dist is not None else "")
 
 
-def _table(members: Mapping[str, type], width: int | None, places: Mapping[str, str]) -> list[str]:
+def _format_table(members: Mapping[str, type], width: int | None, places: Mapping[str, str]) -> list[str]:
     """Return one aligned line per member. If `width` is given, wrap long descriptions within their column."""
     from fedsim.scenario.types import first_line
 

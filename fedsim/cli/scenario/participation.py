@@ -43,12 +43,12 @@ def participation(
     fedsim participation mine.yaml --rounds 50
     """
     from fedsim.core import ScenarioError, World
-    from fedsim.participation.devices import environment
+    from fedsim.participation.devices import build_environment
     from fedsim.participation.schedules.pictures import write_pictures
-    from fedsim.participation.schedules.report import facts
-    from fedsim.participation.schedules.statistics import summarise
+    from fedsim.participation.schedules.report import summarize_as_numbers
+    from fedsim.participation.schedules.statistics import summarize_process
     from fedsim.scenario import load, slug
-    from fedsim.system.terminal import visible
+    from fedsim.system.terminal import escape_control_characters
 
     if scenario == "fit":
         _fit_trace(trace, kind, round_s, rounds, out, set)
@@ -66,17 +66,17 @@ def participation(
         return
     data = loaded.load_data()
     world = World(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
-    process, _ = environment(loaded.participation, loaded.devices, world)
-    found = summarise(process, rounds or loaded.rounds)
+    process, _ = build_environment(loaded.participation, loaded.devices, world)
+    found = summarize_process(process, rounds or loaded.rounds)
     sample = _sample(data.num_clients)
     labels = data.label_counts(sample)
     rates = (found.rates if found.probabilities is None else found.probabilities)[sample]
-    known = facts(found, labels, rates)
+    known = summarize_as_numbers(found, labels, rates)
     if hasattr(process, "frequencies_of") and found.probabilities is not None:
         known["frequencies"] = found.probabilities.tolist()
     kind = _describe_process(loaded.participation)
-    _print(known, found, f"{loaded.name}: {kind}, {found.num_clients:,} clients, {found.rounds:,} rounds")
-    title = f"{visible(loaded.name)}  \N{MIDDLE DOT}  {kind}"
+    _print_summary(known, found, f"{loaded.name}: {kind}, {found.num_clients:,} clients, {found.rounds:,} rounds")
+    title = f"{escape_control_characters(loaded.name)}  \N{MIDDLE DOT}  {kind}"
     _write_numbers(folder, known, write_pictures(folder, title, found, labels, rates))
 
 
@@ -90,7 +90,7 @@ def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
     from fedsim.engine.experiment.effective_weights import predict_effective_weights
     from fedsim.participation.buffered import statistics
     from fedsim.participation.buffered.pictures import write_arrival_pictures
-    from fedsim.system.terminal import visible
+    from fedsim.system.terminal import escape_control_characters
 
     experiment = build(scenario)  # The durations depend on the model's size.
     population, limit_s = experiment.population, None if scenario.stop is None else scenario.stop.max_virtual_s
@@ -105,7 +105,7 @@ def _show_arrivals(scenario: Scenario, steps: int, folder: Path) -> None:
     rates = scenario.client.rate if experiment.rescales else None
     effective = predict_effective_weights(scenario.strategy, population, (step.cohort for step in follow()), rates)
     known = statistics.describe_arrivals(found, population.weights, effective)
-    title = visible(f"{scenario.name}: {scenario.strategy.name}, buffered server")
+    title = escape_control_characters(f"{scenario.name}: {scenario.strategy.name}, buffered server")
 
     console = _open_console()
     console.print(f"{title}, {population.num_clients:,} clients, {found.steps:,} steps", style="bold", markup=False)
@@ -150,8 +150,8 @@ def _fit_trace(
 ) -> None:
     """Fit a process to a trace, print its scenario section and standard errors, and plot it next to the trace."""
     from fedsim.core import ScenarioError
-    from fedsim.participation.fit import KINDS, draw, fitted, recorded
-    from fedsim.system.terminal import visible
+    from fedsim.participation.fit import KINDS, draw, fit_process, read_trace_availability
+    from fedsim.system.terminal import escape_control_characters
 
     if trace is None:
         raise ScenarioError("fit: give a trace: fedsim participation fit TRACE --kind markov")
@@ -163,15 +163,17 @@ def _fit_trace(
         raise ScenarioError(f"--round-s: must be positive, got {round_s:g}")
     if out is not None and (out.suffix.lower() != ".png" or out.is_dir()):
         raise ScenarioError(f"--out: the file name must end in .png, got {out}")
-    there, how = recorded(Path(trace), round_s)
+    there, how = read_trace_availability(Path(trace), round_s)
     there = there[:rounds]
-    found = fitted(kind, there)
-    typer.echo(f"# {visible(trace)}: {how}, {there.shape[1]:,} clients, {100 * there.mean():.3g} % present")
+    found = fit_process(kind, there)
+    typer.echo(
+        f"# {escape_control_characters(trace)}: {how}, {there.shape[1]:,} clients, {100 * there.mean():.3g} % present"
+    )
     for name, error in found.errors.items():
         typer.echo(f"# {name}: {'' if name.startswith('share') else '+- '}{error:.3g}")
     typer.echo(f"participation: {found.yaml}")
     if out is not None:
-        draw(out, visible(f"{Path(trace).name} and {found.yaml}"), there, found)
+        draw(out, escape_control_characters(f"{Path(trace).name} and {found.yaml}"), there, found)
         typer.echo(f"# picture: {out}")
 
 
@@ -181,19 +183,21 @@ def _sample(num_clients: int) -> Ids:
     return np.unique(np.linspace(0, num_clients - 1, min(num_clients, MAX_LABEL_CLIENTS)).astype(np.int64))
 
 
-def _print(known: dict[str, Any], found: ScheduleSummary, title: str) -> None:
+def _print_summary(known: dict[str, Any], found: ScheduleSummary, title: str) -> None:
     from rich.table import Table
     from rich.text import Text
 
-    from fedsim.participation.schedules.report import gap_bins, rows
-    from fedsim.system.terminal import visible
+    from fedsim.participation.schedules.report import build_table_rows, gap_bins
+    from fedsim.system.terminal import escape_control_characters
 
     console = _open_console()
-    table = Table(title=Text(visible(title)), title_justify="left", title_style="bold", box=None, pad_edge=False)
+    table = Table(
+        title=Text(escape_control_characters(title)), title_justify="left", title_style="bold", box=None, pad_edge=False
+    )
     table.add_column("quantity", no_wrap=True)
     table.add_column("expected", justify="right", no_wrap=True)
     table.add_column("realised", justify="right", no_wrap=True)
-    for row in rows(known):
+    for row in build_table_rows(known):
         table.add_row(*row)
     console.print(table, markup=False)
     _print_bars(console, "gaps between participations", gap_bins(found))

@@ -25,7 +25,7 @@ def schedule(
     fedsim schedule mine.yaml --out schedule.npz
     """
     from fedsim.core import World
-    from fedsim.participation.devices import environment
+    from fedsim.participation.devices import build_environment
     from fedsim.participation.schedules.file import write_schedule
     from fedsim.scenario import load
 
@@ -41,6 +41,6 @@ def schedule(
         return
     data = loaded.load_data()
     world = World(loaded.seed, data.num_clients, data.label_counts, loaded.folder)
-    process, _ = environment(loaded.participation, loaded.devices, world)
+    process, _ = build_environment(loaded.participation, loaded.devices, world)
     found = write_schedule(out, process, count)
     typer.echo(f"{out}: {count:,} rounds x {process.num_clients:,} clients, hash {found}")

@@ -27,9 +27,9 @@ def schema(
     fedsim schema --out schema.json
     """
     from fedsim.scenario import load, schema_text
-    from fedsim.scenario.plugins import classes
+    from fedsim.scenario.plugins import list_plugin_classes
 
-    text = schema_text([] if with_ is None else classes(load(with_)))
+    text = schema_text([] if with_ is None else list_plugin_classes(load(with_)))
     if out is None:
         typer.echo(text, nl=False)
     else:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 if TYPE_CHECKING:
-    from fedsim.study.checking import Checked
+    from fedsim.study.checking import CheckReport
 
 
 def check(
@@ -34,26 +34,31 @@ def check(
     if as_json:
         typer.echo(found.as_json())
     else:
-        _print(found)
+        _print_results(found)
     if found.failed:
         raise typer.Exit(1)
 
 
-def _print(found: Checked) -> None:
+def _print_results(found: CheckReport) -> None:
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
-    from fedsim.system.terminal import visible
+    from fedsim.system.terminal import escape_control_characters
 
     console = Console(highlight=False)
     if not console.is_terminal:
         console.width = 300  # Do not cut lines when the output is piped.
-    table = Table(title=Text(visible(f"{found.what}: {found.kind}")), title_justify="left", box=None, pad_edge=False)
+    table = Table(
+        title=Text(escape_control_characters(f"{found.what}: {found.kind}")),
+        title_justify="left",
+        box=None,
+        pad_edge=False,
+    )
     for name in ("check", "property", "outcome", "observed"):
         table.add_column(name, no_wrap=name in ("check", "outcome"))
     for row in found.rows:
-        table.add_row(*(Text(visible(part)) for part in (row.law, row.says, row.outcome, row.seen)))
+        table.add_row(*(Text(escape_control_characters(part)) for part in (row.law, row.says, row.outcome, row.seen)))
     console.print(table)
     held, failed = sum(row.outcome == "holds" for row in found.rows), len(found.failed)
     rest = len(found.rows) - held - failed

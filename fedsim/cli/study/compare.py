@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from fedsim.cli.options import DeviceOption, overrides
-from fedsim.cli.study.progress import interruptible, print_empty, print_failed, print_outcome, warn
+from fedsim.cli.options import DeviceOption, collect_overrides
+from fedsim.cli.study.progress import exiting_on_signal, print_empty, print_failed, print_outcome, warn
 
 if TYPE_CHECKING:
     from fedsim.analysis.comparison import ComparedRun, Comparison
@@ -91,11 +91,11 @@ def compare(
     """
     from fedsim.study import forking
 
-    with forking.ahead(seeds, parallel):
+    with forking.prestart_fork_server(seeds, parallel):
         from fedsim.study.personal_variants import add_personal_variants
         from fedsim.study.strategies import read_with_strategies, with_variants
 
-        changes: Sequence[str | tuple[str, Any]] = overrides(set_, device)
+        changes: Sequence[str | tuple[str, Any]] = collect_overrides(set_, device)
         lines = with_variants(scenario, strategies, variant or [], changes)
         if personal is not None:
             lines, changes = add_personal_variants(scenario, lines, personal, changes)
@@ -108,10 +108,10 @@ def compare(
 
     numbers = seed_numbers(parse_seeds(seeds), loaded.seed)
     own = loaded.engine.kind in ("auto", "serial") and not getattr(loaded.engine, "address", None)
-    if forking.processes(parallel, loaded.rounds * len(loaded.compare or ()) * len(numbers), own=own) > 1:
+    if forking.count_worker_processes(parallel, loaded.rounds * len(loaded.compare or ()) * len(numbers), own=own) > 1:
         forking.start()  # The fork server starts up while this process imports the remaining modules.
 
-    from fedsim.analysis.comparison import tables
+    from fedsim.analysis.comparison import build_tables
     from fedsim.analysis.comparison_files import FIGURE, PAGE, PICTURE, RESULT, TABLE
     from fedsim.analysis.paper_table import CSV, MARKDOWN, TEX
     from fedsim.analysis.tuned import CSV as TUNING
@@ -119,7 +119,7 @@ def compare(
     from fedsim.study.compare import parse_target
     from fedsim.study.search.tuning import Asked
 
-    with interruptible():
+    with exiting_on_signal():
         found = run_all(
             loaded,
             seeds=numbers,
@@ -134,7 +134,7 @@ def compare(
             tell=None if quiet else print_run,
             say=None if quiet else partial(typer.echo, err=True),
         )
-    for table in tables(found):
+    for table in build_tables(found):
         typer.echo(f"\n{table.as_text()}")
     names = ", ".join((TABLE, RESULT, PICTURE, PAGE, *([TUNING] if found.tuning is not None else [])))
     papers = ", ".join((FIGURE, TEX, MARKDOWN, CSV))

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from fedsim.cli.study.progress import interruptible, warn
+from fedsim.cli.study.progress import exiting_on_signal, warn
 
 
 def phase(
@@ -78,7 +78,7 @@ def phase(
     loaded = read_family(scenario, family, set_ or [])
     if not quiet:
         warn(loaded, (across.key, up.key))
-    with interruptible():
+    with exiting_on_signal():
         found = run_all(
             loaded,
             across,

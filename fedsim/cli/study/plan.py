@@ -9,7 +9,7 @@ import typer
 
 if TYPE_CHECKING:
     from fedsim.scenario import Sourced
-    from fedsim.study.plan import RunEstimate, Speed
+    from fedsim.study.plan import RunEstimate, TrialTimings
 
 
 def plan(
@@ -31,15 +31,15 @@ def plan(
 
     loaded = load(scenario, set_ or [])
 
-    from fedsim.study.plan import plan as planned
+    from fedsim.study.plan import estimate_run as planned
 
     found = planned(loaded, probe_rounds=probe_rounds)
     for line in (
-        *_values(found),
+        *_format_settings(found),
         "",
         *_describe_cohorts(found),
         "",
-        *_needs(found),
+        *_format_requirements(found),
         "",
         *_describe_time_estimate(found),
     ):
@@ -47,8 +47,8 @@ def plan(
     found.check()
 
 
-def _values(found: RunEstimate) -> list[str]:
-    rows = [(key, _format_value(one.value), _source(one)) for key, one in found.values.items()]
+def _format_settings(found: RunEstimate) -> list[str]:
+    rows = [(key, _format_value(one.value), _format_source(one)) for key, one in found.values.items()]
     wide, high = max(len(row[0]) for row in rows), max(len(row[1]) for row in rows)
     return ["values", *(f"  {key:<{wide}}  {value:<{high}}  {source}" for key, value, source in rows)]
 
@@ -60,7 +60,7 @@ def _format_value(value: Any) -> str:
     return text if len(text) <= 60 else f"{text[:57]}..."
 
 
-def _source(one: Sourced) -> str:
+def _format_source(one: Sourced) -> str:
     if one.place is not None and one.source in ("file", "base"):
         return f"{one.place.file}:{one.place.line}"
     return one.source
@@ -77,15 +77,18 @@ def _describe_cohorts(found: RunEstimate) -> list[str]:
     ]
 
 
-def _needs(found: RunEstimate) -> list[str]:
-    from fedsim.engine.run.capacity import megabytes
+def _format_requirements(found: RunEstimate) -> list[str]:
+    from fedsim.engine.run.capacity import format_bytes
 
-    rows = [(need.name, megabytes(need.count), need.place, need.note) for need in found.needs]
+    rows = [(need.name, format_bytes(need.count), need.place, need.note) for need in found.needs]
     wide = max(len(row[0]) for row in rows)
     lines = [f"memory  ({found.num_parameters:,} parameters; in addition to what this process already uses)"]
     lines += [f"  {name:<{wide}}  {size:>10}  {place:<12}  {note}" for name, size, place, note in rows]
     for place, free in found.free.items():
-        lines.append(f"  {'all of ' + place:<{wide}}  {megabytes(found.needed(place)):>10}  of {megabytes(free)} free")
+        lines.append(
+            f"  {'all of ' + place:<{wide}}  {format_bytes(found.get_required_bytes(place)):>10}"
+            f"  of {format_bytes(free)} free"
+        )
     return lines
 
 
@@ -100,7 +103,7 @@ def _describe_time_estimate(found: RunEstimate) -> list[str]:
     ]
 
 
-def _describe_speed_range(speed: Speed) -> str:
+def _describe_speed_range(speed: TrialTimings) -> str:
     return (
         f"(median of {speed.rounds} here; {_format_duration(speed.fastest_s)} to {_format_duration(speed.slowest_s)}), "
         f"{_format_duration(speed.startup_s)} to start, {_format_duration(speed.evaluate_s)} an evaluation"

@@ -33,39 +33,41 @@ def profile(
     loaded = load(scenario, [*(set_ or []), f"rounds={rounds}"])
 
     from fedsim.study.profiling.flame import draw
-    from fedsim.study.profiling.profile import profile as measure
-    from fedsim.system.terminal import visible
+    from fedsim.study.profiling.profile import profile_run as measure
+    from fedsim.system.terminal import escape_control_characters
 
     if out is not None:
         found = measure(loaded, out)
-        draw(replace(found, name=visible(found.name)), out / PICTURE)
+        draw(replace(found, name=escape_control_characters(found.name)), out / PICTURE)
     else:
         with tempfile.TemporaryDirectory() as folder:
             found = measure(loaded, Path(folder) / "run")
-    _print(found)
+    _print_profile(found)
     if out is not None:
         typer.echo(f"\npicture of the median round: {out / PICTURE}")
 
 
-def _print(found: Profile) -> None:
+def _print_profile(found: Profile) -> None:
     from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
     from fedsim.study.profiling.profile import MEANING, PHASES
-    from fedsim.system.terminal import visible
+    from fedsim.system.terminal import escape_control_characters
 
     console = Console(highlight=False)
     if not console.is_terminal:
         console.width = 200  # Do not cut lines when the output is piped.
     title = f"{found.name}: {1e3 * found.wall_s:.2f} ms a round (median of {len(found.rounds)}); mean ms by phase"
-    table = Table(title=Text(visible(title)), title_justify="left", title_style="bold", box=None, pad_edge=False)
-    shown = [phase for phase in PHASES if any(found.mean(actor, phase) > 0 for actor in found.actors)]
+    table = Table(
+        title=Text(escape_control_characters(title)), title_justify="left", title_style="bold", box=None, pad_edge=False
+    )
+    shown = [phase for phase in PHASES if any(found.compute_mean_seconds(actor, phase) > 0 for actor in found.actors)]
     table.add_column("", no_wrap=True)
     for phase in (*shown, "sum"):
         table.add_column(phase, justify="right", no_wrap=True)
     for actor in found.actors:
-        spent = [found.mean(actor, phase) for phase in shown]
+        spent = [found.compute_mean_seconds(actor, phase) for phase in shown]
         table.add_row(actor, *(f"{1e3 * one:.3f}" if one else "-" for one in spent), f"{1e3 * sum(spent):.3f}")
     console.print(table, markup=False)
     console.print(f"\ntraining: {found.training}", markup=False)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def interruptible() -> Iterator[None]:
+def exiting_on_signal() -> Iterator[None]:
     """On a stop signal, print how to continue and exit with the signal's exit code."""
     from fedsim.system.signals import Stopped
 
@@ -27,9 +27,9 @@ def interruptible() -> Iterator[None]:
 
 def print_outcome(label: str, outcome: RunResult) -> None:
     """Print a run's label, status and final metrics on one line."""
-    from fedsim.metrics.registry import called
+    from fedsim.metrics.registry import get_display_name
 
-    final = "  ".join(f"{called(name)} {value:.4g}" for name, value in outcome.headlines.items())
+    final = "  ".join(f"{get_display_name(name)} {value:.4g}" for name, value in outcome.headlines.items())
     again = " (finished before)" if outcome.recognised else ""
     typer.echo(f"{label}  {outcome.status}{again}  {final}".rstrip())
 

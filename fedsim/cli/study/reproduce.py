@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedsim.cli.options import DeviceOption, overrides
-from fedsim.cli.study.progress import interruptible, warn
+from fedsim.cli.options import DeviceOption, collect_overrides
+from fedsim.cli.study.progress import exiting_on_signal, warn
 
 if TYPE_CHECKING:
     from fedsim.analysis.cards.result import CardResult
@@ -63,11 +63,11 @@ def reproduce(
     from fedsim.study.seeds import parse_seeds
 
     if not quiet:
-        warn(read_card(card, overrides(set_, device), quick=quick))
-    with interruptible():
+        warn(read_card(card, collect_overrides(set_, device), quick=quick))
+    with exiting_on_signal():
         found = run(
             card,
-            overrides(set_, device),
+            collect_overrides(set_, device),
             quick=quick,
             seeds=None if seeds is None else parse_seeds(seeds),
             out=out,
@@ -93,10 +93,10 @@ def _print_verdicts(found: CardResult) -> None:
 
 
 def _print_cards() -> None:
-    from fedsim.study.reproduce import read_about, shelf
+    from fedsim.study.reproduce import list_builtin_cards, read_about
 
     typer.echo("Times are for two cores. `fedsim reproduce CARD --quick` runs the quick form.")
-    for name, path in shelf().items():
+    for name, path in list_builtin_cards().items():
         card, dataset = read_about(path)
         assert card is not None, f"{name}: the built-in card is invalid"
         data = f"{dataset}{' (you provide the files)' if card.files else ''}"

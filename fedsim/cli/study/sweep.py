@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fedsim.cli.options import DeviceOption, overrides
-from fedsim.cli.study.progress import interruptible, print_empty, print_failed, print_outcome, warn
+from fedsim.cli.options import DeviceOption, collect_overrides
+from fedsim.cli.study.progress import exiting_on_signal, print_empty, print_failed, print_outcome, warn
 
 if TYPE_CHECKING:
     from fedsim.analysis.tables import TextTable
@@ -45,13 +45,13 @@ def sweep(
     from fedsim.study.sweep import sweep as run_all
 
     if not quiet:
-        loaded = load(scenario, overrides(set_, device))
+        loaded = load(scenario, collect_overrides(set_, device))
         search = loaded.origin.search if loaded.origin is not None else None
         warn(loaded, [*(loaded.sweep or ()), *(search.axes if search is not None else ())])
-    with interruptible():
+    with exiting_on_signal():
         found = run_all(
             scenario,
-            overrides(set_, device),
+            collect_overrides(set_, device),
             out=out,
             parallel=parallel,
             lanes=lanes,
@@ -60,8 +60,8 @@ def sweep(
             say=None if quiet else partial(typer.echo, err=True),
         )
     if found.judge is not None:
-        typer.echo(f"\n{_best(found)}")
-    typer.echo(f"\n{_table(found).as_text()}\n\n{found.folder}/: {TABLE}, and a folder for each run")
+        typer.echo(f"\n{_describe_best_trial(found)}")
+    typer.echo(f"\n{_build_table(found).as_text()}\n\n{found.folder}/: {TABLE}, and a folder for each run")
     for reason in found.anew:
         typer.echo(f"trained again instead of reusing earlier results: {reason}", err=True)
     print_failed((point.words, point.outcome) for point in found.failed if point.outcome is not None)
@@ -75,7 +75,7 @@ def _print_point(point: GridPoint) -> None:
     print_outcome(point.words, point.outcome)
 
 
-def _best(found: Sweep) -> str:
+def _describe_best_trial(found: Sweep) -> str:
     """Return one line with the best trial of a search and the number of trials by outcome."""
     from fedsim.analysis.tables import format_axis_value
 
@@ -89,10 +89,10 @@ def _best(found: Sweep) -> str:
     return f"best of {len(ended)} trials ({counts}): trial {number}, {words}: {found.judge.metric} {value:.4g}"
 
 
-def _table(found: Sweep) -> TextTable:
+def _build_table(found: Sweep) -> TextTable:
     """Return a table with one row per run. If the sweep has several seeds, each row is a mean over the seeds."""
-    from fedsim.analysis.tables import TextTable, format_axis_value, format_with_interval, number
-    from fedsim.metrics.registry import HEADLINES, called
+    from fedsim.analysis.tables import TextTable, format_axis_value, format_number, format_with_interval
+    from fedsim.metrics.registry import HEADLINES, get_display_name
 
     personal = (point.outcome.personal_metric for point in found.points if point.outcome is not None)
     main = [*dict.fromkeys(filter(None, personal)), *HEADLINES]
@@ -112,7 +112,9 @@ def _table(found: Sweep) -> TextTable:
             )
             for values, good, means in groups
         ]
-        return TextTable(f"mean ± 95 % over {seeds} seeds", (*others, *how, "runs", *map(called, names)), tuple(rows))
+        return TextTable(
+            f"mean ± 95 % over {seeds} seeds", (*others, *how, "runs", *map(get_display_name, names)), tuple(rows)
+        )
     finals = [point.outcome.headlines if point.outcome is not None else {} for point in found.points]
     names = [name for name in main if any(name in final for final in finals)]
     rows = [
@@ -120,8 +122,8 @@ def _table(found: Sweep) -> TextTable:
             *(format_axis_value(point.values[axis]) for axis in axes),
             *(found.ended(point.values["trial"]) for _ in how),
             point.outcome.status if point.outcome is not None else "not run",
-            *(number(final.get(name, nan), ".4g") for name in names),
+            *(format_number(final.get(name, nan), ".4g") for name in names),
         )
         for point, final in zip(found.points, finals, strict=True)
     ]
-    return TextTable("runs", (*axes, *how, "status", *map(called, names)), tuple(rows))
+    return TextTable("runs", (*axes, *how, "status", *map(get_display_name, names)), tuple(rows))

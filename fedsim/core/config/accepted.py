@@ -11,7 +11,7 @@ _old_release: ContextVar[bool] = ContextVar("old_release", default=False)
 
 
 @contextmanager
-def accepted(*, old_release: bool = False) -> Iterator[None]:
+def accepting_stored_input(*, old_release: bool = False) -> Iterator[None]:
     """Treat input as that of a run that has already started. `old_release` means it started in release 0.1 or 0.2."""
     token, old_token = _accepted.set(True), _old_release.set(old_release or _old_release.get())
     try:

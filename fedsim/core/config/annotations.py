@@ -7,26 +7,31 @@ from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
 
-def arms(annotation: Any) -> Sequence[Any]:
+def get_union_members(annotation: Any) -> Sequence[Any]:
     """Return the members of a union type, each with the union's `Annotated` metadata.
 
-    >>> arms(int | None), arms(int)
+    >>> get_union_members(int | None), get_union_members(int)
     ((<class 'int'>, <class 'NoneType'>), [<class 'int'>])
     """
     origin = get_origin(annotation)
     if origin is Annotated:
         inner, *marks = get_args(annotation)
-        return [Annotated[(arm, *marks)] for arm in arms(inner)]
+        return [Annotated[(arm, *marks)] for arm in get_union_members(inner)]
     return get_args(annotation) if origin in (Union, UnionType) else [annotation]
 
 
-def inside(annotation: Any, key: str) -> Any:
+def get_item_type(annotation: Any, key: str) -> Any:
     """Return the type of the item at `key` in a list or mapping type, or Any if it is unknown.
 
-    >>> inside(list[int] | None, "0"), inside(tuple[int, str], "1"), inside(dict[str, float], "x"), inside(int, "0")
+    >>> (
+    ...     get_item_type(list[int] | None, "0"),
+    ...     get_item_type(tuple[int, str], "1"),
+    ...     get_item_type(dict[str, float], "x"),
+    ...     get_item_type(int, "0"),
+    ... )
     (<class 'int'>, <class 'str'>, <class 'float'>, typing.Any)
     """
-    for arm in arms(annotation):
+    for arm in get_union_members(annotation):
         bare = get_args(arm)[0] if get_origin(arm) is Annotated else arm
         parts = get_args(bare)
         if get_origin(bare) in (dict, Mapping):

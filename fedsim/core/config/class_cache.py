@@ -14,13 +14,13 @@ _caches: list[_lru_cache_wrapper[object]] = []
 
 
 def of_class(function: Callable[[type], T]) -> _lru_cache_wrapper[T]:
-    """Cache a function's result for each class until `forget` is called."""
+    """Cache a function's result for each class until `clear_class_caches` is called."""
     cached = lru_cache(maxsize=512)(function)
     _caches.append(cached)
     return cached
 
 
-def forget() -> None:
+def clear_class_caches() -> None:
     """Clear all caches. A config class built for a Python object keeps that object alive, and it may be very large."""
     for cached in _caches:
         cached.cache_clear()

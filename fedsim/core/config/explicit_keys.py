@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any, Self
 
 
-class Written:
+class TracksExplicitKeys:
     """Mixin for a frozen config that records which keys were set, for use in `__post_init__` and `problems`.
 
     >>> from dataclasses import dataclass
     >>> @dataclass(frozen=True, kw_only=True)
-    ... class Tea(Written):
+    ... class Tea(TracksExplicitKeys):
     ...     sugar: int = 0
-    >>> Tea().wrote("sugar"), Tea(sugar=0).wrote("sugar")
+    >>> Tea().was_set("sugar"), Tea(sugar=0).was_set("sugar")
     (False, True)
     """
 
@@ -24,6 +24,6 @@ class Written:
         object.__setattr__(config, "_written", frozenset(given))
         return config
 
-    def wrote(self, key: str) -> bool:
+    def was_set(self, key: str) -> bool:
         """Return whether a key was set explicitly."""
         return key in self._written

@@ -20,7 +20,7 @@ from stat import S_ISREG
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
-from fedsim.core.config.annotations import inside
+from fedsim.core.config.annotations import get_item_type
 from fedsim.core.config.class_cache import of_class
 from fedsim.core.errors import InputsChangedError, ScenarioError
 
@@ -57,7 +57,7 @@ class InputFile:
 
 
 @dataclass(frozen=True)
-class Input:
+class HashedInput:
     """An input file with the hash of its content. `signature` is None if the file changed too recently to trust it."""
 
     key: tuple[str, ...]
@@ -96,7 +96,7 @@ def sent_along(root: str | os.PathLike[str], home: str) -> Iterator[None]:
         _sent.reset(token)
 
 
-def here(path: str | os.PathLike[str]) -> str:
+def resolve_local_path(path: str | os.PathLike[str]) -> str:
     """Return the local path of a file: that of its transferred copy if there is one, and otherwise `path` itself."""
     given, sent = os.fspath(path), _sent.get()
     if sent is None:
@@ -114,21 +114,21 @@ def place_of(path: str | os.PathLike[str], folder: str | os.PathLike[str] = "") 
     given, sent = os.fspath(path), _sent.get()
     if sent is not None and (given == "~" or given.startswith("~/")):
         given = sent[1] + given[1:]
-    return Path(here(Path(folder, os.path.expanduser(given))))
+    return Path(resolve_local_path(Path(folder, os.path.expanduser(given))))
 
 
-def reads(annotation: Any) -> Reads | None:
+def get_input_marker(annotation: Any) -> Reads | None:
     """Return the `Reads` marker of a type, or None if it is not an input path. `Path` always is one.
 
-    >>> reads(InputPath | None), reads(str), reads(list[InputPath])
+    >>> get_input_marker(InputPath | None), get_input_marker(str), get_input_marker(list[InputPath])
     (Reads(or_name=False), None, None)
     """
     origin = get_origin(annotation)
     if origin is Annotated:
         inner, *marks = get_args(annotation)
-        return next((mark for mark in marks if isinstance(mark, Reads)), None) or reads(inner)
+        return next((mark for mark in marks if isinstance(mark, Reads)), None) or get_input_marker(inner)
     if origin in (Union, UnionType):
-        return next((mark for mark in map(reads, get_args(annotation)) if mark is not None), None)
+        return next((mark for mark in map(get_input_marker, get_args(annotation)) if mark is not None), None)
     return Reads() if annotation is Path else None
 
 
@@ -150,11 +150,11 @@ def files_of(config: Any, folder: str, key: tuple[str, ...] = (), annotation: An
                 yield from files_of(getattr(config, one.name), folder, where, types_of(type(config))[one.name])
     elif isinstance(config, Mapping):
         for name, value in config.items():
-            yield from files_of(value, folder, (*key, str(name)), inside(annotation, name))
+            yield from files_of(value, folder, (*key, str(name)), get_item_type(annotation, name))
     elif isinstance(config, list | tuple):
         for number, value in enumerate(config):
             if not isinstance(value, int | float):  # skip numbers quickly, because their lists can be long
-                yield from files_of(value, folder, (*key, str(number)), inside(annotation, str(number)))
+                yield from files_of(value, folder, (*key, str(number)), get_item_type(annotation, str(number)))
     elif isinstance(found := placed(config, annotation, folder), Path):
         yield InputFile(key, "", found)
 
@@ -168,12 +168,12 @@ def placed(value: Any, annotation: Any, folder: str) -> Any:
     if not _may_hold_paths(annotation):
         return value
     if isinstance(value, str | Path):
-        mark, found = reads(annotation), place_of(value, folder)
+        mark, found = get_input_marker(annotation), place_of(value, folder)
         return value if mark is None or (mark.or_name and not found.is_file()) else found
     if isinstance(value, Mapping):
-        return {name: placed(inner, inside(annotation, name), folder) for name, inner in value.items()}
+        return {name: placed(inner, get_item_type(annotation, name), folder) for name, inner in value.items()}
     if isinstance(value, list | tuple):
-        return type(value)(placed(one, inside(annotation, str(k)), folder) for k, one in enumerate(value))
+        return type(value)(placed(one, get_item_type(annotation, str(k)), folder) for k, one in enumerate(value))
     if is_dataclass(value) and not isinstance(value, type):
         kinds = {one.name: types_of(type(value))[one.name] for one in fields(value) if one.init}
         held = {name: kind for name, kind in kinds.items() if _may_hold_paths(kind)}
@@ -184,10 +184,10 @@ def placed(value: Any, annotation: Any, folder: str) -> Any:
 @lru_cache(maxsize=1024)
 def _may_hold_paths(annotation: Any) -> bool:
     config = isinstance(annotation, type) and is_dataclass(annotation)
-    return config or reads(annotation) is not None or any(map(_may_hold_paths, get_args(annotation)))
+    return config or get_input_marker(annotation) is not None or any(map(_may_hold_paths, get_args(annotation)))
 
 
-def content(file: InputFile, known: Sequence[Input] = ()) -> Input:
+def hash_input(file: InputFile, known: Sequence[HashedInput] = ()) -> HashedInput:
     """Hash an input file or folder.
 
     It is not read again if its signature matches an entry of `known` or an earlier call in this process.
@@ -199,21 +199,21 @@ def content(file: InputFile, known: Sequence[Input] = ()) -> Input:
     path, sent = os.path.abspath(file.path), _sent.get()
     if sent is not None:  # record the path that the file has on the original machine
         path = path.removeprefix(sent[0])
-    place, signed = here(path), _tree_signature if file.role.endswith(TREE) else signature
+    place, signed = resolve_local_path(path), _tree_signature if file.role.endswith(TREE) else read_signature
     try:
         for _ in range(ATTEMPTS):
             now = signed(place)
             before = (one.sha256 for one in known if one.path == path and one.signature == now)
-            digest = next(before, None) or (_kept_sha256 if _settled(now) else _hash_path)(place, now)
+            digest = next(before, None) or (_kept_sha256 if _is_settled(now) else _hash_path)(place, now)
             if signed(place) == now:  # otherwise it changed while it was being read
-                return Input(file.key, file.role, path, digest, now if _settled(now) else None)
+                return HashedInput(file.key, file.role, path, digest, now if _is_settled(now) else None)
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
         raise ScenarioError(f"{'.'.join(file.key)}: {path} cannot be read: {reason}") from error
     raise ScenarioError(f"{'.'.join(file.key)}: {path} is being written; try again when it is complete")
 
 
-def signature(path: str) -> Signature:
+def read_signature(path: str) -> Signature:
     """Return a file's `Signature`. Raises OSError if the path is not a regular file."""
     found = os.stat(path)
     if not S_ISREG(found.st_mode):
@@ -240,7 +240,7 @@ def _tree_signature(folder: str) -> Signature:
     found = sha256()
     for name in files_below(folder):
         try:
-            one = signature(os.path.join(folder, name))
+            one = read_signature(os.path.join(folder, name))
         except OSError as error:
             raise OSError(f"{name}: {error.strerror or error}") from error
         size, changed, touched = size + one[0], max(changed, one[1]), max(touched, one[2])
@@ -248,7 +248,7 @@ def _tree_signature(folder: str) -> Signature:
     return size, changed, touched, int.from_bytes(found.digest()[:6])
 
 
-def _settled(found: Signature) -> bool:
+def _is_settled(found: Signature) -> bool:
     return time.time_ns() - max(found[1], found[2]) > SETTLED_NS
 
 
@@ -265,22 +265,27 @@ def _hash_path(path: str, state: Signature) -> str:
 _kept_sha256 = lru_cache(maxsize=1024)(_hash_path)  # keyed by path and signature, so a changed file is read again
 
 
-def hold(before: Sequence[Input], now: Sequence[Input] | None = None, since: str = "while it was read") -> None:
+def require_unchanged(
+    before: Sequence[HashedInput], now: Sequence[HashedInput] | None = None, since: str = "while it was read"
+) -> None:
     """Raise InputsChangedError if the files `now` differ from `before`. If `now` is None, hash them again."""
-    lines = changes(before, renewed(before) if now is None else now)
+    lines = describe_input_changes(before, rehash_inputs(before) if now is None else now)
     if lines:
         raise InputsChangedError("\n".join(f"{line}; it changed {since}" for line in lines))
 
 
-def renewed(inputs: Sequence[Input]) -> tuple[Input, ...]:
+def rehash_inputs(inputs: Sequence[HashedInput]) -> tuple[HashedInput, ...]:
     """Hash the same files again. Raises ScenarioError if one is no longer readable."""
-    return tuple(content(InputFile(one.key, one.role, Path(one.path)), (one,)) for one in inputs)
+    return tuple(hash_input(InputFile(one.key, one.role, Path(one.path)), (one,)) for one in inputs)
 
 
-def changes(before: Sequence[Input], now: Sequence[Input]) -> list[str]:
+def describe_input_changes(before: Sequence[HashedInput], now: Sequence[HashedInput]) -> list[str]:
     """Return a line for each input that was changed, added or removed. A renamed file counts as unchanged.
 
-    >>> changes([Input(("data", "path"), "", "/d.npz", "aaaaaaaaaaaa")], [Input(("data", "path"), "", "/d.npz", "bb")])
+    >>> describe_input_changes(
+    ...     [HashedInput(("data", "path"), "", "/d.npz", "aaaaaaaaaaaa")],
+    ...     [HashedInput(("data", "path"), "", "/d.npz", "bb")],
+    ... )
     ['data.path: /d.npz: sha256 was aaaaaaaa, is bb']
     """
     old, new = ({(one.key, one.role): one for one in inputs} for inputs in (before, now))

@@ -17,7 +17,7 @@ class Tagged:
 
     key: str
 
-    def tag(self, cls: type) -> str:
+    def get_tag(self, cls: type) -> str:
         """Return the name that selects a member: the default of its field `key`."""
         found = next(f.default for f in fields(cls) if f.name == self.key)
         assert isinstance(found, str), f"{cls.__name__}.{self.key} needs a default"
@@ -25,7 +25,7 @@ class Tagged:
 
     def members(self, union: Any) -> dict[str, type]:
         """Return the members of a union by their tags."""
-        return {self.tag(cls): cls for cls in (get_args(union) or (union,))}
+        return {self.get_tag(cls): cls for cls in (get_args(union) or (union,))}
 
     def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> dict[str, Any]:
         """Return a tagged-union core schema, so that validation errors refer only to the selected member."""

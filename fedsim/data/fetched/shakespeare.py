@@ -14,8 +14,8 @@ from fedsim.core import ScenarioError
 from fedsim.core.rng import stream
 from fedsim.data.partitioned import Partitioned
 from fedsim.data.reading.files import read
-from fedsim.data.reading.roles import speeches
-from fedsim.data.reading.windows import Windows, numbered
+from fedsim.data.reading.roles import collect_speeches
+from fedsim.data.reading.windows import Windows, encode_characters
 from fedsim.data.sources import catalogue
 
 
@@ -63,15 +63,15 @@ class Shakespeare:
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the plays, by their names."""
-        return {"dataset": self._plays()}
+        return {"dataset": self._find_play_files()}
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the plays. Roles are numbered play by play, in the order in which they first speak."""
-        said = (speeches(_read_text(path)).values() for path in self._plays().values())
+        said = (collect_speeches(_read_text(path)).values() for path in self._find_play_files().values())
         texts = [text for play in said for text in play if len(text) >= self.min_characters]
         if not texts:
             raise ScenarioError(f"data.min_characters: no role has at least {self.min_characters} characters")
-        parts, size = numbered(texts)
+        parts, size = encode_characters(texts)
         if self.clients is not None:
             if self.clients > len(parts):
                 available = f"{len(parts)} roles have at least {self.min_characters} characters"
@@ -82,7 +82,7 @@ class Shakespeare:
         windows = Windows(self.window, self.stride or self.window, self.test_fraction)
         return windows.cut(parts, size, "shakespeare")
 
-    def _plays(self) -> dict[str, Path]:
+    def _find_play_files(self) -> dict[str, Path]:
         source = catalogue()[self.dataset]
         if not source.is_here:
             raise ScenarioError(f"data.dataset: {source.missing()}")

@@ -13,10 +13,10 @@ import numpy.typing as npt
 from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
-from fedsim.data.partitioned import Partitioned, apart, hold_out, partition_pool
+from fedsim.data.partitioned import Partitioned, hold_out, hold_out_per_client, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.reading.files import read
-from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.reading.normalise import Normalise, normalize_data
 from fedsim.data.sources import catalogue
 
 
@@ -57,35 +57,35 @@ class FetchedTable:
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the file that is read."""
-        return {"dataset": {"rows": self._file()}}
+        return {"dataset": {"rows": self._find_file()}}
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read and partition the rows. Classes are numbered in sorted order."""
-        *columns, classes = zip(*_rows(self._file()), strict=True)
-        x = np.concatenate([_numbers(column) for column in columns], axis=1)
+        *columns, classes = zip(*_read_rows(self._find_file()), strict=True)
+        x = np.concatenate([_encode_column(column) for column in columns], axis=1)
         values, numbers = np.unique(classes, return_inverse=True)
         y = numbers.astype(np.int64)
         train = hold_out(y, self.test_fraction, seed)
         partitioned = partition_pool(x, y, self.partition, self.clients, len(values), seed=seed, train=train)
-        return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
-    def _file(self) -> Path:
+    def _find_file(self) -> Path:
         source = catalogue()[self.dataset]
         if not source.is_here:
             raise ScenarioError(f"data.dataset: {source.missing()}")
         return source.folder / next(iter(source.files))
 
 
-def _rows(path: Path) -> list[list[str]]:
+def _read_rows(path: Path) -> list[list[str]]:
     """Return the cells of each row."""
     lines = read(path).decode("latin-1").splitlines()
     return [[cell.strip() for cell in row] for row in csv.reader(lines) if row]
 
 
-def _numbers(column: Sequence[str]) -> npt.NDArray[np.float32]:
+def _encode_column(column: Sequence[str]) -> npt.NDArray[np.float32]:
     """Return a column as features (n, k): one for numbers, or a one-hot encoding of the sorted categories.
 
-    >>> _numbers(["2", "0.5"]).tolist(), _numbers(["b", "a", "b"]).tolist()
+    >>> _encode_column(["2", "0.5"]).tolist(), _encode_column(["b", "a", "b"]).tolist()
     ([[2.0], [0.5]], [[0.0, 1.0], [1.0, 0.0], [0.0, 1.0]])
     """
     try:

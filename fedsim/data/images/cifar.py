@@ -15,12 +15,12 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
-from fedsim.data.partitioned import Partitioned, apart, partition_pool
+from fedsim.data.partitioned import Partitioned, hold_out_per_client, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.reading.batches import read_batch
-from fedsim.data.reading.files import damages, find_all, missing, read
-from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_all, read
+from fedsim.data.reading.normalise import Normalise, normalize_data
 from fedsim.data.sources import Source, catalogue
 
 _PIXELS = 3 * 32 * 32
@@ -65,18 +65,18 @@ class CifarFiles(ABC):
         if self.path is None and not self._download.is_here:
             yield "dataset", f"{self._download.missing()}; or set `path`"
             return
-        place, files = self._files(folder)
-        wrong = list(missing(place, files)) or damages(self, folder, find_all(place, files))
+        place, files = self._find_files(folder)
+        wrong = list(check_files_exist(place, files)) or check_file_integrity(self, folder, find_all(place, files))
         yield from (("path", message) for message in wrong)
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the files by their roles."""
         names = (name.removesuffix(".bin") for name in _NAMES[self.labels])
-        return {"path": dict(zip(names, find_all(*self._files(folder)), strict=True))}
+        return {"path": dict(zip(names, find_all(*self._find_files(folder)), strict=True))}
 
     def arrays(self, folder: str) -> list[tuple[npt.NDArray[np.uint8], Ints]]:
         """Return images (n, 3, 32, 32) and labels (n,) of each file. The test file comes last."""
-        return [self._read(path) for path in find_all(*self._files(folder))]
+        return [self._read(path) for path in find_all(*self._find_files(folder))]
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the files. The images stay in bytes until a batch is gathered."""
@@ -85,7 +85,7 @@ class CifarFiles(ABC):
         partitioned = partition_pool(
             x, y, self.partition, self.clients, self.labels, seed=seed, test=test, divisor=255.0
         )
-        return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
     @property
     def _download(self) -> Source:
@@ -101,7 +101,7 @@ class CifarFiles(ABC):
             )
         return x, y
 
-    def _files(self, folder: str) -> tuple[Path, dict[str, list[str]]]:
+    def _find_files(self, folder: str) -> tuple[Path, dict[str, list[str]]]:
         """Return the folder with the files, and the names of the training files, then of the test file."""
         version, inner, names = "binary", _OFFICIAL[self.labels], _NAMES[self.labels]
         given = self._download.folder if self.path is None else place_of(self.path, folder)

@@ -62,16 +62,16 @@ class ImageReader:
 
     def describe(self, row: int) -> str:
         """Return the start of an error message about an image."""
-        return f"data.path: {self._path(row)}"
+        return f"data.path: {self._get_path(row)}"
 
-    def _path(self, row: int) -> str:
+    def _get_path(self, row: int) -> str:
         return os.path.join(self.folder, os.fsdecode(bytes(self.names[row])))
 
     def _decode(self, row: int) -> Image.Image:
         """Return an image in RGB, turned upright as its EXIF data say."""
         limit = f"{self.describe(row)} has more than {MAX_PIXELS:,} pixels; scale it down or remove it"
         try:
-            with open(self._path(row), "rb") as file:
+            with open(self._get_path(row), "rb") as file:
                 image: Image.Image = Image.open(file)
                 if image.width * image.height > MAX_PIXELS:
                     raise ExampleError(limit)

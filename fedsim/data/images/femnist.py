@@ -12,10 +12,10 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
-from fedsim.data.partitioned import Partitioned, apart, hold_out_within, pool
-from fedsim.data.reading.files import damages
-from fedsim.data.reading.leaf import Users, json_files, read_users
-from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.partitioned import Partitioned, build_partitioned, hold_out_per_client, hold_out_within
+from fedsim.data.reading.files import check_file_integrity
+from fedsim.data.reading.leaf import LeafUsers, json_files, read_users
+from fedsim.data.reading.normalise import Normalise, normalize_data
 
 _SIDE, _CLASSES = 28, 62
 _READ = 1 << 24
@@ -59,7 +59,7 @@ class Femnist:
             yield "path", f"{self._train(folder)} holds no .json file; LEAF's preprocess.sh writes them"
         else:
             files = [*json_files(self._train(folder)), *json_files(place / "test")]
-            yield from (("path", message) for message in damages(self, folder, files, _READ))
+            yield from (("path", message) for message in check_file_integrity(self, folder, files, _READ))
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return every file, by its relative path."""
@@ -67,7 +67,7 @@ class Femnist:
         found = [*json_files(self._train(folder)), *json_files(place / "test")]
         return {"path": {path.relative_to(place).as_posix(): path for path in dict.fromkeys(found)}}
 
-    def arrays(self, folder: str) -> tuple[Users, Users | None]:
+    def arrays(self, folder: str) -> tuple[LeafUsers, LeafUsers | None]:
         """Return the selected writers, and those in the folder `test` if it exists."""
         files = json_files(place_of(self.path, folder) / "test")
         users = read_users(json_files(self._train(folder)), _SIDE * _SIDE, _CLASSES, self.clients)
@@ -87,8 +87,8 @@ class Femnist:
         else:
             train = hold_out_within(owners, self.test_fraction, seed)
             owners = owners[train]
-        pooled = pool(x, users.y, owners, len(users.names), _CLASSES, train=train, test=test)
-        return normalised(apart(pooled, self.test_per_client, seed), self.normalise)
+        pooled = build_partitioned(x, users.y, owners, len(users.names), _CLASSES, train=train, test=test)
+        return normalize_data(hold_out_per_client(pooled, self.test_per_client, seed), self.normalise)
 
     def _train(self, folder: str) -> Path:
         place = place_of(self.path, folder)

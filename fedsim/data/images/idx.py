@@ -15,11 +15,11 @@ from annotated_types import Ge, Gt, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import InputPath, place_of
 from fedsim.core.config.plain import LATER
-from fedsim.data.partitioned import Partitioned, apart, partition_pool
+from fedsim.data.partitioned import Partitioned, hold_out_per_client, partition_pool
 from fedsim.data.partitions import IID, AnyPoolPartition
 from fedsim.data.partitions.assignment import Ints
-from fedsim.data.reading.files import damages, find_all, missing, read
-from fedsim.data.reading.normalise import Normalise, normalised
+from fedsim.data.reading.files import check_file_integrity, check_files_exist, find_all, read
+from fedsim.data.reading.normalise import Normalise, normalize_data
 
 _IMAGES, _LABELS = 0x803, 0x801  # the magic numbers of unsigned bytes with three axes and with one
 _ENDS = ("", ".gz")
@@ -56,21 +56,21 @@ class IdxFiles(ABC):
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for missing or damaged files."""
-        place, files = self.place(folder), self._files()
-        wrong = list(missing(place, files)) or damages(self, folder, find_all(place, files))
+        place, files = self.place(folder), self._list_file_names()
+        wrong = list(check_files_exist(place, files)) or check_file_integrity(self, folder, find_all(place, files))
         yield from ((self.key, message) for message in wrong)
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the four files by their roles."""
-        found = find_all(self.place(folder), self._files())
+        found = find_all(self.place(folder), self._list_file_names())
         return {self.key: dict(zip(_ROLES, found, strict=True))}
 
     def arrays(self, folder: str) -> tuple[npt.NDArray[np.uint8], Ints, npt.NDArray[np.uint8], Ints]:
         """Return the training images (n, 1, height, width) and labels (n,), followed by those of the test set."""
         place = self.place(folder)
-        images, labels, test_images, test_labels = find_all(place, self._files())
-        x, y = self.upright(*_split(images, labels))
-        test_x, test_y = self.upright(*_split(test_images, test_labels))
+        images, labels, test_images, test_labels = find_all(place, self._list_file_names())
+        x, y = self.upright(*_read_split(images, labels))
+        test_x, test_y = self.upright(*_read_split(test_images, test_labels))
         if x.shape[1:] != test_x.shape[1:]:
             raise ScenarioError(
                 f"data.path: {place}: training images are {x.shape[2:]}, test images {test_x.shape[2:]}"
@@ -84,9 +84,9 @@ class IdxFiles(ABC):
         partitioned = partition_pool(
             x, y, self.partition, self.clients, classes, seed=seed, test=(test_x, test_y), divisor=255.0
         )
-        return normalised(apart(partitioned, self.test_per_client, seed), self.normalise)
+        return normalize_data(hold_out_per_client(partitioned, self.test_per_client, seed), self.normalise)
 
-    def _files(self) -> dict[str, list[str]]:
+    def _list_file_names(self) -> dict[str, list[str]]:
         """Return the accepted spellings of each file's name."""
         kinds = {f"{stem} {part}": (stem, part) for stem in self.stems for part in ("images", "labels")}
         return {
@@ -129,7 +129,7 @@ class Idx(IdxFiles):
         return place_of(self.path, folder)
 
 
-def _split(images: Path, labels: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
+def _read_split(images: Path, labels: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
     x, y = read_idx(images, _IMAGES), read_idx(labels, _LABELS)
     if len(x) != len(y):
         raise ScenarioError(f"data.path: {images} holds {len(x)} images, {labels} {len(y)} labels")

@@ -15,7 +15,7 @@ from annotated_types import Ge, Gt, Le, Lt
 from fedsim.core import ScenarioError
 from fedsim.core.config.inputs import TREE, InputPath, files_below, place_of
 from fedsim.data.lazy import Array, LazyData, row_numbers, with_reader
-from fedsim.data.partitioned import apart
+from fedsim.data.partitioned import hold_out_per_client
 from fedsim.data.partitions import IID, AnyPartition
 from fedsim.data.partitions.iid import Iid
 from fedsim.data.partitions.natural import Natural
@@ -73,7 +73,7 @@ class ImageFolder:
         """Yield (key, message) for a missing folder, or for keys that do not fit its layout."""
         if not self.lazy:
             yield "lazy", "an image folder is always read lazily; remove this key"
-        for key, place in self._folders(folder).items():
+        for key, place in self._resolve_folders(folder).items():
             try:
                 first = next(_find_images(key, place))
             except ScenarioError as error:
@@ -83,7 +83,7 @@ class ImageFolder:
 
     def inputs(self, folder: str) -> dict[str, dict[str, Path]]:
         """Return the folders, each of which is hashed as a whole."""
-        return {key: {f"images{TREE}": place} for key, place in self._folders(folder).items()}
+        return {key: {f"images{TREE}": place} for key, place in self._resolve_folders(folder).items()}
 
     def load(self, seed: int, folder: str = ".") -> LazyData:
         """List the files and partition them. Only the first image is decoded."""
@@ -91,7 +91,7 @@ class ImageFolder:
 
         for key, message in self.problems_in(folder):
             raise ScenarioError(f"data.{key}: {message}")
-        folders = self._folders(folder)
+        folders = self._resolve_folders(folder)
         root = os.path.commonpath(list(folders.values()))
         names, labels, owners = _list_labeled_images("path", folders["path"], root)
         classes, y = np.unique(labels, return_inverse=True)
@@ -118,10 +118,10 @@ class ImageFolder:
             texts=classes,
         )
         reader = ImageReader(root, names, self.size, self.crop, self.flip)
-        held_out = apart(numbered, self.test_per_client, seed)
+        held_out = hold_out_per_client(numbered, self.test_per_client, seed)
         return with_reader(held_out, reader, seed, divisor=255.0, normalise=self.normalise)
 
-    def _folders(self, folder: str) -> dict[str, Path]:
+    def _resolve_folders(self, folder: str) -> dict[str, Path]:
         paths = {"path": self.path, "test_path": self.test_path}
         return {key: Path(os.path.abspath(place_of(path, folder))) for key, path in paths.items() if path is not None}
 

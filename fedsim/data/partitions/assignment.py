@@ -17,10 +17,10 @@ NOBODY = -1
 """The owner of an example that no client gets."""
 
 
-def group(owners: Ints, clients: int) -> tuple[Ints, Ints]:
+def group_by_owner(owners: Ints, clients: int) -> tuple[Ints, Ints]:
     """Return (order, offsets): the example indices sorted by owner, and the start of each client in them, (N + 1,).
 
-    >>> group(np.array([1, 0, 1]), clients=2)
+    >>> group_by_owner(np.array([1, 0, 1]), clients=2)
     (array([1, 0, 2]), array([0, 1, 3]))
     """
     offsets = np.zeros(clients + 1, np.int64)
@@ -43,7 +43,7 @@ def by_label(labels: Ints, seed: int) -> Ints:
     return shuffled[np.argsort(labels[shuffled], kind="stable")]
 
 
-def cut(count: int, shares: npt.NDArray[np.float64]) -> Ints:
+def assign_by_shares(count: int, shares: npt.NDArray[np.float64]) -> Ints:
     """Divide `count` consecutive items among the clients in proportion to `shares`, and return each item's owner."""
     places = (np.arange(count) + 0.5) / count  # Midpoints never fall on a boundary between equal shares.
     # The shares may sum to slightly less than 1, which would leave the last item without an owner.

@@ -9,7 +9,7 @@ import numpy as np
 from annotated_types import Ge, Gt
 
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, by_label, check_enough_examples, cut, top_up
+from fedsim.data.partitions.assignment import Ints, assign_by_shares, by_label, check_enough_examples, top_up
 from fedsim.data.partitions.config import Dealing
 
 
@@ -36,7 +36,7 @@ class Dirichlet(Dealing):
         for label, count in enumerate(np.bincount(labels).tolist()):
             if count:
                 shares = stream(seed, "partition.dirichlet", label).dirichlet(np.full(clients, self.alpha))  # (N,)
-                owners[order[start : start + count]] = cut(count, shares)
+                owners[order[start : start + count]] = assign_by_shares(count, shares)
                 start += count
         return top_up(owners, clients, self.min_examples, seed)
 

@@ -30,14 +30,14 @@ class Fraction(Dealing):
 
     def owners(self, labels: Ints, clients: int, seed: int) -> Ints:
         """Return the client of each example, shape (n,); NOBODY for those that are left out."""
-        used = self._used(len(labels), seed)
+        used = self._draw_used_examples(len(labels), seed)
         owners = np.full(len(labels), NOBODY, np.int64)
         owners[used] = self.of.owners(labels[used], clients, seed)
         return owners
 
     def relabelled(self, labels: Ints, owners: Ints, clients: int, seed: int) -> Ints:
         """Return the labels (n,) that the clients train on."""
-        used = self._used(len(labels), seed)
+        used = self._draw_used_examples(len(labels), seed)
         kept = labels[used]
         seen = self.of.relabelled(kept, owners[used], clients, seed)
         if seen is kept:  # No label changed, so the array need not be copied.
@@ -56,5 +56,5 @@ class Fraction(Dealing):
         """The minimum number of examples per client."""
         return self.of.least
 
-    def _used(self, count: int, seed: int) -> Ints:
+    def _draw_used_examples(self, count: int, seed: int) -> Ints:
         return np.sort(stream(seed, "partition.fraction").permutation(count)[: round(self.share * count)])

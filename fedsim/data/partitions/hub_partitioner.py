@@ -12,7 +12,7 @@ from fedsim.core.rng import digest
 from fedsim.data.partitions.assignment import NOBODY, Ints
 from fedsim.data.partitions.config import Dealing
 from fedsim.plugins.errors import PluginError, running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, made, options_of
+from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, options_of
 from fedsim.plugins.reference import PluginRef
 
 ROW = "row"
@@ -23,7 +23,7 @@ def is_partitioner(target: Any) -> bool:
     return isinstance(target, type) and all(hasattr(target, name) for name in ("load_partition", "num_partitions"))
 
 
-def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class of `data: {partition: {kind: ...}}` for a flwr-datasets partitioner.
 
     `num_partitions` is set to the number of clients, and the labels are passed in the column `partition_by` (default
@@ -54,4 +54,4 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
 
     looks = any(option.name == "partition_by" for option in options)
     methods = {"owners": assign_owners, "by_label": property(lambda self: looks)}
-    return made(extension_point, plugin_ref, "kind", Dealing, options=passed, methods=methods)
+    return build_plugin_config(extension_point, plugin_ref, "kind", Dealing, options=passed, methods=methods)

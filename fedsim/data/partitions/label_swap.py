@@ -55,7 +55,7 @@ class LabelSwap(Dealing):
             raise ScenarioError(f"data.partition.labels: {text}")
         seen = np.tile(np.arange(classes), (clients + 1, 1))  # The last row is for examples without an owner.
         for client in self.swapped(clients, seed).tolist():
-            first, second = self.labels or self._pair(client, classes, seed)
+            first, second = self.labels or self._draw_pair(client, classes, seed)
             seen[client, [first, second]] = second, first
         return seen[np.where(owners == NOBODY, clients, owners), labels]
 
@@ -85,7 +85,7 @@ class LabelSwap(Dealing):
         if self.labels is not None and self.labels[0] == self.labels[1]:
             yield "labels", f"give two different labels, got {self.labels[0]} twice"
 
-    def _pair(self, client: int, classes: int, seed: int) -> tuple[int, int]:
+    def _draw_pair(self, client: int, classes: int, seed: int) -> tuple[int, int]:
         """Draw a client's pair of different labels uniformly at random."""
         first, second = stream(seed, "partition.label_swap.pair", client).permutation(classes)[:2].tolist()
         return first, second

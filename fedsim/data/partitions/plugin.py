@@ -11,22 +11,22 @@ from fedsim.data.partitions import hub_partitioner
 from fedsim.data.partitions.assignment import Ints
 from fedsim.data.partitions.config import Dealing
 from fedsim.plugins.errors import PluginError, running_user_code
-from fedsim.plugins.extension_point import ExtensionPoint, made, options_of, refuse
+from fedsim.plugins.extension_point import ExtensionPoint, build_mismatch_error, build_plugin_config, options_of
 from fedsim.plugins.reference import PluginRef
 
 GIVEN = ("labels", "clients", "seed")
 """The arguments that a custom partition is called with."""
 
 
-def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Build the config class of `data: {partition: {kind: ...}}` for a user's partition."""
     target = plugin_ref.target
     if hub_partitioner.is_partitioner(target):
-        return hub_partitioner.config(extension_point, plugin_ref)
+        return hub_partitioner.build_config_class(extension_point, plugin_ref)
     is_class = isinstance(target, type)
     owners = getattr(target, "owners", None) if is_class or not inspect.isroutine(target) else target
     if not callable(owners):
-        raise refuse(extension_point, plugin_ref)
+        raise build_mismatch_error(extension_point, plugin_ref)
     ready = not is_class and owners is not target  # An existing instance.
     options, named = (
         ((), frozenset[str]()) if ready else options_of(extension_point, plugin_ref, without=() if is_class else GIVEN)
@@ -38,7 +38,9 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
             raise TypeError
     except TypeError:
         given = f"{getattr(owners, '__name__', 'owners')}{inspect.signature(owners)}"
-        raise refuse(extension_point, plugin_ref, f"has {given}; it is called with ({', '.join(GIVEN)})") from None
+        raise build_mismatch_error(
+            extension_point, plugin_ref, f"has {given}; it is called with ({', '.join(GIVEN)})"
+        ) from None
 
     def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:
         values = dict(zip(GIVEN, (labels, clients, seed), strict=True))
@@ -46,14 +48,16 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
             if owners is target:
                 found = target(**{name: values[name] for name in named}, **self.options())
             else:
-                dealer = target(**self.options()) if is_class else plugin_ref.fresh()
+                dealer = target(**self.options()) if is_class else plugin_ref.copy_target()
                 found = dealer.owners(labels, clients, seed)
-        return _checked(found, len(labels), clients, plugin_ref)
+        return _check_owners(found, len(labels), clients, plugin_ref)
 
-    return made(extension_point, plugin_ref, "kind", Dealing, options=options, methods={"owners": assign_owners})
+    return build_plugin_config(
+        extension_point, plugin_ref, "kind", Dealing, options=options, methods={"owners": assign_owners}
+    )
 
 
-def _checked(found: Any, examples: int, clients: int, plugin_ref: PluginRef) -> Ints:
+def _check_owners(found: Any, examples: int, clients: int, plugin_ref: PluginRef) -> Ints:
     """Validate the owners that user code returned: shape (n,), values 0 to clients - 1, and no empty client."""
     owners = np.asarray(found)
     if owners.shape != (examples,) or owners.dtype.kind not in "iu":
@@ -70,6 +74,6 @@ def _checked(found: Any, examples: int, clients: int, plugin_ref: PluginRef) -> 
 
 
 EXTENSION_POINT = ExtensionPoint(
-    "fedsim.partitions", "a partition: owners(labels, clients, seed), as a function or in a class", config
+    "fedsim.partitions", "a partition: owners(labels, clients, seed), as a function or in a class", build_config_class
 )
 """The extension point for plugin references under `data: {partition: {kind: ...}}`."""

@@ -9,7 +9,7 @@ import numpy as np
 from annotated_types import Ge
 
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, check_enough_examples, cut, top_up
+from fedsim.data.partitions.assignment import Ints, assign_by_shares, check_enough_examples, top_up
 from fedsim.data.partitions.config import Dealing
 
 
@@ -29,7 +29,9 @@ class Quantity(Dealing):
         logs = self.sigma * stream(seed, "partition.quantity").standard_normal(clients)
         sizes = np.exp(logs - logs.max())  # Only ratios matter, and a large sigma would overflow.
         owners = np.empty(len(labels), np.int64)
-        owners[stream(seed, "partition.shuffle").permutation(len(labels))] = cut(len(labels), sizes / sizes.sum())
+        owners[stream(seed, "partition.shuffle").permutation(len(labels))] = assign_by_shares(
+            len(labels), sizes / sizes.sum()
+        )
         return top_up(owners, clients, self.min_examples, seed)
 
     @property

@@ -10,7 +10,7 @@ from annotated_types import Ge, Gt, Lt
 
 from fedsim.core import ScenarioError
 from fedsim.core.rng import stream
-from fedsim.data.partitions.assignment import Ints, by_label, check_enough_examples, cut, top_up
+from fedsim.data.partitions.assignment import Ints, assign_by_shares, by_label, check_enough_examples, top_up
 from fedsim.data.partitions.config import Dealing
 
 
@@ -57,7 +57,7 @@ class TwoTier(Dealing):
                 inside = [rng.dirichlet(np.full(size, self.alpha)) for size in (fast, clients - fast)]
                 # (N,), the fast tier first
                 shares = np.concatenate([part * draw for part, draw in zip(between, inside, strict=True)])
-                owners[order[start : start + count]] = cut(count, shares)
+                owners[order[start : start + count]] = assign_by_shares(count, shares)
                 start += count
         return top_up(owners, clients, self.min_examples, seed)
 

@@ -11,11 +11,11 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.accepted import is_accepted
-from fedsim.data.partitioned import Features, Partitioned, hold_out, hold_out_within, partition_pool, pool
+from fedsim.data.partitioned import Features, Partitioned, build_partitioned, hold_out, hold_out_within, partition_pool
 from fedsim.data.partitions.config import Dealing, Partition
 from fedsim.data.partitions.natural import Natural
-from fedsim.data.reading.headers import Header
-from fedsim.data.reading.targets import meant
+from fedsim.data.reading.headers import ArrayHeader
+from fedsim.data.reading.targets import interpret_targets
 
 Array = npt.NDArray[Any]
 
@@ -58,11 +58,11 @@ def partition_arrays(
     divisor = divisor or 1.0
     tokens = tokens and divisor == 1.0
     x, known = (
-        features(source, arrays, "x", tokens=tokens),
-        meant(source, arrays["y"], arrays.get("y_test"), numbers=numbers),
+        convert_features(source, arrays, "x", tokens=tokens),
+        interpret_targets(source, arrays["y"], arrays.get("y_test"), numbers=numbers),
     )
     y: Any = known.y
-    test = None if known.y_test is None else (features(source, arrays, "x_test", tokens=tokens), known.y_test)
+    test = None if known.y_test is None else (convert_features(source, arrays, "x_test", tokens=tokens), known.y_test)
     if isinstance(partition, Dealing) and partition.by_label and not known.labels:
         kind = "rows of classes" if known.classes else "numbers"
         raise ScenarioError(
@@ -71,7 +71,7 @@ def partition_arrays(
 
     train = np.arange(len(y))
     if isinstance(partition, Natural):
-        owners = partition.number(_column(source, arrays, partition.column))
+        owners = partition.number(_read_column(source, arrays, partition.column))
         found = int(owners.max()) + 1
         if clients not in (None, found):
             raise ScenarioError(
@@ -81,7 +81,7 @@ def partition_arrays(
         if test is None:
             train = hold_out_within(owners, test_fraction, seed)
             owners = owners[train]
-        partitioned = pool(x, y, owners, clients, known.classes, train=train, test=test, divisor=divisor)
+        partitioned = build_partitioned(x, y, owners, clients, known.classes, train=train, test=test, divisor=divisor)
     else:
         if clients is None or not isinstance(partition, Dealing):
             raise ScenarioError(
@@ -97,7 +97,7 @@ def partition_arrays(
 
 
 def array_problems(
-    arrays: Mapping[str, Array | Header], source: str, column: str | None, names: Iterable[str]
+    arrays: Mapping[str, Array | ArrayHeader], source: str, column: str | None, names: Iterable[str]
 ) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for arrays that are missing, or have a wrong type, shape or length.
 
@@ -123,7 +123,7 @@ def array_problems(
             yield "path", f"{source}: x is in {x.dtype}, x_test in {x_test.dtype}: {text}"
 
 
-def scale_problems(arrays: Mapping[str, Array | Header], source: str) -> Iterator[tuple[str, str]]:
+def scale_problems(arrays: Mapping[str, Array | ArrayHeader], source: str) -> Iterator[tuple[str, str]]:
     """Yield (key, message) for uint8 features, which need `divide_by`."""
     stored = [name for name in ("x", "x_test") if name in arrays and arrays[name].dtype == np.uint8]
     if stored and not is_accepted():
@@ -165,13 +165,13 @@ def channels_first(arrays: Mapping[str, Array], layout: Layout | None) -> dict[s
     return found
 
 
-def layout_problems(array: Array | Header, name: str) -> Iterator[str]:
+def layout_problems(array: Array | ArrayHeader, name: str) -> Iterator[str]:
     """Yield a message if an array does not hold images."""
     if array.ndim not in (3, 4):
         yield f"is for images, which have three or four axes, but {name} has the shape {array.shape}; remove it"
 
 
-def _feature_problem(arrays: Mapping[str, Array | Header], name: str) -> Iterator[str]:
+def _feature_problem(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:
     x = arrays[name]
     if x.dtype.hasobject:
         yield _python_objects(name, "float")
@@ -179,7 +179,7 @@ def _feature_problem(arrays: Mapping[str, Array | Header], name: str) -> Iterato
         yield f"{name} should be numbers, shape (n, ...), got {_describe_array(x)}"
 
 
-def _label_problem(arrays: Mapping[str, Array | Header], name: str) -> Iterator[str]:
+def _label_problem(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iterator[str]:
     y, x = arrays[name], arrays.get(name.replace("y", "x", 1))
     if y.dtype.hasobject:
         yield _python_objects(name, "int")
@@ -190,7 +190,7 @@ def _label_problem(arrays: Mapping[str, Array | Header], name: str) -> Iterator[
         yield f"{x.shape[0]} examples but {y.shape[0]} labels in {name}"
 
 
-def _column_problem(arrays: Mapping[str, Array | Header], name: str, source: str) -> Iterator[str]:
+def _column_problem(arrays: Mapping[str, Array | ArrayHeader], name: str, source: str) -> Iterator[str]:
     values, length = arrays[name], (arrays["y"].shape or (0,))[0]
     if values.dtype.hasobject:
         yield f"{source}: {_python_objects(name, 'str')}"
@@ -203,7 +203,7 @@ def _python_objects(name: str, kind: str) -> str:
     return f"{name} holds Python objects; save it with .astype({kind})"
 
 
-def features(source: str, arrays: Mapping[str, Array], name: str, *, tokens: bool) -> Features:
+def convert_features(source: str, arrays: Mapping[str, Array], name: str, *, tokens: bool) -> Features:
     """Return the features for storage: uint8 and token ids unchanged, all else as float32.
 
     Arrays of shape (n,) and (n, height, width) get a second axis of size 1.
@@ -215,7 +215,7 @@ def features(source: str, arrays: Mapping[str, Array], name: str, *, tokens: boo
     x = arrays[name]
     if x.dtype != np.uint8 and not (tokens and x.dtype == np.int64):
         if name == "x" and x.ndim <= 2 and x.dtype.itemsize > 4 and not is_accepted():
-            for column in np.flatnonzero(blurred(x)):
+            for column in np.flatnonzero(find_imprecise_columns(x)):
                 raise ScenarioError(f"data.path: {source}: column {column} of x holds {BLURRED}")
         with np.errstate(over="ignore"):  # A number that is too large becomes infinite, and is rejected below.
             x = x.astype(np.float32)
@@ -227,15 +227,15 @@ def features(source: str, arrays: Mapping[str, Array], name: str, *, tokens: boo
 
 
 BLURRED = "numbers that differ only beyond the 7 digits that float32 keeps; subtract their minimum"
-"""The message for a `blurred` column."""
+"""The message for a `find_imprecise_columns` column."""
 
 
-def blurred(x: Array) -> Any:
+def find_imprecise_columns(x: Array) -> Any:
     """Return for each column whether float32 would round nearly all its values to the same number.
 
     Values that differ only by float64 rounding error count as equal.
 
-    >>> blurred(np.array([[1.7e9, 5.0, 0.3], [1.7e9 + 400, 6.0, 0.1 + 0.2]]))
+    >>> find_imprecise_columns(np.array([[1.7e9, 5.0, 0.3], [1.7e9 + 400, 6.0, 0.1 + 0.2]]))
     array([ True, False, False])
     """
     least, most = x.min(axis=0), x.max(axis=0)
@@ -249,7 +249,7 @@ def not_finite(name: str, row: int) -> str:
     return f"{name} holds NaN or infinite numbers, first in row {row}; fill them, or leave such rows out"
 
 
-def _column(source: str, arrays: Mapping[str, Array], name: str) -> Array:
+def _read_column(source: str, arrays: Mapping[str, Array], name: str) -> Array:
     values = arrays[name]
     row = _first_broken(values)
     if row is not None:
@@ -266,7 +266,7 @@ def _first_broken(values: Array) -> int | None:
     return int(np.flatnonzero(broken)[0]) if broken.any() else None
 
 
-def _describe_array(array: Array | Header) -> str:
+def _describe_array(array: Array | ArrayHeader) -> str:
     return f"{array.dtype} of shape {array.shape}"
 
 

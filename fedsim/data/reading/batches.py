@@ -9,7 +9,7 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError
 from fedsim.data.reading.files import read
-from fedsim.system.safe_pickle import unpickled, word
+from fedsim.system.safe_pickle import decode_key, load_safe_pickle
 
 
 def read_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]:
@@ -20,12 +20,12 @@ def read_batch(path: Path, label: str) -> tuple[npt.NDArray[np.uint8], npt.NDArr
     ScenarioError : the file is not such a batch, or it holds objects other than arrays.
     """
     try:
-        content = unpickled(read(path))
+        content = load_safe_pickle(read(path))
     except ScenarioError:
         raise
     except Exception as error:
         raise ScenarioError(f"data.path: {path} cannot be read as a python batch of CIFAR: {error}") from error
-    held = {word(key): value for key, value in content.items()} if isinstance(content, dict) else {}
+    held = {decode_key(key): value for key, value in content.items()} if isinstance(content, dict) else {}
     data, labels = held.get("data"), held.get(label)
     if not isinstance(data, np.ndarray) or data.dtype != np.uint8 or data.ndim != 2 or data.shape[1:] != (3 * 32 * 32,):
         raise ScenarioError(f"data.path: {path}: expected `data`, bytes of shape (n, 3072); it holds {sorted(held)}")

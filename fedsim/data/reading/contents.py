@@ -19,7 +19,7 @@ _CHUNK_BYTES = 1 << 22
 
 def first_broken(path: Path, name: str) -> tuple[int, float] | None:
     """Return the row and value of the first number that is not a finite float32 (NaN, infinity, 1e39), or None."""
-    for start, values, row_of in _chunks(path, name):
+    for start, values, row_of in _iterate_chunks(path, name):
         if values.dtype.kind != "f":
             return None
         with np.errstate(over="ignore"):
@@ -33,14 +33,14 @@ def first_broken(path: Path, name: str) -> tuple[int, float] | None:
 def like_bytes(path: Path, name: str) -> bool:
     """Return whether an array looks like pixels: whole numbers from 0 to 255, some of them above 127."""
     largest = 0
-    for _, values, _ in _chunks(path, name):
+    for _, values, _ in _iterate_chunks(path, name):
         if values.min() < 0 or values.max() > 255 or not np.array_equal(values, np.floor(values)):
             return False
         largest = max(largest, int(values.max()))
     return largest > 127
 
 
-def _chunks(path: Path, name: str) -> Iterator[tuple[int, npt.NDArray[Any], Callable[[int], int]]]:
+def _iterate_chunks(path: Path, name: str) -> Iterator[tuple[int, npt.NDArray[Any], Callable[[int], int]]]:
     """Yield (flat index of the chunk, its values, a function from a flat index to its row), in file order."""
     with zipfile.ZipFile(path) as archive, archive.open(f"{name}.npy") as member:
         version = np.lib.format.read_magic(member)

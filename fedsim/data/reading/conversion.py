@@ -10,9 +10,15 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.config.accepted import is_accepted
-from fedsim.data.reading.frames import CLIENT, Columns, arrays_of
+from fedsim.data.reading.frames import CLIENT, ColumnNames, arrays_of
 from fedsim.plugins.content_hash import as_array, is_array, is_dataset, is_frame, is_hub, is_items
-from fedsim.plugins.dataset_cache import Pairs, announce, counted_together, forget, recall
+from fedsim.plugins.dataset_cache import (
+    CachedItems,
+    counted_together,
+    drop_cached_items,
+    get_cached_items,
+    warn_if_large,
+)
 from fedsim.plugins.errors import InvalidPluginError
 from fedsim.plugins.suggestions import did_you_mean
 
@@ -53,20 +59,20 @@ class GivenArrays:
     texts: Array | None = None
 
 
-def given(found: Any, columns: Columns, owner: str = "client") -> GivenArrays:
+def convert_dataset(found: Any, columns: ColumnNames, owner: str = "client") -> GivenArrays:
     """Convert the result of a custom dataset to arrays. `owner` is the column of the natural partition.
 
     Raises
     ------
     InvalidPluginError : `found` holds no usable examples. The message lists the accepted forms.
     """
-    if columns != Columns() and not _is_tabular(found):
+    if columns != ColumnNames() and not _is_tabular(found):
         name = next(key for key in ("label", "features", "client") if getattr(columns, key) is not None)
         raise InvalidPluginError(
             f"`{name}` names columns of a frame or Hugging Face dataset, and this gives none; leave it out"
         )
     with counted_together():
-        one = _given(found, columns)
+        one = _convert_to_arrays(found, columns)
     _reject_unknown_names(one.arrays, owner)
     if owner in one.arrays and _is_text(one.arrays[owner]):  # pandas holds text as Python objects.
         one = replace(one, arrays={**one.arrays, owner: one.arrays[owner].astype(str)})
@@ -81,7 +87,7 @@ def _is_tabular(found: Any) -> bool:
     return is_frame(found) or is_hub(found)
 
 
-def _given(found: Any, columns: Columns) -> GivenArrays:
+def _convert_to_arrays(found: Any, columns: ColumnNames) -> GivenArrays:
     if isinstance(found, list):
         return _of_clients(found, columns)
     if isinstance(found, tuple):
@@ -89,7 +95,7 @@ def _given(found: Any, columns: Columns) -> GivenArrays:
             return _with_test_set(*found, columns)
         if len(found) in (2, 4) and columns.label is None and all(map(is_frame, found[::2])):
             tables = [_with_targets(x, y) for x, y in zip(found[::2], found[1::2], strict=True)]
-            return _given(tables[0] if len(found) == 2 else tuple(tables), replace(columns, label=TARGETS))
+            return _convert_to_arrays(tables[0] if len(found) == 2 else tuple(tables), replace(columns, label=TARGETS))
         if len(found) in (2, 4) and all(map(_is_arrays, found)):
             return GivenArrays({name: _convert_to_array(name, part) for name, part in zip(NAMES, found, strict=False)})
         held = ", ".join(type(part).__name__ for part in found)
@@ -97,7 +103,7 @@ def _given(found: Any, columns: Columns) -> GivenArrays:
     if isinstance(found, Mapping):
         if "train" in found and "x" not in found:
             train, test = found["train"], found.get("test")
-            return _given(train, columns) if test is None else _with_test_set(train, test, columns)
+            return _convert_to_arrays(train, columns) if test is None else _with_test_set(train, test, columns)
         tests = found.get("test")
         marks = tests is None or is_array(tests) or (isinstance(tests, list) and set(map(type, tests)) <= {bool})
         arrays = {
@@ -147,11 +153,11 @@ def _reject_unknown_names(names: Iterable[str], *more: str) -> None:
             raise InvalidPluginError(f"{name} is not a known array{hint}")
 
 
-def _with_test_set(first: Any, second: Any, columns: Columns) -> GivenArrays:
+def _with_test_set(first: Any, second: Any, columns: ColumnNames) -> GivenArrays:
     """Combine a training set and a test set. The test set needs no client IDs."""
     held = [str(name) for name in getattr(second, "columns", getattr(second, "column_names", ()))]
-    train = _given(first, columns)
-    test = _given(second, columns if columns.client in held else replace(columns, client=None))
+    train = _convert_to_arrays(first, columns)
+    test = _convert_to_arrays(second, columns if columns.client in held else replace(columns, client=None))
     test = _in_order("the test part", test, train)
     named = {"x_test": test.arrays["x"], "y_test": test.arrays["y"]} if {"x", "y"} <= {*test.arrays} else test.arrays
     return replace(train, arrays={**train.arrays, **named}, numbers=train.numbers or test.numbers)
@@ -170,13 +176,15 @@ def _in_order(name: str, part: GivenArrays, first: GivenArrays) -> GivenArrays:
     return replace(part, arrays={**part.arrays, "x": part.arrays["x"][:, places]}, names=first.names)
 
 
-def _convert_test_sets(found: Any, columns: Columns) -> tuple[Part, ...]:
+def _convert_test_sets(found: Any, columns: ColumnNames) -> tuple[Part, ...]:
     if not isinstance(found, list | tuple):
         raise InvalidPluginError(f"test must be a list with one (x, y) for each client, got {type(found).__name__}")
-    return tuple(_part(f"test[{place}]", _given(part, columns)) for place, part in enumerate(found))
+    return tuple(
+        _convert_split(f"test[{place}]", _convert_to_arrays(part, columns)) for place, part in enumerate(found)
+    )
 
 
-def _part(name: str, part: GivenArrays) -> Part:
+def _convert_split(name: str, part: GivenArrays) -> Part:
     _reject_unknown_names(part.arrays)
     lacking = [one for one in ("x", "y") if one not in part.arrays]
     if lacking:
@@ -189,7 +197,7 @@ def _part(name: str, part: GivenArrays) -> Part:
     return x, y
 
 
-def _of_clients(found: Sequence[Any], columns: Columns) -> GivenArrays:
+def _of_clients(found: Sequence[Any], columns: ColumnNames) -> GivenArrays:
     """Return the examples of a list of datasets, one for each client."""
     if not found:
         raise InvalidPluginError("the list of clients' data is empty")
@@ -197,9 +205,9 @@ def _of_clients(found: Sequence[Any], columns: Columns) -> GivenArrays:
         if not (isinstance(one, tuple | Mapping) or is_dataset(one)):
             what = f"a list holds one dataset for each client, and that of client {client} is {type(one).__name__}"
             raise InvalidPluginError(f"{what}; put arrays in a tuple (x, y) or a dict")
-    every = [_given(one, replace(columns, client=None)) for one in found]
+    every = [_convert_to_arrays(one, replace(columns, client=None)) for one in found]
     every = [_in_order(f"client {client}", one, every[0]) for client, one in enumerate(every)]
-    parts = [_part(f"client {client}", one) for client, one in enumerate(every)]
+    parts = [_convert_split(f"client {client}", one) for client, one in enumerate(every)]
     for client, (x, y) in enumerate(parts):
         if not len(x):
             raise InvalidPluginError(f"client {client} has no examples; leave it out of the list")
@@ -208,7 +216,9 @@ def _of_clients(found: Sequence[Any], columns: Columns) -> GivenArrays:
     tests = None
     if any("x_test" in one.arrays for one in every):
         held = [{"x": a["x_test"], "y": a["y_test"]} if {*NAMES} <= {*a} else None for a in (o.arrays for o in every)]
-        tests = tuple(nothing if one is None else _part(f"client {k}", GivenArrays(one)) for k, one in enumerate(held))
+        tests = tuple(
+            nothing if one is None else _convert_split(f"client {k}", GivenArrays(one)) for k, one in enumerate(held)
+        )
     arrays = {
         "x": np.concatenate([x for x, _ in parts]),
         "y": np.concatenate([y for _, y in parts]),
@@ -257,14 +267,14 @@ def _with_targets(x: Any, y: Any) -> Any:
     return x.assign(**{TARGETS: targets})
 
 
-def _of_frame(found: Any, columns: Columns) -> GivenArrays:
+def _of_frame(found: Any, columns: ColumnNames) -> GivenArrays:
     found = found.rename(columns=str)  # The columns of a frame that was built from an array are named by numbers.
     columns = checked_columns(columns, list(found.columns), "a frame")
     arrays, numbers, names = arrays_of(found, columns, "the frame", lambda row: f"row {row}", "dataset")
     return GivenArrays(arrays, numbers, natural=columns.client is not None, names=names)
 
 
-def checked_columns(columns: Columns, held: Sequence[Any], what: str) -> Columns:
+def checked_columns(columns: ColumnNames, held: Sequence[Any], what: str) -> ColumnNames:
     """Return `columns` with the default label filled in. `held` are the columns of the table, which `what` names.
 
     Raises
@@ -278,7 +288,7 @@ def checked_columns(columns: Columns, held: Sequence[Any], what: str) -> Columns
     return replace(columns, label=label)
 
 
-def _require_columns(held: Sequence[Any], columns: Columns) -> None:
+def _require_columns(held: Sequence[Any], columns: ColumnNames) -> None:
     for key, name in (
         ("label", columns.label),
         ("client", columns.client),
@@ -294,14 +304,14 @@ def _format_names(names: Any) -> str:
     return ", ".join(listed[:12]) + (", ..." if len(listed) > 12 else "")
 
 
-def feature_columns(read: Mapping[str, Array], columns: Columns) -> list[str]:
+def feature_columns(read: Mapping[str, Array], columns: ColumnNames) -> list[str]:
     """Return the names of the feature columns of a Hugging Face dataset, given at least one row of each column.
 
     Raises
     ------
     InvalidPluginError : the columns are missing, do not hold numbers, or cannot be put side by side.
     """
-    _require_columns(list(read), Columns(features=columns.features))
+    _require_columns(list(read), ColumnNames(features=columns.features))
     names = list(columns.features or (name for name in read if name not in (columns.label, columns.client)))
     if columns.features is None and len(names) > 1:
         names = [name for name in names if read[name].dtype.kind in "fiub"]
@@ -321,10 +331,10 @@ def feature_columns(read: Mapping[str, Array], columns: Columns) -> list[str]:
 def announce_rows(table: Any) -> None:
     """Warn if decoding all rows of a Hugging Face dataset would take much memory."""
     if len(table) > 1:
-        announce(len(table) * sum(np.asarray(values).nbytes for values in table[:1].values()))
+        warn_if_large(len(table) * sum(np.asarray(values).nbytes for values in table[:1].values()))
 
 
-def _of_hub(found: Any, columns: Columns) -> GivenArrays:
+def _of_hub(found: Any, columns: ColumnNames) -> GivenArrays:
     held = list(found.column_names)
     columns = checked_columns(columns, held, "a dataset")
     label = columns.label
@@ -363,13 +373,13 @@ def _of_items(found: Any) -> GivenArrays:
         return GivenArrays({"x": as_array(tensors[0]), "y": as_array(tensors[1])})
     if not len(found):
         raise InvalidPluginError(f"the Dataset {type(found).__name__} is empty")
-    pairs = recall(found) or _read_items(found)
-    forget(found)
+    pairs = get_cached_items(found) or _read_items(found)
+    drop_cached_items(found)
     return GivenArrays({"x": pairs.x, "y": np.stack(pairs.y)})
 
 
-def _read_items(dataset: Any) -> Pairs:
-    pairs = Pairs(len(dataset))
+def _read_items(dataset: Any) -> CachedItems:
+    pairs = CachedItems(len(dataset))
     for place in range(len(dataset)):
         x, y = split_item(dataset[place], place)
         for name, array, first in zip("xy", (x, y), (pairs.x[0], pairs.y[0]), strict=True) if place else ():

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core.input_fields import ATTENTION_MASK, IGNORE_INDEX, InputField, InputFields
-from fedsim.data.reading.frames import CLIENT, Columns
+from fedsim.data.reading.frames import CLIENT, ColumnNames
 from fedsim.plugins.content_hash import as_array, is_array, is_hub
 from fedsim.plugins.errors import InvalidPluginError
 
@@ -25,7 +25,7 @@ LARGEST_EXACT = 2**24
 """float32 holds every integer up to this size."""
 
 
-def pack_dict_inputs(found: Any, columns: Columns) -> tuple[Any, InputFields | None]:
+def pack_dict_inputs(found: Any, columns: ColumnNames) -> tuple[Any, InputFields | None]:
     """Replace every dict of inputs in the result of a custom dataset by one array.
 
     All parts (training set, test set, clients) are padded to the same length.
@@ -93,7 +93,7 @@ def is_dict_of_inputs(value: Any) -> bool:
     return isinstance(value, Mapping) and bool(value) and not {"x", "train", "dataset"} & {*value}
 
 
-def _convert_parts(found: Any, columns: Columns, convert: Convert) -> Any:
+def _convert_parts(found: Any, columns: ColumnNames, convert: Convert) -> Any:
     """Return `found` with `convert` applied to each pair of a dict of inputs and its targets."""
     if isinstance(found, list):
         return [_convert_parts(part, columns, convert) for part in found]
@@ -126,18 +126,18 @@ def _list_columns(value: Any) -> list[str]:
     return list(value.column_names if is_hub(value) else value if isinstance(value, Mapping) else ())
 
 
-def _find_label(value: Any, columns: Columns) -> str | None:
+def _find_label(value: Any, columns: ColumnNames) -> str | None:
     names = [columns.label] if columns.label else ["labels", "label", "y"]
     return next((name for name in names if name in _list_columns(value)), None)
 
 
-def _is_tokenized(value: Any, columns: Columns) -> bool:
+def _is_tokenized(value: Any, columns: ColumnNames) -> bool:
     """Return whether a value is a Hugging Face dataset or a mapping with a tokenizer's output and a label column."""
     inputs = columns.features or _list_columns(value)
     return {"input_ids", ATTENTION_MASK} <= {*inputs} <= {*_list_columns(value)} and bool(_find_label(value, columns))
 
 
-def _convert_tokenized(table: Any, columns: Columns, convert: Convert) -> dict[str, Any]:
+def _convert_tokenized(table: Any, columns: ColumnNames, convert: Convert) -> dict[str, Any]:
     held = _list_columns(table)
     names = columns.features or [name for name in ("input_ids", "token_type_ids", ATTENTION_MASK) if name in held]
     client = columns.client or (None if is_hub(table) else CLIENT)

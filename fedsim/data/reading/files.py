@@ -22,7 +22,7 @@ class InFiles(Hashable, Protocol):
         """Return the content of the files. Raise ScenarioError if one is damaged."""
 
 
-def damages(data: InFiles, folder: str, files: Sequence[Path], most: int = MOST) -> Iterator[str]:
+def check_file_integrity(data: InFiles, folder: str, files: Sequence[Path], most: int = MOST) -> Iterator[str]:
     """Yield a message if a file is damaged. Files larger than `most` bytes in total are checked by the run."""
     states = [path.stat() for path in files]
     if sum(state.st_size for state in states) <= most:
@@ -41,7 +41,7 @@ def _find_read_errors(data: InFiles, folder: str, _: tuple[tuple[int, int, int],
     return ()
 
 
-def missing(folder: Path, files: Mapping[str, Sequence[str]]) -> Iterator[str]:
+def check_files_exist(folder: Path, files: Mapping[str, Sequence[str]]) -> Iterator[str]:
     """Yield a message for each missing file. `files` maps a description to the accepted file names."""
     if not folder.is_dir():
         expected = ", ".join(names[0] for names in files.values())
@@ -55,7 +55,7 @@ def missing(folder: Path, files: Mapping[str, Sequence[str]]) -> Iterator[str]:
 
 def find_all(folder: Path, files: Mapping[str, Sequence[str]]) -> list[Path]:
     """Return the path of each of `files`. Raise a ScenarioError that names all missing files."""
-    problems = [f"data.path: {message}" for message in missing(folder, files)]
+    problems = [f"data.path: {message}" for message in check_files_exist(folder, files)]
     if problems:
         raise ScenarioError("\n".join(problems))
     return [next(folder / name for name in names if (folder / name).is_file()) for names in files.values()]

@@ -14,7 +14,7 @@ import numpy as np
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.accepted import is_accepted
-from fedsim.data.reading.arrays import BLURRED, blurred
+from fedsim.data.reading.arrays import BLURRED, find_imprecise_columns
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -34,7 +34,7 @@ _SAMPLE_ROWS = 1_000
 
 
 @dataclass(frozen=True)
-class Columns:
+class ColumnNames:
     """The names of the label column, the feature columns and the column of client ids."""
 
     label: str | None = None
@@ -43,7 +43,7 @@ class Columns:
 
 
 def arrays_of(
-    frame: pd.DataFrame, columns: Columns, source: str, where: Callable[[int], str], key: str = "path"
+    frame: pd.DataFrame, columns: ColumnNames, source: str, where: Callable[[int], str], key: str = "path"
 ) -> tuple[dict[str, Any], bool, tuple[str, ...]]:
     """Return the arrays x, y and client, whether y holds regression targets, and the names of the features.
 
@@ -58,22 +58,24 @@ def arrays_of(
     for name in _find_duplicate_columns(frame.columns.tolist(), columns):
         raise ScenarioError(f"data.{key}: {source} has two columns called {name!r}; rename one")
     frame = with_float_decimals(frame.infer_objects())  # An object column may hold only numbers.
-    y, numbers = _label(frame[columns.label], source, where)
-    names = _features(frame, columns, source, where, key)
+    y, numbers = _read_targets(frame[columns.label], source, where)
+    names = _select_features(frame, columns, source, where, key)
     arrays: dict[str, Any] = {"x": frame[names].to_numpy(np.float32), "y": y}
     if columns.client is not None:
         arrays[CLIENT] = _client_ids(frame[columns.client], source, where)
     return arrays, numbers, tuple(names)
 
 
-def _find_duplicate_columns(names: Sequence[Any], columns: Columns) -> list[Any]:
+def _find_duplicate_columns(names: Sequence[Any], columns: ColumnNames) -> list[Any]:
     """Return the names of used columns that occur more than once."""
     used = {columns.label, columns.client, *(columns.features or names)}
     found = dict.fromkeys(name for name in names if name and name in used and names.count(name) > 1)
     return [] if is_accepted() else [*found]
 
 
-def _features(frame: pd.DataFrame, columns: Columns, source: str, where: Callable[[int], str], named: str) -> list[str]:
+def _select_features(
+    frame: pd.DataFrame, columns: ColumnNames, source: str, where: Callable[[int], str], named: str
+) -> list[str]:
     from pandas.api.types import is_string_dtype
 
     others = [name for name in frame.columns if name not in (columns.label, columns.client)]
@@ -98,7 +100,7 @@ def _features(frame: pd.DataFrame, columns: Columns, source: str, where: Callabl
             text = f"the column {name!r} of {source} holds text, first {value!r} in {where(row)}"
             raise ScenarioError(f"data.{key}: {text}")
         _reject_missing(frame[name], source, where, key)
-        if blurred(frame[name].to_numpy(np.float64)) and not is_accepted():
+        if find_imprecise_columns(frame[name].to_numpy(np.float64)) and not is_accepted():
             raise ScenarioError(f"data.{key}: the column {name!r} of {source} holds {BLURRED}")
     if columns.features is None and (dropped := tuple(name for name in others if name not in names)):
         _warn_dropped(source, dropped)
@@ -113,7 +115,7 @@ def _warn_dropped(source: str, names: tuple[str, ...]) -> None:
     )
 
 
-def _label(column: pd.Series[Any], source: str, where: Callable[[int], str]) -> tuple[Any, bool]:
+def _read_targets(column: pd.Series[Any], source: str, where: Callable[[int], str]) -> tuple[Any, bool]:
     """Return the targets, and whether they are regression targets."""
     _reject_missing(column, source, where, "label")
     if is_numeric(column):

@@ -25,7 +25,7 @@ UNREADABLE = (
 
 
 @dataclass(frozen=True)
-class Header:
+class ArrayHeader:
     """The type and shape of an array that has not been read."""
 
     dtype: np.dtype[Any]
@@ -37,17 +37,17 @@ class Header:
         return len(self.shape)
 
 
-def headers(path: Path) -> dict[str, Header]:
+def read_array_headers(path: Path) -> dict[str, ArrayHeader]:
     """Return the header of every array in an .npz file; raises one of `UNREADABLE` for a damaged file."""
     with zipfile.ZipFile(path) as archive:
         return dict(_read_array_headers(archive))
 
 
-def _read_array_headers(archive: zipfile.ZipFile) -> Iterator[tuple[str, Header]]:
+def _read_array_headers(archive: zipfile.ZipFile) -> Iterator[tuple[str, ArrayHeader]]:
     for name in archive.namelist():
         if name.endswith(".npy"):
             with archive.open(name) as member:
                 version = np.lib.format.read_magic(member)
                 read = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
                 shape, _, dtype = read(member)
-            yield name.removesuffix(".npy"), Header(dtype, shape)
+            yield name.removesuffix(".npy"), ArrayHeader(dtype, shape)

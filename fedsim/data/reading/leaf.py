@@ -18,7 +18,7 @@ Ints = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True)
-class Users:
+class LeafUsers:
     """The users' names, x (n, size), y (n,), and for each example the index of its user."""
 
     names: tuple[str, ...]
@@ -32,7 +32,7 @@ def json_files(folder: Path) -> list[Path]:
     return sorted(path for path in folder.glob("*.json") if path.is_file()) if folder.is_dir() else []
 
 
-def read_users(files: Sequence[Path], size: int, classes: int, most: int | None = None) -> Users:
+def read_users(files: Sequence[Path], size: int, classes: int, most: int | None = None) -> LeafUsers:
     """Return the first `most` users (default: all), in file order. Files after the last such user are not read.
 
     Raises
@@ -55,7 +55,7 @@ def read_users(files: Sequence[Path], size: int, classes: int, most: int | None 
         raise ScenarioError(f"data.path: no user in {', '.join(map(str, files))} has an example")
     owners = np.repeat(np.arange(len(names)), [len(y) for _, y in parts])
     x, y = np.concatenate([x for x, _ in parts]), np.concatenate([y for _, y in parts])
-    return Users(tuple(names), x, y, owners)
+    return LeafUsers(tuple(names), x, y, owners)
 
 
 def _read_users(path: Path, size: int, classes: int) -> Iterator[tuple[str, npt.NDArray[np.float32], Ints]]:
@@ -75,13 +75,13 @@ def _read_users(path: Path, size: int, classes: int) -> Iterator[tuple[str, npt.
             ) from error
         if not len(y) and not len(x):
             continue
-        problem = _problem(x, y, size, classes)
+        problem = _check_examples(x, y, size, classes)
         if problem:
             raise ScenarioError(f"data.path: {path}: user {name}: {problem}")
         yield name, x, y.astype(np.int64)
 
 
-def _problem(x: npt.NDArray[np.float32], y: npt.NDArray[Any], size: int, classes: int) -> str | None:
+def _check_examples(x: npt.NDArray[np.float32], y: npt.NDArray[Any], size: int, classes: int) -> str | None:
     if x.ndim != 2 or x.shape[1] != size:
         return f"x should be rows of {size} numbers, is of shape {x.shape}"
     if y.shape != x.shape[:1]:

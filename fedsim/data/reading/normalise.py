@@ -11,7 +11,7 @@ import numpy.typing as npt
 from annotated_types import Gt, MinLen
 
 from fedsim.core import Examples, ScenarioError
-from fedsim.data.partitioned import Features, Partitioned, standardised
+from fedsim.data.partitioned import Features, Partitioned, standardize
 
 Vector = npt.NDArray[np.float64]
 
@@ -38,7 +38,7 @@ Normalise = Statistics | Literal["channel"] | None
 """Given statistics, or `channel` for those of the training examples. None leaves the features unchanged."""
 
 
-def normalised(data: Partitioned, how: Normalise) -> Partitioned:
+def normalize_data(data: Partitioned, how: Normalise) -> Partitioned:
     """Return the data with the features (x - mean) / std, for training and test examples.
 
     A channel is the first axis of an example: a color of an image, or one feature of a vector. `channel` computes the
@@ -60,19 +60,19 @@ def normalised(data: Partitioned, how: Normalise) -> Partitioned:
             raise ScenarioError(f"data.normalise.mean: {text}")
         mean, std = np.array(how.mean), np.array(how.std)
     else:
-        mean, std = _measured(data.x, data.order, data.divisor)
+        mean, std = _measure_channels(data.x, data.order, data.divisor)
     shape = (channels, *[1] * (len(data.input_shape) - 1))
     shift, scale = (values.astype(np.float32).reshape(shape) for values in (mean, std))
     test = data.test
     if test is not None:
-        test = Examples(standardised(test.x.astype(np.float32), shift, scale), test.y)
+        test = Examples(standardize(test.x.astype(np.float32), shift, scale), test.y)
         test.x.setflags(write=False)
     for array in (shift, scale):
         array.setflags(write=False)
     return replace(data, test=test, mean=shift, std=scale)
 
 
-def _measured(x: Features, order: npt.NDArray[np.int64], divisor: float) -> tuple[Vector, Vector]:
+def _measure_channels(x: Features, order: npt.NDArray[np.int64], divisor: float) -> tuple[Vector, Vector]:
     """Return mean and standard deviation of each channel (c,) over the examples in `order`, in two passes."""
     channels, count = x.shape[1], max(1, len(order) * (x[0].size // x.shape[1]))
 

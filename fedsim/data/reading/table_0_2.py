@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from fedsim.core import ScenarioError
-from fedsim.data.reading.frames import Columns, arrays_of
+from fedsim.data.reading.frames import ColumnNames, arrays_of
 from fedsim.data.reading.table_file import is_parquet
 
 
-def read_as_release_0_2(path: Path, columns: Columns) -> tuple[dict[str, Any], bool]:
+def read_as_release_0_2(path: Path, columns: ColumnNames) -> tuple[dict[str, Any], bool]:
     """Return the arrays x, y and client, and whether y holds regression targets."""
     import pandas as pd
 

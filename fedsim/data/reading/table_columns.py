@@ -17,12 +17,12 @@ import numpy.typing as npt
 
 from fedsim.core import ScenarioError
 from fedsim.core.config.accepted import is_accepted
-from fedsim.data.reading.arrays import BLURRED, blurred
+from fedsim.data.reading.arrays import BLURRED, find_imprecise_columns
 from fedsim.data.reading.frames import UNNAMED
 from fedsim.data.reading.table_file import Column, TableFile
 from fedsim.plugins.suggestions import did_you_mean
 from fedsim.tabular.cells import matching_columns
-from fedsim.tabular.header import clean
+from fedsim.tabular.header import normalize_text
 from fedsim.tabular.numbers import Mask, Vector, plain_number
 
 Ints = npt.NDArray[np.int64]
@@ -52,7 +52,7 @@ class ColumnError(ScenarioError):
 
 
 @dataclass(frozen=True)
-class Feature:
+class FeatureColumn:
     """A feature column.
 
     Attributes
@@ -67,7 +67,7 @@ class Feature:
 
 
 @dataclass(frozen=True)
-class Label:
+class LabelColumn:
     """The label column, or the client column.
 
     Attributes
@@ -95,15 +95,15 @@ class ParsedTable:
     warnings : (key under `data`, message).
     """
 
-    features: tuple[Feature, ...]
-    label: Label
-    client: Label | None
+    features: tuple[FeatureColumn, ...]
+    label: LabelColumn
+    client: LabelColumn | None
     num_main_rows: int
     dropped: Mapping[str, str]
     warnings: tuple[tuple[str, str], ...]
 
 
-def listed(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     """Return the first names, separated by commas."""
     return ", ".join(names[:MAX_LISTED]) + (", ..." if len(names) > MAX_LISTED else "")
 
@@ -114,7 +114,7 @@ def find_column(file: TableFile, name: str, key: str) -> int:
     if len(found) > 1:
         raise ColumnError("path", f"{file.path} has two columns called {name!r}; rename one")
     if not found:
-        hint = did_you_mean(name, file.names) or f"; it has {listed([one[:40] for one in file.names])}"
+        hint = did_you_mean(name, file.names) or f"; it has {format_names([one[:40] for one in file.names])}"
         if file.lines is not None and any(plain_number(one, "point") not in (None, "nan") for one in file.names):
             hint += "; if the file has no header, name its columns in `data.columns`"
         raise ColumnError(key, f"{file.path} has no column {name!r}{hint}")
@@ -147,10 +147,10 @@ class TableParser:
                 raise ColumnError(key, f"{file.path} has a header but no rows")
             if file.total_line is not None:
                 self._warnings.append((key, f"line {file.total_line} of {file.path} holds totals and is left out"))
-        unlabeled = Label("", np.zeros(sum(file.num_rows for file in self.files)))
-        label = unlabeled if label_index is None else self._label(self._column(label_index))
-        client = None if client_index is None else self._client(main.column(client_index))
-        features, dropped = (self._read_texts if self.texts else self._features)({label_index, client_index})
+        unlabeled = LabelColumn("", np.zeros(sum(file.num_rows for file in self.files)))
+        label = unlabeled if label_index is None else self._parse_label(self._read_column(label_index))
+        client = None if client_index is None else self._parse_client_ids(main.column(client_index))
+        features, dropped = (self._read_texts if self.texts else self._select_features)({label_index, client_index})
         keep = self._complete_rows(features, label, client)
         if not keep.all():
             features = [replace(one, values=one.values[keep]) for one in features]
@@ -160,17 +160,17 @@ class TableParser:
         num_main_rows = int(keep[: main.num_rows].sum())
         return ParsedTable(tuple(features), label, client, num_main_rows, dropped, tuple(self._warnings))
 
-    def _column(self, index: int) -> Column:
+    def _read_column(self, index: int) -> Column:
         """Return a column of the first file, followed by the column of the same name in the test file."""
         main, *others = self.files
         more = (file.column(find_column(file, main.names[index], "test_path")) for file in others)
         return reduce(Column.followed_by, more, main.column(index))
 
-    def _place(self, row: int) -> str:
+    def _describe_row(self, row: int) -> str:
         main = self.files[0]
-        return main.place(row) if row < main.num_rows else self.files[1].place(row - main.num_rows)
+        return main.describe_row(row) if row < main.num_rows else self.files[1].describe_row(row - main.num_rows)
 
-    def _read_texts(self, taken: set[int | None]) -> tuple[list[Feature], dict[str, str]]:
+    def _read_texts(self, taken: set[int | None]) -> tuple[list[FeatureColumn], dict[str, str]]:
         """Return the text columns exactly as they were written, and the reason for each column that is not used."""
         main, *others = self.files
         features = []
@@ -183,10 +183,10 @@ class TableParser:
             for file in others:
                 cells = cells + file.cells(find_column(file, main.names[index], "test_path"))
             texts, values = _index_texts([cell if cell.strip() else "" for cell in cells], np.arange(len(cells)))
-            features.append(Feature(main.names[index], values, texts))
+            features.append(FeatureColumn(main.names[index], values, texts))
         return features, {name: "not named" for index, name in enumerate(main.names) if index not in taken}
 
-    def _features(self, taken: set[int | None]) -> tuple[list[Feature], dict[str, str]]:
+    def _select_features(self, taken: set[int | None]) -> tuple[list[FeatureColumn], dict[str, str]]:
         """Return the features, and the reason for each column that is not one."""
         main = self.files[0]
         others = [index for index in range(len(main.names)) if index not in taken]
@@ -198,7 +198,7 @@ class TableParser:
                 if index not in others:
                     raise ColumnError(key, f"{name} is already the label, the client or a feature")
                 others.remove(index)
-                features.append(self._feature(self._column(index), key))
+                features.append(self._parse_feature(self._read_column(index), key))
             return features, {main.names[index]: "not among `features`" for index in others}
         features = []
         dropped: dict[str, str] = {}
@@ -211,9 +211,11 @@ class TableParser:
             elif name.startswith(UNNAMED):
                 dropped[name] = "unnamed, like a saved index"
             elif self.features is None and column.is_text.any() and self._number_problem(column) is None:
-                dropped[name] = f"text, as {_example(column, int(column.is_text.argmax()))}"
+                dropped[name] = f"text, as {_format_example_cell(column, int(column.is_text.argmax()))}"
             else:
-                features.append(self._feature(column if len(self.files) == 1 else self._column(index), "path"))
+                features.append(
+                    self._parse_feature(column if len(self.files) == 1 else self._read_column(index), "path")
+                )
         advice = "`features: all`, or a list of `features`, one-hot encodes text columns"
         if not features:
             raise ColumnError("features", f"{main.path} has no column of numbers besides {self.label}; {advice}")
@@ -226,7 +228,7 @@ class TableParser:
     def _number_problem(self, column: Column) -> str | None:
         """Return a message if a column with text is probably meant as numbers."""
         cells, rows = column.cells(), np.flatnonzero(column.is_text)
-        first = f"{_example(column, int(rows[0]))} in {self._place(int(rows[0]))}"
+        first = f"{_format_example_cell(column, int(rows[0]))} in {self._describe_row(int(rows[0]))}"
         with_unit = sum(bool(_WITH_UNIT.fullmatch(cells[row].strip())) for row in rows[:1000])
         if with_unit > min(len(rows), 1000) / 2:
             return f"holds numbers that are written as text, first {first}; write them plainly, as -1501.5"
@@ -236,7 +238,7 @@ class TableParser:
             return f"holds numbers, but also text, first {first}; correct or empty the cell"
         return None
 
-    def _feature(self, column: Column, key: str) -> Feature:
+    def _parse_feature(self, column: Column, key: str) -> FeatureColumn:
         if not column.is_text.any():
             return self._numeric_feature(column, key)
         texts, codes = _find_distinct_cells(column.cells())
@@ -252,27 +254,29 @@ class TableParser:
         if is_nearly_unique(len(categories), len(codes)):
             self._warn_row_id(column.name)
         self._warn_spellings("features", f"values of the column {column.name!r}", categories, "correct the file")
-        return Feature(column.name, values.astype(np.float32), categories)
+        return FeatureColumn(column.name, values.astype(np.float32), categories)
 
-    def _numeric_feature(self, column: Column, key: str) -> Feature:
+    def _numeric_feature(self, column: Column, key: str) -> FeatureColumn:
         with np.errstate(over="ignore"):
             values = column.values.astype(np.float32)
         for row in np.flatnonzero(np.isinf(values)).tolist():
-            message = f"holds {_example(column, row)} in {self._place(row)}, which is not a finite float32"
+            message = (
+                f"holds {_format_example_cell(column, row)} in {self._describe_row(row)}, which is not a finite float32"
+            )
             raise ColumnError(key, f"the column {column.name!r} {message}; correct or empty the cell")
         present = column.values[~np.isnan(values)]
         if not len(present):
             raise ColumnError(key, f"the column {column.name!r} is empty; list `features` without it")
-        if blurred(present) and not is_accepted():
+        if find_imprecise_columns(present) and not is_accepted():
             raise ColumnError(key, f"the column {column.name!r} of {self.files[0].path} holds {BLURRED}")
         if _is_row_id(column.name, column.values[: self.files[0].num_rows]):
             self._warn_row_id(column.name)
-        return Feature(column.name, values)
+        return FeatureColumn(column.name, values)
 
     def _warn_row_id(self, name: str) -> None:
         self._warnings.append(("features", f"the feature {name!r} looks like a row id; list `features` without it"))
 
-    def _label(self, column: Column) -> Label:
+    def _parse_label(self, column: Column) -> LabelColumn:
         texts, codes = _find_distinct_cells(column.cells())
         first_rows = np.unique(codes, return_index=True)[1]
         numbers, is_text = column.values[first_rows], column.is_text[first_rows]
@@ -280,19 +284,20 @@ class TableParser:
         has_decimals = np.array([bool(re.search(rf"[{mark}]|\d[eE]", text)) for text in texts])
         written, written_numbers = np.array(texts, object), numbers.copy()
         for old, new in self.rename_labels.items():
-            matches = (written == clean(old)) | (written_numbers == float(plain_number(old, "point") or "nan"))
+            matches = (written == normalize_text(old)) | (written_numbers == float(plain_number(old, "point") or "nan"))
             if not matches.any():
                 self._warnings.append(("rename_labels", f"the label {old!r} does not occur"))
             for index in np.flatnonzero(matches):
-                texts[index], has_decimals[index] = clean(str(new)), isinstance(new, float)
+                texts[index], has_decimals[index] = normalize_text(str(new)), isinstance(new, float)
                 numbers[index] = np.nan if isinstance(new, str) else new
                 is_text[index] = isinstance(new, str) and bool(new)
         if not is_text.any() and not np.isnan(numbers).all():
-            return Label(column.name, numbers[codes], None, bool(has_decimals.any()))
+            return LabelColumn(column.name, numbers[codes], None, bool(has_decimals.any()))
         classes, values = _index_texts(texts, codes)
         if np.count_nonzero(~np.isnan(numbers[codes])) > 0.8 * len(codes):
             row = int(is_text[codes].argmax())
-            found = f"the column {column.name!r} holds numbers, but also {_example(column, row)} in {self._place(row)}"
+            cell = _format_example_cell(column, row)
+            found = f"the column {column.name!r} holds numbers, but also {cell} in {self._describe_row(row)}"
             if not has_few_values(len(classes), len(codes)):
                 raise ColumnError("label", f"{found}; correct the cell")
             self._warnings.append(("label", f"{found}, so each value is a class"))
@@ -305,9 +310,9 @@ class TableParser:
                 advice = f"`rename_labels: {{{word!r}: ''}}` makes it a missing value"
                 self._warnings.append(("label", f"{word!r} is a class; {advice}"))
         self._warn_spellings("label", "labels", classes, "`data.rename_labels` merges them")
-        return Label(column.name, values, classes)
+        return LabelColumn(column.name, values, classes)
 
-    def _client(self, column: Column) -> Label:
+    def _parse_client_ids(self, column: Column) -> LabelColumn:
         """Return the client ids. Whole numbers are compared as numbers, and all other ids as they are written."""
         texts, codes = _find_distinct_cells(column.cells())
         numbers = column.values[np.unique(codes, return_index=True)[1]]
@@ -315,7 +320,7 @@ class TableParser:
         if column.is_text.any() or not len(present):
             names, values = _index_texts(texts, codes)
             self._warn_spellings("client", "client ids", names, "correct the file")
-            return Label(column.name, values, names)
+            return LabelColumn(column.name, values, names)
         is_whole = np.isfinite(present).all() and (present == np.floor(present)).all()
         ids = [
             text if not is_whole else "" if np.isnan(number) else _whole_number(text, number)
@@ -324,7 +329,7 @@ class TableParser:
         ranks = np.where(np.isnan(numbers), np.inf, numbers).tolist()  # Words such as NA come after the numbers.
         order = {one: (rank, len(one), one) for one, rank in zip(ids, ranks, strict=True)}
         names, values = _index_texts(ids, codes, order)
-        return Label(column.name, values, names)
+        return LabelColumn(column.name, values, names)
 
     def _warn_spellings(self, key: str, what: str, texts: Iterable[str], advice: str) -> None:
         groups = defaultdict(list)
@@ -333,11 +338,14 @@ class TableParser:
         alike = [" and ".join(map(repr, group)) for group in groups.values() if len(group) > 1]
         if alike:
             message = f"these {what} count as different, but differ only in case or a final period"
-            self._warnings.append((key, f"{message}: {listed(alike)}; {advice}"))
+            self._warnings.append((key, f"{message}: {format_names(alike)}; {advice}"))
 
-    def _complete_rows(self, features: Sequence[Feature], label: Label, client: Label | None) -> Mask:
+    def _complete_rows(self, features: Sequence[FeatureColumn], label: LabelColumn, client: LabelColumn | None) -> Mask:
         """Return the rows to keep under `missing`. A label, a client or a text is never imputed."""
-        columns: list[tuple[str, Feature | Label]] = [("label", label), *([("client", client)] if client else [])]
+        columns: list[tuple[str, FeatureColumn | LabelColumn]] = [
+            ("label", label),
+            *([("client", client)] if client else []),
+        ]
         if self.texts:
             columns += zip(self.texts, features, strict=True)
         elif self.missing != "impute":
@@ -346,7 +354,7 @@ class TableParser:
         for key, column in columns:
             rows = np.flatnonzero(np.isnan(column.values))
             if len(rows) and self.missing == "error":
-                found = f"has {len(rows):,} missing values, the first in {self._place(int(rows[0]))}"
+                found = f"has {len(rows):,} missing values, the first in {self._describe_row(int(rows[0]))}"
                 advice = "`data.missing: drop`" + (" or `data.missing: impute`" if key == "missing" else "")
                 raise ColumnError(key, f"the column {column.name!r} {found}; fill them, or set {advice}")
             keep[rows] = False
@@ -358,7 +366,7 @@ class TableParser:
             self._warnings.append(("missing", f"{(~keep).sum():,} of {len(keep):,} rows have {what} and are dropped"))
         return keep
 
-    def _check_one_hot_label(self, label: Label, features: Sequence[Feature]) -> None:
+    def _check_one_hot_label(self, label: LabelColumn, features: Sequence[FeatureColumn]) -> None:
         """Warn if the label is one column of a one-hot encoded target whose other columns are features."""
         if label.texts is not None or not np.array_equal(np.unique(label.values), [0, 1]):
             return
@@ -366,7 +374,8 @@ class TableParser:
         binary = (one for one in features if one.categories is None and not one.values[is_one].any())
         others = [one for one in binary if np.array_equal(np.unique(one.values), [0, 1])]
         if others and np.array_equal(sum(one.values for one in others), ~is_one):
-            found = f"{label.name!r} and the features {listed([repr(one.name) for one in others])} are one-hot targets"
+            features = format_names([repr(one.name) for one in others])
+            found = f"{label.name!r} and the features {features} are one-hot targets"
             self._warnings.append(("label", f"{found}, so the features reveal the label; use one column of classes"))
 
 
@@ -389,7 +398,7 @@ def _is_row_id(name: str, values: Vector) -> bool:
     return bool(values.max() - values.min() == len(values) - 1 and len(np.unique(values)) == len(values))
 
 
-def _example(column: Column, row: int) -> str:
+def _format_example_cell(column: Column, row: int) -> str:
     return repr(column.cells()[row].strip()[:40])
 
 
@@ -404,7 +413,7 @@ def _whole_number(text: str, number: float) -> str:
 def _find_distinct_cells(cells: Sequence[str]) -> tuple[list[str], Ints]:
     """Return the cleaned text of each distinct cell, and the index of each cell among them. Texts may repeat."""
     index = {cell: position for position, cell in enumerate(dict.fromkeys(cells))}
-    return list(map(clean, index)), np.fromiter(map(index.__getitem__, cells), np.int64, len(cells))
+    return list(map(normalize_text, index)), np.fromiter(map(index.__getitem__, cells), np.int64, len(cells))
 
 
 def _index_texts(

@@ -10,11 +10,11 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.table_columns import ColumnError, Feature, Ints
+from fedsim.data.reading.table_columns import ColumnError, FeatureColumn, Ints
 
 
 @dataclass(frozen=True)
-class Encoding:
+class ColumnEncoding:
     """How one column becomes inputs of the model.
 
     Attributes
@@ -33,10 +33,10 @@ class EncodedTable(Partitioned):
     """Client data from a table, with everything that is needed to apply the trained model to new rows."""
 
     label: str = ""
-    encodings: tuple[Encoding, ...] = ()
+    encodings: tuple[ColumnEncoding, ...] = ()
     client_ids: tuple[str, ...] | None = None
 
-    def preprocessing(self) -> dict[str, Any]:
+    def describe_preprocessing(self) -> dict[str, Any]:
         """Return the content of the run's preprocessing.json."""
         arrays = {"classes": self.values, "mean": self.mean, "std": self.std}
         lists = {name: None if array is None else array.tolist() for name, array in arrays.items()}
@@ -51,8 +51,8 @@ class EncodedTable(Partitioned):
 
 
 def encode(
-    features: Sequence[Feature], train: Ints, *, impute: bool
-) -> tuple[npt.NDArray[np.float32], tuple[Encoding, ...]]:
+    features: Sequence[FeatureColumn], train: Ints, *, impute: bool
+) -> tuple[npt.NDArray[np.float32], tuple[ColumnEncoding, ...]]:
     """Return the inputs (n, d) of all rows, and the encodings that were fitted on the rows `train`.
 
     A category that does not occur in the training rows is encoded as all zeros.
@@ -72,12 +72,14 @@ def encode(
         if feature.categories is None:
             median = float(np.median(fitted)) if impute else None
             inputs.append(values if median is None else np.where(np.isnan(values), median, values))
-            encodings.append(Encoding(feature.name, None, median))
+            encodings.append(ColumnEncoding(feature.name, None, median))
         else:
             seen, counts = np.unique(fitted.astype(np.int64), return_counts=True)
             most_frequent = seen[counts.argmax()]
             inputs.extend(np.where(np.isnan(values), most_frequent, values) == seen[:, None])
             categories = tuple(feature.categories[index] for index in seen)
-            encodings.append(Encoding(feature.name, categories, feature.categories[most_frequent] if impute else None))
+            encodings.append(
+                ColumnEncoding(feature.name, categories, feature.categories[most_frequent] if impute else None)
+            )
     # Column-major, like the array of a pandas frame. The memory layout can change the last bit of a result.
     return np.array(inputs, np.float32).T, tuple(encodings)

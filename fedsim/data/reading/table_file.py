@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.data.reading.frames import UNNAMED, is_numeric, with_float_decimals
-from fedsim.tabular.cells import Cells, Dialect, matching_columns, read_cells
+from fedsim.tabular.cells import Dialect, TableCells, matching_columns, read_cells
 from fedsim.tabular.errors import ReadError
-from fedsim.tabular.header import clean, name_key
+from fedsim.tabular.header import name_key, normalize_text
 from fedsim.tabular.numbers import DecimalMark, Mask, NumberParser, Vector
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class TableFile:
     lines: Any = None
     total_line: int | None = None
 
-    def place(self, row: int) -> str:
+    def describe_row(self, row: int) -> str:
         """Return where a row is, for a message."""
         return f"row {row} of {self.path}" if self.lines is None else f"line {self.lines[row]} of {self.path}"
 
@@ -96,11 +96,11 @@ def open_table(
     names = tuple(name or f"{UNNAMED}{index}" for index, name in enumerate(cells.names))
     parser = NumberParser(cells, decimal, matching_columns(names, client) if client else ())
     column = partial(_text_column, cells, parser, names)
-    return TableFile(path, names, len(cells.lines), column, cells.column, cells.lines, cells.total_line)
+    return TableFile(path, names, len(cells.lines), column, cells.get_column, cells.lines, cells.total_line)
 
 
-def _text_column(cells: Cells, parser: NumberParser, names: Sequence[str], index: int) -> Column:
-    numbers, written = parser.parse(index), partial(cells.column, index)
+def _text_column(cells: TableCells, parser: NumberParser, names: Sequence[str], index: int) -> Column:
+    numbers, written = parser.parse(index), partial(cells.get_column, index)
     values, is_text = numbers.values, numbers.is_text
     if is_text.any() and np.isnan(values).all():
         texts = written()
@@ -122,7 +122,7 @@ def _open_parquet(path: Path, wanted: Sequence[str]) -> TableFile:
     in_index = [name for name in frame.index.names if isinstance(name, str) and name_key(name) in keys]
     in_index = [name for name in in_index if name not in frame.columns]
     frame = with_float_decimals((frame.reset_index(in_index) if in_index else frame).infer_objects())
-    names = tuple(map(clean, frame.columns))
+    names = tuple(map(normalize_text, frame.columns))
 
     def column(index: int) -> Column:
         return _typed_column(names[index], frame.iloc[:, index])

@@ -9,8 +9,8 @@ import numpy as np
 
 from fedsim.core import Examples
 from fedsim.data.partitioned import Partitioned
-from fedsim.data.reading.table_columns import Feature, Ints
-from fedsim.data.reading.table_encoding import EncodedTable, Encoding
+from fedsim.data.reading.table_columns import FeatureColumn, Ints
+from fedsim.data.reading.table_encoding import ColumnEncoding, EncodedTable
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class TextTable(EncodedTable):
 
 def attach_texts(
     numbered: Partitioned,
-    columns: Mapping[str, Feature],
+    columns: Mapping[str, FeatureColumn],
     label: str,
     client_ids: tuple[str, ...] | None,
     limit: int | None,
@@ -49,7 +49,7 @@ def attach_texts(
     texts = {
         key: [(one.categories or ())[index] for index in one.values.astype(np.int64)] for key, one in columns.items()
     }
-    encodings = tuple(Encoding(one.name, None, None) for one in columns.values())
+    encodings = tuple(ColumnEncoding(one.name, None, None) for one in columns.values())
     return TextTable(
         **vars(numbered), label=label, encodings=encodings, client_ids=client_ids, texts=texts, max_length=limit
     )

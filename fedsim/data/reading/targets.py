@@ -26,7 +26,7 @@ LARGEST_WHOLE = 2.0**53
 
 
 @dataclass(frozen=True)
-class Meant:
+class TrainingTargets:
     """Targets in the form that training uses.
 
     Attributes
@@ -49,14 +49,14 @@ class Meant:
         return self.classes > 0 and self.y.ndim == 1
 
 
-def meant(source: str, y: Array, y_test: Array | None, *, numbers: bool = False) -> Meant:
+def interpret_targets(source: str, y: Array, y_test: Array | None, *, numbers: bool = False) -> TrainingTargets:
     """Interpret the training and test targets together. With `numbers`, they are always regression targets.
 
     Raises
     ------
     ScenarioError : a target is not a finite float32, or all targets are -100.
     """
-    parts = {"y": _column(y)} | ({} if y_test is None else {"y_test": _column(y_test)})
+    parts = {"y": _squeeze_column(y)} | ({} if y_test is None else {"y_test": _squeeze_column(y_test)})
     for name, part in parts.items():
         _must_be_finite(source, name, part)
     first, *others = parts.values()
@@ -66,10 +66,10 @@ def meant(source: str, y: Array, y_test: Array | None, *, numbers: bool = False)
         if first.ndim == 1:
             values = np.unique(np.concatenate(whole))
             numbered = [np.searchsorted(values, part).astype(np.int64) for part in whole]
-            return Meant(numbered[0], numbered[1] if others else None, len(values), values)
+            return TrainingTargets(numbered[0], numbered[1] if others else None, len(values), values)
         if min(int(part.min(initial=0)) for part in whole) >= 0:
             classes = 1 + max(int(part.max(initial=0)) for part in whole)
-            return Meant(whole[0], whole[1] if others else None, classes)
+            return TrainingTargets(whole[0], whole[1] if others else None, classes)
         if all(((part >= 0) | (part == IGNORE_INDEX)).all() for part in whole) and not began_in_old_release():
             for name, part in zip(parts, whole, strict=True):
                 if part.max() < 0:
@@ -77,8 +77,8 @@ def meant(source: str, y: Array, y_test: Array | None, *, numbers: bool = False)
                         f"data.path: {source}: all targets in {name} are {IGNORE_INDEX}, so none counts"
                     )
             classes = 1 + max(1, *(int(part.max()) for part in whole))
-            return Meant(whole[0], whole[1] if others else None, classes, masked=True)
-    return Meant(first.astype(np.float32), None if test is None else test.astype(np.float32), 0)
+            return TrainingTargets(whole[0], whole[1] if others else None, classes, masked=True)
+    return TrainingTargets(first.astype(np.float32), None if test is None else test.astype(np.float32), 0)
 
 
 def drop_masked_labels(arrays: Mapping[str, Array]) -> dict[str, Array]:
@@ -159,7 +159,7 @@ def must_be_chances(data: Partitioned) -> None:
             raise ScenarioError(f"task.loss: needs binary targets from 0 to 1, but a target is {beyond[0]:g}")
 
 
-def _column(y: Array) -> Array:
+def _squeeze_column(y: Array) -> Array:
     """Return targets of shape (n, 1) as (n,)."""
     return y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
 

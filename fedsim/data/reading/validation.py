@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from fedsim.core import ClientData, ScenarioError
-from fedsim.data.partitioned import Partitioned, hold_out_within, pool, split_own_test
+from fedsim.data.partitioned import Partitioned, build_partitioned, hold_out_within, split_own_test
 from fedsim.data.quadratic import QuadraticData
-from fedsim.data.reading.windows import Overlapping
+from fedsim.data.reading.windows import OverlappingWindows
 
 MOST_BYTES = 2 << 30
 """Generated data is copied into memory up to this size."""
@@ -18,7 +18,7 @@ _CLIENTS = 256
 """The number of clients whose examples are gathered at a time."""
 
 
-def validated(data: ClientData, fraction: float, seed: int) -> Partitioned:
+def use_validation_set(data: ClientData, fraction: float, seed: int) -> Partitioned:
     """Return the data with a validation set in place of its test set. No client trains on the validation set.
 
     Each client holds out floor(n_i * fraction) examples, chosen by the seed, and keeps at least one. With overlapping
@@ -34,7 +34,7 @@ def validated(data: ClientData, fraction: float, seed: int) -> Partitioned:
     held = data if isinstance(data, Partitioned) else _in_memory(data)
     owners = np.repeat(np.arange(held.num_clients), held.num_examples)
     shares = np.floor(held.num_examples * fraction + 1e-9)
-    overlap = held.overlap if isinstance(held, Overlapping) else 0
+    overlap = held.overlap if isinstance(held, OverlappingWindows) else 0
     shares[held.num_examples - shares <= overlap] = 0  # Otherwise no training example would be left.
     if not shares.any():
         raise ScenarioError(
@@ -81,4 +81,6 @@ def _in_memory(data: ClientData) -> Partitioned:
         y.append(rows.y[there])
     owners = np.repeat(np.arange(data.num_clients), counts)
     none = x[0][:0], y[0][:0]
-    return pool(np.concatenate(x), np.concatenate(y), owners, data.num_clients, data.num_classes, test=none)
+    return build_partitioned(
+        np.concatenate(x), np.concatenate(y), owners, data.num_clients, data.num_classes, test=none
+    )

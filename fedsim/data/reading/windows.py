@@ -9,13 +9,13 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.data.partitioned import Partitioned, pool
+from fedsim.data.partitioned import Partitioned, build_partitioned
 
 Ints = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True)
-class Overlapping(Partitioned):
+class OverlappingWindows(Partitioned):
     """Client data of overlapping windows, in the order of each client's text.
 
     Attributes
@@ -58,8 +58,8 @@ class Windows:
             )
         owners = np.repeat(np.arange(len(kept)), [len(windows) for windows in kept])
         (x, y), test = _split_inputs_and_targets(np.concatenate(kept)), _split_inputs_and_targets(np.concatenate(held))
-        data, overlap = pool(x, y, owners, len(kept), size, test=test), (self.window - 1) // self.stride
-        return Overlapping(**vars(data), overlap=overlap) if overlap else data
+        data, overlap = build_partitioned(x, y, owners, len(kept), size, test=test), (self.window - 1) // self.stride
+        return OverlappingWindows(**vars(data), overlap=overlap) if overlap else data
 
     def _train_and_test(self, part: Ints, number: int, source: str) -> tuple[Ints, Ints]:
         """Return one client's training and test windows, each with the following token: (n, T + 1)."""
@@ -78,10 +78,10 @@ class Windows:
         return np.lib.stride_tricks.sliding_window_view(tokens, self.window + 1)[:: self.stride]
 
 
-def numbered(texts: Sequence[str]) -> tuple[list[Ints], int]:
+def encode_characters(texts: Sequence[str]) -> tuple[list[Ints], int]:
     """Return each text as token ids, and the vocabulary size. Characters are numbered in sorted order.
 
-    >>> [part.tolist() for part in numbered(["ca", "b"])[0]]
+    >>> [part.tolist() for part in encode_characters(["ca", "b"])[0]]
     [[2, 0], [1]]
     """
     codes = [_encode_code_points(text) for text in texts]

@@ -18,7 +18,7 @@ from fedsim.data.reading.headers import UNREADABLE
 _AR_MAGIC, _AR_HEADER_BYTES = b"!<arch>\n", 60
 
 
-def checksum(path: Path, algorithm: str = "sha256") -> str:
+def compute_checksum(path: Path, algorithm: str = "sha256") -> str:
     """Return the hexadecimal hash of a file."""
     with open(path, "rb") as stream:
         return file_digest(stream, algorithm).hexdigest()

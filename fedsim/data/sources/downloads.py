@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from fedsim.core import ScenarioError
-from fedsim.data.sources.archives import checksum, extract
+from fedsim.data.sources.archives import compute_checksum, extract
 
 _TIMEOUT_S = 30
 
@@ -39,10 +39,10 @@ class Download:
         """The names of the files that `unpack` writes."""
         return tuple(self.members) or (self.name.removesuffix(".gz") if self.gunzip else self.name,)
 
-    def matches(self, file: Path) -> bool:
+    def has_valid_checksum(self, file: Path) -> bool:
         """Return whether a file has the right checksum."""
         algorithm, _, expected = self.checksum.partition(":")
-        return checksum(file, algorithm) == expected
+        return compute_checksum(file, algorithm) == expected
 
     def fetch(self, folder: Path) -> Path:
         """Download the file into a folder, unless it is already there, and return its path.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fedsim.data.sources.source import Source
 
 
-def table(name: str, *, about: str, sha256: str) -> Source:
+def create_table_source(name: str, *, about: str, sha256: str) -> Source:
     """Return the source of a table by its name in the package."""
     return Source(
         name=name,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from fedsim.data.sources.keel import table
+from fedsim.data.sources.keel import create_table_source
 
-SOURCE = table(
+SOURCE = create_table_source(
     "letter",
     about="capital letters, 20,000 rows, 16 features, 26 classes",
     sha256="8ff8ec650859678e78cf6c4c4cf5063a5fdf39b5b938bc0c1406116d1e23f4fa",

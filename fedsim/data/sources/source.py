@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fedsim.core import ScenarioError
-from fedsim.data.sources.archives import checksum, extract
+from fedsim.data.sources.archives import compute_checksum, extract
 from fedsim.data.sources.downloads import Download
 from fedsim.data.sources.packages import run_client
 from fedsim.system.portable import lock
@@ -64,7 +64,7 @@ class Source:
     @property
     def is_here(self) -> bool:
         """Whether all files exist. `whole` also verifies their contents."""
-        official = ([name for one in edition for name in one.stored] for edition in self._editions())
+        official = ([name for one in edition for name in one.stored] for edition in self._list_file_sets())
         return any(
             names and all((self.folder / name).is_file() for name in names) for names in (list(self.files), *official)
         )
@@ -97,15 +97,15 @@ class Source:
         ------
         ScenarioError : the download fails, or a file is missing or has the wrong checksum.
         """
-        source, intact = self._chosen(source), self.whole()
+        source, intact = self._choose_source(source), self.whole()
         if archive is None and intact:
             return False
         try:
-            with self._staging() as staging:
+            with self._staging_folder() as staging:
                 new = staging / "new"
                 new.mkdir()
                 if archive is not None:
-                    self._import(archive, new)
+                    self._import_local_files(archive, new)
                 elif source == "publisher":
                     self._download(staging / _DOWNLOADS, new)
                 else:
@@ -120,7 +120,7 @@ class Source:
             raise ScenarioError(f"{self.name}: {error.filename or self.folder}: {error.strerror or error}") from error
         return True
 
-    def _chosen(self, source: str | None) -> str:
+    def _choose_source(self, source: str | None) -> str:
         chosen = source or os.environ.get("FEDSIM_DATA_SOURCE") or "publisher"
         if chosen not in SOURCES:
             key = "--source" if source else "FEDSIM_DATA_SOURCE"
@@ -129,7 +129,7 @@ class Source:
             raise ScenarioError(f"--source: {self.name} is available only from {self.origin}; use --source packages")
         return chosen if self.downloads else "packages"
 
-    def _editions(self) -> list[Sequence[Download]]:
+    def _list_file_sets(self) -> list[Sequence[Download]]:
         """Return the sets of official files, each of which makes up the dataset."""
         return [edition for edition in (self.downloads, *([one] for one in self.alternatives)) if edition]
 
@@ -137,7 +137,7 @@ class Source:
         return {name: sha256 for name, (_, sha256) in self.files.items()}
 
     @contextmanager
-    def _staging(self) -> Iterator[Path]:
+    def _staging_folder(self) -> Iterator[Path]:
         """Lock and yield a temporary folder on the same disk as the cache."""
         parent = self.folder.parent
         parent.mkdir(parents=True, exist_ok=True)
@@ -189,10 +189,10 @@ class Source:
         into.mkdir()
         extract(archive, {name: place for name, (place, _) in self.files.items()}, into)
         for name, sha256 in self._package_checksums().items():
-            if checksum(into / name) != sha256:
+            if compute_checksum(into / name) != sha256:
                 raise ScenarioError(f"{name} of {archive.name} has the wrong checksum; download the archive again")
 
-    def _import(self, given: Path, into: Path) -> None:
+    def _import_local_files(self, given: Path, into: Path) -> None:
         """Unpack what `--from` names."""
         if given.is_dir():
             self._import_folder(given, into)
@@ -202,7 +202,7 @@ class Source:
             self._unpack_package(given, into)
         else:
             archives = [*self.downloads, *self.alternatives]
-            found = next((one for one in archives if one.matches(given)), None)
+            found = next((one for one in archives if one.has_valid_checksum(given)), None)
             if found is None:
                 names = " or ".join(one.name for one in archives)
                 raise ScenarioError(f"{given} does not have the checksum of {names}; download it again")
@@ -213,11 +213,11 @@ class Source:
             for name in self.files:
                 shutil.copyfile(folder / name, into / name)
             return
-        for edition in self._editions():
+        for edition in self._list_file_sets():
             files = [folder / one.name for one in edition]
             if all(file.is_file() for file in files):
                 for one, file in zip(edition, files, strict=True):
-                    if not one.matches(file):
+                    if not one.has_valid_checksum(file):
                         raise ScenarioError(f"{file} has the wrong checksum; download it again")
                 _unpack_official(edition, files, into)
                 return
@@ -237,12 +237,12 @@ def _unpack_official(downloads: Sequence[Download], files: Sequence[Path], into:
     """Unpack verified files, and record the checksums of the results for `Source.whole`."""
     for one, file in zip(downloads, files, strict=True):
         one.unpack(file, into)
-    checksums = {name: checksum(into / name) for one in downloads for name in one.stored}
+    checksums = {name: compute_checksum(into / name) for one in downloads for name in one.stored}
     (into / MANIFEST).write_text(json.dumps(checksums, indent=1))
 
 
 def _has_files(folder: Path, checksums: Mapping[str, str]) -> bool:
     """Return whether a folder holds files with these checksums, of which there must be at least one."""
     return bool(checksums) and all(
-        (folder / name).is_file() and checksum(folder / name) == sha256 for name, sha256 in checksums.items()
+        (folder / name).is_file() and compute_checksum(folder / name) == sha256 for name, sha256 in checksums.items()
     )

@@ -29,10 +29,10 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import NoCheckpointError, ScenarioError
-from fedsim.core.formats import Format
-from fedsim.core.state import OUTLINE, UnsavableError, flatten, packed, restore, save_arrays
+from fedsim.core.formats import VersionedFormat
+from fedsim.core.state import OUTLINE, UnsavableError, flatten, pack_state, restore, save_arrays
 from fedsim.plugins.errors import PluginError
-from fedsim.system.files import atomic_folder, possible
+from fedsim.system.files import atomic_folder, check_path
 from fedsim.system.remote_folder import CheckpointURL, Digests, digests_of
 
 
@@ -41,7 +41,7 @@ def _add_found(manifest: dict[str, Any]) -> dict[str, Any]:
     return {"found": {}, **manifest}
 
 
-CHECKPOINT_FORMAT = Format("checkpoint", (_add_found,))
+CHECKPOINT_FORMAT = VersionedFormat("checkpoint", (_add_found,))
 FORMAT = CHECKPOINT_FORMAT.version
 FOLDER = "checkpoints"
 MANIFEST, STATE = "manifest.json", "state.npz"
@@ -61,7 +61,7 @@ class Manifest:
 
 
 @dataclass(frozen=True)
-class Saved:
+class VerifiedCheckpoint:
     """A checkpoint that passed verification."""
 
     place: Path | CheckpointURL
@@ -81,7 +81,7 @@ class Saved:
         with np.load(self.place / STATE, allow_pickle=False) as arrays:
             return dict(arrays)
 
-    def state(self, template: Any, modules: Sequence[str] = ()) -> Any:
+    def load_state(self, template: Any, modules: Sequence[str] = ()) -> Any:
         """Return the saved state. See `fedsim.core.state.restore` for the parameters.
 
         Raises
@@ -173,7 +173,7 @@ def write(
 def _pack_state(state: Any) -> Mapping[str, npt.NDArray[Any]]:
     """Return a run's state as arrays."""
     try:
-        return packed(state)
+        return pack_state(state)
     except UnsavableError as error:  # The state of a custom rule, correction or server optimizer.
         raise PluginError(
             f"no checkpoint can hold this state: {error}; build the state from numbers, strings, arrays and None, in "
@@ -208,15 +208,15 @@ def _write_remote(
         (folder / MANIFEST).write_text(json.dumps(asdict(manifest), indent=1))
         final.upload(folder)
     at("checkpoint.prune")
-    earlier = [name for name in base.names() if name < folder_name(round)]
-    whole = [name for name in earlier if (base / name).has(MANIFEST)]  # The others were interrupted.
+    earlier = [name for name in base.list_names() if name < folder_name(round)]
+    whole = [name for name in earlier if (base / name).has_file(MANIFEST)]  # The others were interrupted.
     kept = whole[max(0, len(whole) - (keep - 1)) :]
     for name in earlier:
         if name not in kept:
             (base / name).remove(MANIFEST)
 
 
-def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> Saved:
+def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> VerifiedCheckpoint:
     """Verify a checkpoint's manifest and the hash of every file, and return the checkpoint.
 
     Raises
@@ -232,7 +232,7 @@ def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> S
             place.download(path)
             saved = check(path, run, scenario_hash)
             with np.load(path / STATE, allow_pickle=False) as arrays:
-                return Saved(place, saved.manifest, dict(arrays))
+                return VerifiedCheckpoint(place, saved.manifest, dict(arrays))
     path = place
 
     def rejection(reason: str) -> NoCheckpointError:
@@ -264,16 +264,16 @@ def check(place: Path | CheckpointURL, run: str | None, scenario_hash: str) -> S
             raise rejection(f"{name} has {file.stat().st_size} bytes instead of {size}")
         if _hash_file(file) != digest:
             raise rejection(f"sha256 of {name} differs")
-    return Saved(path, manifest)
+    return VerifiedCheckpoint(path, manifest)
 
 
-def newest(
+def find_newest_checkpoint(
     base: Path | CheckpointURL,
     run: str | None,
     scenario_hash: str,
     warn: Callable[[str], None],
     before: int | None = None,
-) -> Saved | None:
+) -> VerifiedCheckpoint | None:
     """Return the newest valid checkpoint, or None if there is none.
 
     `warn` receives the reason for each rejected checkpoint. If `before` is given, only earlier rounds count.
@@ -306,7 +306,7 @@ def check_base_folder(base: Path) -> Path:
     ScenarioError : the operating system rejects the name.
     """
     try:
-        os.stat(possible(base, "checkpoint.path"))
+        os.stat(check_path(base, "checkpoint.path"))
     except FileNotFoundError:
         return base
     except OSError as error:
@@ -317,7 +317,9 @@ def check_base_folder(base: Path) -> Path:
 def list_checkpoints(base: Path | CheckpointURL) -> list[Path | CheckpointURL]:
     """Return the locations of all checkpoints in ascending order of rounds, without verifying them."""
     if isinstance(base, CheckpointURL):
-        return [base / name for name in base.names() if name.startswith("round-") and (base / name).has(MANIFEST)]
+        return [
+            base / name for name in base.list_names() if name.startswith("round-") and (base / name).has_file(MANIFEST)
+        ]
     return [*sorted(base.glob("round-*"))] if base.is_dir() else []
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from fedsim.engine.checkpoint.local import FOLDER, check_base_folder
-from fedsim.metrics.outputs import output
+from fedsim.metrics.outputs import resolve_output_path
 from fedsim.scenario import Scenario
 from fedsim.system.remote_folder import CheckpointURL, is_url
 
@@ -17,7 +17,7 @@ def checkpoints_of(scenario: Scenario, folder: Path, run: str) -> Path | Checkpo
         return folder / FOLDER
     if is_url(chosen):
         return CheckpointURL(chosen).check() / run
-    return check_base_folder(output(chosen.removeprefix("file://"), folder) / run)
+    return check_base_folder(resolve_output_path(chosen.removeprefix("file://"), folder) / run)
 
 
 def check_checkpoint_path(scenario: Scenario) -> None:

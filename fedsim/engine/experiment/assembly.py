@@ -19,7 +19,7 @@ from fedsim.core import (
     Targets,
 )
 from fedsim.core.config.accepted import began_in_old_release, is_accepted
-from fedsim.core.config.inputs import Input, hold
+from fedsim.core.config.inputs import HashedInput, require_unchanged
 from fedsim.core.contracts import Vector
 from fedsim.data import Partitioned
 from fedsim.data.lazy import LazyData
@@ -33,10 +33,10 @@ from fedsim.models import Model
 from fedsim.models.config import OwnModule
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora.factors import Adapters, find_paused_entries
-from fedsim.participation.devices import Devices, environment
+from fedsim.participation.devices import Devices, build_environment
 from fedsim.participation.environment import local_steps
 from fedsim.participation.held_out import WithoutHeldOut, draw_held_out
-from fedsim.participation.redraw import is_independent_bernoulli, redraws
+from fedsim.participation.redraw import is_independent_bernoulli, make_cohort_sampler
 from fedsim.scenario import Scenario, placed, read_inputs
 from fedsim.scenario.checks.probe import probe_obstacle
 from fedsim.scenario.plugins import explain_error, reject_edited_plugins
@@ -61,7 +61,9 @@ def objective_weights(weights: str, num_examples: np.ndarray[Any, np.dtype[np.in
     return shares
 
 
-def build(scenario: Scenario, data: ClientData | None = None, inputs: Sequence[Input] | None = None) -> Experiment:
+def build(
+    scenario: Scenario, data: ClientData | None = None, inputs: Sequence[HashedInput] | None = None
+) -> Experiment:
     """Load the data and assemble the components of a run. Nothing is trained, and no host is started.
 
     Only the driver reads files. The hosts train on the data that is loaded here.
@@ -84,9 +86,9 @@ def build(scenario: Scenario, data: ClientData | None = None, inputs: Sequence[I
         reject_edited_plugins(scenario)
         held = read_inputs(scenario, inputs or ())
         if inputs is not None:
-            hold(inputs, held, "since this run was planned")
+            require_unchanged(inputs, held, "since this run was planned")
         experiment = _build(scenario, data, held)
-        hold(held)  # Check again, because a file may have changed while it was read.
+        require_unchanged(held)  # Check again, because a file may have changed while it was read.
         return experiment
     except ScenarioError as error:
         raise placed(scenario, error) from error
@@ -154,7 +156,7 @@ def _in_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...]) -> Experiment:
+def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInput, ...]) -> Experiment:
     if scenario.client.timeout_s is not None and scenario.engine.kind == "serial" and not _in_main_thread():
         raise ScenarioError("client.timeout_s: only the main thread can be interrupted; run in it, or remove the key")
     if data is None:
@@ -166,7 +168,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
         scenario = replace(scenario, client=replace(scenario.client, began_in_old_release=True))
     server = scenario.buffered
     devices = Devices() if scenario.devices is None and server is not None else scenario.devices
-    process, clock = environment(scenario.participation, devices, world)
+    process, clock = build_environment(scenario.participation, devices, world)
     strategy = scenario.strategy
     if strategy.name == "stock" and (nodes := scenario.nodes_for(data.num_clients)) != data.num_clients:
         text = f"a stock Flower strategy needs one client per node: write nodes: {data.num_clients}, got {nodes}"
@@ -202,7 +204,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
             raise ScenarioError(
                 "probe: cannot be used with `devices.deadline_s` or `invite`, which change the cohort's distribution"
             )
-        redraws(scenario.participation, world, scenario.faults)
+        make_cohort_sampler(scenario.participation, world, scenario.faults)
     if inputs and isinstance(strategy, Gossip):
         strategy.graph(world, 1)  # Read the graph's file now, while `build` checks for changes.
     experiment = Experiment(scenario, data, process, population, clock, inputs)
@@ -214,8 +216,8 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[Input, ...
         experiment.evaluator.try_out()
     size = experiment.trainer.layout.size  # This rejects a model that does not fit the data before round 1.
     if experiment.uplink is not None:
-        changes = uplink.changes(strategy.rule, population)
-        uplink.check(experiment.uplink.codec, uplink.length(scenario, size), changes=changes)
+        changes = uplink.sends_changes(strategy.rule, population)
+        uplink.check(experiment.uplink.codec, uplink.count_uploaded_numbers(scenario, size), changes=changes)
     if experiment.adapters is not None:
         _check_adapters(experiment.adapters, scenario)
     if server is not None:

@@ -16,9 +16,9 @@ from fedsim.clients.client_evaluation import (
     own_part,
     personal_work,
     sample_evaluation_clients,
-    spread,
+    summarize_distribution,
 )
-from fedsim.clients.evaluation import Evaluator, Runner, reported
+from fedsim.clients.evaluation import Evaluator, Runner, rename_to_metrics
 from fedsim.core import ClientData, Population, ScenarioError
 from fedsim.core.contracts import Ids, Parameters, Vector
 from fedsim.core.rng import Mask
@@ -102,7 +102,7 @@ class ClientEvaluation:
         found, trains = dict[str, float](), ~self.held_out
         for kind, values in scores.values.items():
             stem, counted = f"{kind}_{scores.metric}", scores.get_counted(kind)
-            found |= spread(stem, counted, self.clients.metric.better)
+            found |= summarize_distribution(stem, counted, self.clients.metric.better)
             if self.probabilities is not None:
                 found |= by_presence(stem, counted[trains], self.probabilities[trains])
             for key in GROUPS_OF_KIND[kind]:
@@ -155,7 +155,7 @@ def evaluate_models(
     With several models, each is reported separately (`cluster_loss.0`), and `test_loss` is the mean over clients.
     """
     if models[0][1] is None:
-        found = reported(evaluator.evaluate(models[0][0], run))
+        found = rename_to_metrics(evaluator.evaluate(models[0][0], run))
     else:
         found, whole = {}, dict[str, float]()
         for number, (params, members) in enumerate(models):
@@ -163,10 +163,10 @@ def evaluate_models(
                 continue
             part = np.zeros(population.num_clients)
             part[members] = population.part(members).weights
-            share, each = float(population.weights[members].sum()), evaluator.among(part).evaluate(params, run)
+            share, each = float(population.weights[members].sum()), evaluator.for_cluster(part).evaluate(params, run)
             whole = {name: whole.get(name, 0.0) + share * value for name, value in each.items()}
             found |= {f"cluster_{name}.{number}": value for name, value in each.items()}
-        found |= reported(whole)
+        found |= rename_to_metrics(whole)
     return found
 
 

@@ -13,13 +13,13 @@ from flwr.app import RecordDict
 from fedsim.backends import records
 from fedsim.backends.host import HostPlan
 from fedsim.clients import gpu, numerics
-from fedsim.clients.custom.kernel import Opens
+from fedsim.clients.custom.kernel import CustomWorkFactory
 from fedsim.clients.custom.work import ClassWork
 from fedsim.clients.evaluation import Evaluator
 from fedsim.clients.evaluation_batch import USUAL_ROWS
 from fedsim.clients.gossip.node import PeerPlan
 from fedsim.clients.personal.trainer import create_trainer
-from fedsim.clients.sketch import Sketch
+from fedsim.clients.sketch import RandomProjection
 from fedsim.clients.training import Trainer
 from fedsim.clients.uplink import UplinkPlan
 from fedsim.core import (
@@ -36,7 +36,7 @@ from fedsim.core import (
 )
 from fedsim.core.client_work import OwnWork
 from fedsim.core.clusters import ClusterRule
-from fedsim.core.config.inputs import Input, place_of
+from fedsim.core.config.inputs import HashedInput, place_of
 from fedsim.core.contracts import WEIGHT, RuleState
 from fedsim.core.flower_project import read_project
 from fedsim.core.sums import DELTA
@@ -49,7 +49,7 @@ from fedsim.models.lora import find_lora
 from fedsim.models.lora.factors import Adapters
 from fedsim.participation.buffered.environment import BufferedEnvironment
 from fedsim.participation.buffered.jobs import ArrivalSchedule
-from fedsim.participation.clock import Clock
+from fedsim.participation.clock import VirtualClock
 from fedsim.participation.environment import Environment, local_steps
 from fedsim.scenario import Scenario
 from fedsim.scenario.sections import is_deterministic, requested_device
@@ -88,8 +88,8 @@ class Experiment:
     data: ClientData
     process: Process
     population: Population
-    clock: Clock | None = None
-    inputs: tuple[Input, ...] = ()
+    clock: VirtualClock | None = None
+    inputs: tuple[HashedInput, ...] = ()
     recorded: Recorded | None = None
 
     @property
@@ -221,7 +221,7 @@ class Experiment:
     @cached_property
     def trainer(self) -> Trainer:
         """The driver's trainer. It supplies the parameter layout, the initial parameters and cost estimates."""
-        numerics.pin()
+        numerics.pin_numerics()
         scenario, loss = self.scenario, self.task.loss if self.task else None
         # A Flower app may choose its device when it is imported, and serial hosts share this process's imports.
         with gpu.hidden_on_cpu(self.device):
@@ -229,14 +229,14 @@ class Experiment:
             return create_trainer(*settings, "cpu", loss, self.foreign, scenario.personalization)
 
     @cached_property
-    def foreign(self) -> Opens | None:
+    def foreign(self) -> CustomWorkFactory | None:
         """Custom local training (a user's class or a Flower app); None if clients use the built-in training."""
         scenario, client = self.scenario, self.scenario.client
         if client.app is not None:
             from fedsim.backends.flower.app_work import AppWork
 
             project = read_project(place_of(client.app, scenario.folder).absolute())
-            return AppWork.of(project, client.run_config, client.train_config)
+            return AppWork.from_scenario(project, client.run_config, client.train_config)
         if isinstance(client.work, OwnWork):
             return None
         codec = scenario.uplink if client.work.restores else None
@@ -271,7 +271,9 @@ class Experiment:
         """The schedule of the run's buffered server."""
         assert self.scenario.buffered is not None, "only a buffered server has a schedule of arrivals"
         environment = self._create_round_environment()
-        self.strategy(environment).begin(self.trainer.initial())  # The strategy's vectors count as message bytes.
+        self.strategy(environment).begin(
+            self.trainer.create_initial_model()
+        )  # The strategy's vectors count as message bytes.
         return build_arrival_schedule(self.scenario.buffered, environment, self.world, self.scenario.faults)
 
     def _create_round_environment(self) -> Environment:
@@ -291,7 +293,7 @@ class Experiment:
 
     def _create_strategy(self, environment: Environment) -> Coordinator:
         scenario, population, trainer = self.scenario, self.population, self.trainer
-        config, nodes, participation = scenario.strategy, self.num_nodes, environment.present
+        config, nodes, participation = scenario.strategy, self.num_nodes, environment.get_participants
         if isinstance(config, Stock):
             return StockStrategy(config, trainer.layout, participation, scenario.seed, self.adapters)
         adapter = partial(
@@ -301,14 +303,20 @@ class Experiment:
             remember=self.remembers,
             rates=scenario.client.rate if self.rescales else None,
             layout=trainer.layout,
-            noise=privacy.noise(scenario, population),
+            noise=privacy.draw_noise(scenario, population),
             adapters=self.adapters,
             offline=scenario.personal is not None and scenario.personal.trains_offline,
         )
         if isinstance(config, ClusterRule):
-            sketch = Sketch(scenario.seed, trainer.layout.size)
+            sketch = RandomProjection(scenario.seed, trainer.layout.size)
             return ClusterStrategy(
-                config, population, participation, nodes, make=adapter, first=trainer.initial, sketch=sketch
+                config,
+                population,
+                participation,
+                nodes,
+                make=adapter,
+                first=trainer.create_initial_model,
+                sketch=sketch,
             )
         if isinstance(environment, BufferedEnvironment):
             return BufferedStrategy(self.rule, population, participation, cursor=environment.cursor, **adapter.keywords)
@@ -316,7 +324,7 @@ class Experiment:
 
     def peers(self, environment: Environment) -> GossipStrategy:
         """Create the Flower strategy of a gossip run."""
-        return GossipStrategy(self.scenario.strategy, self.world, environment.present, self.num_nodes)
+        return GossipStrategy(self.scenario.strategy, self.world, environment.get_participants, self.num_nodes)
 
     @cached_property
     def peer_plan(self) -> PeerPlan | None:
@@ -339,7 +347,7 @@ class Experiment:
         """The device, `cpu` or `cuda`, of hosts on this machine. On a cluster, `NodeGrid.device` resolves `auto`."""
         device = requested_device(self.scenario.engine)
         if device == "auto":
-            return "cuda" if gpu.visible() else "cpu"
+            return "cuda" if gpu.list_visible_gpus() else "cpu"
         return device
 
     def host_plan(self, device: str | None = None, memory_folder: Any = None) -> HostPlan:
@@ -372,7 +380,7 @@ class Experiment:
         """Estimate each node's work per round, as the expected number of examples that its clients process."""
         clients = np.arange(self.population.num_clients, dtype=np.int64)
         expected = self.process.probabilities
-        costs = self.trainer.cost(clients) * (1.0 if expected is None else expected)
+        costs = self.trainer.predict_cost(clients) * (1.0 if expected is None else expected)
         # client i lives on node i mod n
         return dict(enumerate(np.bincount(clients % self.num_nodes, costs, self.num_nodes).tolist()))
 
@@ -380,10 +388,10 @@ class Experiment:
         """Estimate the work of one task or message, as the number of examples that its clients process."""
         # In a message of a built-in Flower strategy, client i is node i.
         clients = records.clients(asked) if records.is_task(asked) else np.array([node])
-        return float(self.trainer.cost(clients).sum())
+        return float(self.trainer.predict_cost(clients).sum())
 
 
-def world_of(scenario: Scenario, data: ClientData, inputs: Sequence[Input]) -> World:
+def world_of(scenario: Scenario, data: ClientData, inputs: Sequence[HashedInput]) -> World:
     """Return the information about a run that a participation process may use."""
     # Worlds are cache keys, so they must differ if the input files differ.
     content = "".join(one.sha256 for one in inputs)

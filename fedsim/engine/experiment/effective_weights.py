@@ -7,9 +7,9 @@ from collections.abc import Iterable
 import numpy as np
 
 from fedsim.core import ClientDots, Cohort, Dot, Population, Rule
-from fedsim.core.coefficients import coefficients
-from fedsim.core.sums import Vector, zeros
-from fedsim.strategies.rates import Rates, factors
+from fedsim.core.coefficients import compute_coefficients
+from fedsim.core.sums import Vector, create_zero_sums
+from fedsim.strategies.rates import Rates, compute_rescaling_factors
 
 
 def predict_effective_weights(
@@ -37,11 +37,11 @@ def predict_effective_weights(
         requests = rule.ask(state, cohort)
         if any(isinstance(request, Dot | ClientDots) for request in requests.values()):
             return None
-        used = coefficients(rule, state, cohort, population.weights)
-        used = used if rates is None else used.rescaled(factors(rates, last_seen, cohort.round))
+        used = compute_coefficients(rule, state, cohort, population.weights)
+        used = used if rates is None else used.rescaled(compute_rescaling_factors(rates, last_seen, cohort.round))
         if used.stale is not None:
             total += np.where(last_seen > 0, used.stale, 0.0)  # A client that was never seen has no stored update.
         np.add.at(total, cohort.clients, used.fresh)
         last_seen[cohort.clients] = cohort.round
-        state, _ = rule.step(state, cohort, zeros(requests, 0))
+        state, _ = rule.step(state, cohort, create_zero_sums(requests, 0))
     return total / total.sum() if total.sum() > 0 else total

@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Any
 
 from fedsim.backends.grid import NodeGrid
-from fedsim.clients.evaluation import Chunks, Job
+from fedsim.clients.evaluation import ChunkResults, Job
 from fedsim.engine.experiment.components import Experiment
 
 HEAVY_FLOPS = 2e10
@@ -49,7 +49,7 @@ class HostEvaluation:
             parts = self._run_on(self._nodes, job, count)
         return [result for part in parts for result in part.results]
 
-    def _run_on(self, nodes: list[int], job: Job, count: int) -> list[Chunks]:
+    def _run_on(self, nodes: list[int], job: Job, count: int) -> list[ChunkResults]:
         cuts = [count * part // max(1, len(nodes)) for part in range(len(nodes) + 1)]
         calls = {node: (job, range(*ends)) for node, ends in zip(nodes, pairwise(cuts), strict=True)}
         answers = self._grid.each("evaluate", calls)

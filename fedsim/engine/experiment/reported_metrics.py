@@ -5,7 +5,7 @@ from __future__ import annotations
 from fedsim.engine.experiment.components import Experiment
 from fedsim.metrics import appearing
 from fedsim.metrics.metric import FACTS
-from fedsim.metrics.registry import HEADLINES, find, metric_of
+from fedsim.metrics.registry import HEADLINES, find_metric, metric_of
 from fedsim.server.probe import OWN, compared_rules
 
 
@@ -28,5 +28,5 @@ def why_unmeasured(experiment: Experiment, name: str) -> str | None:
             return None
         tags = (OWN, *compared_rules(probe.family, probe.betas, experiment.population))
         return None if tag in tags else f"{name} is never measured in this run: the probe shows {', '.join(tags)}"
-    had = [one for one in reported if one in HEADLINES or find(one).when == ("task",)]
+    had = [one for one in reported if one in HEADLINES or find_metric(one).when == ("task",)]
     return f"{name} is never measured in this run: it needs {' and '.join(lacking)}; the run measures {', '.join(had)}"

@@ -46,7 +46,7 @@ def _logistic_smoothness(x: Any) -> float:
     return float(np.linalg.eigvalsh(gram)[-1] / (4 * len(rows)))
 
 
-def scales(
+def compute_compression_scales(
     given: Literal["smoothness"] | tuple[float, ...] | None, data: ClientData, weights: Vector, model: Any
 ) -> tuple[float, ...] | None:
     """Return the factors s_i = a_i / w_i that EF21-W's clients apply before compressing; None if all are 1."""

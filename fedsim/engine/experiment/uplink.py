@@ -21,7 +21,7 @@ def uplink_plan(scenario: Scenario, data: ClientData, population: Population) ->
     if codec is None:
         return None
     rescales = codec.feedback != "none" and scenario.rescales
-    scales = smoothness.scales(codec.weights, data, population.weights, scenario.model)
+    scales = smoothness.compute_compression_scales(codec.weights, data, population.weights, scenario.model)
     return UplinkPlan(codec, scenario.seed, scales, rescales)
 
 
@@ -46,7 +46,7 @@ def check(codec: Codec, size: int, *, changes: bool = False) -> None:
         raise ScenarioError(f"uplink.codec: {text}")
 
 
-def changes(rule: Rule, population: Population) -> bool:
+def sends_changes(rule: Rule, population: Population) -> bool:
     """Return whether the rule or its correction has clients send vectors that they also store."""
     empty, nobody = np.zeros(0, np.float32), Cohort(1, np.zeros(0, np.int64))
     for part in (rule, rule.corrected_by()):
@@ -57,7 +57,7 @@ def changes(rule: Rule, population: Population) -> bool:
     return False
 
 
-def length(scenario: Scenario, size: int) -> int:
+def count_uploaded_numbers(scenario: Scenario, size: int) -> int:
     """Return how many numbers a client sends, for a model with `size` parameters."""
     known = scenario.client.work.scalars(scenario.client)
     return size if known is None else known
@@ -65,5 +65,5 @@ def length(scenario: Scenario, size: int) -> int:
 
 def up_bytes(scenario: Scenario, size: int, nbytes: int) -> int:
     """Return the bytes of one client's upload. `nbytes` is the size of the model including its buffers."""
-    sent, codec = length(scenario, size), scenario.uplink or Nothing()
+    sent, codec = count_uploaded_numbers(scenario, size), scenario.uplink or Nothing()
     return (codec.nbytes(sent) if sent else 0) + nbytes - VALUE_BYTES * size  # Buffers are not compressed.

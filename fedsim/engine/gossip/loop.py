@@ -11,14 +11,14 @@ import numpy as np
 import numpy.typing as npt
 from flwr.app import ArrayRecord, ConfigRecord, Message
 
-from fedsim.backends.grid import Collected
+from fedsim.backends.grid import CollectedReplies
 from fedsim.core.contracts import Parameters
 from fedsim.engine.gossip.measure import evaluation_metrics, gossip_metrics
-from fedsim.engine.round.rounds import CompletedRound, Rounds
+from fedsim.engine.round.rounds import CompletedRound, RoundLoop
 from fedsim.metrics.events import Notice
 from fedsim.server.gossip import GossipStrategy, PeerOutcome, decode_replies
 from fedsim.strategies.gossip import GossipState
-from fedsim.strategies.peers.mixing import Rows, spectral_gap
+from fedsim.strategies.peers.mixing import MixingRows, spectral_gap
 
 
 @dataclass(frozen=True)
@@ -30,12 +30,12 @@ class PeerProgress:
 
     round: int
     gossip: GossipState
-    window: tuple[Rows, ...]
+    window: tuple[MixingRows, ...]
     virtual_s: float = 0.0
 
 
 @dataclass(kw_only=True)
-class GossipLoop(Rounds[PeerProgress, PeerOutcome]):
+class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
     """Trains one model per client. The step sends the nodes a second message, on which they merge their models."""
 
     strategy: GossipStrategy
@@ -43,7 +43,7 @@ class GossipLoop(Rounds[PeerProgress, PeerOutcome]):
 
     def initial_progress(self) -> PeerProgress:
         """Return the state before round 1."""
-        return PeerProgress(0, self.strategy.begin(), (Rows.empty(),) * self.strategy.rule.spectral_window)
+        return PeerProgress(0, self.strategy.begin(), (MixingRows.empty(),) * self.strategy.rule.spectral_window)
 
     def restore_strategy(self, progress: PeerProgress) -> None:
         """Give the strategy its pending messages and the clients' clocks."""
@@ -53,18 +53,18 @@ class GossipLoop(Rounds[PeerProgress, PeerOutcome]):
         """Select the available clients whose turn it is to train, and build their nodes' messages."""
         return list(self.strategy.configure_train(round, ArrayRecord(), ConfigRecord(), self.grid))
 
-    def step(self, round: int, replies: Collected) -> CompletedRound[PeerOutcome]:
+    def step(self, round: int, replies: CollectedReplies) -> CompletedRound[PeerOutcome]:
         """Find out which clients finished training, then have the nodes merge their neighbors' models."""
         strategy, busy = self.strategy, replies.host_seconds
-        failures = self.timed("step_s", strategy.receive_trained, round, replies.replies)
+        failures = self.call_timed("step_s", strategy.receive_trained, round, replies.replies)
         self.check_failures(round, failures)
-        messages = self.timed("step_s", lambda: list(strategy.configure_merge(round, self.grid)))
-        sent = self.timed("send_s", self.grid.send_work, messages)
-        merged = self.timed("collect_s", self.grid.collect, sent)
-        outcome = self.timed("step_s", strategy.step, round, merged.replies)
+        messages = self.call_timed("step_s", lambda: list(strategy.configure_merge(round, self.grid)))
+        sent = self.call_timed("send_s", self.grid.send_work, messages)
+        merged = self.call_timed("collect_s", self.grid.collect, sent)
+        outcome = self.call_timed("step_s", strategy.step, round, merged.replies)
         again = merged.host_seconds
         both = {host: busy.get(host, 0.0) + again.get(host, 0.0) for host in {**busy, **again}}
-        return CompletedRound(self.environment.attend(round), outcome, both)
+        return CompletedRound(self.environment.compute_attendance(round), outcome, both)
 
     def advance(self, round: int, completed: CompletedRound[PeerOutcome]) -> dict[str, float]:
         """Advance the pending messages and the clocks, and return the round's metrics."""
@@ -94,8 +94,8 @@ class GossipLoop(Rounds[PeerProgress, PeerOutcome]):
         """Have the nodes evaluate their clients' models and the mean model."""
         began = perf_counter()
         strategy = self.strategy
-        self._exchange(strategy.configure_evaluate(round, ArrayRecord(), ConfigRecord(), self.grid))
-        replies = decode_replies(self._exchange(strategy.configure_evaluate_models(round, self.grid)))
+        self._exchange_messages(strategy.configure_evaluate(round, ArrayRecord(), ConfigRecord(), self.grid))
+        replies = decode_replies(self._exchange_messages(strategy.configure_evaluate_models(round, self.grid)))
         values = evaluation_metrics(replies, self.experiment.population.num_clients)
         # In the first rounds, the window still starts with empty rows.
         window = self.progress.window[-round:] if round else ()
@@ -104,10 +104,10 @@ class GossipLoop(Rounds[PeerProgress, PeerOutcome]):
         self.mean_is_finite = bool(np.isfinite(values["consensus_distance"]))
         self.report_evaluation(round, values, perf_counter() - began)
 
-    def _exchange(self, messages: Iterable[Message]) -> Sequence[Message]:
+    def _exchange_messages(self, messages: Iterable[Message]) -> Sequence[Message]:
         return list(self.grid.send_and_receive(list(messages)))
 
-    def results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
+    def collect_results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
         """Return the arrays for params.npz (all models (N, d) as `nodes`, and their mean), and the models to hash."""
         count, layout = self.experiment.population.num_clients, self.experiment.trainer.layout
         nodes = np.empty((count, layout.total), np.float32)  # (N, d + b)
@@ -115,4 +115,4 @@ class GossipLoop(Rounds[PeerProgress, PeerOutcome]):
         for clients, models in self.grid.each("export", asked).values():
             nodes[clients] = models
         mean = np.add.reduce(nodes, axis=0, dtype=np.float64) / count
-        return {"nodes": nodes, **self.experiment.trainer.named(mean.astype(np.float32))}, nodes
+        return {"nodes": nodes, **self.experiment.trainer.to_state_dict(mean.astype(np.float32))}, nodes

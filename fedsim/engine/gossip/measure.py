@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fedsim.clients.evaluation import reported
-from fedsim.clients.gossip.merge import Tensors
+from fedsim.clients.evaluation import rename_to_metrics
+from fedsim.clients.gossip.merge import TensorSlices
 from fedsim.clients.gossip.node import PeerPlan
 from fedsim.core import Layout
 from fedsim.core.contracts import Vector
-from fedsim.core.sums import total
+from fedsim.core.sums import add_exactly
 from fedsim.engine.round.measure import CRASHES
 from fedsim.participation.environment import Attendance
 from fedsim.server.gossip import PeerOutcome, PeerReply
@@ -27,12 +27,12 @@ TENSOR_MEANS = (
 
 def gossip_metrics(outcome: PeerOutcome, attendance: Attendance, layout: Layout, plan: PeerPlan) -> dict[str, float]:
     """Return the metrics of one round of gossip."""
-    statistics = total(reply.values["statistics"] for reply in outcome.trained)
+    statistics = add_exactly(reply.values["statistics"] for reply in outcome.trained)
     clients = statistics.get("clients", 0.0)
     crashed = sum(failure.kind in CRASHES for failure in outcome.failures)
     exchange = outcome.exchange
     posted = exchange.attempted - exchange.dropped
-    tensors = Tensors.of(layout, plan.tensors)
+    tensors = TensorSlices.from_layout(layout, plan.tensors)
     moments = 16 * len(tensors.names) if plan.correct or plan.track else 0
     values = {
         "cohort_size": float(len(outcome.cohort)),
@@ -57,7 +57,7 @@ def gossip_metrics(outcome: PeerOutcome, attendance: Attendance, layout: Layout,
     return values | _tensor_metrics(outcome, tensors, int(clients))
 
 
-def _tensor_metrics(outcome: PeerOutcome, tensors: Tensors, clients: int) -> dict[str, float]:
+def _tensor_metrics(outcome: PeerOutcome, tensors: TensorSlices, clients: int) -> dict[str, float]:
     """Return the per-tensor metrics: the means over clients, and the largest correction factor."""
     replies = (*outcome.trained, *outcome.merged)
     counts = {"clients": clients, "merged": sum(int(reply.values["merged"]) for reply in outcome.merged)}
@@ -89,7 +89,7 @@ def _column_sums(parts: Sequence[Sequence[float]]) -> Vector | None:
 def evaluation_metrics(replies: Sequence[PeerReply], num_clients: int) -> dict[str, float]:
     """Return the evaluation metrics of the mean model and of the clients' own models."""
     mean = next(reply.values["mean"] for reply in replies if "mean" in reply.values)
-    values = reported(mean)
+    values = rename_to_metrics(mean)
     values["consensus_distance"] = sum(float(reply.values["distance"]) for reply in replies) / num_clients
     accuracy = np.concatenate([reply.arrays.get("accuracy", np.zeros(0)) for reply in replies])
     loss = np.concatenate([reply.arrays.get("loss", np.zeros(0)) for reply in replies])

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.errors import FedsimError, ScenarioError
-from fedsim.plugins.errors import failed
+from fedsim.plugins.errors import wrap_user_error
 
 Callback = Callable[..., Any]
 """A function f(round, metrics). Returning True stops the run; any other return value is ignored."""
@@ -31,7 +31,7 @@ class Callbacks:
     error: FedsimError | None = None
 
     @classmethod
-    def of(cls, given: Callback | Sequence[Callback]) -> Callbacks:
+    def from_argument(cls, given: Callback | Sequence[Callback]) -> Callbacks:
         """Wrap one function or a sequence of functions. Raise ScenarioError if one of them is not callable."""
         functions = [given] if callable(given) else list(given)
         for one in functions:
@@ -75,7 +75,7 @@ class Callbacks:
                 except FedsimError:
                     raise
                 except Exception as error:
-                    raise failed(f"round {round}, callback {name}", error) from error
+                    raise wrap_user_error(f"round {round}, callback {name}", error) from error
                 # Only a real bool counts. A number or a list that a function happens to return does not stop the run.
                 if isinstance(answer, bool | np.bool_) and answer and self.reason is None:
                     self.reason = f"the callback {name} returned True after round {round}"

@@ -62,14 +62,14 @@ class EarlyStopping:
         >>> EarlyStopping(last=0.3, since=5).gives_up(Stop(metric="test_accuracy", patience=5), round=20)
         True
         """
-        return self.reason(replace(stop, target=None, max_virtual_s=None, max_bytes=None), round) is not None
+        return self.find_stop_reason(replace(stop, target=None, max_virtual_s=None, max_bytes=None), round) is not None
 
-    def reason(self, stop: Stop | None, round: int | None = None) -> str | None:
+    def find_stop_reason(self, stop: Stop | None, round: int | None = None) -> str | None:
         """Return why the run should stop now, or None to continue. `round` is the round that was just evaluated.
 
-        >>> EarlyStopping(last=0.91).reason(Stop(metric="test_accuracy", target=0.9))
+        >>> EarlyStopping(last=0.91).find_stop_reason(Stop(metric="test_accuracy", target=0.9))
         'test_accuracy has reached 0.91, the target is 0.9'
-        >>> EarlyStopping(last=0.3).reason(Stop(metric="test_accuracy", worse_than=((20, 0.5),)), round=20)
+        >>> EarlyStopping(last=0.3).find_stop_reason(Stop(metric="test_accuracy", worse_than=((20, 0.5),)), round=20)
         'test_accuracy is 0.3 in round 20, worse than 0.5'
         """
         if stop is None:

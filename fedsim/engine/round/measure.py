@@ -76,7 +76,7 @@ def round_metrics(
     if totals.staleness is not None:
         values["client_updates"] = float(totals.staleness.sum())
     if rule.remembers:
-        ages = totals.ages(outcome.cohort.round)
+        ages = totals.compute_memory_ages(outcome.cohort.round)
         values["memory_age_mean"] = float(ages.mean()) if len(ages) else 0.0
         values["memory_age_max"] = float(ages.max(initial=0))
     values |= outcome.diagnostics.values
@@ -121,11 +121,11 @@ class WeightTotals:
     square: Vector
     cutoffs: Ids
 
-    def after(self, weight: Vector, cutoff: npt.NDArray[np.bool_]) -> WeightTotals:
+    def add_round(self, weight: Vector, cutoff: npt.NDArray[np.bool_]) -> WeightTotals:
         """Return the totals after a round that used these weights."""
         return WeightTotals(self.rounds + 1, self.total + weight, self.square + weight**2, self.cutoffs + cutoff)
 
-    def vectors(self, probabilities: Vector | None) -> Arrays:
+    def build_client_vectors(self, probabilities: Vector | None) -> Arrays:
         """Return mean and variance of w_i over the rounds, cutoff hits, and the bias E w_i - 1/p_i where p is known."""
         count = max(1, self.rounds)
         mean = self.total / count
@@ -168,7 +168,7 @@ class RunTotals:
             counts, zeros, weights=WeightTotals(0, zeros, zeros, counts) if WEIGHT in diagnostics.vectors else None
         )
 
-    def after(self, outcome: RoundResult, attendance: Attendance, sent: Mapping[str, float]) -> RunTotals:
+    def add_round(self, outcome: RoundResult, attendance: Attendance, sent: Mapping[str, float]) -> RunTotals:
         """Return the totals after one more round. `sent` holds the round's bytes in each direction."""
         cohort = outcome.cohort
         effective = self.effective.copy()  # States are immutable, because a rollback needs the earlier totals.
@@ -181,7 +181,7 @@ class RunTotals:
         last_seen[cohort.clients] = cohort.round
         weights, diagnostics = self.weights, outcome.diagnostics.vectors
         if weights is not None:
-            weights = weights.after(diagnostics[WEIGHT], diagnostics.get(CUTOFF, np.zeros(len(last_seen), bool)))
+            weights = weights.add_round(diagnostics[WEIGHT], diagnostics.get(CUTOFF, np.zeros(len(last_seen), bool)))
         missed = self.missed
         rank = 0 if outcome.adapters is None else outcome.adapters.base_rank
         if rank or missed is not None:
@@ -204,7 +204,7 @@ class RunTotals:
             staleness,
         )
 
-    def ages(self, round: int) -> npt.NDArray[np.int64]:
+    def compute_memory_ages(self, round: int) -> npt.NDArray[np.int64]:
         """Return the age, in rounds, of each existing memory."""
         seen = self.last_seen[self.last_seen > 0]
         return round - seen
@@ -216,18 +216,18 @@ class RunTotals:
             return 0.0
         return float(0.5 * np.abs(self.effective / mass - target).sum())
 
-    def vectors(self, rule: Strategy, population: Population, round: int) -> Arrays:
+    def build_client_vectors(self, rule: Strategy, population: Population, round: int) -> Arrays:
         """Return the per-client vectors for an evaluated round: effective weights, memory ages, estimates of 1/p_i."""
         mass = self.effective.sum()
         found: Arrays = {"effective_weight": self.effective / mass if mass > 0 else self.effective}
         if rule.remembers:
-            found["memory_age_histogram"] = np.bincount(self.ages(round))
+            found["memory_age_histogram"] = np.bincount(self.compute_memory_ages(round))
         if self.staleness is not None:
             found["staleness_histogram"] = self.staleness
-        return found | (self.weights.vectors(population.probabilities) if self.weights is not None else {})
+        return found | (self.weights.build_client_vectors(population.probabilities) if self.weights is not None else {})
 
 
-def traffic(
+def compute_traffic(
     outcome: RoundResult, attendance: Attendance, adapters: Adapters | None = None, missed: Ids | None = None
 ) -> dict[str, float]:
     """Return a round's simulated traffic: the model to each invited client, and a delta from each participant.

@@ -1,4 +1,4 @@
-"""The training loop that all strategies share. `Rounds` describes the six phases of a round."""
+"""The training loop that all strategies share. `RoundLoop` describes the six phases of a round."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 
 import numpy.typing as npt
 
-from fedsim.backends.grid import Collected, NodeGrid, Work
+from fedsim.backends.grid import CollectedReplies, NodeGrid, Work
 from fedsim.core import ClientError, Cohort, Failure, NonFiniteError
 from fedsim.core.contracts import Parameters
 from fedsim.core.messages import LAST_OF_ONE
@@ -26,7 +26,7 @@ from fedsim.metrics.rounds_csv import RoundsCsv
 from fedsim.participation import ScheduleHash
 from fedsim.participation.environment import Attendance, Environment
 from fedsim.scenario.plugins import plugin_location_suffix
-from fedsim.system.signals import Signals
+from fedsim.system.signals import StopSignals
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -35,7 +35,7 @@ MAX_TIMINGS = 10_000
 """The timing medians in the summary cover at most this many of the latest rounds."""
 
 
-class Progress(Protocol):
+class LoopProgress(Protocol):
     """The state of a loop after a round. It is stored in checkpoints."""
 
     @property
@@ -43,7 +43,7 @@ class Progress(Protocol):
         """The last completed round."""
 
 
-class Outcome(Protocol):
+class StepOutcome(Protocol):
     """The result of a strategy's step."""
 
     @property
@@ -55,8 +55,8 @@ class Outcome(Protocol):
         """The clients that failed."""
 
 
-ProgressT = TypeVar("ProgressT", bound=Progress)
-OutcomeT = TypeVar("OutcomeT", bound=Outcome)
+ProgressT = TypeVar("ProgressT", bound=LoopProgress)
+OutcomeT = TypeVar("OutcomeT", bound=StepOutcome)
 
 
 def no_hook(point: str, round: int) -> None:
@@ -81,7 +81,7 @@ class CompletedRound(Generic[OutcomeT]):
 
 
 @dataclass(kw_only=True)
-class Rounds(ABC, Generic[ProgressT, OutcomeT]):
+class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
     """Runs the rounds of a run and reports their metrics.
 
     A round has six phases. Each has one name, which its methods and its timing metric (`choose_s`, ...) share:
@@ -113,7 +113,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
     schedule: ScheduleHash
     emit: Callable[[Event], None]
     csv: RoundsCsv
-    signals: Signals
+    signals: StopSignals
     checkpoint: Callable[[], None] | None = None
     at: Callable[[str, int], None] = no_hook
     before_round: Callable[[int], None] | None = None
@@ -157,7 +157,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
             self.evaluate(0)
             self.report_evaluations(wait=True)
             self.callbacks.dispatch()
-        self.status = self._status(rounds)  # A resumed run may already meet a stop condition.
+        self.status = self._determine_status(rounds)  # A resumed run may already meet a stop condition.
         while self.status == "completed" and self.progress.round < end:
             round = self.progress.round + 1
             self.clock = {}
@@ -166,9 +166,9 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
             if self.before_round is not None:
                 self.before_round(round)
             self.at("choose", round)
-            work = self.timed("choose_s", self.choose, round)
+            work = self.call_timed("choose_s", self.choose, round)
             self.at("send", round)
-            sent = self.timed("send_s", self.grid.send_work, work)
+            sent = self.call_timed("send_s", self.grid.send_work, work)
             self.at("collect", round)
             began = perf_counter()
             # The caller trains the clients now, possibly in one batch with those of other runs.
@@ -176,7 +176,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
             self.clock["collect_s"] = perf_counter() - began if replies.seconds is None else replies.seconds
             self.at("step", round)
             # Signals are deferred here, so that the step, the record and the checkpoint happen together or not at all.
-            with self.signals.shielded():
+            with self.signals.deferring():
                 self.completed = completed = self.step(round, replies)
                 self.at("record", round)
                 self.record(round, completed, probed, last=round == rounds)
@@ -184,7 +184,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
                 self.save(round)
             if self.callbacks.functions:
                 self.callbacks.dispatch()  # After saving, so that an error in a callback does not lose the round.
-            self.status = self._status(rounds)
+            self.status = self._determine_status(rounds)
         self.report_evaluations(wait=True)  # The background thread may still be evaluating.
         self.callbacks.dispatch()
 
@@ -198,7 +198,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
         self._progress, self.early_stopping = state.progress, state.early_stopping
         self.restore_strategy(state.progress)
 
-    def _status(self, rounds: int) -> str:
+    def _determine_status(self, rounds: int) -> str:
         """Return the run's status: "diverged", "stopped" or "completed". Set `reason` for the first two."""
         scenario = self.experiment.scenario
         if not self.early_stopping.finite and scenario.on_divergence == "stop":
@@ -207,7 +207,9 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
             return "diverged"
         if self.progress.round >= rounds:  # A condition that is first met in the last round does not stop anything.
             return "completed"
-        why = None if scenario.stop is None else self.early_stopping.reason(scenario.stop, self.progress.round)
+        why = (
+            None if scenario.stop is None else self.early_stopping.find_stop_reason(scenario.stop, self.progress.round)
+        )
         self.reason = why or self.callbacks.reason
         return "completed" if self.reason is None else "stopped"
 
@@ -228,7 +230,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
         """Select the participants and build the nodes' tasks."""
 
     @abstractmethod
-    def step(self, round: int, replies: Collected) -> CompletedRound[OutcomeT]:
+    def step(self, round: int, replies: CollectedReplies) -> CompletedRound[OutcomeT]:
         """Aggregate the replies and update the models."""
 
     def record(
@@ -247,7 +249,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
             self.early_stopping = self.early_stopping.after_round(values).observe(scenario.stop, values)
             # If the run stops in this round, the round is evaluated even if no evaluation is due. `reason` gets no
             # round here, because `worse_than` is checked after the evaluation.
-            last = last or self.early_stopping.reason(scenario.stop) is not None
+            last = last or self.early_stopping.find_stop_reason(scenario.stop) is not None
         due = finite and (last or self._is_evaluation_due(round))
         if self.callbacks.functions:
             self.callbacks.enqueue(round, values)
@@ -320,7 +322,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
             self.early_stopping = self.early_stopping.observe(self.experiment.scenario.stop, values)
         values = {**values, "evaluate_s": seconds}
         self.add_timings({"evaluate_s": seconds})
-        self.csv.evaluated(round, values)
+        self.csv.add_evaluation(round, values)
         self.emit(Evaluated(run=self.run, round=round, values=values, vectors=vectors or {}))
 
     def cancel_evaluations(self) -> None:
@@ -337,7 +339,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
             self.add_timings({"save_s": perf_counter() - began})
 
     @abstractmethod
-    def results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
+    def collect_results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
         """Return the arrays for params.npz by name, and the parameters that `params_sha256` covers."""
 
     def check_failures(self, round: int, failures: Sequence[Failure]) -> None:
@@ -350,7 +352,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
         for name, value in seconds.items():
             self.seconds.setdefault(name, deque(maxlen=MAX_TIMINGS)).append(value)
 
-    def timed(self, phase: str, work: Callable[P, T], *given: P.args, **named: P.kwargs) -> T:
+    def call_timed(self, phase: str, work: Callable[P, T], *given: P.args, **named: P.kwargs) -> T:
         """Call a function, and add the time it takes to a phase of the current round."""
         began = perf_counter()
         done = work(*given, **named)
@@ -370,7 +372,7 @@ class Rounds(ABC, Generic[ProgressT, OutcomeT]):
         return clock
 
 
-AnyRounds = Rounds[Any, Any]
+AnyRounds = RoundLoop[Any, Any]
 """A loop with or without a server, for callers that do not look inside its state."""
 
 

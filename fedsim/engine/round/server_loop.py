@@ -12,15 +12,15 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fedsim.backends.grid import Collected, Work
+from fedsim.backends.grid import CollectedReplies, Work
 from fedsim.core.contracts import ADDED_UP, Parameters, RuleState, Vector
 from fedsim.core.state import SAVED_AS
 from fedsim.core.sums import DELTA
 from fedsim.engine.experiment.client_evaluation import evaluate_models
 from fedsim.engine.experiment.host_evaluation import HostEvaluation
 from fedsim.engine.experiment.personal_evaluation import PersonalEvaluation
-from fedsim.engine.round.measure import RunTotals, round_metrics, traffic
-from fedsim.engine.round.rounds import CompletedRound, Rounds
+from fedsim.engine.round.measure import RunTotals, compute_traffic, round_metrics
+from fedsim.engine.round.rounds import CompletedRound, RoundLoop
 from fedsim.metrics.events import Notice, Vectors
 from fedsim.metrics.metric import Round
 from fedsim.participation.buffered.environment import BufferedEnvironment
@@ -45,7 +45,7 @@ class TrainingState:
 
 
 @dataclass(kw_only=True)
-class Loop(Rounds[TrainingState, RoundResult]):
+class ServerLoop(RoundLoop[TrainingState, RoundResult]):
     """Trains one global model: the rule requests sums from the nodes and computes the update from them.
 
     Parameters
@@ -62,7 +62,7 @@ class Loop(Rounds[TrainingState, RoundResult]):
         """Return the state before round 1."""
         # If each of several models is initialized separately, this is the first model's number.
         number = (0,) if getattr(self.experiment.scenario.model, "per_node", False) else ()
-        server = self.strategy.begin(self.experiment.trainer.initial(*number))
+        server = self.strategy.begin(self.experiment.trainer.create_initial_model(*number))
         _, diagnostics = self.experiment.told()
         totals = RunTotals.start(self.experiment.population.num_clients, diagnostics)
         return TrainingState(0, server, totals, self.prober.start() if self.prober else {})
@@ -78,10 +78,13 @@ class Loop(Rounds[TrainingState, RoundResult]):
         began = perf_counter()
         server, shadows = self.progress.server, self.progress.shadows
         found = self.prober.measure(
-            self.grid, server.params, round, server.rule, shadows, self._rescaling(round), server.correction
+            self.grid, server.params, round, server.rule, shadows, self._compute_rescaling(round), server.correction
         )
-        self.latest["probe"] = {"round": round, **{tag: estimate.table() for tag, estimate in found.estimates.items()}}
-        values = found.values()
+        self.latest["probe"] = {
+            "round": round,
+            **{tag: estimate.to_table() for tag, estimate in found.estimates.items()},
+        }
+        values = found.to_metrics()
         if isinstance(self.environment, BufferedEnvironment):
             buffer = self.environment.cursor.move_to(round).cohort
             values["probe_delay"] = self.prober.measure_delay(self.grid, server, buffer)
@@ -96,20 +99,20 @@ class Loop(Rounds[TrainingState, RoundResult]):
             found[metric] = max(drift, found.get(metric, 0.0))
         return found
 
-    def _rescaling(self, round: int) -> Vector | None:
+    def _compute_rescaling(self, round: int) -> Vector | None:
         """Return the factors (N,) that rescale the memories to a round's learning rate, or None without rescaling."""
         strategy = self.strategy
-        return strategy.rescaling(self.progress.server, round) if isinstance(strategy, RuleStrategy) else None
+        return strategy.compute_rescaling(self.progress.server, round) if isinstance(strategy, RuleStrategy) else None
 
     def choose(self, round: int) -> Work:
         """Select the participants and build the nodes' tasks."""
         return self.strategy.choose(round, self.grid)
 
-    def step(self, round: int, replies: Collected) -> CompletedRound[RoundResult]:
+    def step(self, round: int, replies: CollectedReplies) -> CompletedRound[RoundResult]:
         """Aggregate the replies and update the model. Raise an error for a failed client unless it may be dropped."""
-        outcome = self.timed("step_s", self.strategy.step, round, replies.replies)
+        outcome = self.call_timed("step_s", self.strategy.step, round, replies.replies)
         self.check_failures(round, outcome.failures)
-        return CompletedRound(self.environment.attend(round), outcome, replies.host_seconds)
+        return CompletedRound(self.environment.compute_attendance(round), outcome, replies.host_seconds)
 
     def advance(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, float]:
         """Advance the server state, the totals and the probe's shadows. Return the round's metrics."""
@@ -120,9 +123,9 @@ class Loop(Rounds[TrainingState, RoundResult]):
         scalars = [pair for one in outcome.replies for pair in zip(one.clients.tolist(), one.scalars, strict=False)]
         if scalars:
             self.csv.scalars.add(round, scalars)
-        sent = traffic(outcome, attendance, self.experiment.adapters, self.progress.totals.missed)
-        totals = self.progress.totals.after(outcome, attendance, sent)
-        shadows = self.prober.after(self.progress.shadows, outcome.cohort) if self.prober else {}
+        sent = compute_traffic(outcome, attendance, self.experiment.adapters, self.progress.totals.missed)
+        totals = self.progress.totals.add_round(outcome, attendance, sent)
+        shadows = self.prober.advance_shadows(self.progress.shadows, outcome.cohort) if self.prober else {}
         self._progress = TrainingState(round, server, totals, shadows)
         # In params (d + b,) the buffers follow the parameters. Norms exclude them.
         values = round_metrics(
@@ -145,16 +148,16 @@ class Loop(Rounds[TrainingState, RoundResult]):
         if totals.staleness is not None:
             self.latest["staleness"] = summarize_staleness(totals.staleness)
         own = {name: vector for name, vector in completed.outcome.diagnostics.vectors.items() if name not in ADDED_UP}
-        return own | totals.vectors(self.experiment.scenario.strategy, self.experiment.population, round)
+        return own | totals.build_client_vectors(self.experiment.scenario.strategy, self.experiment.population, round)
 
     def is_finite(self) -> bool:
         """Return whether the global model is finite."""
         return bool(np.isfinite(self.progress.server.params).all())
 
-    def results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
+    def collect_results(self) -> tuple[dict[str, npt.NDArray[Any]], Parameters]:
         """Return the model by tensor name and as a vector. With clusters, add each cluster's model to their mean."""
         params, models = self.progress.server.params, self.strategy.models(self.progress.server)
-        named = self.experiment.trainer.named
+        named = self.experiment.trainer.to_state_dict
         if len(models) == 1:
             return named(params), params
         each = {f"cluster.{k}.{name}": one for k, (own, _) in enumerate(models) for name, one in named(own).items()}
@@ -216,6 +219,6 @@ class Loop(Rounds[TrainingState, RoundResult]):
         while self._evaluations and (wait or self._evaluations[0][1].done()):
             round, future = self._evaluations[0]
             evaluation = future.result()  # A signal can interrupt the wait, so the entry is removed afterward.
-            with self.signals.shielded():
+            with self.signals.deferring():
                 del self._evaluations[0]
                 self.report_evaluation(round, *evaluation)

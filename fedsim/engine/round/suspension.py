@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:  # A process that only dispatches runs need not import Flower.
-    from fedsim.backends.grid import Collected, NodeGrid, Sent
+    from fedsim.backends.grid import CollectedReplies, NodeGrid, SentWork
 
 T = TypeVar("T")
 
@@ -21,10 +21,10 @@ class PendingRound:
     """A round that waits for the replies to the work it sent over its grid."""
 
     grid: NodeGrid
-    sent: Sent
+    sent: SentWork
 
 
-Suspendable = Generator[PendingRound, "Collected", T]
+Suspendable = Generator[PendingRound, "CollectedReplies", T]
 """A run, or a part of one, as a generator: it yields pending rounds, receives their replies, and returns a result."""
 
 

@@ -12,13 +12,13 @@ from typing import Any
 
 import numpy as np
 
-from fedsim.backends.flower.app_folder import App
-from fedsim.backends.flower.app_participation import AppWorld, ObservedRound
+from fedsim.backends.flower.app_folder import FlowerApp
+from fedsim.backends.flower.app_participation import AppParticipation, ObservedRound
 from fedsim.backends.flower.app_run import run_app
 from fedsim.core import ScenarioError
 from fedsim.core.contracts import Process, World
 from fedsim.core.flower_project import read_project
-from fedsim.engine.run.description import timing
+from fedsim.engine.run.description import summarize_timing
 from fedsim.engine.run.folder import ROUNDS, SCENARIO, SUMMARY, RunFolder, create
 from fedsim.metrics import Evaluated, Notice, RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.recorder import Recorder
@@ -28,9 +28,9 @@ from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.participation import ScheduleHash
 from fedsim.scenario import Scenario, from_dict, slug
-from fedsim.store.sink import Database
+from fedsim.store.sink import DatabaseSink
 from fedsim.system.files import atomic_write
-from fedsim.system.versions import versions
+from fedsim.system.versions import read_versions
 
 METRIC_NAMES = {"accuracy": "test_accuracy", "acc": "test_accuracy", "loss": "test_loss"}
 """Maps the names that apps use for the global model's metrics to fedsim's names."""
@@ -122,7 +122,7 @@ def evaluation_metrics(observed: ObservedRound) -> dict[str, float]:
 
 
 def record_app(
-    app: App,
+    app: FlowerApp,
     num_nodes: int,
     participation: str,
     *,
@@ -148,7 +148,8 @@ def record_app(
     }
     try:
         sources = {
-            name: sha256(path.read_bytes()).hexdigest() for name, path in read_project(app.folder).sources().items()
+            name: sha256(path.read_bytes()).hexdigest()
+            for name, path in read_project(app.folder).read_sources().items()
         }
     except ValueError as error:
         raise ScenarioError(str(error)) from error
@@ -165,7 +166,7 @@ def record_app(
 
 
 def _run_and_record(
-    app: App,
+    app: FlowerApp,
     num_nodes: int,
     process: Process,
     folder: RunFolder,
@@ -182,7 +183,7 @@ def _run_and_record(
     atomic_write(folder.path / SCENARIO, f"{text}\n".encode())
     given = (app.config.get(name) for name in ROUNDS_NAMES)
     expected = next((count for count in given if isinstance(count, int) and count > 0), 1)
-    recorder = Recorder([Database(store, folder.path / SPOOL)])
+    recorder = Recorder([DatabaseSink(store, folder.path / SPOOL)])
     about: dict[str, Any] = {
         "run": run,
         "name": app.folder.name,
@@ -196,7 +197,7 @@ def _run_and_record(
             rounds=expected,
             scenario=text,
             scenario_hash=hash,
-            versions=versions(),
+            versions=read_versions(),
             folder=str(folder.path),
             store=store,
         )
@@ -205,7 +206,7 @@ def _run_and_record(
     error: BaseException | None = None
     with RoundsCsv(folder.path / ROUNDS, columns(COLUMNS)) as csv:
         app_recorder = _AppRecorder(run, csv, recorder, ScheduleHash(num_nodes))
-        world = AppWorld(process, app_recorder.record_round)
+        world = AppParticipation(process, app_recorder.record_round)
         try:
             seconds = run_app(app, num_nodes, hosts=hosts, address=address, seed=int(settings["seed"]), world=world)
             status = "completed"
@@ -227,10 +228,10 @@ def _run_and_record(
         "schedule_hash": app_recorder.schedule.hexdigest(),
         "params_sha256": sha256(flat).hexdigest() if world.params else None,
         "final": app_recorder.final,
-        "timing": timing({"round_s": app_recorder.seconds}, 0.0),
+        "timing": summarize_timing({"round_s": app_recorder.seconds}, 0.0),
         "peak_rss_bytes": peak_rss_bytes(),
         "engine": {"kind": "flower-app", "nodes": num_nodes, "hosts": hosts},
-        "versions": versions(),
+        "versions": read_versions(),
         "store": store,
     }
     recorder.flush()

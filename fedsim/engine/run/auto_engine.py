@@ -30,7 +30,7 @@ PRETRAINED_START_S, PRETRAINED_FLOPS = 15.0, 5e10
 """The same two figures for a pretrained model: its hosts import transformers, and its matrices are large."""
 
 
-def choose(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ray, str]:
+def choose_engine(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ray, str]:
     """Return the engine to use and a line that explains the choice."""
     nodes = experiment.num_nodes
     if asked.on_ray is not None:
@@ -39,7 +39,7 @@ def choose(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ra
             return ray, "ray on this machine, because engine.gpus_per_host is set"
         return ray, f"ray at {asked.address}, because engine.address is set; without it the run uses this machine"
     on_gpu = experiment.device == "cuda"
-    unit, units = ("GPU", len(gpu.visible())) if on_gpu else ("core", cores_here())
+    unit, units = ("GPU", len(gpu.list_visible_gpus())) if on_gpu else ("core", cores_here())
     hosts = min(nodes, asked.hosts if isinstance(asked.hosts, int) else units)
     serial = replace(as_serial(asked), nodes=nodes)
     several = Processes(nodes=nodes, hosts=hosts, device=asked.device, deterministic=asked.deterministic)
@@ -66,7 +66,7 @@ def training_s(experiment: Experiment) -> float:
     share = np.full(data.num_clients, 0.5) if present is None else present  # If p_i is unknown, assume 0.5.
     if scenario.buffered is not None:
         share = np.full(data.num_clients, (scenario.buffered.buffer or 1) / data.num_clients)
-    examples = experiment.trainer.cost(np.arange(data.num_clients)).astype(float)
+    examples = experiment.trainer.predict_cost(np.arange(data.num_clients)).astype(float)
     steps = np.maximum(1.0, examples / max(1, scenario.client.step_examples))
     speed = PRETRAINED_FLOPS if isinstance(scenario.model, HuggingFace) else FLOPS
     each = (

@@ -25,29 +25,29 @@ from typing import Any
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
 from fedsim.core import NoCheckpointError, ScenarioError
-from fedsim.core.config.accepted import accepted
-from fedsim.core.config.inputs import TREE, Input, here, place_of
+from fedsim.core.config.accepted import accepting_stored_input
+from fedsim.core.config.inputs import TREE, HashedInput, place_of, resolve_local_path
 from fedsim.engine.checkpoint.local import list_checkpoints
-from fedsim.engine.run.folder import NOTE, NOTE_ERRORS, ROUNDS, SCENARIO, Note
+from fedsim.engine.run.folder import NOTE, NOTE_ERRORS, ROUNDS, SCENARIO, FolderNote
 from fedsim.metrics.rounds_csv import count_complete_rounds
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.scenario import dump, holder, load
-from fedsim.system.files import atomic_folder, atomic_write, possible, reporting_disk_errors
+from fedsim.system.files import atomic_folder, atomic_write, check_path, reporting_disk_errors
 from fedsim.system.remote_folder import CheckpointURL, is_url
 
 ARCHIVE, INDEX, INPUTS = "run.zip", "inputs.json", "inputs"
 RUN_FILES = (SCENARIO, NOTE, ROUNDS, SCALARS)
 
 
-def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[Input]) -> None:
+def upload_run_files(checkpoint: CheckpointURL, folder: Path, inputs: Sequence[HashedInput]) -> None:
     """Add the files of the run folder to a checkpoint, and upload the input files that the bucket lacks."""
     shared = checkpoint.parent.parent / INPUTS
     inputs = [one for one in inputs if one.is_copied]
-    stored = set(shared.names("file")) if inputs else set()
+    stored = set(shared.list_names("file")) if inputs else set()
     for one in inputs:
         # A file that has changed since the run read it is not uploaded. The run reports the change at its end.
-        if one.sha256 not in stored and _hash_file(here(one.path)) == one.sha256:
-            shared.put(Path(here(one.path)), one.sha256)
+        if one.sha256 not in stored and _hash_file(resolve_local_path(one.path)) == one.sha256:
+            shared.put(Path(resolve_local_path(one.path)), one.sha256)
             stored.add(one.sha256)
     index = {"home": str(place_of("~")), "files": {one.path: one.sha256 for one in inputs}}
     with TemporaryDirectory(prefix="fedsim-") as name, reporting_disk_errors(Path(name)):
@@ -85,11 +85,11 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
     """
     run = _find_run(CheckpointURL(url.rstrip("/")).check())
     checkpoint, files = _newest_archive(run)
-    folder = possible(place_of(out or Path("runs", run.name)), "--out").absolute()
+    folder = check_path(place_of(out or Path("runs", run.name)), "--out").absolute()
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         with suppress(*NOTE_ERRORS):
             saved_round = int(checkpoint.name.removeprefix("round-"))
-            if Note.read(folder).run == run.name and count_complete_rounds(folder / ROUNDS) >= saved_round:
+            if FolderNote.read(folder).run == run.name and count_complete_rounds(folder / ROUNDS) >= saved_round:
                 return folder
         raise ScenarioError(f"--out {folder}: holds other files or an older state of the run; choose an empty folder")
     index, note = json.loads(files.pop(INDEX)), json.loads(files[NOTE])
@@ -108,7 +108,7 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
             moves += _input_moves(note, index["home"], folder / INPUTS)
     try:
         if moves:
-            with accepted():
+            with accepting_stored_input():
                 atomic_write(folder / SCENARIO, dump(load(folder / SCENARIO, moves)).encode())
     except BaseException:  # a folder whose scenario has the old paths would look complete to a second attempt
         shutil.rmtree(folder, ignore_errors=True)
@@ -117,7 +117,7 @@ def download_run(url: str, out: str | os.PathLike[str] | None = None) -> Path:
 
 
 def _find_run(place: CheckpointURL) -> CheckpointURL:
-    names = place.names()
+    names = place.list_names()
     if any(name.startswith("round-") for name in names):
         return place
     if place.name.startswith("round-"):
@@ -134,7 +134,7 @@ def _newest_archive(run: CheckpointURL) -> tuple[CheckpointURL, dict[str, bytes]
     """Return the newest checkpoint with an intact archive, and the archive's files."""
     for checkpoint in reversed(list_checkpoints(run)):
         assert isinstance(checkpoint, CheckpointURL)
-        if not checkpoint.has(ARCHIVE):
+        if not checkpoint.has_file(ARCHIVE):
             continue
         with TemporaryDirectory(prefix="fedsim-") as name, suppress(BadZipFile, zlib.error, EOFError, KeyError):
             checkpoint.get(ARCHIVE, Path(name, ARCHIVE))
@@ -154,7 +154,7 @@ def _download_inputs(shared: CheckpointURL, files: Mapping[str, str], root: Path
         copy.parent.mkdir(parents=True, exist_ok=True)
         if _hash_file(path) == digest:
             shutil.copyfile(path, copy)
-        elif shared.has(digest):
+        elif shared.has_file(digest):
             shared.get(digest, copy)
         if _hash_file(copy) != digest:
             raise NoCheckpointError(f"{shared / digest}: is missing or damaged; put the input file {path} back")

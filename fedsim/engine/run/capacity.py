@@ -52,15 +52,15 @@ class MemoryNeed:
         return self.clients * self.each
 
     def __str__(self) -> str:
-        free = "" if self.free is None else f", {megabytes(self.free)} free"
-        size = f"{megabytes(self.total)} on {self.tier}"
+        free = "" if self.free is None else f", {format_bytes(self.free)} free"
+        size = f"{format_bytes(self.total)} on {self.tier}"
         return f"{self.what}: {size} ({self.clients:,} clients x {self.each:,} bytes){free}"
 
 
-def megabytes(count: float) -> str:
+def format_bytes(count: float) -> str:
     """Format a number of bytes as kB, MB or GB.
 
-    >>> megabytes(2_500_000)
+    >>> format_bytes(2_500_000)
     '2.5 MB'
     """
     if count < 1e5:
@@ -99,7 +99,7 @@ def memory_need(experiment: Experiment, folder: Path) -> MemoryNeed | None:
     return MemoryNeed(min(count, int(np.ceil(seen.sum()))), each, tier, free, what, tuple(by_node.tolist()))
 
 
-def footprint(experiment: Experiment, need: MemoryNeed | None) -> dict[int, int]:
+def estimate_footprint(experiment: Experiment, need: MemoryNeed | None) -> dict[int, int]:
     """Estimate the bytes that a run in one process holds. The keys are `id`s of owners, because runs may share data."""
     trainer, data, nodes = experiment.trainer, experiment.data, experiment.num_nodes
     # A new stored update exists for a moment beside the one that it replaces.

@@ -15,8 +15,8 @@ from fedsim.metrics import RunStarted
 from fedsim.models.huggingface import HuggingFace
 from fedsim.models.lora import find_lora
 from fedsim.scenario import Scenario, why_nobody
-from fedsim.scenario.messages import printable
-from fedsim.system.versions import versions
+from fedsim.scenario.messages import escape_control_characters
+from fedsim.system.versions import read_versions
 
 
 def find_versions(scenario: Scenario | None = None) -> dict[str, str]:
@@ -24,14 +24,14 @@ def find_versions(scenario: Scenario | None = None) -> dict[str, str]:
     model = None if scenario is None else scenario.model
     libraries = ["transformers", "tokenizers"] if isinstance(model, HuggingFace) else []
     libraries += [] if find_lora(model) is None else ["peft"]
-    return versions() | {name: metadata.version(name) for name in libraries}
+    return read_versions() | {name: metadata.version(name) for name in libraries}
 
 
 def scenario_header(experiment: Experiment, hash: str) -> str:
     """Return the comment lines at the top of the run's scenario.yaml: its hash, software versions and input files."""
     lines = [f"# scenario_hash: {hash}"]
     lines += [f"# {name}: {version}" for name, version in find_versions(experiment.scenario).items()]
-    lines += [f"# input {printable(str(one))}: sha256 {one.sha256}" for one in experiment.inputs]
+    lines += [f"# input {escape_control_characters(str(one))}: sha256 {one.sha256}" for one in experiment.inputs]
     return "\n".join(lines) + "\n"
 
 
@@ -53,13 +53,13 @@ def start_event(experiment: Experiment, run: str, hash: str, folder: Path, store
     )
 
 
-def machine(device: str = "cpu", scenario: Scenario | None = None) -> dict[str, str]:
+def describe_machine(device: str = "cpu", scenario: Scenario | None = None) -> dict[str, str]:
     """Return what results may depend on besides the scenario: software, processor, threads and the hosts' `device`."""
-    settings = {name: str(value) for name, value in numerics.pin().items()}
+    settings = {name: str(value) for name, value in numerics.pin_numerics().items()}
     return {**find_versions(scenario), **settings, "device": device}
 
 
-def timing(seconds: Mapping[str, Iterable[float]], startup_s: float) -> dict[str, float]:
+def summarize_timing(seconds: Mapping[str, Iterable[float]], startup_s: float) -> dict[str, float]:
     """Return the median time of each phase and the median number of client updates per second."""
 
     def median(name: str) -> float:

@@ -18,15 +18,15 @@ from flwr.serverapp import Grid, ServerApp
 from fedsim.backends.flower.client_app import NodeApp, StoredHost
 from fedsim.backends.flower.grid import FlowerGrid
 from fedsim.backends.host import HostPlan
-from fedsim.backends.ray.session import START_S, no_collection, session
+from fedsim.backends.ray.session import START_S, no_collection, open_ray_session
 from fedsim.core import ClusterLostError
 from fedsim.engine.experiment import Experiment
 from fedsim.system.portable import cores_here
-from fedsim.system.signals import listener
+from fedsim.system.signals import get_stop_signals
 
 
 @dataclass
-class Simulation:
+class FlowerSimulation:
     """A running simulation: its grid, its thread, and the error that ended it, if any."""
 
     link: Grid
@@ -49,16 +49,16 @@ def open_flower(
     if link is not None:
         yield FlowerGrid(link, num_nodes, stateful=stateful, notice=notice, training=training, inputs=experiment.inputs)
         return
-    with simulation(experiment.host_plan(), experiment.data, num_nodes, folder / "ray.log", notice) as running:
+    with running_simulation(experiment.host_plan(), experiment.data, num_nodes, folder / "ray.log", notice) as running:
         yield FlowerGrid(
             running.link, num_nodes, stateful=stateful, check=running.check, notice=notice, training=training
         )
 
 
 @contextmanager
-def simulation(
+def running_simulation(
     plan: HostPlan, data: Any, num_nodes: int, log: Path, notice: Callable[..., None] | None
-) -> Iterator[Simulation]:
+) -> Iterator[FlowerSimulation]:
     """Run Flower's simulation with `num_nodes` SuperNodes for the duration of the `with` block.
 
     This starts a Ray session first. Flower reuses it, so Ray keeps its authentication token and listens only on
@@ -68,7 +68,7 @@ def simulation(
     ------
     ClusterLostError : the simulation did not start.
     """
-    with _silence_flower_log(), session("local", min(num_nodes, cores_here()), log, notice):
+    with _silence_flower_log(), open_ray_session("local", min(num_nodes, cores_here()), log, notice):
         import ray
         from flwr.simulation import run_simulation
         from flwr.supercore import telemetry
@@ -96,9 +96,9 @@ def simulation(
         thread = threading.Thread(target=work, name="flower-simulation", daemon=True)
         thread.start()
         try:
-            yield Simulation(_wait_for_grid(lent, thread, failure), thread, failure)
+            yield FlowerSimulation(_wait_for_grid(lent, thread, failure), thread, failure)
         finally:
-            with listener().shielded(), no_collection():  # Flower shuts Ray down in that thread.
+            with get_stop_signals().deferring(), no_collection():  # Flower shuts Ray down in that thread.
                 done.set()
                 thread.join()
 

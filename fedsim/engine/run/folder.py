@@ -17,11 +17,11 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import DiskError, LockedError, ScenarioError
-from fedsim.core.config.accepted import accepted
-from fedsim.core.config.inputs import Input, changes, place_of, renewed
+from fedsim.core.config.accepted import accepting_stored_input
+from fedsim.core.config.inputs import HashedInput, describe_input_changes, place_of, rehash_inputs
 from fedsim.core.contracts import Parameters
 from fedsim.core.errors import InputsChangedError
-from fedsim.core.formats import KEY, Format
+from fedsim.core.formats import KEY, VersionedFormat
 from fedsim.core.local_work import TUNED_KERNELS
 from fedsim.core.state import save_arrays
 from fedsim.metrics import outputs
@@ -32,7 +32,7 @@ from fedsim.scenario import Scenario, from_dict, holder, load, override, read_in
 from fedsim.scenario.corrected import corrected_results
 from fedsim.scenario.identity import known_hashes
 from fedsim.scenario.raw import Overrides
-from fedsim.system.files import atomic_write, possible, remove_temporaries, reporting_disk_errors
+from fedsim.system.files import atomic_write, check_path, remove_temporaries, reporting_disk_errors
 from fedsim.system.portable import lock
 
 SCENARIO, ROUNDS, PARAMS, SUMMARY = "scenario.yaml", "rounds.csv", "params.npz", "summary.json"
@@ -78,9 +78,9 @@ class RunFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._lock_file = os.fspath(path / LOCK)  # Computed once, because `held` is called in every round.
+        self._lock_file = os.fspath(path / LOCK)  # Computed once, because `holds_lock` is called in every round.
         self._lock = _acquire_lock(path)
-        while not self.held():  # The previous owner removed the file between our open and our lock.
+        while not self.holds_lock():  # The previous owner removed the file between our open and our lock.
             os.close(self._lock)
             self._lock = _acquire_lock(path)
         os.ftruncate(self._lock, 0)
@@ -95,12 +95,12 @@ class RunFolder:
 
     def release(self) -> None:
         """Unlock the folder."""
-        if self.held():
+        if self.holds_lock():
             # Remove the file before closing it. Afterward, it may already belong to the next owner.
             (self.path / LOCK).unlink(missing_ok=True)
         os.close(self._lock)
 
-    def held(self) -> bool:
+    def holds_lock(self) -> bool:
         """Return whether this process still holds the folder's lock. It takes two system calls."""
         try:
             there = os.stat(self._lock_file)
@@ -117,20 +117,20 @@ class RunFolder:
         DiskError : the folder was removed or moved.
         LockedError : the lock was removed or replaced, so another process may be writing.
         """
-        if self.held():
+        if self.holds_lock():
             return
         if not self.path.is_dir():
             raise DiskError(f"{self.path}: the run's folder was removed during the run")
         raise LockedError(f"{self.path / LOCK}: was removed or replaced during the run; nothing more is written")
 
-    def file(self, name: str) -> Path:
+    def get_path(self, name: str) -> Path:
         """Return the path of a file in the folder."""
         return self.path / name
 
     def write_params(self, arrays: Mapping[str, npt.NDArray[Any]]) -> None:
         """Write the final model to params.npz. Each array keeps its name and shape, including scalars."""
         ordered = {name: np.asarray(value, order="C") for name, value in arrays.items()}
-        atomic_write(self.file(PARAMS), lambda file: save_arrays(file, ordered))
+        atomic_write(self.get_path(PARAMS), lambda file: save_arrays(file, ordered))
 
 
 def _acquire_lock(path: Path) -> int:
@@ -187,7 +187,7 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
                     number += 1
                 else:
                     return RunFolder(path)
-    path = possible(place_of(out), "--out")
+    path = check_path(place_of(out), "--out")
     if path.exists() and not path.is_dir():
         raise ScenarioError(f"--out {path}: is a file, not a folder")
     taken = path.is_dir() and any(path.iterdir())
@@ -204,7 +204,7 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
 
 def reopen(path: str | Path) -> RunFolder:
     """Lock the folder of an existing run."""
-    folder = possible(place_of(path), "the run's folder")
+    folder = check_path(place_of(path), "the run's folder")
     if not (folder / SCENARIO).is_file():
         raise ScenarioError(f"{folder}: no run is in this folder ({SCENARIO} is missing)")
     return RunFolder(folder)
@@ -226,7 +226,7 @@ class PreviousRun:
     scenario: Scenario
     hash: str
     planned: int
-    inputs: tuple[Input, ...] = ()
+    inputs: tuple[HashedInput, ...] = ()
     unhashed: tuple[str, ...] = ()
     """The input files whose content is unknown, because release 0.1 did not hash them."""
     corrected: tuple[str, ...] = ()
@@ -256,7 +256,7 @@ class PreviousRun:
         return self.planned if was_last else None
 
 
-def input_entry(one: Input) -> dict[str, Any]:
+def input_entry(one: HashedInput) -> dict[str, Any]:
     """Return an input file's entry in summary.json."""
     role = {"what": one.role} if one.role else {}
     return {"key": ".".join(one.key), **role, "path": one.path, "sha256": one.sha256}
@@ -267,7 +267,7 @@ def _add_optional_keys(note: dict[str, Any]) -> dict[str, Any]:
     return {"inputs": None, "scenario_hash": None, **note, "first_format": 1}
 
 
-RUN_FORMAT = Format("run folder", (_add_optional_keys,))
+RUN_FORMAT = VersionedFormat("run folder", (_add_optional_keys,))
 NOTE_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
 """What reading a missing or damaged note raises."""
 
@@ -285,7 +285,7 @@ def write_note(
     run: str,
     scenario: Scenario,
     hash: str,
-    inputs: Sequence[Input],
+    inputs: Sequence[HashedInput],
     home: Path | None = None,
     frozen: FrozenWeights | None = None,
     kernel: str | None = None,
@@ -297,12 +297,12 @@ def write_note(
     """
     first_format = RUN_FORMAT.version
     with suppress(*NOTE_ERRORS):
-        first_format = Note.read(folder).first_format
+        first_format = FolderNote.read(folder).first_format
     note = {
         KEY: RUN_FORMAT.version,
         "first_format": first_format,
         "run": run,
-        "began": outputs.Beginning.of(folder, home),
+        "began": outputs.StartFolders.of(folder, home),
         "folder": os.path.abspath(home or folder),
         "scenario": to_mapping(scenario),
         "scenario_hash": hash,
@@ -314,7 +314,7 @@ def write_note(
 
 
 @dataclass(frozen=True)
-class Note:
+class FolderNote:
     """The note in a run folder.
 
     Attributes
@@ -328,7 +328,7 @@ class Note:
 
     run: str
     scenario: Mapping[str, Any]
-    inputs: tuple[Input, ...] | None
+    inputs: tuple[HashedInput, ...] | None
     scenario_hash: str | None
     first_format: int = RUN_FORMAT.version
     folder: str | None = None
@@ -336,7 +336,7 @@ class Note:
     kernel: str | None = None
 
     @classmethod
-    def read(cls, folder: Path) -> Note:
+    def read(cls, folder: Path) -> FolderNote:
         """Read the note in a run folder.
 
         Raises
@@ -372,14 +372,14 @@ class Note:
             return scenario
         return replace(scenario, memory=replace(scenario.memory, of="update"))
 
-    def reject_changed_inputs(self, folder: Path, now: Sequence[Input]) -> None:
+    def reject_changed_inputs(self, folder: Path, now: Sequence[HashedInput]) -> None:
         """Raise InputsChangedError if the content of an input file differs from the recorded hash."""
-        lines = changes(self.inputs or (), now)
+        lines = describe_input_changes(self.inputs or (), now)
         if lines:
             text = "it changed since the run began; restore it, or start a new run with `fedsim run`"
             raise InputsChangedError("\n".join(f"{folder}: {line}; {text}" for line in lines))
 
-    def moved_to(self, scenario: Scenario, inputs: Sequence[Input]) -> Mapping[str, Any]:
+    def moved_to(self, scenario: Scenario, inputs: Sequence[HashedInput]) -> Mapping[str, Any]:
         """Return the recorded scenario with the current paths of its input files. Paths do not identify a run."""
         # A deep copy, because nested keys are overwritten.
         moved: dict[str, Any] = json.loads(json.dumps(self.scenario))
@@ -392,12 +392,12 @@ class Note:
         return {**moved, "folder": scenario.folder}
 
 
-def _parse_input_record(noted: Mapping[str, Any]) -> Input:
+def _parse_input_record(noted: Mapping[str, Any]) -> HashedInput:
     signature = noted["signature"]
     size, changed, touched, inode = signature or (0, 0, 0, 0)
     key = tuple(str(name) for name in noted["key"])
     path, digest = str(noted["path"]), str(noted["sha256"])
-    return Input(key, str(noted["role"]), path, digest, (size, changed, touched, inode) if signature else None)
+    return HashedInput(key, str(noted["role"]), path, digest, (size, changed, touched, inode) if signature else None)
 
 
 def read_previous_run(folder: Path) -> PreviousRun:
@@ -411,7 +411,7 @@ def read_previous_run(folder: Path) -> PreviousRun:
     """
     path = folder / SCENARIO
     try:
-        note = Note.read(folder)
+        note = FolderNote.read(folder)
     except NOTE_ERRORS as error:
         raise ScenarioError(f"{folder}: cannot be resumed, its {NOTE} is missing or damaged") from error
     try:
@@ -426,12 +426,12 @@ def read_previous_run(folder: Path) -> PreviousRun:
     now = note.as_recorded(now)
     try:
         where = now.folder if note.inputs else note.scenario["folder"]
-        with accepted():
+        with accepting_stored_input():
             before = from_dict(note.moved_to(now, inputs), folder=where)
         before = note.as_recorded(before)
     except (KeyError, TypeError, IndexError, ValueError, OverflowError, RecursionError, ScenarioError) as error:
         raise ScenarioError(f"{folder}: cannot be resumed, its {NOTE} is damaged") from error
-    lines = differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds)))
+    lines = describe_scenario_differences(to_mapping(before), to_mapping(replace(now, rounds=before.rounds)))
     changed = [line for line in lines if line.partition(":")[0] not in PLACEMENT_KEYS]
     if changed or now.rounds < before.rounds:
         changed += [f"rounds: was {before.rounds}, now {now.rounds}"] if now.rounds < before.rounds else []
@@ -453,13 +453,13 @@ def read_previous_run(folder: Path) -> PreviousRun:
     )
 
 
-def _load_with_inputs(path: Path, note: Note, moves: Overrides = ()) -> tuple[Scenario, tuple[Input, ...]]:
-    with accepted():
+def _load_with_inputs(path: Path, note: FolderNote, moves: Overrides = ()) -> tuple[Scenario, tuple[HashedInput, ...]]:
+    with accepting_stored_input():
         scenario = load(path, moves)
     return scenario, read_inputs(scenario, note.inputs or ())
 
 
-def _load_moved(folder: Path, note: Note) -> tuple[Scenario, tuple[Input, ...], Note] | None:
+def _load_moved(folder: Path, note: FolderNote) -> tuple[Scenario, tuple[HashedInput, ...], FolderNote] | None:
     """Load a run that was moved together with its input files, and return it with a note that has their new place."""
     before = Path(note.scenario["folder"])
     for home in _possible_homes(before, note.folder, Path(os.path.abspath(folder))):
@@ -491,31 +491,31 @@ def reject_changed_overrides(folder: Path, scenario: Scenario, again: Overrides)
     """Raise ScenarioError if the overrides `again` would change the run's scenario."""
     if not again:
         return
-    lines = list(differences(to_mapping(scenario), to_mapping(override(scenario, again))))
+    lines = list(describe_scenario_differences(to_mapping(scenario), to_mapping(override(scenario, again))))
     if lines:
         raise ScenarioError(
             "\n".join(f"{folder}: {line}; pass the same value as in the original run" for line in lines)
         )
 
 
-def _check_inputs(folder: Path, note: Note) -> None:
+def _check_inputs(folder: Path, note: FolderNote) -> None:
     """Raise InputsChangedError if an input file has changed, which may be why the scenario no longer loads."""
     try:
-        inputs = renewed(note.inputs or ())
+        inputs = rehash_inputs(note.inputs or ())
     except ScenarioError:  # The file is missing, and the original error says so.
         return
     note.reject_changed_inputs(folder, inputs)
 
 
-def differences(one: Mapping[str, Any], other: Mapping[str, Any], path: str = "") -> Iterator[str]:
+def describe_scenario_differences(one: Mapping[str, Any], other: Mapping[str, Any], path: str = "") -> Iterator[str]:
     """Yield a line for every key in which two scenarios differ.
 
-    >>> list(differences({"a": {"b": 1}, "c": float("nan")}, {"a": {"b": 2}, "c": float("nan")}))
+    >>> list(describe_scenario_differences({"a": {"b": 1}, "c": float("nan")}, {"a": {"b": 2}, "c": float("nan")}))
     ['a.b: was 1, now 2']
     """
     for key in sorted({*one, *other}):
         left, right, where = one.get(key), other.get(key), f"{path}.{key}" if path else key
         if isinstance(left, Mapping) and isinstance(right, Mapping):
-            yield from differences(left, right, where)
+            yield from describe_scenario_differences(left, right, where)
         elif left != right and repr(left) != repr(right):  # Comparing `repr` makes NaN equal to NaN.
             yield f"{where}: was {left!r}, now {right!r}"

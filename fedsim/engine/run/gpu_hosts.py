@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from fedsim.backends.gpus import Machine, Placement, capacity, place
+from fedsim.backends.gpus import GpuPlacement, Machine, count_fitting_hosts, place_hosts
 from fedsim.backends.grid import Notice
 from fedsim.clients import gpu
 from fedsim.core import CapacityError
@@ -22,7 +22,7 @@ def require_device(engine: Engine) -> None:
     """Raise CapacityError if an engine needs a GPU on this machine and CUDA is not usable here."""
     on_cluster = isinstance(engine, Auto | Ray) and engine.address not in (None, "local")
     if requested_device(engine) == "cuda" and not on_cluster:
-        gpu.require()
+        gpu.require_cuda()
 
 
 def suggest_gpu(experiment: Experiment, notice: Notice) -> None:
@@ -31,25 +31,25 @@ def suggest_gpu(experiment: Experiment, notice: Notice) -> None:
     if isinstance(engine, Flower) or engine.device is not None or requested_device(engine) != "cpu":
         return
     # Quadratics are solved in closed form on the CPU.
-    if scenario.model.trained_by != "quadratic" and gpu.present() and training_s(experiment) >= WORTH_A_GPU_S:
+    if scenario.model.trained_by != "quadratic" and gpu.has_gpu() and training_s(experiment) >= WORTH_A_GPU_S:
         notice("a GPU is visible, but this run uses the CPU; add `--device cuda` to train on the GPU", kind="device")
 
 
-def place_locally(engine: Processes | Ray, nodes: int) -> Placement:
+def place_locally(engine: Processes | Ray, nodes: int) -> GpuPlacement:
     """Place the hosts of a run on this machine's GPUs.
 
     Raises
     ------
     CapacityError : the hosts need more GPUs than this machine has.
     """
-    machine = {"GPU": len(gpu.visible())}
+    machine = {"GPU": len(gpu.list_visible_gpus())}
     hosts = engine.hosts if isinstance(engine.hosts, int) else None
-    placement = place([machine], nodes, hosts, engine.gpus_per_host if isinstance(engine, Ray) else 0.0)
+    placement = place_hosts([machine], nodes, hosts, engine.gpus_per_host if isinstance(engine, Ray) else 0.0)
     _reject_too_many(placement, [machine])
     return placement
 
 
-def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> Placement | None:
+def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> GpuPlacement | None:
     """Place the hosts of a run on the GPUs of the open Ray session; return None if `device: auto` finds none.
 
     A cluster gets `engine.capacity_timeout_s` seconds to add a machine with a GPU.
@@ -71,7 +71,7 @@ def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> Placement | None:
         wanted, each = max(1, min(hosts or nodes, nodes)), engine.gpus_per_host or 1.0
         count_hosts("auto", wanted, each, engine.resources, capacity_s=engine.capacity_timeout_s, notice=notice)
     machines = _list_live_machines()
-    placement = place(
+    placement = place_hosts(
         machines,
         nodes,
         hosts,
@@ -85,7 +85,7 @@ def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> Placement | None:
     return placement
 
 
-def report_idle_gpus(placement: Placement, nodes: int, notice: Notice) -> None:
+def report_idle_gpus(placement: GpuPlacement, nodes: int, notice: Notice) -> None:
     """Say so if GPUs stay idle because the run has too few nodes."""
     if placement.idle and placement.hosts == nodes and (more := placement.idle // max(1, int(placement.reserved))):
         idle = "1 GPU stays" if placement.idle == 1 else f"{placement.idle} GPUs stay"
@@ -93,8 +93,11 @@ def report_idle_gpus(placement: Placement, nodes: int, notice: Notice) -> None:
         notice(f"{text}; set `engine.nodes: {nodes + more}` to use every GPU", kind="device")
 
 
-def _reject_too_many(placement: Placement, machines: list[Machine]) -> None:
-    fitting, gpus = capacity(machines, placement.reserved), sum(machine.get("GPU", 0) for machine in machines)
+def _reject_too_many(placement: GpuPlacement, machines: list[Machine]) -> None:
+    fitting, gpus = (
+        count_fitting_hosts(machines, placement.reserved),
+        sum(machine.get("GPU", 0) for machine in machines),
+    )
     if fitting < placement.hosts:
         raise CapacityError(
             f"engine.gpus_per_host: {placement.hosts} x {placement.reserved:g} GPUs do not fit on the {gpus:g} of this "

@@ -33,7 +33,7 @@ def write_model_files(experiment: Experiment, arrays: Mapping[str, npt.NDArray[A
     if lora is None and not (isinstance(config, HuggingFace) and config.train != "head"):
         return
     layout = trainer.layout
-    first = trainer.named(trainer.initial()) if lora is not None and layout.buffers.size else {}
+    first = trainer.to_state_dict(trainer.create_initial_model()) if lora is not None and layout.buffers.size else {}
     # An adapter holds no running statistics of the base.
     has_moved = any(not np.array_equal(first[name], arrays[name]) for name in layout.buffers.names if name in first)
     for name in (ADAPTER, MERGED):  # A resumed run replaces its earlier result.

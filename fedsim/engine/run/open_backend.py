@@ -15,8 +15,8 @@ from fedsim.clients import gpu, numerics
 from fedsim.core import PeerRule
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.rounds import AnyRounds
-from fedsim.engine.run.auto_engine import choose
-from fedsim.engine.run.capacity import CLUSTER_RAM, check_machines, check_memory, footprint
+from fedsim.engine.run.auto_engine import choose_engine
+from fedsim.engine.run.capacity import CLUSTER_RAM, check_machines, check_memory, estimate_footprint
 from fedsim.engine.run.gpu_hosts import place_locally, place_on_ray, report_idle_gpus, require_device, suggest_gpu
 from fedsim.participation.environment import Environment
 from fedsim.plugins.extension_point import PluginConfig
@@ -59,15 +59,15 @@ def open_grid(
     need = check_memory(experiment, folder)
     engine, why = experiment.scenario.engine, ""
     if isinstance(engine, Auto):
-        engine, why = choose(experiment, engine)
+        engine, why = choose_engine(experiment, engine)
         log.info("engine: %s", why)
     with _open(experiment, engine, folder, ray, notice or ignore_notice, flower, zygote) as grid:
         if need is not None and need.tier == CLUSTER_RAM:
             from fedsim.backends.ray.grid import RayGrid
 
             assert isinstance(grid, RayGrid)
-            check_machines(experiment, need, grid.hosts.placement())
-        grid.chosen, grid.footprint = why, footprint(experiment, need)
+            check_machines(experiment, need, grid.hosts.list_machines())
+        grid.chosen, grid.footprint = why, estimate_footprint(experiment, need)
         yield grid
 
 
@@ -122,7 +122,7 @@ def _open_processes(
     asked = engine.hosts or DEFAULT_HOSTS
     hosts = min(nodes, cores_here() if asked == "auto" else asked)
     if plan.device == "cuda":
-        placement, gpus = place_locally(engine, nodes), gpu.visible()
+        placement, gpus = place_locally(engine, nodes), gpu.list_visible_gpus()
         report_idle_gpus(placement, nodes, notice)
         hosts = placement.hosts
         plan = replace(plan, gpu_share=placement.share, gpus=tuple(gpus[host % len(gpus)] for host in range(hosts)))
@@ -133,7 +133,7 @@ def _open_processes(
             experiment.node_costs(),
             hosts,
             parent,
-            cost=experiment.trainer.cost if experiment.separable else None,
+            cost=experiment.trainer.predict_cost if experiment.separable else None,
             notice=notice,
             stateful=experiment.keeps or plan.peers is not None,
             predict=experiment.cost,
@@ -152,7 +152,7 @@ def _open_ray(
     ray: RaySession | None,
     notice: Notice,
 ) -> Iterator[NodeGrid]:
-    from fedsim.backends.ray.session import session
+    from fedsim.backends.ray.session import open_ray_session
 
     local = engine.address == "local"
     on_gpu = (experiment.device if local else requested_device(engine)) != "cpu"
@@ -161,7 +161,7 @@ def _open_ray(
     cores = 1 if asked == "auto" else min(asked, experiment.num_nodes)
     if on_gpu and local:
         cores = place_locally(engine, nodes).hosts  # also rejects hosts that do not fit, before Ray starts
-    with nullcontext(ray) if ray is not None else session(engine.address, cores, folder / "ray.log", notice):
+    with nullcontext(ray) if ray is not None else open_ray_session(engine.address, cores, folder / "ray.log", notice):
         from fedsim.backends.ray.cluster import count_hosts
         from fedsim.backends.ray.grid import RayGrid
 
@@ -199,17 +199,17 @@ def open_loop(experiment: Experiment, environment: Environment, overlap: Executo
     Parameters
     ----------
     overlap : a thread in which the driver evaluates while the next round trains.
-    common : the arguments of `Rounds`.
+    common : the arguments of `RoundLoop`.
     """
     if isinstance(experiment.scenario.strategy, PeerRule):
         from fedsim.engine.gossip.loop import GossipLoop
 
         peers = experiment.peers(environment)
         return GossipLoop(experiment=experiment, environment=environment, strategy=peers, **common)
-    from fedsim.engine.round.server_loop import Loop
+    from fedsim.engine.round.server_loop import ServerLoop
 
     strategy = experiment.strategy(environment)
-    return Loop(
+    return ServerLoop(
         experiment=experiment,
         environment=environment,
         strategy=strategy,

@@ -5,21 +5,21 @@ from __future__ import annotations
 from pathlib import Path
 
 from fedsim.core import FedsimError
-from fedsim.core.config.inputs import here
+from fedsim.core.config.inputs import resolve_local_path
 from fedsim.engine.run.folder import CODE, ERROR_LOG, RunFolder
 from fedsim.scenario import Scenario
-from fedsim.scenario.plugins import code
+from fedsim.scenario.plugins import collect_plugin_sources
 from fedsim.system.files import atomic_write, reporting_disk_errors
 
 
 def keep_code(folder: RunFolder, scenario: Scenario) -> None:
     """Copy the Python files of the scenario's plugins into the run folder, as a record of the code that ran."""
-    folder.file(ERROR_LOG).unlink(missing_ok=True)  # From an earlier session.
-    for name, path in code(scenario).items():
-        place = folder.file(CODE) / name
+    folder.get_path(ERROR_LOG).unlink(missing_ok=True)  # From an earlier session.
+    for name, path in collect_plugin_sources(scenario).items():
+        place = folder.get_path(CODE) / name
         with reporting_disk_errors(folder.path):
             place.parent.mkdir(parents=True, exist_ok=True)
-            atomic_write(place, Path(here(path)).read_bytes())
+            atomic_write(place, Path(resolve_local_path(path)).read_bytes())
 
 
 def keep_traceback(folder: RunFolder, error: FedsimError, bound_for: Path | None = None) -> None:
@@ -27,6 +27,6 @@ def keep_traceback(folder: RunFolder, error: FedsimError, bound_for: Path | None
 
     `bound_for` is the folder's final location, if the run is on another machine.
     """
-    if error.details and folder.held():
-        atomic_write(folder.file(ERROR_LOG), error.details.encode("utf-8", "replace"))
+    if error.details and folder.holds_lock():
+        atomic_write(folder.get_path(ERROR_LOG), error.details.encode("utf-8", "replace"))
         error.args = (f"{error}; the traceback is in {(bound_for or folder.path) / ERROR_LOG}",)

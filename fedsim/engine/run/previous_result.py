@@ -11,11 +11,11 @@ from typing import Any
 
 from fedsim.engine.checkpoint import local as checkpoint
 from fedsim.engine.run.checksums import FILES, file_checksums, rows_altered
-from fedsim.engine.run.folder import CLIENTS, KEPT, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, Note
+from fedsim.engine.run.folder import CLIENTS, KEPT, NOTE, PARAMS, ROUNDS, SCENARIO, SUMMARY, FolderNote
 from fedsim.metrics import RoundDone, RunEnded, RunStarted
 from fedsim.metrics.scalars_csv import SCALARS
 from fedsim.metrics.summary import altered, read_summary, write_summary
-from fedsim.store.completeness import lacking
+from fedsim.store.completeness import find_missing_rounds
 from fedsim.store.database import Store
 from fedsim.system.files import atomic_folder, atomic_write
 
@@ -39,7 +39,7 @@ class PreviousResult:
     kept: Path
 
     @classmethod
-    def of(cls, folder: Path) -> PreviousResult | None:
+    def back_up(cls, folder: Path) -> PreviousResult | None:
         """Back up the result in a folder and return it. Return None if the folder has no result yet."""
         summary, kept = read_summary(folder), folder / KEPT
         if not summary:
@@ -64,7 +64,7 @@ class PreviousResult:
     @property
     def planned(self) -> int:
         """The number of rounds in its scenario."""
-        return int(Note.read(self.kept).scenario["rounds"])
+        return int(FolderNote.read(self.kept).scenario["rounds"])
 
     def is_further_than(self, rounds: int, status: str) -> bool:
         """Return whether this result has more rounds than another, or as many and only this one is finished."""
@@ -104,7 +104,7 @@ def resend_rounds(
 
     With `rewrite_all`, the previous result was restored, and all its rounds replace what was reported since.
     """
-    again = rounds if rewrite_all else lacking(store, started.run, rounds)
+    again = rounds if rewrite_all else find_missing_rounds(store, started.run, rounds)
     if not again:
         return 0
     try:

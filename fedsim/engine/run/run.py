@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from fedsim.backends.processes.prestart import prestart_fork_server
 from fedsim.core import FedsimError, NoCheckpointError, ScenarioError
-from fedsim.core.config.accepted import accepted
-from fedsim.core.config.inputs import Input, place_of
-from fedsim.engine.checkpoint.local import list_checkpoints, newest
+from fedsim.core.config.accepted import accepting_stored_input
+from fedsim.core.config.inputs import HashedInput, place_of
+from fedsim.engine.checkpoint.local import find_newest_checkpoint, list_checkpoints
 from fedsim.engine.checkpoint.place import check_checkpoint_path
 from fedsim.engine.experiment import build
 from fedsim.engine.round.callbacks import Callbacks
@@ -35,7 +35,7 @@ from fedsim.engine.run.frozen_weights import check_frozen_weights
 from fedsim.engine.run.gpu_hosts import require_device
 from fedsim.engine.run.plugin_files import keep_traceback
 from fedsim.engine.run.previous_result import FINISHED, remove_backup, resend_rounds
-from fedsim.engine.run.session import Session
+from fedsim.engine.run.session import RunSession
 from fedsim.metrics import RoundDone, RunEnded, RunStarted, new_run_id
 from fedsim.metrics.outputs import resolve_run_store, store_of
 from fedsim.metrics.rounds_csv import count_complete_rounds
@@ -45,8 +45,8 @@ from fedsim.scenario import Scenario, dump, scenario_hash, slug
 from fedsim.scenario.raw import Overrides
 from fedsim.store.completeness import rounds_of
 from fedsim.system.files import remove_temporaries
-from fedsim.system.signals import Signals, listener
-from fedsim.system.versions import versions
+from fedsim.system.signals import StopSignals, get_stop_signals
+from fedsim.system.versions import read_versions
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -77,7 +77,7 @@ class Run:
     summary: Mapping[str, Any] = field(repr=False)
 
     @classmethod
-    def of(cls, session: Session, summary: Mapping[str, Any]) -> Run:
+    def of(cls, session: RunSession, summary: Mapping[str, Any]) -> Run:
         """Create the result of a finished session."""
         return cls(session.run_id, session.folder.path.absolute(), session.store, summary)
 
@@ -155,9 +155,9 @@ def execute(
     out: str | Path | None = None,
     overwrite: bool = False,
     sinks: Sequence[Sink] = (),
-    signals: Signals | None = None,
+    signals: StopSignals | None = None,
     data: ClientData | None = None,
-    inputs: Sequence[Input] | None = None,
+    inputs: Sequence[HashedInput] | None = None,
     ray: RaySession | None = None,
     flower: Grid | None = None,
     zygote: ForkServer | None = None,
@@ -208,10 +208,10 @@ def open_new_run(
     out: str | Path | None = None,
     overwrite: bool = False,
     data: ClientData | None = None,
-    inputs: Sequence[Input] | None = None,
-    signals: Signals | None = None,
+    inputs: Sequence[HashedInput] | None = None,
+    signals: StopSignals | None = None,
     **options: Any,
-) -> Iterator[Session]:
+) -> Iterator[RunSession]:
     """Create and lock the folder of a new run, and yield its session. The caller runs the session."""
     require_device(scenario.engine)
     experiment = build(scenario, data, inputs)
@@ -219,7 +219,7 @@ def open_new_run(
     default = f"{slug(scenario.name)}-{scenario_hash(scenario, experiment.inputs)[:8]}"
     folder = create(out, default, overwrite=overwrite)
     try:
-        yield Session(experiment, folder, new_run_id(), signals or listener(), **options)
+        yield RunSession(experiment, folder, new_run_id(), signals or get_stop_signals(), **options)
     except FedsimError as error:
         keep_traceback(folder, error, options.get("bound_for"))
         raise
@@ -233,7 +233,7 @@ def resume(
     rounds: int | None = None,
     strict: bool = False,
     sinks: Sequence[Sink] = (),
-    signals: Signals | None = None,
+    signals: StopSignals | None = None,
     data: ClientData | None = None,
     ray: RaySession | None = None,
     at: Callable[[str, int], None] = no_hook,
@@ -267,11 +267,11 @@ def open_existing_run(
     *,
     rounds: int | None = None,
     strict: bool = False,
-    signals: Signals | None = None,
+    signals: StopSignals | None = None,
     data: ClientData | None = None,
     unchanged: Overrides = (),
     **options: Any,
-) -> Iterator[Session | Run]:
+) -> Iterator[RunSession | Run]:
     """Lock a run's folder, and yield a session that resumes it, or its `Run` if it is finished. See `resume`."""
     # Check this first, because locking creates the file.
     killed = os.path.exists(place_of(path) / LOCK)  # If so, the summary may be that of a previous result.
@@ -291,14 +291,14 @@ def open_existing_run(
             yield Run(past.run, folder.path.absolute(), store, summary)
             return
         require_device(scenario.engine)
-        with accepted(old_release=past.is_old):  # The caller's `data` has today's reading of the files.
+        with accepting_stored_input(old_release=past.is_old):  # The caller's `data` has today's reading of the files.
             experiment = build(scenario, None if past.is_old else data, past.inputs)
         doubts = check_frozen_weights(folder.path, past.frozen, experiment, "start a new run with `fedsim run`")
-        session = Session(
+        session = RunSession(
             experiment,
             folder,
             past.run,
-            signals or listener(),
+            signals or get_stop_signals(),
             fresh=False,
             hash=past.hash,
             strict=strict,
@@ -313,7 +313,7 @@ def open_existing_run(
         known = count_complete_rounds(folder.path / ROUNDS)
         # `before` is exclusive. A checkpoint can be used only if rounds.csv reaches its round.
         before = known + 1 if barred is None else min(known + 1, barred)
-        session.saved = newest(session.checkpoints, past.run, past.hash, session.warn, before)
+        session.saved = find_newest_checkpoint(session.checkpoints, past.run, past.hash, session.warn, before)
         if session.saved is None and barred is None and list_checkpoints(session.checkpoints):
             raise NoCheckpointError(
                 f"{folder.path}: {ROUNDS} holds {known} whole rounds, fewer than any checkpoint needs; "
@@ -356,7 +356,7 @@ def _events_of(
         rounds=scenario.rounds,
         scenario=dump(scenario),
         scenario_hash=past.hash,
-        versions=summary.get("versions") or versions(),
+        versions=summary.get("versions") or read_versions(),
         folder=os.path.abspath(folder),
         store=store,
     )

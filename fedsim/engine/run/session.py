@@ -19,7 +19,7 @@ from fedsim.backends.grid import HostLostError
 from fedsim.backends.hosted_grid import HostedGrid
 from fedsim.clients import gpu, numerics
 from fedsim.core import FedsimError, NonFiniteError, ScenarioError
-from fedsim.core.config.inputs import changes, renewed
+from fedsim.core.config.inputs import describe_input_changes, rehash_inputs
 from fedsim.core.contracts import Parameters
 from fedsim.data import Partitioned
 from fedsim.data.npz import Npz
@@ -27,24 +27,24 @@ from fedsim.data.plugin import CustomData
 from fedsim.data.reading.table_encoding import EncodedTable
 from fedsim.data.reading.targets import target_warnings
 from fedsim.engine.checkpoint import local as checkpoint
-from fedsim.engine.checkpoint.local import Saved
+from fedsim.engine.checkpoint.local import VerifiedCheckpoint
 from fedsim.engine.checkpoint.place import checkpoints_of
 from fedsim.engine.experiment import Experiment
 from fedsim.engine.round.callbacks import Callbacks
 from fedsim.engine.round.early_stopping import EarlyStopping
 from fedsim.engine.round.rounds import AnyRounds, RunState, no_hook
-from fedsim.engine.round.server_loop import Loop
+from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.round.suspension import Suspendable, run_to_end
 from fedsim.engine.run.bucket import upload_run_files
 from fedsim.engine.run.checksums import FILES, file_checksums
 from fedsim.engine.run.client_models import write_client_models
 from fedsim.engine.run.description import (
+    describe_machine,
     explain_empty_run,
     find_versions,
-    machine,
     scenario_header,
     start_event,
-    timing,
+    summarize_timing,
 )
 from fedsim.engine.run.folder import (
     CLIENTS,
@@ -65,19 +65,19 @@ from fedsim.engine.run.previous_result import PreviousResult, lost_rounds_warnin
 from fedsim.metrics import Notice, RoundDone, RunEnded, RunStarted, appearing, columns
 from fedsim.metrics.outputs import resolve_run_store
 from fedsim.metrics.recorder import Recorder
-from fedsim.metrics.registry import find
+from fedsim.metrics.registry import find_metric
 from fedsim.metrics.rounds_csv import RoundsCsv
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.spool import SPOOL
 from fedsim.metrics.summary import peak_rss_bytes, write_summary
 from fedsim.scenario import dump, scenario_hash
-from fedsim.scenario.plugins import explain_error, foreign, unhashed
+from fedsim.scenario.plugins import explain_error, find_plugins, list_unhashable_objects
 from fedsim.scenario.sections import is_deterministic, requested_device
-from fedsim.store.completeness import lacking, rounds_of
-from fedsim.store.sink import Database, Later
+from fedsim.store.completeness import find_missing_rounds, rounds_of
+from fedsim.store.sink import DatabaseSink, SpoolOnlySink
 from fedsim.system.files import atomic_write
 from fedsim.system.remote_folder import CHECK_ACCESS, CheckpointURL, Digests
-from fedsim.system.signals import Signals, Stopped
+from fedsim.system.signals import Stopped, StopSignals
 
 if TYPE_CHECKING:
     from flwr.serverapp import Grid
@@ -93,7 +93,7 @@ MAX_ROLLBACKS = 5
 """The run fails after this many rollbacks without reaching a new round."""
 
 
-class Session:
+class RunSession:
     """One execution of a run, from round 1 or from a checkpoint to its end.
 
     Parameters
@@ -113,10 +113,10 @@ class Session:
         experiment: Experiment,
         folder: RunFolder,
         run: str,
-        signals: Signals,
+        signals: StopSignals,
         *,
         sinks: Sequence[Sink] = (),
-        saved: Saved | None = None,
+        saved: VerifiedCheckpoint | None = None,
         fresh: bool = True,
         ray: RaySession | None = None,
         flower: Grid | None = None,
@@ -150,7 +150,7 @@ class Session:
         self.store = resolve_run_store(
             folder.path, self.scenario.metrics.store, bound_for and bound_for.absolute().parent
         )
-        rows = (Database if bound_for is None else Later)(self.store, folder.path / SPOOL)
+        rows = (DatabaseSink if bound_for is None else SpoolOnlySink)(self.store, folder.path / SPOOL)
         self.recorder = Recorder([rows, *sinks, *self.scenario.metrics.open(folder.path)])
         self.loop: AnyRounds | None = None
         self.results: tuple[dict[str, npt.NDArray[Any]], Parameters] | None = None
@@ -175,7 +175,7 @@ class Session:
 
     def run_suspendable(self) -> Suspendable[dict[str, Any]]:
         """Do the same as `run`, but as a generator that yields in each round to wait for the replies."""
-        self.previous = PreviousResult.of(self.folder.path)  # This must happen before any file is overwritten.
+        self.previous = PreviousResult.back_up(self.folder.path)  # This must happen before any file is overwritten.
         text = dump(self.scenario)
         atomic_write(self.folder.path / SCENARIO, (scenario_header(self.experiment, self.hash) + text).encode())
         inputs, frozen = self.experiment.inputs, frozen_weights(self.experiment)
@@ -185,22 +185,22 @@ class Session:
         (self.folder.path / CLIENTS).unlink(missing_ok=True)  # Only a session that ends in order writes it again.
         data = self.experiment.data
         if isinstance(data, EncodedTable):
-            atomic_write(self.folder.path / PREPROCESSING, json.dumps(data.preprocessing(), indent=1).encode())
+            atomic_write(self.folder.path / PREPROCESSING, json.dumps(data.describe_preprocessing(), indent=1).encode())
         status = "failed"
         error: BaseException | None = None
         place = self.bound_for or self.folder.path
         self.started = start_event(self.experiment, self.run_id, self.hash, place, self.store, text)
         self.recorder.emit(self.started)
-        for one in unhashed(self.scenario):
-            self._notice(f"{one}: is unhashed: it has no source, so changes cannot be detected", kind="unhashed")
+        for one in list_unhashable_objects(self.scenario):
+            self._emit_notice(f"{one}: is unhashed: it has no source, so changes cannot be detected", kind="unhashed")
         # Validation warns about the labels of a table. It does not load the user's arrays.
         if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
             for line in target_warnings(data):
-                self._notice(line, kind="data")
-        with self.signals.caught(), ExitStack() as ending:
+                self._emit_notice(line, kind="data")
+        with self.signals.handling(), ExitStack() as ending:
             try:
                 # Again, because it turns a plain `KeyboardInterrupt` into `Stopped`.
-                with self.signals.caught(), gpu.explained():
+                with self.signals.handling(), gpu.explaining_gpu_errors():
                     status = yield from self._train(ending)
             except Stopped as stop:
                 status, error = "interrupted", stop
@@ -210,10 +210,10 @@ class Session:
             except Exception as failure:
                 error = explain_error(self.scenario, failure)
             finally:
-                with self.signals.shielded():  # A signal here would leave the folder without a summary.
+                with self.signals.deferring():  # A signal here would leave the folder without a summary.
                     self._report_changed_inputs()
                     summary = self._summarize(status, str(error) if error else None)
-                    summary = self._finish(summary, status)
+                    summary = self._finish_run(summary, status)
         if error is not None:
             raise error
         return summary
@@ -222,7 +222,7 @@ class Session:
         """Train and return the status. After the last round, signals are deferred until `ending` exits."""
         with ExitStack() as stack:
             grid = stack.enter_context(
-                open_grid(self.experiment, self.folder.path, self.ray, self._notice, self.flower, self.zygote)
+                open_grid(self.experiment, self.folder.path, self.ray, self._emit_notice, self.flower, self.zygote)
             )
             requested, self.device = self.device, grid.device_name()
             if requested != "cpu":
@@ -248,7 +248,7 @@ class Session:
                 at=self.at,
                 before_round=self._check_folder,
                 callbacks=self.callbacks,
-                metrics=[metric for metric in map(find, reported) if metric.of is not None],
+                metrics=[metric for metric in map(find_metric, reported) if metric.of is not None],
             )
             if isinstance(self.checkpoints, CheckpointURL) and isinstance(grid, HostedGrid):
                 # Hosts upload their own files, and their machines may lack the driver's credentials.
@@ -260,11 +260,11 @@ class Session:
             try:
                 yield from self._train_with_rollback(loop)
                 # Shutting down hosts takes a while, and a signal could save nothing more.
-                ending.enter_context(self.signals.shielded())
+                ending.enter_context(self.signals.deferring())
             except KeyboardInterrupt:
                 if loop.last_round > 0:
-                    with self.signals.shielded(), suppress(FedsimError):  # The signal may have stopped the hosts too.
-                        grid.hurry(HURRY_S)
+                    with self.signals.deferring(), suppress(FedsimError):  # The signal may have stopped the hosts too.
+                        grid.limit_waiting(HURRY_S)
                         loop.report_evaluations(wait=True)
                         if self.scenario.strategy.resumable:
                             self._save()
@@ -273,14 +273,14 @@ class Session:
                 self.peak = peak_rss_bytes()  # Measured while the hosts are still running.
                 if self.results is None:
                     with suppress(FedsimError):  # If a host was lost, its models are unavailable.
-                        self.results = loop.results()
+                        self.results = loop.collect_results()
             if loop.empty and loop.last_round:
                 rows, count = self.folder.path / ROUNDS, self.experiment.population.num_clients
                 self.empty = explain_empty_run(rows, self.scenario, count)
                 if self.empty is not None:
-                    self._notice(self.empty, kind="empty", round=loop.last_round)
+                    self._emit_notice(self.empty, kind="empty", round=loop.last_round)
             if loop.reason is not None:
-                self._notice(loop.reason, kind=loop.status, round=loop.last_round)
+                self._emit_notice(loop.reason, kind=loop.status, round=loop.last_round)
             return loop.status
 
     def _needs_final_checkpoint(self, last: int) -> bool:
@@ -299,7 +299,7 @@ class Session:
                 yield from loop.train(self.scenario.rounds, self.until)
                 if loop.status == "completed" and self._needs_final_checkpoint(loop.last_round):
                     self._save()
-                self.results = loop.results()
+                self.results = loop.collect_results()
                 self._write_client_models(loop)
                 return
             except HostLostError as error:
@@ -309,25 +309,25 @@ class Session:
                 if self.rollbacks > MAX_ROLLBACKS:
                     raise
                 if self.scenario.strategy.resumable:  # This session may have written newer checkpoints.
-                    self.saved = checkpoint.newest(self.checkpoints, self.run_id, self.hash, self.warn)
+                    self.saved = checkpoint.find_newest_checkpoint(self.checkpoints, self.run_id, self.hash, self.warn)
                 back = self.saved.round if self.saved else 0
-                self._notice(f"{error}; going back to round {back}", kind="rollback", round=loop.last_round + 1)
+                self._emit_notice(f"{error}; going back to round {back}", kind="rollback", round=loop.last_round + 1)
 
     def _write_client_models(self, loop: AnyRounds) -> None:
         """Write the tensors that the clients keep for themselves, while the hosts still hold them."""
-        if isinstance(loop, Loop) and self.folder.held():
+        if isinstance(loop, ServerLoop) and self.folder.holds_lock():
             models, count = loop.strategy.models(loop.progress.server), self.experiment.population.num_clients
             write_client_models(self.folder.path, self.experiment.trainer, loop.grid, models, count, loop.last_round)
 
-    def _restore(self, loop: AnyRounds, saved: Saved | None, *, discard_later: bool) -> None:
+    def _restore(self, loop: AnyRounds, saved: VerifiedCheckpoint | None, *, discard_later: bool) -> None:
         """Restore the loop and the nodes to a checkpoint, or to the initial state if `saved` is None.
 
         `discard_later` says that later rounds may already have been run and reported.
         """
         # The initial state is also the template for reading a checkpoint.
         first = RunState(loop.initial_progress(), EarlyStopping())
-        plugins = [plugin.module for plugin in foreign(self.scenario).values()]
-        loop.restore(first if saved is None else saved.state(first, plugins))
+        plugins = [plugin.module for plugin in find_plugins(self.scenario).values()]
+        loop.restore(first if saved is None else saved.load_state(first, plugins))
         loop.latest = {"final": {}, "probe": {}, **(saved.manifest.found if saved else {})}
         round = loop.last_round
         loop.schedule = loop.environment.hash_so_far(round)  # A hash cannot be rewound, so recompute it.
@@ -339,7 +339,7 @@ class Session:
             loop.cancel_evaluations()
             # Later rounds will be reported again. The rounds of a previous result are kept, because it may be restored.
             self.recorder.discard_after(self.run_id, max(round, self.previous.rounds if self.previous else 0))
-            loop.csv.cut(round)
+            loop.csv.truncate(round)
 
     def _save(self) -> None:
         """Write a checkpoint. The metrics up to its round are flushed to rounds.csv and the database first."""
@@ -367,7 +367,7 @@ class Session:
             run=self.run_id,
             round=round,
             scenario_hash=self.hash,
-            versions=machine(self.device, self.scenario),
+            versions=describe_machine(self.device, self.scenario),
             keep=self.scenario.checkpoint.keep if self.scenario.checkpoint else 1,
             at=lambda step: self.at(step, round),
         )
@@ -379,9 +379,9 @@ class Session:
         if self.previous is not None and round == self.previous.rounds:
             self.recorder.discard_after(self.run_id, round - 1)  # The round may have had an extra, final evaluation.
         if self.csv.restore_if_missing():
-            self._notice(f"{ROUNDS} was removed or replaced; it was written again", kind="folder", round=round)
+            self._emit_notice(f"{ROUNDS} was removed or replaced; it was written again", kind="folder", round=round)
 
-    def _notice(self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None) -> None:
+    def _emit_notice(self, text: str, kind: str = "notice", host: str | None = None, round: int | None = None) -> None:
         now = round if round is not None else (self.done + 1 if self.loop and self.loop.is_restored else 0)
         self.notices += 1
         self.recorder.emit(Notice(run=self.run_id, round=now, kind=kind, text=text, host=host, attempt=self.notices))
@@ -390,16 +390,20 @@ class Session:
         """Warn about input files that changed after the run read them."""
         for one in self.experiment.inputs:
             try:
-                now = renewed([one])
+                now = rehash_inputs([one])
             except ScenarioError:  # A missing file does not invalidate a finished run.
-                self._notice(f"{one}: cannot be read any more; the run used what it read at its start", kind="input")
+                self._emit_notice(
+                    f"{one}: cannot be read any more; the run used what it read at its start", kind="input"
+                )
                 continue
-            for line in changes([one], now):
-                self._notice(f"{line}; it changed during the run, which used what it read at its start", kind="input")
+            for line in describe_input_changes([one], now):
+                self._emit_notice(
+                    f"{line}; it changed during the run, which used what it read at its start", kind="input"
+                )
 
     def warn(self, text: str) -> None:
         """Emit a warning about the run's checkpoints or history."""
-        self._notice(text, kind="checkpoint")
+        self._emit_notice(text, kind="checkpoint")
 
     def check_machine(self) -> None:
         """Compare software and hardware with the checkpoint's. GPUs are compared once the hosts have started.
@@ -408,11 +412,11 @@ class Session:
         ------
         ScenarioError : something differs, and the session is `strict`.
         """
-        names = {*(self.saved.manifest.versions if self.saved else ()), *machine(scenario=self.scenario)}
+        names = {*(self.saved.manifest.versions if self.saved else ()), *describe_machine(scenario=self.scenario)}
         self._check_machine(sorted(names if self.device == "cpu" else names - {"device"}))
 
     def _check_machine(self, names: Sequence[str]) -> None:
-        before, now = self.saved.manifest.versions if self.saved else {}, machine(self.device, self.scenario)
+        before, now = self.saved.manifest.versions if self.saved else {}, describe_machine(self.device, self.scenario)
         for name in names if before else ():
             if before.get(name) != now.get(name):
                 was, value = before.get(name, "unknown"), now.get(name, "unknown")
@@ -441,7 +445,7 @@ class Session:
             "scenario_hash": self.hash,
             **({"frozen_sha256": frozen} if (frozen := experiment.trainer.frozen_sha256) else {}),
             "inputs": [input_entry(one) for one in experiment.inputs],
-            **({"unhashed": list(bare)} if (bare := unhashed(scenario)) else {}),
+            **({"unhashed": list(bare)} if (bare := list_unhashable_objects(scenario)) else {}),
             "schedule_hash": loop.schedule.hexdigest() if loop else None,
             "params_sha256": params_sha256(self.results[1]) if self.results else None,
             **({"personal_tensors": list(names)} if (names := self._list_personal_tensors()) else {}),
@@ -449,10 +453,10 @@ class Session:
             **({"judged": dict(per_client.description)} if (per_client := experiment.judge) else {}),
             "probe": loop.latest["probe"] if loop else {},
             **({"staleness": loop.latest["staleness"]} if loop and loop.latest.get("staleness") else {}),
-            "timing": timing(loop.seconds if loop else {}, self.startup_s),
+            "timing": summarize_timing(loop.seconds if loop else {}, self.startup_s),
             "peak_rss_bytes": self.peak or peak_rss_bytes(),
             "engine": {**self.place, "deterministic": is_deterministic(scenario.engine)},
-            "machine": {**numerics.pin(), "device": self.device},
+            "machine": {**numerics.pin_numerics(), "device": self.device},
             "versions": find_versions(scenario),
             "store": self.store,
             "folder": os.path.abspath(self.bound_for or self.folder.path),
@@ -473,13 +477,13 @@ class Session:
         command = f"fedsim resume {self.folder.path} --rounds {self.scenario.rounds}"
         return f"{when}; the previous result was restored ({previous}); {command} continues the run"
 
-    def _finish(self, summary: dict[str, Any], status: str) -> dict[str, Any]:
+    def _finish_run(self, summary: dict[str, Any], status: str) -> dict[str, Any]:
         """Write the final parameters and the summary, report the run's end, and return the summary.
 
         If a previous result got further, it is restored instead. If the folder's lock was lost, no file is written.
         """
         path, left = self.folder.path, None
-        held = self.folder.held()
+        held = self.folder.holds_lock()
         back = held and self.previous is not None and self.previous.is_further_than(summary["rounds"], status)
         if back and self.previous is not None and self.started is not None:
             before = replace(self.scenario, rounds=self.previous.planned)
@@ -512,10 +516,10 @@ class Session:
                 write_model_files(self.experiment, self.results[0], path)
             self.recorder.flush()
             known = rounds_of(self.run_id, path / ROUNDS)
-            found = lacking(self.store, self.run_id, known) if self.bound_for is None else []
+            found = find_missing_rounds(self.store, self.run_id, known) if self.bound_for is None else []
             again = found or []
             if again:
-                self._notice(lost_rounds_warning(self.store, len(again)), kind="store")
+                self._emit_notice(lost_rounds_warning(self.store, len(again)), kind="store")
                 for event in again:
                     self.recorder.emit(event)
             summary = write_summary(path / SUMMARY, {**summary, "told_again": len(again), FILES: file_checksums(path)})

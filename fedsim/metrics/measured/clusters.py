@@ -5,12 +5,12 @@ Other task metrics are reported per cluster in the same way as accuracy.
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import CLUSTERS, Metric, family, per_cluster_metrics
+from fedsim.metrics.metric import CLUSTERS, Metric, define_tagged_metric, per_cluster_metrics
 from fedsim.task.metrics.accuracy import Accuracy
 
 METRICS = (
     Metric("num_clusters", "1", "server models that have at least one client in this round", when=CLUSTERS),
-    family(
+    define_tagged_metric(
         "cluster_loss",
         "1",
         "test_loss of one server model",
@@ -18,7 +18,7 @@ METRICS = (
         CLUSTERS,
         title="test loss of each cluster's model",
     ),
-    family(
+    define_tagged_metric(
         "cluster_distance",
         "norm",
         "distance of one server model to its clients' optimum",

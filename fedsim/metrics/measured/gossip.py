@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, family
+from fedsim.metrics.metric import Facts, Metric, define_tagged_metric
 
 PEERS: Facts = ("peers",)
 NODES: Facts = ("peers", "labels")
@@ -86,28 +86,32 @@ METRICS = (
         when=PEERS,
         signed=True,
     ),
-    family(
+    define_tagged_metric(
         "variance_before",
         "1",
         "weight variance of a tensor before training",
         when=PEERS,
         title="variance of each tensor before training",
     ),
-    family(
+    define_tagged_metric(
         "variance_trained",
         "1",
         "weight variance of a tensor after training",
         when=PEERS,
         title="variance of each tensor after training",
     ),
-    family(
+    define_tagged_metric(
         "variance_merged",
         "1",
         "weight variance of a tensor after the merge",
         when=PEERS,
         title="variance of each tensor after merging",
     ),
-    family("correction_factor", "1", "mean factor that restores a tensor's variance after merging", when=PEERS),
-    family("correction_factor_max", "1", "largest correction factor of any client in the round", when=PEERS),
+    define_tagged_metric(
+        "correction_factor", "1", "mean factor that restores a tensor's variance after merging", when=PEERS
+    ),
+    define_tagged_metric(
+        "correction_factor_max", "1", "largest correction factor of any client in the round", when=PEERS
+    ),
     Metric("num_degenerate", "1", "tensors whose variance could not be restored in this round", when=PEERS),
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, family, task_test_metric
+from fedsim.metrics.metric import Facts, Metric, define_tagged_metric, task_test_metric
 from fedsim.task import metrics as task
 
 OPTIMUM: Facts = ("optimum",)
@@ -23,7 +23,9 @@ METRICS = (
         title="distance to the optimum",
     ),
     Metric("params_norm", "norm", "Euclidean norm of the global parameters", when=SERVER),
-    family("client", "1", "cohort mean of a value that custom local training reports", signed=True),
-    family("evaluate", "1", "client evaluation metric aggregated by a Flower app's strategy", signed=True),
-    family("server", "1", "metric from a Flower app's server-side evaluation", signed=True),
+    define_tagged_metric("client", "1", "cohort mean of a value that custom local training reports", signed=True),
+    define_tagged_metric(
+        "evaluate", "1", "client evaluation metric aggregated by a Flower app's strategy", signed=True
+    ),
+    define_tagged_metric("server", "1", "metric from a Flower app's server-side evaluation", signed=True),
 )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Metric, family
+from fedsim.metrics.metric import Metric, define_tagged_metric
 
 METRICS = (
     Metric(
@@ -13,8 +13,10 @@ METRICS = (
         ("server", "lora"),
         title="aggregation error of the LoRA factors",
     ),
-    family("probe_factor_bias2", "norm^2", "probe_bias2 of the LoRA factors", "lower", ("probe", "lora"), signed=True),
-    family(
+    define_tagged_metric(
+        "probe_factor_bias2", "norm^2", "probe_bias2 of the LoRA factors", "lower", ("probe", "lora"), signed=True
+    ),
+    define_tagged_metric(
         "probe_factor_variance", "norm^2", "probe_variance of the LoRA factors", "lower", ("probe", "lora"), signed=True
     ),
 )

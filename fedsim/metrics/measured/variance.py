@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedsim.metrics.metric import Facts, Metric, family
+from fedsim.metrics.metric import Facts, Metric, define_tagged_metric
 
 SERVER: Facts = ("server",)
 MEMORIES: Facts = ("server", "memories")
@@ -83,7 +83,7 @@ METRICS = (
         "1 if beta is heuristic, because participation is not independent Bernoulli with known probabilities",
         when=("told",),
     ),
-    family(
+    define_tagged_metric(
         "probe_bias2",
         "norm^2",
         "||E v - g||^2 of the update a strategy would apply",
@@ -92,7 +92,7 @@ METRICS = (
         signed=True,
         title="squared bias of the applied update",
     ),
-    family(
+    define_tagged_metric(
         "probe_variance",
         "norm^2",
         "E||v - E v||^2 of the update a strategy would apply",
@@ -101,9 +101,11 @@ METRICS = (
         signed=True,
         title="variance of the applied update",
     ),
-    family("probe_bias2_exact", "norm^2", "closed form of probe_bias2", "lower", PROBE, signed=True),
-    family("probe_variance_exact", "norm^2", "closed form of probe_variance", "lower", PROBE, signed=True),
-    family("probe_error", "norm^2", "standard error of probe_variance", when=PROBE, signed=True),
+    define_tagged_metric("probe_bias2_exact", "norm^2", "closed form of probe_bias2", "lower", PROBE, signed=True),
+    define_tagged_metric(
+        "probe_variance_exact", "norm^2", "closed form of probe_variance", "lower", PROBE, signed=True
+    ),
+    define_tagged_metric("probe_error", "norm^2", "standard error of probe_variance", when=PROBE, signed=True),
     Metric(
         "probe_delay",
         "norm^2",

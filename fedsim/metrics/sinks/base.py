@@ -57,12 +57,12 @@ class _SinkAdapter(Sink):
         self.part.write(events)
 
 
-def whole(part: Any) -> Sink:
+def wrap_as_sink(part: Any) -> Sink:
     """Wrap any object with a `write` method as a sink.
 
     >>> class Mine:
     ...     def write(self, events): ...
-    >>> whole(Mine()).interval_s, whole(Mine()).close()
+    >>> wrap_as_sink(Mine()).interval_s, wrap_as_sink(Mine()).close()
     (0.25, None)
     """
     return part if isinstance(part, Sink) else _SinkAdapter(part)

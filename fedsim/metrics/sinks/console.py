@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedsim.metrics.events import Evaluated, Event, Notice, RolledBack, RoundDone, RunEnded, RunStarted
-from fedsim.metrics.registry import called
+from fedsim.metrics.registry import get_display_name
 from fedsim.metrics.sinks.base import Sink
-from fedsim.system.terminal import visible
+from fedsim.system.terminal import escape_control_characters
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -58,25 +58,25 @@ class ConsoleSink(Sink):
             match event:
                 case RunStarted():
                     self._start = event
-                    self._print_line(header(event), "bold")
+                    self._print_line(format_header(event), "bold")
                 case RoundDone():
                     self._on_round(event)
                 case Evaluated():
-                    self._evaluated(event)
+                    self._handle_evaluation(event)
                 case Notice():
-                    self._notice(event)
+                    self._handle_notice(event)
                 case RolledBack():
                     self._done.clear()
                     self._trained.clear()
                     self._printed = (min(self._printed[0], event.round), float("-inf"))
                 case RunEnded():
-                    self._end(event)
+                    self._handle_end(event)
         if self._live and self._done:
-            self._show()
+            self._show_progress()
 
     def close(self) -> None:
         """Erase the progress line."""
-        self._erase()
+        self._erase_progress()
 
     def _on_round(self, event: RoundDone) -> None:
         self._trained[event.round] = self._latest = event.values
@@ -84,22 +84,22 @@ class ConsoleSink(Sink):
             del self._trained[next(iter(self._trained))]
         self._done = [*self._done[:1], (event.round, event.wall_time)]
         if not self._live and event.wall_time - self._printed[1] >= 1.0:
-            self._print(event, event.values)
+            self._print_round(event, event.values)
 
-    def _evaluated(self, event: Evaluated) -> None:
+    def _handle_evaluation(self, event: Evaluated) -> None:
         self._tested = event.values
         trained = self._trained.get(event.round, {})
         self._trained = {round: values for round, values in self._trained.items() if round > event.round}
         if not self._live:
-            self._print(event, {**trained, **event.values})
+            self._print_round(event, {**trained, **event.values})
 
-    def _print(self, event: RoundDone | Evaluated, values: Mapping[str, float]) -> None:
+    def _print_round(self, event: RoundDone | Evaluated, values: Mapping[str, float]) -> None:
         """Print the values of one round on a permanent line."""
-        line = "  ".join(self._parts(event.round, values).values())
+        line = "  ".join(self._build_progress_parts(event.round, values).values())
         self._console.print(line.rstrip(), soft_wrap=True, highlight=False, markup=False)
         self._printed = (event.round, event.wall_time)
 
-    def _parts(self, round: int, values: Mapping[str, float]) -> dict[str, str]:
+    def _build_progress_parts(self, round: int, values: Mapping[str, float]) -> dict[str, str]:
         """Return the pieces of the progress line by name, in the order in which they are shown."""
         rounds = self._start.rounds if self._start else round
         clients = self._start.num_clients if self._start else 1
@@ -115,30 +115,30 @@ class ConsoleSink(Sink):
             ("test_accuracy", ".4f"),
         ):
             if name in values:
-                parts[name] = f"{called(name)} {values[name]:{form}}"
+                parts[name] = f"{get_display_name(name)} {values[name]:{form}}"
         if len(self._done) == 2:
             (first, began), (reached, now) = self._done
             if now > began and first < reached:
                 rate = (reached - first) / (now - began)
                 parts["rate"] = f"{rate:.3g} rounds/s"
                 if reached < rounds:
-                    parts["eta"] = f"ETA {duration((rounds - reached) / rate)}"
+                    parts["eta"] = f"ETA {format_duration((rounds - reached) / rate)}"
         return parts
 
-    def _show(self) -> None:
+    def _show_progress(self) -> None:
         latest = self._done[-1][0]
-        parts = self._parts(latest, {**self._latest, **self._tested})
+        parts = self._build_progress_parts(latest, {**self._latest, **self._tested})
         width = self._console.width - 1  # some terminals wrap when the last column is used
         kept: list[str] = []
         for name in PRIORITY:
             if name in parts and sum(len(parts[k]) + 2 for k in (*kept, name)) - 2 <= width:
                 kept.append(name)
-        self._erase()
+        self._erase_progress()
         line = "  ".join(text for name, text in parts.items() if name in kept)
         self._console.print(line[:width], end="", highlight=False, markup=False, soft_wrap=True)
         self._line_shown = True
 
-    def _erase(self) -> None:
+    def _erase_progress(self) -> None:
         if self._line_shown:
             from rich.control import Control
             from rich.segment import ControlType
@@ -146,7 +146,7 @@ class ConsoleSink(Sink):
             self._console.control(Control(ControlType.CARRIAGE_RETURN, (ControlType.ERASE_IN_LINE, 2)))
             self._line_shown = False
 
-    def _notice(self, event: Notice) -> None:
+    def _handle_notice(self, event: Notice) -> None:
         if event.client is not None:
             self._client_notices += 1
             if self._client_notices > CLIENT_NOTICES:
@@ -157,43 +157,47 @@ class ConsoleSink(Sink):
         if self._client_notices == CLIENT_NOTICES and event.client is not None:
             self._print_line("further notices about clients are in the store only", "yellow")
 
-    def _end(self, event: RunEnded) -> None:
+    def _handle_end(self, event: RunEnded) -> None:
         # A resume that stopped before the previously completed round restores the previous result.
         planned = self._start.rounds if self._start else 0
         restored = event.status == "completed" and event.summary.get("rounds", planned) < planned
         if event.status == "interrupted" or restored:  # the command prints its own line after Ctrl-C
-            self._erase()
+            self._erase_progress()
             return
-        for line in result(self._start, event, self._client_notices, self._latest):
+        for line in format_result(self._start, event, self._client_notices, self._latest):
             self._print_line(line, "bold" if not line.startswith(" ") else "")
         self._done.clear()
 
     def _print_line(self, line: str, style: str) -> None:
-        self._erase()
-        self._console.print(visible(line), style=style or None, soft_wrap=True, highlight=False, markup=False)
+        self._erase_progress()
+        self._console.print(
+            escape_control_characters(line), style=style or None, soft_wrap=True, highlight=False, markup=False
+        )
 
 
-def header(event: RunStarted) -> str:
+def format_header(event: RunStarted) -> str:
     """Return the one-line description that is printed when a run starts."""
     return (
         f"{event.name}: {event.strategy}, {event.num_clients} clients, {event.rounds} rounds, seed {event.seed}"
     ).replace("\n", " ")
 
 
-def result(
+def format_result(
     start: RunStarted | None, end: RunEnded, num_notices: int = 0, latest: Mapping[str, float] | None = None
 ) -> list[str]:
     """Return the final lines of a run: status, final metrics and output paths. `latest` is the last round's metrics."""
-    took = f" in {duration(end.wall_time - start.wall_time)}" if start else ""
+    took = f" in {format_duration(end.wall_time - start.wall_time)}" if start else ""
     lines = [f"{end.status} after {end.summary.get('rounds', '?')} rounds{took}"]
-    final = _numbers(end.summary.get("final", {}))
-    table = {called(name): f"{value:.6g}" for name, value in final.items() if not _DETAIL.fullmatch(name)}
-    totals = _numbers(latest)
-    table |= {called(name): f"{totals[name]:,.8g}" for name in ("virtual_s", "client_updates") if name in totals}
+    final = _select_numbers(end.summary.get("final", {}))
+    table = {get_display_name(name): f"{value:.6g}" for name, value in final.items() if not _DETAIL.fullmatch(name)}
+    totals = _select_numbers(latest)
+    table |= {
+        get_display_name(name): f"{totals[name]:,.8g}" for name in ("virtual_s", "client_updates") if name in totals
+    }
     if staleness := end.summary.get("staleness"):
         median, high, most = (staleness["percentiles"][place] for place in (50, 95, 100))
         table["staleness"] = f"mean {staleness['mean']:.3g}, median {median}, 95th percentile {high}, maximum {most}"
-    timing = _numbers(end.summary.get("timing", {}))
+    timing = _select_numbers(end.summary.get("timing", {}))
     if "round_s_median" in timing:
         table["round time, median"] = f"{timing['round_s_median'] * 1000:.3g} ms"
     if "client_updates_per_s" in timing:
@@ -230,15 +234,15 @@ def _short_path(place: str) -> str:
     return os.path.relpath(place) if os.path.isabs(place) and Path(place).is_relative_to(Path.cwd()) else place
 
 
-def _numbers(values: Any) -> dict[str, float]:
+def _select_numbers(values: Any) -> dict[str, float]:
     found = values.items() if isinstance(values, Mapping) else ()
     return {name: value for name, value in found if isinstance(value, int | float) and name != "round"}
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration for display.
 
-    >>> duration(0.42), duration(75), duration(3700)
+    >>> format_duration(0.42), format_duration(75), format_duration(3700)
     ('0.4 s', '1:15', '1:01:40')
     """
     if seconds < 60:

@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Evaluated, Event, RoundDone, RunEnded, RunStarted
-from fedsim.metrics.outputs import output
+from fedsim.metrics.outputs import resolve_output_path
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.tracking import check_before_training, check_reachable, flat_settings, hide_passwords
 from fedsim.system.portable import lock
@@ -57,7 +57,7 @@ class Mlflow:
             )
         tracking = self.tracking
         if tracking is not None and tracking.startswith(_SQLITE):
-            tracking = f"{_SQLITE}{output(tracking.removeprefix(_SQLITE), run_folder)}"
+            tracking = f"{_SQLITE}{resolve_output_path(tracking.removeprefix(_SQLITE), run_folder)}"
         sink = MlflowSink(self.experiment, tracking)
         check_before_training(sink.connect, run_folder)
         return sink
@@ -109,7 +109,7 @@ class MlflowSink(Sink):
             elif isinstance(event, RoundDone | Evaluated):
                 milliseconds = int(1000 * event.wall_time)
                 self._pending["metrics"] += [
-                    Metric(self._key(name.replace(".", "/", 1)), float(value), milliseconds, event.round)
+                    Metric(self._sanitize_key(name.replace(".", "/", 1)), float(value), milliseconds, event.round)
                     for name, value in event.values.items()
                 ]
             elif isinstance(event, RunEnded):
@@ -154,7 +154,7 @@ class MlflowSink(Sink):
         else:
             run = self._client.create_run(self._experiment_id, run_name=event.name, tags={"fedsim.run": event.run})
         self._run_id = run.info.run_id
-        params = {self._key(name): _param_text(value) for name, value in flat_settings(event).items()}
+        params = {self._sanitize_key(name): _param_text(value) for name, value in flat_settings(event).items()}
         # MLflow's parameters cannot change, so a run that is resumed with more rounds keeps its first `rounds`.
         self._pending["params"] = [Param(key, text) for key, text in params.items() if key not in run.data.params]
 
@@ -178,7 +178,7 @@ class MlflowSink(Sink):
             self._rejected.add((kind, batch[0].key))
             log.warning("MLflow rejects %r, so it is not logged there: %s", batch[0].key, _first_line(error))
 
-    def _key(self, name: str) -> str:
+    def _sanitize_key(self, name: str) -> str:
         """Return a name with `_` for each character that MLflow forbids. Different names get different keys."""
         if name not in self._keys:
             key = re.sub(r"[^/\w.\- :]", "_", name)

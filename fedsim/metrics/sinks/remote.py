@@ -14,7 +14,7 @@ from urllib.parse import SplitResult, urlsplit
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.event_json import to_json
 from fedsim.metrics.events import Event
-from fedsim.metrics.sinks.spooled import Spooled, UnwelcomeError
+from fedsim.metrics.sinks.spooled import SpoolingSink, UnwelcomeError
 
 log = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ class InvalidPluginError(Exception):
         self.status = status
 
 
-class HttpSink(Spooled):
+class HttpSink(SpoolingSink):
     """Sends events to the service at `url`, or to the spool while the service is unreachable or returns errors.
 
     The sink follows no redirects and uses no proxies, so the token goes only to this address.
@@ -48,7 +48,7 @@ class HttpSink(Spooled):
     """
 
     def __init__(self, url: str, spool: str | Path, *, token: str | None = None, timeout_s: float = TIMEOUT_S) -> None:
-        self._parts = split(url)
+        self._parts = parse_address(url)
         super().__init__(spool, url)
         self._token = token
         self._timeout_s = timeout_s
@@ -57,16 +57,16 @@ class HttpSink(Spooled):
     def __str__(self) -> str:
         return f"the service {self._parts.scheme}://{self._parts.netloc}"
 
-    def _take(self, events: Sequence[Event]) -> None:
+    def _deliver_events(self, events: Sequence[Event]) -> None:
         first = self._connection is None
         self._send(events)
         if first:  # the service is reachable (again), so the spools of killed runs can be delivered too
             self._deliver_others(self._send)
 
     def _send(self, events: Sequence[Event]) -> None:
-        for batch in batches(events):
+        for batch in split_into_batches(events):
             try:
-                self._post(batch)
+                self._post_batch(batch)
             except InvalidPluginError as error:
                 if error.status not in NEVER:
                     raise
@@ -76,7 +76,7 @@ class HttpSink(Spooled):
         """Send events one by one. An event that is permanently rejected goes to a file, so it blocks no others."""
         for text in batch:
             try:
-                self._post([text])
+                self._post_batch([text])
             except InvalidPluginError as error:
                 if error.status not in NEVER:
                     raise
@@ -90,7 +90,7 @@ class HttpSink(Spooled):
             self._connection.close()
             self._connection = None
 
-    def _post(self, batch: Sequence[str]) -> None:
+    def _post_batch(self, batch: Sequence[str]) -> None:
         """Send one batch; status 200 means that it is stored. Reconnect once if an idle connection was closed."""
         body = f"[{','.join(batch)}]".encode()
         headers = {"content-type": "application/json", "user-agent": "fedsim"}
@@ -98,18 +98,18 @@ class HttpSink(Spooled):
             headers["authorization"] = f"Bearer {self._token}"
         reused = self._connection is not None
         try:
-            status, text = self._exchange(body, headers)
+            status, text = self._send_request(body, headers)
         except (http.client.HTTPException, ConnectionError):
             self._let_go()
             if not reused:
                 raise
-            status, text = self._exchange(body, headers)
+            status, text = self._send_request(body, headers)
         if status == http.client.FORBIDDEN:
             raise UnwelcomeError(f"it answered {status}: {_extract_detail(text)}")
         if status != http.client.OK:
             raise InvalidPluginError(status, text)
 
-    def _exchange(self, body: bytes, headers: dict[str, str]) -> tuple[int, str]:
+    def _send_request(self, body: bytes, headers: dict[str, str]) -> tuple[int, str]:
         if self._connection is None:
             self._connection = _create_connection(self._parts, self._timeout_s)
         self._connection.request("POST", self._parts.path.rstrip("/") + PATH, body, headers)
@@ -117,7 +117,7 @@ class HttpSink(Spooled):
         return answer.status, answer.read(2_000).decode("utf-8", "replace")
 
 
-def split(url: str) -> SplitResult:
+def parse_address(url: str) -> SplitResult:
     """Parse a service's address. Raises ScenarioError unless it has the form http(s)://HOST[:PORT][/PREFIX]."""
     try:
         parts = urlsplit(url)
@@ -129,7 +129,7 @@ def split(url: str) -> SplitResult:
     return parts
 
 
-def secret(token_env: str | None) -> str | None:
+def read_token(token_env: str | None) -> str | None:
     """Return the token in an environment variable. Raises ScenarioError if it is unset or invalid."""
     if token_env is None:
         return None
@@ -141,7 +141,7 @@ def secret(token_env: str | None) -> str | None:
     return token
 
 
-def batches(events: Sequence[Event]) -> Iterator[list[str]]:
+def split_into_batches(events: Sequence[Event]) -> Iterator[list[str]]:
     """Yield the events in order, as batches of JSON strings within BATCH_BYTES and BATCH_EVENTS."""
     waiting: list[str] = []
     size = 0

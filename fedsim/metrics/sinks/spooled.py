@@ -25,8 +25,8 @@ class UnwelcomeError(Exception):
     """The receiver permanently rejects events from this sender."""
 
 
-class Spooled(Sink):
-    """Passes events to `_take`, and appends them to the spool while `_take` raises.
+class SpoolingSink(Sink):
+    """Passes events to `_deliver_events`, and appends them to the spool while `_deliver_events` raises.
 
     A failure causes one warning and no exception. `place` is the receiver's address. It is written to the spool file,
     so that another process can deliver the events of a killed run to the right receiver.
@@ -42,12 +42,12 @@ class Spooled(Sink):
         self._unwelcome = False
 
     @abstractmethod
-    def _take(self, events: Sequence[Event]) -> None:
+    def _deliver_events(self, events: Sequence[Event]) -> None:
         """Deliver all events durably, or raise an exception."""
 
     @abstractmethod
     def _let_go(self) -> None:
-        """Close the connection that `_take` opened. `_take` may be called again afterward."""
+        """Close the connection that `_deliver_events` opened. `_deliver_events` may be called again afterward."""
 
     @abstractmethod
     def __str__(self) -> str:
@@ -62,13 +62,13 @@ class Spooled(Sink):
     def tick(self) -> None:
         """Retry undelivered events, with exponential backoff."""
         if (self._spool.waiting or self._held) and time.monotonic() >= self._retry_at:
-            self._deliver()
+            self._deliver_spool()
 
     def close(self) -> None:
         """Try once more to deliver the remaining events, and warn if that fails."""
         self._retry_at = 0.0  # ignore the backoff for the last attempt
         if self._spool.waiting or self._held:
-            self._deliver()
+            self._deliver_spool()
         if self._held:
             log.warning("%d events could not be written to %s or to %s", len(self._held), self, self._spool.path)
         elif self._spool.waiting and not self._unwelcome:
@@ -86,7 +86,7 @@ class Spooled(Sink):
         if time.monotonic() < self._retry_at:
             return False
         try:
-            self._take(self._held)
+            self._deliver_events(self._held)
         except Exception as error:  # no database or network error may stop the run
             self._record_failure(error)
             return False
@@ -104,14 +104,14 @@ class Spooled(Sink):
         else:
             self._held.clear()
 
-    def _deliver(self) -> None:
+    def _deliver_spool(self) -> None:
         if not self._spool.waiting:
             if not self._try_delivery():
                 self._spool_held_events()
             return
         self._spool_held_events()
         try:
-            self._spool.deliver(self._take)
+            self._spool.deliver(self._deliver_events)
         except Exception as error:
             self._record_failure(error)
         else:
@@ -128,7 +128,7 @@ class Spooled(Sink):
         for path in sorted(found - {own}):
             other = Spool(path)
             try:
-                if other.intended() == self._place:
+                if other.read_target_address() == self._place:
                     other.deliver(write)
             except Exception as error:  # the spool belongs to a running process, or is not readable
                 log.debug("%s: %s", path, error)

@@ -10,10 +10,10 @@ from typing import Any, Literal
 
 from fedsim.core.errors import ScenarioError
 from fedsim.metrics.events import Evaluated, Event, RolledBack, RoundDone, RunStarted
-from fedsim.metrics.outputs import output
+from fedsim.metrics.outputs import resolve_output_path
 from fedsim.metrics.sinks.base import Sink
 from fedsim.metrics.sinks.tracking import hide_passwords
-from fedsim.system.terminal import visible
+from fedsim.system.terminal import escape_control_characters
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,7 +30,7 @@ class TensorBoard:
             raise ScenarioError("metrics.sinks: tensorboard needs the package tensorboardX: pip install tensorboardX")
         if self.folder is None:
             return TensorBoardSink(run_folder / "tensorboard")
-        return TensorBoardSink(output(self.folder, run_folder), run_folder.absolute().name)
+        return TensorBoardSink(resolve_output_path(self.folder, run_folder), run_folder.absolute().name)
 
 
 class TensorBoardSink(Sink):
@@ -54,12 +54,12 @@ class TensorBoardSink(Sink):
         for event in events:
             if isinstance(event, RolledBack):
                 self._again = event.round
-                self._begin(event.run, purge_step=event.round + 1)
+                self._open_writer(event.run, purge_step=event.round + 1)
             elif isinstance(event, RoundDone) and event.round <= self._again:
                 self._again = 0
-                self._begin(event.run, purge_step=event.round)
+                self._open_writer(event.run, purge_step=event.round)
             elif self._writer is None:
-                self._begin(event.run)
+                self._open_writer(event.run)
             if isinstance(event, RunStarted):
                 self._writer.add_text(
                     "scenario", _format_code_block(hide_passwords(event.scenario)), 0, event.wall_time
@@ -68,7 +68,7 @@ class TensorBoardSink(Sink):
                 for name, value in event.values.items():
                     self._writer.add_scalar(name.replace(".", "/", 1), value, event.round, walltime=event.wall_time)
 
-    def _begin(self, run: str, **options: Any) -> None:
+    def _open_writer(self, run: str, **options: Any) -> None:
         from tensorboardX import SummaryWriter
 
         self.close()
@@ -91,4 +91,4 @@ def _format_code_block(text: str) -> str:
     >>> _format_code_block("a: 1")
     '    a: 1'
     """
-    return "\n".join(f"    {line}" for line in visible(text).splitlines())
+    return "\n".join(f"    {line}" for line in escape_control_characters(text).splitlines())

@@ -14,7 +14,7 @@ STANDARD = frozenset(vars(nn.Module()))
 """The attributes of every module: `training`, and the dictionaries of its tensors, submodules and hooks."""
 
 
-class Beside:
+class AttributeSnapshot:
     """A snapshot of the attributes of a module and its submodules.
 
     Tensors, submodules and hooks keep their identity. Plain data and instances of user classes are copied. Objects from
@@ -25,7 +25,9 @@ class Beside:
         # A TorchScript module keeps its state outside its Python attributes.
         parts = [part for part in module.modules() if not isinstance(part, ScriptModule)]
         self._same = {id(one): one for one in (*parts, *module.parameters(), *module.buffers())}
-        self._kept = [(part, self._copied(vars(part)), self._digests(vars(part))) for part in parts]
+        self._kept = [
+            (part, self._copy_attributes(vars(part)), self._hash_mutable_attributes(vars(part))) for part in parts
+        ]
 
     def put_back(self) -> None:
         """Restore the attributes of every submodule, and delete those that were added since the snapshot."""
@@ -33,7 +35,7 @@ class Beside:
             now = vars(part)
             for name in now.keys() - kept.keys():
                 del now[name]
-            same = self._digests(now)
+            same = self._hash_mutable_attributes(now)
             for name, value in kept.items():
                 if name in STANDARD and isinstance(value, dict):
                     now[name].clear()  # Keep the same dictionary, because hook handles refer to it.
@@ -43,13 +45,13 @@ class Beside:
                 elif same.get(name) != digests[name]:
                     now[name] = self._copy(value)
 
-    def _digests(self, attributes: dict[str, Any]) -> dict[str, bytes]:
+    def _hash_mutable_attributes(self, attributes: dict[str, Any]) -> dict[str, bytes]:
         """Return digests of the attributes that may be changed in place."""
         own = {n: v for n, v in attributes.items() if n not in STANDARD and (is_data(v) or is_own(v))}
         return fingerprint_state(own, self._same)
 
-    def _copied(self, attributes: dict[str, Any]) -> dict[str, Any]:
-        digests = self._digests(attributes)
+    def _copy_attributes(self, attributes: dict[str, Any]) -> dict[str, Any]:
+        digests = self._hash_mutable_attributes(attributes)
         return {
             name: copy.copy(value) if name in STANDARD else self._copy(value) if name in digests else value
             for name, value in attributes.items()

@@ -21,8 +21,8 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from fedsim.core import Buffers, ScenarioError
 from fedsim.models.lora.factors import RESIDUAL
-from fedsim.models.modules.attributes import Beside
-from fedsim.models.modules.trial import preserved, same
+from fedsim.models.modules.attributes import AttributeSnapshot
+from fedsim.models.modules.trial import are_tensors_equal, restoring_module
 
 AS_IT_IS = (torch.float32, torch.float16, torch.bfloat16)
 """The types whose values are stored directly, and not as a difference."""
@@ -60,11 +60,14 @@ def mark_constants(module: nn.Module, mode: str, x: Tensor) -> None:
     ]
     if not candidates:
         return
-    attributes = Beside(module)
-    with preserved(module), torch.no_grad():
+    attributes = AttributeSnapshot(module)
+    with restoring_module(module), torch.no_grad():
         with suppress(Exception):  # The trial on real examples reports a forward pass that fails.
             module(x)
-        changed = [(now := owner._buffers[key]) is None or not same(now, first) for _, owner, key, first in candidates]
+        changed = [
+            (now := owner._buffers[key]) is None or not are_tensors_equal(now, first)
+            for _, owner, key, first in candidates
+        ]
     attributes.put_back()
     for (name, owner, key, first), changes in zip(candidates, changed, strict=True):
         if not changes:
@@ -79,11 +82,11 @@ def mark_constants(module: nn.Module, mode: str, x: Tensor) -> None:
 def into_training(module: nn.Module, mode: str) -> None:
     """Put a module into training mode. Under `frozen`, normalization layers keep using their running statistics."""
     module.train()
-    for part in running(module) if mode == "frozen" else ():
+    for part in find_running_norm_layers(module) if mode == "frozen" else ():
         part.eval()
 
 
-def running(module: nn.Module) -> list[nn.Module]:
+def find_running_norm_layers(module: nn.Module) -> list[nn.Module]:
     """Return the normalization layers that are in training mode and update running statistics."""
     return [part for part in module.modules() if part.training and _tracks_statistics(part)]
 
@@ -94,7 +97,7 @@ def _tracks_statistics(part: nn.Module) -> bool:
 
 
 @contextmanager
-def resting(parts: Sequence[nn.Module]) -> Iterator[None]:
+def evaluation_mode(parts: Sequence[nn.Module]) -> Iterator[None]:
     """Put layers into evaluation mode for the duration of the block."""
     before = [(module, module.training) for part in parts for module in part.modules()]
     for part in parts:
@@ -106,7 +109,7 @@ def resting(parts: Sequence[nn.Module]) -> Iterator[None]:
             module.training = training
 
 
-class Held:
+class ModuleBuffers:
     """Reads and writes the buffers of one module as one vector. The module must already be on its device."""
 
     def __init__(self, module: nn.Module, mode: str) -> None:
@@ -114,13 +117,13 @@ class Held:
             (owner, key, tensor, tensor.clone()) for _, owner, key, tensor in _find_model_buffers(module, mode)
         ]
         mine = {id(tensor) for _, _, tensor, _ in self._kept}
-        others = ((owner, key, tensor) for _, owner, key, tensor in _all(module) if id(tensor) not in mine)
+        others = ((owner, key, tensor) for _, owner, key, tensor in _iterate_buffers(module) if id(tensor) not in mine)
         # PyTorch counts in-place writes in `_version`, which is cheaper to compare than a large table of values.
         self._others = [(owner, key, tensor, tensor.clone(), tensor._version) for owner, key, tensor in others]
         self.size = sum(tensor.numel() for _, _, tensor, _ in self._kept)
 
     @classmethod
-    def of(cls, module: nn.Module, mode: str) -> Held | None:
+    def from_module(cls, module: nn.Module, mode: str) -> ModuleBuffers | None:
         """Return the buffers of a module, or None if it has no buffers at all."""
         return cls(module, mode) if any(True for _ in module.buffers()) else None
 
@@ -139,7 +142,7 @@ class Held:
         first = self._kept[place][3]
         return _decode(rows.reshape(-1, *first.shape), first)
 
-    def moved(self, before: Tensor) -> list[str]:
+    def find_changed(self, before: Tensor) -> list[str]:
         """Return the names of the buffers that differ from `before` (b,), or from their initial values."""
         parts = torch.split(before, [first.numel() for _, _, _, first in self._kept])
         found = [
@@ -192,7 +195,7 @@ def _decode(part: Tensor, first: Tensor) -> Tensor:
 def _find_model_buffers(module: nn.Module, mode: str) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
     """Yield (name, owner, key, tensor) for each buffer that is part of the model."""
     # The change of a LoRA base is part of the model in every mode, and comes last.
-    for name, owner, key, tensor in sorted(_all(module), key=lambda found: found[2] == RESIDUAL):
+    for name, owner, key, tensor in sorted(_iterate_buffers(module), key=lambda found: found[2] == RESIDUAL):
         if mode == "frozen" and key != RESIDUAL:
             continue
         if key not in owner._non_persistent_buffers_set and key not in vars(owner).get(_CONSTANTS, ()):
@@ -203,7 +206,7 @@ def _find_model_buffers(module: nn.Module, mode: str) -> Iterator[tuple[str, nn.
             yield name, owner, key, tensor
 
 
-def _all(module: nn.Module) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
+def _iterate_buffers(module: nn.Module) -> Iterator[tuple[str, nn.Module, str, Tensor]]:
     """Yield every buffer once, in the module's order."""
     seen: set[int] = set()
     for place, owner in module.named_modules():

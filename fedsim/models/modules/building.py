@@ -19,7 +19,7 @@ from fedsim.models.config import Model, OwnModule
 from fedsim.models.lora import find_lora
 from fedsim.models.lora.layers import add_adapters
 from fedsim.models.modules import generators
-from fedsim.models.modules.buffers import Held, buffers_of, into_training, mark_constants
+from fedsim.models.modules.buffers import ModuleBuffers, buffers_of, into_training, mark_constants
 from fedsim.models.modules.calling import adapt_calls
 from fedsim.models.modules.files import load_file
 from fedsim.plugins.errors import format_error
@@ -70,7 +70,7 @@ def build(
 
 def _check_size(config: Model, module: nn.Module) -> None:
     """Reject a model that cannot fit. In a container, exceeding the limit kills the process without an error."""
-    count = sum(value.numel() for value in trained(module))
+    count = sum(value.numel() for value in list_trainable(module))
     limit, name = memory_limit()
     if BYTES_PER_PARAMETER * count > limit:
         raise CapacityError(
@@ -79,7 +79,7 @@ def _check_size(config: Model, module: nn.Module) -> None:
         )
 
 
-def layout(module: nn.Module, mode: str = "average") -> Layout:
+def build_layout(module: nn.Module, mode: str = "average") -> Layout:
     """Return the names and shapes of the trainable parameters and of the model's buffers, in the module's order.
 
     `mode` is `model.buffers`. Frozen parameters are not part of the layout, and are never sent.
@@ -89,15 +89,15 @@ def layout(module: nn.Module, mode: str = "average") -> Layout:
     return Layout(names, shapes, buffers_of(module, mode))
 
 
-def trained(module: nn.Module) -> list[nn.Parameter]:
+def list_trainable(module: nn.Module) -> list[nn.Parameter]:
     """Return the trainable parameters, in the order of the layout."""
     return [value for value in module.parameters() if value.requires_grad]
 
 
-def values(module: nn.Module, mode: str = "average") -> Parameters:
+def flatten_module(module: nn.Module, mode: str = "average") -> Parameters:
     """Return the module's current parameters and buffers as one vector (d + b,)."""
-    parts = [value.detach().reshape(-1) for value in trained(module)]
-    held: Parameters = torch.cat([*parts, Held(module, mode).read()]).cpu().numpy().astype(np.float32)
+    parts = [value.detach().reshape(-1) for value in list_trainable(module)]
+    held: Parameters = torch.cat([*parts, ModuleBuffers(module, mode).read()]).cpu().numpy().astype(np.float32)
     return held
 
 
@@ -106,8 +106,8 @@ def _build_seeded_module(
 ) -> nn.Module:
     """Build a module whose initial values matter, with generators seeded by `key`, and check that it can train."""
     kind = torch.int64 if tokens else torch.float32
-    with generators.kept():
-        generators.turn(key)
+    with generators.restoring_generators():
+        generators.seed_from_key(key)
         try:
             module: Any = config.module(input_shape, num_classes)
             made = isinstance(module, nn.Module)
@@ -123,7 +123,7 @@ def _build_seeded_module(
             raise ScenarioError(f"model: {config.name}: {format_error(error)}") from error
         if not made:
             raise ScenarioError(f"model: {config.name} returns {type(module).__name__}, not a torch.nn.Module")
-        if generators.reseeded(key):
+        if generators.was_reseeded(key):
             raise ScenarioError(
                 f"model: {config.name} seeds torch's global generator; remove that call, because fedsim seeds the "
                 "generator with the run's seed so that each seed gets different initial weights"
@@ -133,7 +133,7 @@ def _build_seeded_module(
             if config.start_file is not None:  # The file holds the base, under the names that it has without adapters.
                 load_file(module, config.start_file)
             add_adapters(module, lora, config.find_head(module))
-    if lines := [f"model: {config.name}: {line}" for line in _unfit(module)]:
+    if lines := [f"model: {config.name}: {line}" for line in _check_trainable(module)]:
         raise ScenarioError("\n".join(lines))
     _check_size(config, module)
     if config.start_file is not None and lora is None:
@@ -143,8 +143,8 @@ def _build_seeded_module(
         # The profiling executor rewrites a graph after its first calls. Rounding would then depend on how many
         # clients a host has trained before.
         torch._C._jit_set_profiling_mode(False)
-    with generators.kept():
-        generators.turn(key)
+    with generators.restoring_generators():
+        generators.seed_from_key(key)
         mark_constants(module, config.buffer_mode, torch.zeros((2, *input_shape), dtype=kind))
     whole: nn.Module = module
     return whole
@@ -157,7 +157,7 @@ def _materialize_lazy_layers(module: nn.Module, example: torch.Tensor) -> None:
             module.eval()(example)  # In training mode, batch normalization rejects a single example.
 
 
-def _unfit(module: nn.Module) -> Iterator[str]:
+def _check_trainable(module: nn.Module) -> Iterator[str]:
     """Yield the reasons why a module cannot be trained."""
     for name, value in module.named_parameters():
         if isinstance(value, UninitializedParameter):

@@ -25,7 +25,7 @@ def is_chain(module: nn.Module, x: Tensor) -> bool:
     the batch `x` (B, *input_shape) and on its first example, because the graph does not show gradient hooks.
     """
     try:
-        steps = _steps(module)
+        steps = _trace_layers(module)
     except Exception:  # An MLP can be traced. Any other problem is reported when the module runs.
         return False
     if steps is None:
@@ -37,10 +37,10 @@ def is_chain(module: nn.Module, x: Tensor) -> bool:
     mine = [id(value) for layer in layers for value in (layer.weight, layer.bias)]
     if mine != [id(value) for value in module.parameters() if value.requires_grad]:
         return False  # The order differs, a layer is used twice, or some parameters are frozen.
-    return all(_same(module, layers, part) for part in (x, x[:1]))
+    return all(_matches_layers(module, layers, part) for part in (x, x[:1]))
 
 
-def _same(module: nn.Module, layers: list[nn.Linear], x: Tensor) -> bool:
+def _matches_layers(module: nn.Module, layers: list[nn.Linear], x: Tensor) -> bool:
     theirs = [value for layer in layers for value in (layer.weight, layer.bias)]
     mine = [value.detach().requires_grad_() for value in theirs]  # The same values without their hooks.
     h = x.flatten(1)
@@ -58,10 +58,10 @@ def _compute_gradients(output: Tensor, weights: list[Tensor]) -> tuple[Tensor, .
     return torch.autograd.grad(output.square().sum(), weights, allow_unused=True, materialize_grads=True)
 
 
-def _steps(module: nn.Module) -> list[nn.Linear | None] | None:
+def _trace_layers(module: nn.Module) -> list[nn.Linear | None] | None:
     """Return the linear layers in the order of use, with None for each ReLU. Return None for any other operation."""
     if isinstance(module, nn.Linear):
-        return [module] if _plain(module, nn.Linear) else None
+        return [module] if _is_plain_layer(module, nn.Linear) else None
     graph = trace(module)
     parts = dict(module.named_modules())
     steps: list[nn.Linear | None] = []
@@ -69,19 +69,21 @@ def _steps(module: nn.Module) -> list[nn.Linear | None] | None:
         part = parts[node.target] if node.op == "call_module" else None
         if node.op in ("placeholder", "output") or node.target in _SHAPE | _NOTHING:
             continue
-        if isinstance(part, nn.Linear) and _plain(part, nn.Linear) and part.bias is not None:
+        if isinstance(part, nn.Linear) and _is_plain_layer(part, nn.Linear) and part.bias is not None:
             steps.append(part)
-        elif (part is not None and _plain(part, nn.ReLU)) or node.target in _RELU:
+        elif (part is not None and _is_plain_layer(part, nn.ReLU)) or node.target in _RELU:
             steps.append(None)
-        elif not (_is_flatten_node(node, part) and not steps) and not (part is not None and _plain(part, nn.Identity)):
+        elif not (_is_flatten_node(node, part) and not steps) and not (
+            part is not None and _is_plain_layer(part, nn.Identity)
+        ):
             return None
     return steps
 
 
 def _is_flatten_node(node: fx.Node, part: nn.Module | None) -> bool:
-    return node.target in _FLAT if part is None else _plain(part, nn.Flatten)
+    return node.target in _FLAT if part is None else _is_plain_layer(part, nn.Flatten)
 
 
-def _plain(part: nn.Module, kind: type[nn.Module]) -> bool:
+def _is_plain_layer(part: nn.Module, kind: type[nn.Module]) -> bool:
     """Return whether a layer has exactly the type `kind` and no hooks."""
     return type(part) is kind and not (part._forward_hooks or part._forward_pre_hooks or part._backward_hooks)

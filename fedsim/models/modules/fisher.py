@@ -15,7 +15,7 @@ CHUNK_ELEMENTS = 1 << 22
 """The most Jacobian entries that are held in memory at once."""
 
 
-def information(module: nn.Module, loss: Loss, weights: dict[str, Tensor], x: Tensor) -> Tensor:
+def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str, Tensor], x: Tensor) -> Tensor:
     """Return the sum over examples x (B, ...) of E_{y ~ p(.|x)} (grad log p)^2, (d,), at the named `weights`.
 
     `loss.scores` maps an output to numbers whose squared derivatives sum to that expectation. The examples are
@@ -48,7 +48,7 @@ def information(module: nn.Module, loss: Loss, weights: dict[str, Tensor], x: Te
 def _by_autograd(
     scores: Callable[[dict[str, Tensor], Tensor], Tensor], weights: dict[str, Tensor], x: Tensor
 ) -> Tensor:
-    """Compute `information` with one backward pass for each example and score.
+    """Compute `compute_fisher_information` with one backward pass for each example and score.
 
     This serves modules that `torch.func` cannot transform, which on a GPU includes all recurrent ones. cuDNN is turned
     off because it has no backward pass for a recurrent module in eval mode.

@@ -20,7 +20,7 @@ def frozen_sha256(module: nn.Module, layout: Layout) -> str | None:
 
     A module may load these tensors from a file or a model hub that the scenario does not mention.
     """
-    tensors = dict(_frozen(module, layout))
+    tensors = dict(_iterate_frozen_tensors(module, layout))
     digest = sha256()
     for name, tensor in sorted(tensors.items()):
         digest.update(f"{name} {tensor.dtype} {tuple(tensor.shape)}\n".encode())
@@ -29,7 +29,7 @@ def frozen_sha256(module: nn.Module, layout: Layout) -> str | None:
     return digest.hexdigest() if tensors else None
 
 
-def _frozen(module: nn.Module, layout: Layout) -> Iterator[tuple[str, Tensor]]:
+def _iterate_frozen_tensors(module: nn.Module, layout: Layout) -> Iterator[tuple[str, Tensor]]:
     """Yield frozen parameters, buffers whose initial values matter in every round, and tensors in attributes."""
     yield from ((name, value) for name, value in module.named_parameters() if not value.requires_grad)
     for name, value in module.named_buffers():

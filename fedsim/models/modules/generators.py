@@ -14,16 +14,16 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedsim.plugins.randomness import lent
+from fedsim.plugins.randomness import borrowed_generators
 
 CPU = torch.device("cpu")
 
 
 @contextmanager
-def kept(device: torch.device = CPU) -> Iterator[None]:
+def restoring_generators(device: torch.device = CPU) -> Iterator[None]:
     """Restore all global generators at the end of the block."""
-    with lent():
-        others = _list_torch_generators(device)[1:]  # `lent` restores the CPU generator.
+    with borrowed_generators():
+        others = _list_torch_generators(device)[1:]  # `borrowed_generators` restores the CPU generator.
         states = [generator.get_state() for generator in others]
         try:
             yield
@@ -32,24 +32,24 @@ def kept(device: torch.device = CPU) -> Iterator[None]:
                 generator.set_state(state)
 
 
-def turn(key: int, device: torch.device = CPU) -> None:
-    """Seed all global generators with a key. Call this only inside `kept`."""
+def seed_from_key(key: int, device: torch.device = CPU) -> None:
+    """Seed all global generators with a key. Call this only inside `restoring_generators`."""
     random.seed(key)
     np.random.seed(key % 2**32)  # noqa: NPY002
     for generator in _list_torch_generators(device):  # torch.manual_seed would take a hundred times as long.
         generator.manual_seed(key % 2**63)
 
 
-def reseeded(key: int) -> bool:
-    """Return whether torch's global generator was seeded again after `turn(key)`."""
+def was_reseeded(key: int) -> bool:
+    """Return whether torch's global generator was seeded again after `seed_from_key(key)`."""
     return torch.default_generator.initial_seed() != key % 2**63
 
 
 def drawn_since(key: int, device: torch.device = CPU) -> bool:
-    """Return whether a random number was drawn after `turn(key, device)`."""
+    """Return whether a random number was drawn after `seed_from_key(key, device)`."""
     now = _capture_generator_state(device)
-    with kept(device):
-        turn(key, device)
+    with restoring_generators(device):
+        seed_from_key(key, device)
         return now != _capture_generator_state(device)
 
 

@@ -11,12 +11,12 @@ from fedsim.core import ScenarioError
 from fedsim.models.config import Model
 from fedsim.models.modules.attributes import STANDARD
 from fedsim.plugins.extension_point import PluginConfig
-from fedsim.plugins.object_state import behind, differing, fingerprint_state
-from fedsim.plugins.reference import defined
+from fedsim.plugins.object_state import find_changed_names, fingerprint_state, hash_module_variables
+from fedsim.plugins.reference import locate_definition
 from fedsim.task import Loss
 
 
-def called(config: Model, module: nn.Module) -> str:
+def describe_model(config: Model, module: nn.Module) -> str:
     """Return a model's name for messages. For a custom model, add the FILE:LINE of its `forward` or its factory."""
     if not isinstance(config, PluginConfig):
         return config.name
@@ -24,10 +24,10 @@ def called(config: Model, module: nn.Module) -> str:
         return f"{config.name} ({config.plugin_ref.place})"
     forward = type(module).forward
     theirs = not forward.__module__.startswith("torch.")
-    return f"{config.name} ({(theirs and defined(forward)) or config.plugin_ref.place})"
+    return f"{config.name} ({(theirs and locate_definition(forward)) or config.plugin_ref.place})"
 
 
-def usable(output: Any, whose: str) -> Tensor:
+def check_output(output: Any, whose: str) -> Tensor:
     """Return the output of a newly built model, after checking that a loss can be computed from it.
 
     Raises
@@ -41,7 +41,7 @@ def usable(output: Any, whose: str) -> Tensor:
     return output
 
 
-def remembered(module: nn.Module) -> dict[str, bytes]:
+def hash_attributes(module: nn.Module) -> dict[str, bytes]:
     """Return digests, by name, of a module's plain attributes and of the global variables of its source files."""
     known = {id(tensor) for tensor in (*module.parameters(), *module.buffers())}
     found: dict[str, bytes] = {}
@@ -49,11 +49,11 @@ def remembered(module: nn.Module) -> dict[str, bytes]:
         own = {name: value for name, value in vars(part).items() if name not in STANDARD}
         found |= {f"self.{place}{place and '.'}{name}": one for name, one in fingerprint_state(own, known).items()}
     for part in {type(part): part for part in module.modules()}.values():
-        found |= behind(part)
+        found |= hash_module_variables(part)
     return found
 
 
-def standing(module: nn.Module) -> dict[str, bytes]:
+def hash_frozen_tensors(module: nn.Module) -> dict[str, bytes]:
     """Return digests, by name, of a module's frozen parameters and buffers."""
     still = {name: value for name, value in module.named_parameters() if not value.requires_grad}
     return fingerprint_state(still | dict(module.named_buffers()))
@@ -66,7 +66,7 @@ def refuse_counting(loss: Loss, before: dict[str, bytes]) -> None:
     ------
     ScenarioError : names the state that changed.
     """
-    if counts := " and ".join(differing(before, loss.remembered())):
+    if counts := " and ".join(find_changed_names(before, loss.remembered())):
         raise ScenarioError(
             f"task.loss: {loss.kind} changes {counts} with every batch, and other hosts would not see the change"
         )

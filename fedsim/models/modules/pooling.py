@@ -6,7 +6,7 @@ from torch import Tensor, fx
 from torch.nn.functional import max_pool2d
 
 
-def halve(x: Tensor) -> Tensor:
+def pool_and_relu(x: Tensor) -> Tensor:
     """Apply 2x2 max pooling and then ReLU to x (B, channels, H, W). This equals the reverse order, and is cheaper.
 
     The pooling uses the channels-last memory format, for which PyTorch's CPU kernel is vectorized. The result keeps

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 
 @contextmanager
-def preserved(module: nn.Module) -> Iterator[None]:
+def restoring_module(module: nn.Module) -> Iterator[None]:
     """Restore the trainable parameters and the buffers of a module at the end of the block.
 
     A forward pass may change a tensor in place, assign to `weight.data`, or replace a buffer. All three are undone.
@@ -30,7 +30,7 @@ def preserved(module: nn.Module) -> Iterator[None]:
         with torch.no_grad():
             for layer, key, tensor, value in buffers:
                 layer._buffers[key] = tensor
-                if tensor.shape == value.shape and not same(tensor, value):
+                if tensor.shape == value.shape and not are_tensors_equal(tensor, value):
                     tensor.copy_(value)
             for weight, memory, value in weights:
                 weight.data = memory
@@ -38,17 +38,17 @@ def preserved(module: nn.Module) -> Iterator[None]:
                 weight.grad = None
 
 
-def same(one: Tensor, other: Tensor) -> bool:
+def are_tensors_equal(one: Tensor, other: Tensor) -> bool:
     """Return whether two tensors, dense or sparse, hold the same values. NaN equals NaN."""
     if (one.shape, one.dtype, one.layout) != (other.shape, other.dtype, other.layout):
         return False
     if one.layout != torch.strided:
         one, other = one.to_sparse_coo().coalesce(), other.to_sparse_coo().coalesce()  # type: ignore[no-untyped-call]
-        return same(one.indices(), other.indices()) and same(one.values(), other.values())
+        return are_tensors_equal(one.indices(), other.indices()) and are_tensors_equal(one.values(), other.values())
     return bool(((one == other) | ((one != one) & (other != other))).all())
 
 
-def perturb(weights: Sequence[Tensor]) -> None:
+def perturb_weights(weights: Sequence[Tensor]) -> None:
     """Add a little fixed noise to weights. A layer that starts at zero would hide the gradients of earlier layers."""
     generator = torch.Generator().manual_seed(0)
     with torch.no_grad():

@@ -18,7 +18,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.server_optimizer import Counted, Moments, Parameters, Server, Transform, Vector
+from fedsim.core.server_optimizer import CountedMoments, Moments, Parameters, Server, Transform, Vector
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,15 +38,15 @@ class AdaBelief(Transform):
     eps: Annotated[float, Gt(0)] = 1e-8
     """Added to the second moment in every round, and to its square root."""
 
-    def init(self, params: Parameters) -> Counted:
+    def init(self, params: Parameters) -> CountedMoments:
         """Start with zero moments."""
-        return Counted(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
+        return CountedMoments(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
 
-    def apply(self, state: Counted, update: Vector, server: Server) -> tuple[Counted, Vector]:
+    def apply(self, state: CountedMoments, update: Vector, server: Server) -> tuple[CountedMoments, Vector]:
         """Divide the bias-corrected first moment by the square root of the bias-corrected second moment."""
         count = state.count + 1
         first = self.beta1 * state.moments.first + (1 - self.beta1) * update  # m
         # s, from the new m
         second = self.beta2 * state.moments.second + (1 - self.beta2) * (update - first) ** 2 + self.eps
         mean, square = first / (1 - self.beta1**count), second / (1 - self.beta2**count)
-        return Counted(Moments(first, second), count), mean / (np.sqrt(square) + self.eps)
+        return CountedMoments(Moments(first, second), count), mean / (np.sqrt(square) + self.eps)

@@ -52,12 +52,12 @@ class Amplify(Transform):
         """Begin the first period."""
         return Period(params)
 
-    def _begun(self, state: Period, server: Server) -> Period:
+    def _begin_period(self, state: Period, server: Server) -> Period:
         return Period(server.params) if (server.round - 1) % self.period == 0 else state
 
     def apply(self, state: Period, update: Vector, server: Server) -> tuple[Period, Vector]:
         """Return the update, amplified if this round ends a period."""
-        state = self._begun(state, server)
+        state = self._begin_period(state, server)
         if server.round % self.period or server.rate == 0:  # also avoids dividing by a rate of 0
             return state, update
         before = server.params.astype(np.float64) - state.origin
@@ -66,7 +66,7 @@ class Amplify(Transform):
 
     def rest(self, state: Period, server: Server) -> tuple[Period, Vector | None]:
         """Handle a round without an update: amplify if it ends a period in which the model changed."""
-        state = self._begun(state, server)
+        state = self._begin_period(state, server)
         if server.round % self.period or np.array_equal(server.params, state.origin):
             return state, None
         return self.apply(state, np.zeros(len(server.params)), server)

@@ -21,7 +21,7 @@ from typing import Annotated, Literal
 import numpy as np
 from annotated_types import Ge, Gt, Lt
 
-from fedsim.core.server_optimizer import Counted, Moments, Parameters, Server, Transform, Vector
+from fedsim.core.server_optimizer import CountedMoments, Moments, Parameters, Server, Transform, Vector
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,11 +43,11 @@ class Lamb(Transform):
     weight_decay: Annotated[float, Ge(0)] = 0.0
     """The weight decay coefficient, applied to the direction before it is scaled."""
 
-    def init(self, params: Parameters) -> Counted:
+    def init(self, params: Parameters) -> CountedMoments:
         """Start with zero moments."""
-        return Counted(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
+        return CountedMoments(Moments(np.zeros(len(params)), np.zeros(len(params))), 0)
 
-    def apply(self, state: Counted, update: Vector, server: Server) -> tuple[Counted, Vector]:
+    def apply(self, state: CountedMoments, update: Vector, server: Server) -> tuple[CountedMoments, Vector]:
         """Compute Adam's direction and scale it to the norm of each tensor."""
         count = state.count + 1
         first = self.beta1 * state.moments.first + (1 - self.beta1) * update  # m
@@ -60,4 +60,4 @@ class Lamb(Transform):
             long, length = (np.sqrt(np.sum(vector[start:end] ** 2)) for vector in (x, step))
             if long > 0 and length > 0:
                 step[start:end] *= long / length
-        return Counted(Moments(first, second), count), step
+        return CountedMoments(Moments(first, second), count), step

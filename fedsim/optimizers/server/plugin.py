@@ -8,18 +8,18 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.server_optimizer import Server, Transform, Vector
-from fedsim.plugins.errors import PluginError, guarded
-from fedsim.plugins.extension_point import ExtensionPoint, derived, made
+from fedsim.plugins.errors import PluginError, wrap_user_method
+from fedsim.plugins.extension_point import ExtensionPoint, build_plugin_config, check_subclass
 from fedsim.plugins.reference import PluginRef
 
 CALLED = ("init", "rest")
 """The methods besides `apply` that the server calls. An error in one is reported with the user's file and line."""
 
 
-def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
+def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
     """Validate a user's server optimizer class and return its config class for `server_optimizer:`."""
-    cls = derived(extension_point, plugin_ref, Transform, "a server optimizer has init and apply")
-    apply = guarded(cls.apply, str(plugin_ref.text))
+    cls = check_subclass(extension_point, plugin_ref, Transform, "a server optimizer has init and apply")
+    apply = wrap_user_method(cls.apply, str(plugin_ref.text))
 
     @wraps(cls.apply)
     def applying(self: Transform, state: Any, update: Vector, server: Server) -> Any:
@@ -29,11 +29,11 @@ def config(extension_point: ExtensionPoint, plugin_ref: PluginRef) -> type:
             raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
         return found
 
-    return made(extension_point, plugin_ref, "kind", cls, methods={"apply": applying}, guard=CALLED)
+    return build_plugin_config(extension_point, plugin_ref, "kind", cls, methods={"apply": applying}, guard=CALLED)
 
 
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.server_optimizers",
     "a server optimizer: a frozen dataclass derived from fedsim.optimizers.server.Transform, with init and apply",
-    config,
+    build_config_class,
 )

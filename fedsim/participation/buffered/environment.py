@@ -14,7 +14,7 @@ from fedsim.participation.buffered.jobs import (
     hash_arrivals,
     list_clients,
 )
-from fedsim.participation.clock import Arrivals
+from fedsim.participation.clock import RoundArrivals
 from fedsim.participation.environment import Attendance, Environment, ScheduleHash
 
 
@@ -30,11 +30,11 @@ class BufferedEnvironment(Environment):
         """The position in the schedule."""
         return ScheduleCursor(self.schedule, self.max_staleness)
 
-    def attend(self, round: int) -> Attendance:
+    def compute_attendance(self, round: int) -> Attendance:
         """Return the clients that were dispatched since the previous step, and those that arrived or were late."""
         step = self.cursor.move_to(round)
         late = list_clients(tuple(job for job in step.dropped if job.loss in ("", "deadline")))
-        arrivals = Arrivals(step.cohort.clients, np.sort(late), late[:0], step.time_s - self.cursor.previous_s)
+        arrivals = RoundArrivals(step.cohort.clients, np.sort(late), late[:0], step.time_s - self.cursor.previous_s)
         return Attendance(round, np.sort(list_clients(step.dispatched)), arrivals, self.model_bytes)
 
     def hash_so_far(self, rounds: int) -> ScheduleHash:

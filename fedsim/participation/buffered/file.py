@@ -22,12 +22,12 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import ScenarioError
-from fedsim.core.formats import KEY, Format
+from fedsim.core.formats import KEY, VersionedFormat
 from fedsim.participation.buffered.jobs import LOSSES, ArrivalSchedule, Job, ServerStep, hash_arrivals
 from fedsim.participation.buffered.recorded import RecordedSchedule
 from fedsim.participation.schedules.file import write_arrays
 
-ARRIVALS_FORMAT = Format("schedule of arrivals")
+ARRIVALS_FORMAT = VersionedFormat("schedule of arrivals")
 COLUMNS = (*Job._fields, "step", "used")
 TIMES = ("start_s", "end_s", "step_s")
 

@@ -26,7 +26,7 @@ from fedsim.core import Process, ScenarioError, rng
 from fedsim.core.contracts import Vector
 from fedsim.participation.buffered.config import BufferedServer
 from fedsim.participation.buffered.jobs import LOSSES, Job, Loss, ServerStep
-from fedsim.participation.clock import Clock
+from fedsim.participation.clock import VirtualClock
 from fedsim.participation.faults import Faults
 from fedsim.participation.processes.full import FullProcess
 
@@ -51,7 +51,7 @@ class SimulatedSchedule:
 
     server: BufferedServer
     process: Process
-    clock: Clock
+    clock: VirtualClock
     durations: Vector
     faults: Faults | None = None
 
@@ -195,7 +195,7 @@ class _Simulation:
         raise ScenarioError(f"server.buffer: the buffer can never fill: {state}, and then {reason}")
 
 
-def _draw_job_numbers(clock: Clock, faults: Faults | None) -> Iterator[tuple[int, float, float, Loss]]:
+def _draw_job_numbers(clock: VirtualClock, faults: Faults | None) -> Iterator[tuple[int, float, float, Loss]]:
     """Yield for each job: its number, the uniform number that selects its client, its jitter factor and its fault."""
     for block in count():
         numbers = np.arange(block * DRAWS_PER_BLOCK, (block + 1) * DRAWS_PER_BLOCK)

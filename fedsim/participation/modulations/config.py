@@ -101,11 +101,11 @@ class ModulatedProcess:
     @property
     def period(self) -> int | None:
         """Rounds after which both the process and the modulation repeat, None when that is not known."""
-        return rhythm.common([rhythm.period(self.inner), self.modulation.period])
+        return rhythm.compute_common_period([rhythm.get_period(self.inner), self.modulation.period])
 
     def expected(self, round: int) -> Vector | None:
         """Return p_i(t) (N,), None when the process does not know its own."""
-        own = rhythm.expected(self.inner, round)
+        own = rhythm.get_round_probabilities(self.inner, round)
         return None if own is None else np.asarray(own * self.modulation.kept(self._own, round))
 
     @cached_property
@@ -118,5 +118,5 @@ class ModulatedProcess:
         if self._own is None:
             return None
         closed = self.modulation.known(self._own)
-        apart = rhythm.apart([rhythm.period(self.inner), self.modulation.period])
-        return closed if apart else rhythm.mean(self, closed)
+        apart = rhythm.are_periods_independent([rhythm.get_period(self.inner), self.modulation.period])
+        return closed if apart else rhythm.compute_mean_probabilities(self, closed)

@@ -13,7 +13,7 @@ from annotated_types import MinLen
 from fedsim.core import Process, World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import rhythm
-from fedsim.participation.config import Participation, part_of, prefixed
+from fedsim.participation.config import Participation, part_of, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 
 
@@ -36,11 +36,11 @@ class AllOfProcess:
     @property
     def period(self) -> int | None:
         """Rounds after which all parts repeat, None when that of one is not known."""
-        return rhythm.common([rhythm.period(part) for part in self.parts])
+        return rhythm.compute_common_period([rhythm.get_period(part) for part in self.parts])
 
     def expected(self, round: int) -> Vector | None:
         """Return the product of the parts' p_i(t) (N,), None when one does not know its own."""
-        return _multiply_shares([rhythm.expected(part, round) for part in self.parts])
+        return _multiply_shares([rhythm.get_round_probabilities(part, round) for part in self.parts])
 
     @cached_property
     def probabilities(self) -> Vector | None:
@@ -49,12 +49,14 @@ class AllOfProcess:
         For periodic parts whose periods are not coprime, the rounds in which they overlap are counted instead. The
         result is None if counting would take too long.
         """
-        if rhythm.apart([rhythm.period(part) for part in self.parts]):
+        if rhythm.are_periods_independent([rhythm.get_period(part) for part in self.parts]):
             return _multiply_shares([part.probabilities for part in self.parts])
-        moving = tuple(part for part in self.parts if rhythm.period(part) != 1)
+        moving = tuple(part for part in self.parts if rhythm.get_period(part) != 1)
         closed = _multiply_shares([part.probabilities for part in moving])
-        steady = [part.probabilities for part in self.parts if rhythm.period(part) == 1]
-        return _multiply_shares([rhythm.mean(AllOfProcess(self.num_clients, moving), closed), *steady])
+        steady = [part.probabilities for part in self.parts if rhythm.get_period(part) == 1]
+        return _multiply_shares(
+            [rhythm.compute_mean_probabilities(AllOfProcess(self.num_clients, moving), closed), *steady]
+        )
 
 
 def _multiply_shares(shares: list[Vector | None]) -> Vector | None:
@@ -89,12 +91,12 @@ class AllOf(Participation):
         if not self.processes:
             yield "processes", "needs at least one process"
         for k, config in enumerate(self.processes):
-            yield from prefixed(f"processes.{k}", config.problems())
+            yield from prefix_problems(f"processes.{k}", config.problems())
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for parts that do not fit the clients."""
         for k, config in enumerate(self.processes):
-            yield from prefixed(f"processes.{k}", config.misfits(world))
+            yield from prefix_problems(f"processes.{k}", config.misfits(world))
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
         """Return why one part is always empty, which makes the intersection empty too."""

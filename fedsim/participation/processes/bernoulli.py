@@ -11,7 +11,7 @@ import numpy as np
 
 from fedsim.core import World
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import Chances, toss
+from fedsim.core.rng import BernoulliThresholds, draw_round_uniforms
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import Probabilities, probability_problems, probability_problems_in, resolve
 
@@ -30,13 +30,13 @@ class BernoulliProcess:
         return len(self.probabilities)
 
     @cached_property
-    def chances(self) -> Chances:
+    def chances(self) -> BernoulliThresholds:
         """The p_i as thresholds for the random draws."""
-        return Chances.of(self.probabilities)
+        return BernoulliThresholds.from_probabilities(self.probabilities)
 
     def cohort(self, round: int) -> Ids:
         """Return the clients whose draw in this round is below their p_i."""
-        draws = toss(self.seed, "participation.bernoulli", round, len(self.probabilities))
+        draws = draw_round_uniforms(self.seed, "participation.bernoulli", round, len(self.probabilities))
         return np.flatnonzero(draws.below(self.chances)).astype(np.int64)
 
 

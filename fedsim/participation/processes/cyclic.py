@@ -39,7 +39,7 @@ class CyclicProcess:
 
     def expected(self, round: int) -> Vector:
         """Return 1 for the available clients and 0 for the others (N,)."""
-        return rhythm.certain(self.cohort(round), self.num_clients)
+        return rhythm.cohort_to_probabilities(self.cohort(round), self.num_clients)
 
     @property
     def probabilities(self) -> Vector:
@@ -73,12 +73,12 @@ class Cyclic(Participation):
         self.check(world)
         on = np.maximum(1, np.rint(self.period * resolve(self.probabilities, world))).astype(np.int32)
         if self.phase == "turns":
-            return CyclicProcess(self.period, on, self._turns(int(on[0]), world))
+            return CyclicProcess(self.period, on, self._compute_window_starts(int(on[0]), world))
         places = np.full_like(on, self.period) if self.phase == "uniform" else self.period - on
         offset = np.floor(stream(world.seed, "participation.cyclic").random(world.num_clients) * places)
         return CyclicProcess(self.period, on, offset.astype(np.int32))
 
-    def _turns(self, on: int, world: World) -> npt.NDArray[np.int32]:
+    def _compute_window_starts(self, on: int, world: World) -> npt.NDArray[np.int32]:
         """Return the start of each client's window (N,) when groups take turns."""
         groups = np.arange(world.num_clients) * (self.period // on) // world.num_clients
         passed = int(stream(world.seed, "participation.cyclic").random() * on)

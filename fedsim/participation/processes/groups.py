@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Le, MinLen
 from fedsim.core import Process, World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.participation import rhythm
-from fedsim.participation.config import Participation, part_of, prefixed
+from fedsim.participation.config import Participation, part_of, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 
 
@@ -68,11 +68,11 @@ class GroupsProcess:
     @property
     def period(self) -> int | None:
         """Rounds after which all parts repeat, None when that of one is not known, or a group joins late or leaves."""
-        return rhythm.common([rhythm.period(part) for part in self.parts]) if self._stay else None
+        return rhythm.compute_common_period([rhythm.get_period(part) for part in self.parts]) if self._stay else None
 
     def expected(self, round: int) -> Vector | None:
         """Return the parts' p_i(t) (N,), None when one does not know its own."""
-        return _concatenate_if_known([rhythm.expected(part, round) for part in self.parts])
+        return _concatenate_if_known([rhythm.get_round_probabilities(part, round) for part in self.parts])
 
     @property
     def probabilities(self) -> Vector | None:
@@ -135,7 +135,7 @@ class Groups(Participation):
         for k, group in enumerate(self.groups):
             if group.leaves_at is not None and group.leaves_at <= group.joins_at:
                 yield f"groups.{k}.leaves_at", f"must come after joins_at ({group.joins_at}), got {group.leaves_at}"
-            yield from prefixed(f"groups.{k}.process", group.process.problems())
+            yield from prefix_problems(f"groups.{k}.process", group.process.problems())
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for sizes that are not the population's, empty groups, and the groups' processes."""
@@ -149,7 +149,7 @@ class Groups(Participation):
             if starts[k] == starts[k + 1]:
                 yield f"groups.{k}", f"no client of {world.num_clients} is left for this group"
                 continue
-            yield from prefixed(f"groups.{k}.process", group.process.misfits(self.inner(world)[k]))
+            yield from prefix_problems(f"groups.{k}.process", group.process.misfits(self.inner(world)[k]))
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
         """Return why all groups are empty: they join after the last round, or their processes are always empty."""

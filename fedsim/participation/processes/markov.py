@@ -11,7 +11,7 @@ from annotated_types import Gt, Le
 
 from fedsim.core import World
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import Chances, Mask, toss
+from fedsim.core.rng import BernoulliThresholds, Mask, draw_round_uniforms
 from fedsim.participation.config import Participation
 from fedsim.participation.distributions import Probabilities, probability_problems, probability_problems_in, resolve
 
@@ -30,8 +30,13 @@ class MarkovProcess:
         self.probabilities = probabilities
         # A client that switches in every round is periodic, so its p_i does not hold for single rounds.
         self.period = None if ((rise == 1) & (fall == 1)).any() else 1
-        self._rise, self._stay = Chances.of(rise), Chances.of(1.0 - fall)
-        start = toss(seed, "participation.markov.start", 1, len(probabilities)).below(Chances.of(probabilities))
+        self._rise, self._stay = (
+            BernoulliThresholds.from_probabilities(rise),
+            BernoulliThresholds.from_probabilities(1.0 - fall),
+        )
+        start = draw_round_uniforms(seed, "participation.markov.start", 1, len(probabilities)).below(
+            BernoulliThresholds.from_probabilities(probabilities)
+        )
         self._start: tuple[int, Mask] = (1, start)
         self._memo = self._start  # the last requested round; only a cache
 
@@ -44,20 +49,20 @@ class MarkovProcess:
         """Return the ids whose chain is in the state present."""
         known, state = self._memo if self._memo[0] <= round else self._start
         if round > known:
-            if_away, if_present = self._maps(round)
+            if_away, if_present = self._compute_transitions(round)
             for step in range(round - 1, known, -1):
                 if np.array_equal(if_away, if_present):  # earlier rounds no longer matter
                     break
-                comes, stays = self._maps(step)
+                comes, stays = self._compute_transitions(step)
                 # Apply the earlier step first, then the composition of the later ones.
                 if_away, if_present = np.where(comes, if_present, if_away), np.where(stays, if_present, if_away)
             state = np.where(state, if_present, if_away)
         self._memo = (round, state)
         return np.flatnonzero(state).astype(np.int64)
 
-    def _maps(self, round: int) -> tuple[Mask, Mask]:
+    def _compute_transitions(self, round: int) -> tuple[Mask, Mask]:
         """Return the state in this round for a client that was away, and for one that was present, (N,) each."""
-        numbers = toss(self.seed, "participation.markov", round, self.num_clients)
+        numbers = draw_round_uniforms(self.seed, "participation.markov", round, self.num_clients)
         return numbers.below(self._rise), numbers.below(self._stay)
 
 

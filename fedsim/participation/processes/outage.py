@@ -11,7 +11,7 @@ from annotated_types import Ge, Gt, Le
 
 from fedsim.core import World
 from fedsim.core.contracts import Ids, Vector
-from fedsim.core.rng import Chances, digest, toss, uniforms
+from fedsim.core.rng import BernoulliThresholds, digest, draw_round_uniforms, uniforms
 from fedsim.participation.config import Participation
 
 _BEFORE = 2**40  # makes the rounds before round 1, whose outages may still last, non-negative
@@ -37,10 +37,10 @@ class OutageProcess:
         starts = np.arange(round - self.duration + 1, round + 1)
         begins = uniforms(digest(self.seed, "participation.outage"), starts + _BEFORE) < self.rate
         there = np.ones(self.num_clients, bool)
-        hit = Chances.of(self.share)
+        hit = BernoulliThresholds.from_probabilities(self.share)
         for start in starts[begins].tolist():
             # Keyed by the outage's first round, so that the same clients stay away until it ends.
-            there &= ~toss(self.seed, "participation.outage.group", start, self.num_clients).below(hit)
+            there &= ~draw_round_uniforms(self.seed, "participation.outage.group", start, self.num_clients).below(hit)
         return np.flatnonzero(there).astype(np.int64)
 
     @property

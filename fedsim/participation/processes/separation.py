@@ -14,7 +14,7 @@ from fedsim.core import Process, World
 from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import digest, uniforms
 from fedsim.participation import rhythm
-from fedsim.participation.config import Participation, part_of, prefixed
+from fedsim.participation.config import Participation, part_of, prefix_problems
 from fedsim.participation.processes import AnyParticipation
 from fedsim.participation.processes.full import Full, FullProcess
 
@@ -78,13 +78,13 @@ class SeparationProcess:
         if isinstance(self.inner, FullProcess):
             return self.rounds if self.size * self.rounds >= self.num_clients else 1
         may_stay_away = self.inner.probabilities is not None and (self.inner.probabilities < 1).all()
-        return 1 if rhythm.period(self.inner) == 1 and may_stay_away else None
+        return 1 if rhythm.get_period(self.inner) == 1 and may_stay_away else None
 
     def expected(self, round: int) -> Vector | None:
         """Return p_i(t) (N,): the long-run share, or 1 and 0 if all clients return after exactly `rounds` rounds."""
         if self.period == 1:
             return self.probabilities
-        return None if self.period is None else rhythm.certain(self.cohort(round), self.num_clients)
+        return None if self.period is None else rhythm.cohort_to_probabilities(self.cohort(round), self.num_clients)
 
     @cached_property
     def probabilities(self) -> Vector | None:
@@ -135,13 +135,13 @@ class Separation(Participation):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for invalid options of the inner process."""
-        yield from prefixed("of", self.of.problems())
+        yield from prefix_problems("of", self.of.problems())
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if `size` exceeds the number of clients, or the inner process does not fit them."""
         if self.size > world.num_clients:
             yield "size", f"must not exceed the number of clients ({world.num_clients}), got {self.size}"
-        yield from prefixed("of", self.of.misfits(part_of(world, 0)))
+        yield from prefix_problems("of", self.of.misfits(part_of(world, 0)))
 
     def nobody_comes(self, world: World, rounds: int) -> str | None:
         """Return why the inner process is always empty."""

@@ -41,7 +41,7 @@ class TraceProcess:
 
     def cohort(self, round: int) -> Ids:
         """Return the clients that are available at the start of a round, by one binary search for all clients."""
-        now = self.times(np.full(len(self.clients), round))
+        now = self.compute_round_times(np.full(len(self.clients), round))
         low, high = self.first[:-1].copy(), self.first[1:].copy()
         while (low < high).any():  # `low` ends at the first window that starts after now.
             middle = (low + high) // 2
@@ -51,7 +51,7 @@ class TraceProcess:
         inside = (low > self.first[:-1]) & (now < self.end_s[np.maximum(low - 1, 0)])
         return self.clients[inside]
 
-    def times(self, rounds: Ids) -> Vector:
+    def compute_round_times(self, rounds: Ids) -> Vector:
         """Return the times in the trace at which rounds start."""
         now = self.offset_s + (rounds - 1).astype(np.float64) * self.round_s
         return self.begin_s + np.fmod(now - self.begin_s, self.length_s) if self.cycle else now
@@ -88,9 +88,9 @@ class Trace(Participation):
         """Read the file and return the process. Raise ScenarioError with FILE:LINE for every invalid row."""
         path = place_of(self.file, world.folder)
         if fedscale.is_pickled(path):
-            owners, start, end, lengths = fedscale.windows(path, world.num_clients)
+            owners, start, end, lengths = fedscale.read_windows(path, world.num_clients)
             ids = np.unique(owners)
-            return self._process(
+            return self._build_process(
                 world, 0.0, lengths[ids] if self.length_s is None else self.length_s, owners, start, end
             )
         table = read_table(path, ("client", "start_s", "end_s"), self.decimal)
@@ -111,13 +111,13 @@ class Trace(Participation):
                 "end_s",
                 lambda row: f"lies beyond length_s ({length:g}), got {end[row] - begin:g}",
             )
-        table.refuse(problems)
-        return self._process(world, begin, length, clients.astype(np.int64), start, end)
+        table.raise_problems(problems)
+        return self._build_process(world, begin, length, clients.astype(np.int64), start, end)
 
-    def _process(
+    def _build_process(
         self, world: World, begin: float, length: float | Vector, owners: Ids, start: Vector, end: Vector
     ) -> TraceProcess:
-        owners, start, end = merged(owners, start, end)
+        owners, start, end = merge_windows(owners, start, end)
         ids, first = np.unique(owners, return_index=True)
         bounds = np.append(first, len(owners)).astype(np.int64)
         clock = self.round_s, self.offset_s, begin, length, self.cycle
@@ -140,7 +140,7 @@ class Trace(Participation):
             if any(found.cohort(round).size for round in range(1, rounds + 1)):
                 return None
             return f"none of the {rounds:,} rounds starts inside a window: change offset_s or round_s"
-        times = found.times(np.arange(1, rounds + 1))
+        times = found.compute_round_times(np.arange(1, rounds + 1))
         # A client is available at t if more windows have started than ended.
         started = np.searchsorted(np.sort(found.start_s), times, side="right")
         ended = np.searchsorted(np.sort(found.end_s), times, side="right")
@@ -159,10 +159,10 @@ _MAX_CHECKED_ROUNDS = 1_000_000
 """`nobody_comes` does not check runs with more rounds than this."""
 
 
-def merged(clients: Ids, start: Vector, end: Vector) -> tuple[Ids, Vector, Vector]:
+def merge_windows(clients: Ids, start: Vector, end: Vector) -> tuple[Ids, Vector, Vector]:
     """Sort the windows by client and time, and merge a client's windows that touch or overlap.
 
-    >>> [a.tolist() for a in merged(np.array([1, 0, 1]), np.array([5.0, 0.0, 2.0]), np.array([9.0, 1.0, 5.0]))]
+    >>> [a.tolist() for a in merge_windows(np.array([1, 0, 1]), np.array([5.0, 0.0, 2.0]), np.array([9.0, 1.0, 5.0]))]
     [[0, 1], [0.0, 2.0], [1.0, 9.0]]
     """
     order = np.lexsort((start, clients))

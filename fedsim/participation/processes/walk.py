@@ -34,7 +34,7 @@ from fedsim.core.contracts import Ids, Vector
 from fedsim.core.rng import stream
 from fedsim.graphs.graph import Graph
 from fedsim.graphs.topology import AnyTopology, Edges, Ring
-from fedsim.participation.config import Participation, prefixed
+from fedsim.participation.config import Participation, prefix_problems
 
 BLOCK = 1024
 """The number of steps whose random numbers are drawn together. The state at the start of each block is cached."""
@@ -42,7 +42,7 @@ NEVER = np.finfo(np.float64).tiny
 """The lower bound of x, for clients whose visit frequency has underflowed to zero."""
 
 
-class Steps:
+class WalkTransitions:
     """The transitions of a walk with self-repellence `alpha` on a graph, vectorized over walkers."""
 
     def __init__(self, graph: Graph, alpha: float) -> None:
@@ -61,7 +61,7 @@ class Steps:
             self._logs = np.log(chances)
         self._alpha = alpha
 
-    def row(self, x: Vector, at: npt.NDArray[np.int64]) -> Vector:
+    def compute_row(self, x: Vector, at: npt.NDArray[np.int64]) -> Vector:
         """Return row `at` of K[x], in the order of `neighbours`: x is (..., N), `at` (...), the row (..., width)."""
         there = self.neighbours[at]
         logs = self._logs[at] - self._alpha * np.log(np.maximum(np.take_along_axis(x, there, axis=-1), NEVER))
@@ -71,7 +71,7 @@ class Steps:
 
     def move(self, x: Vector, at: npt.NDArray[np.int64], numbers: Vector) -> npt.NDArray[np.int64]:
         """Return the walkers' next positions, given one uniform random number each."""
-        reached = np.cumsum(self.row(x, at), axis=-1)
+        reached = np.cumsum(self.compute_row(x, at), axis=-1)
         # A row may sum to just below 1, so limit the choice to its last entry with positive probability.
         limit = (self.chances[at] > 0) * np.arange(1, self.chances.shape[1] + 1)
         step = np.minimum((reached <= numbers[..., None]).sum(axis=-1), limit.max(axis=-1) - 1)
@@ -83,7 +83,7 @@ class WalkProcess:
 
     probabilities: None = None
 
-    def __init__(self, seed: int, steps: Steps, tokens: int, gamma: float) -> None:
+    def __init__(self, seed: int, steps: WalkTransitions, tokens: int, gamma: float) -> None:
         self.seed, self.tokens, self.gamma = seed, tokens, gamma
         self._steps = steps
         count = len(steps.chances)
@@ -99,9 +99,9 @@ class WalkProcess:
 
     def cohort(self, round: int) -> Ids:
         """Return the clients that hold a token."""
-        return np.unique(self.state(round)[1])
+        return np.unique(self.get_state(round)[1])
 
-    def state(self, round: int) -> tuple[Vector, Ids]:
+    def get_state(self, round: int) -> tuple[Vector, Ids]:
         """Return x (N,) and the tokens' positions after a round. Round 0 gives the initial state."""
         block = min(max(0, round - 1) // BLOCK, len(self._starts) - 1)
         known, (x, at) = block * BLOCK, self._starts[block]
@@ -109,7 +109,7 @@ class WalkProcess:
             known, x, at = self._memo
         x = x.copy()
         for step in range(known + 1, round + 1):
-            at = self._steps.move(np.broadcast_to(x, (self.tokens, len(x))), at, self._drawn(step))
+            at = self._steps.move(np.broadcast_to(x, (self.tokens, len(x))), at, self._draw_uniforms(step))
             rate = (step + 1.0) ** -self.gamma
             x *= 1.0 - rate
             np.add.at(x, at, rate / self.tokens)  # `+=` would count two tokens in one place once
@@ -118,7 +118,7 @@ class WalkProcess:
         self._memo = (round, x, at)
         return x.copy(), at
 
-    def _drawn(self, step: int) -> Vector:
+    def _draw_uniforms(self, step: int) -> Vector:
         block, place = divmod(step - 1, BLOCK)
         if self._numbers[0] != block:
             drawn = stream(self.seed, "participation.walk", block).random((BLOCK, self.tokens))
@@ -150,14 +150,14 @@ class Walk(Participation):
     def bare(self, world: World) -> WalkProcess:
         """Build the process."""
         self.check(world)
-        return WalkProcess(world.seed, Steps(self._graph(world), self.alpha), self.tokens, self.gamma)
+        return WalkProcess(world.seed, WalkTransitions(self._build_graph(world), self.alpha), self.tokens, self.gamma)
 
     @property
     def in_turn(self) -> bool:
         """Whether there is one token."""
         return self.tokens == 1
 
-    def _graph(self, world: World) -> Graph:
+    def _build_graph(self, world: World) -> Graph:
         try:
             return self.topology.graph(world, 0)
         except ScenarioError as error:
@@ -165,19 +165,19 @@ class Walk(Participation):
 
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for a graph that changes from round to round."""
-        yield from prefixed("topology", self.topology.problems())
+        yield from prefix_problems("topology", self.topology.problems())
         if self.topology.changes:
             text = f"a random walk needs a fixed graph, but {self.topology.kind} draws a new one in each round"
             yield "topology.kind", text
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for a graph that does not fit the clients or is disconnected."""
-        found = [*prefixed("topology", self.topology.problems_in(world))]
+        found = [*prefix_problems("topology", self.topology.problems_in(world))]
         yield from found
         if self.tokens > world.num_clients:
             yield "tokens", f"must not exceed the number of clients ({world.num_clients}), got {self.tokens}"
         if not found and isinstance(self.topology, Edges):
             try:
-                self._graph(world)
+                self._build_graph(world)
             except ScenarioError as error:
                 yield "topology", str(error).removeprefix("participation.topology: ")

@@ -26,13 +26,13 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.core import Process, ScenarioError
-from fedsim.core.config.inputs import Signature, signature
+from fedsim.core.config.inputs import Signature, read_signature
 from fedsim.core.errors import InputsChangedError
-from fedsim.core.formats import KEY, Format
+from fedsim.core.formats import KEY, VersionedFormat
 from fedsim.participation.environment import ScheduleHash, packed_row
 from fedsim.system.files import TEMPORARY, reporting_disk_errors, sync_folder
 
-SCHEDULE_FORMAT = Format("schedule")
+SCHEDULE_FORMAT = VersionedFormat("schedule")
 _BLOCK_BYTES = 4 * 2**20
 # zipfile raises NotImplementedError for a compression that it does not know
 _UNREADABLE = (zipfile.BadZipFile, zlib.error, EOFError, KeyError, NotImplementedError, RuntimeError, ValueError)
@@ -49,7 +49,7 @@ class SavedSchedule:
     path: Path
     signature: Signature
 
-    def row(self, round: int) -> npt.NDArray[np.uint8]:
+    def get_round_bits(self, round: int) -> npt.NDArray[np.uint8]:
         """Return the packed bits of a round. The schedule repeats after its last round.
 
         Raises
@@ -62,7 +62,7 @@ class SavedSchedule:
 
     def _was_modified(self) -> bool:
         try:
-            size, changed, _, inode = signature(os.fspath(self.path))
+            size, changed, _, inode = read_signature(os.fspath(self.path))
         except OSError:  # The file was removed, but the memory map stays readable.
             return False
         return inode == self.signature[3] and (size, changed) != self.signature[:2]
@@ -104,7 +104,7 @@ def read_schedule(path: str | Path) -> SavedSchedule:
     if path.is_dir():
         raise ScenarioError(f"{path}: is a folder, not a schedule file")
     try:
-        before = signature(os.fspath(path))
+        before = read_signature(os.fspath(path))
         with zipfile.ZipFile(path) as archive:
             return _validate(path, archive, before)
     except OSError as error:
@@ -115,14 +115,14 @@ def read_schedule(path: str | Path) -> SavedSchedule:
 
 def _validate(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedSchedule:
     if f"{KEY}.npy" in archive.namelist():  # Without it, the version is 1.
-        SCHEDULE_FORMAT.check(int(_scalar(archive, KEY)), path)
+        SCHEDULE_FORMAT.check(int(_read_scalar(archive, KEY)), path)
     if "step_s.npy" in archive.namelist():
         raise ScenarioError(f"{path}: is the schedule of a buffered server; use it as `server.file`")
     missing = sorted({"matrix.npy", "rounds.npy", "clients.npy", "hash.npy"} - set(archive.namelist()))
     if missing:
         names = ", ".join(name.removesuffix(".npy") for name in missing)
         raise ScenarioError(f"{path}: not a schedule file: lacks {names} (it needs matrix, rounds, clients, hash)")
-    rounds, clients = (int(_scalar(archive, name)) for name in ("rounds", "clients"))
+    rounds, clients = (int(_read_scalar(archive, name)) for name in ("rounds", "clients"))
     if rounds < 1 or clients < 1:
         raise ScenarioError(f"{path}: rounds and clients must be at least 1, got {rounds} and {clients}")
     with archive.open("matrix.npy") as member:
@@ -130,11 +130,11 @@ def _validate(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedS
         start = member.tell()
         digest, unused = sha256(), 0
         row_bytes = (clients + 7) // 8
-        for block in _blocks(member, rounds, row_bytes):
+        for block in _read_blocks(member, rounds, row_bytes):
             digest.update(block.tobytes())
             # The padding bits after the last client must be 0.
             unused |= int(np.bitwise_or.reduce(block[:, -1])) & (0xFF >> ((clients - 1) % 8 + 1))
-    if digest.hexdigest() != str(_scalar(archive, "hash")):
+    if digest.hexdigest() != str(_read_scalar(archive, "hash")):
         raise ScenarioError(f"{path}: corrupted: the matrix does not match the hash stored in the file")
     if unused:
         raise ScenarioError(f"{path}: matrix has bits beyond client {clients - 1}")
@@ -142,7 +142,7 @@ def _validate(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedS
     return SavedSchedule(rounds, clients, digest.hexdigest(), matrix, path, before)
 
 
-def _scalar(archive: zipfile.ZipFile, name: str) -> Any:
+def _read_scalar(archive: zipfile.ZipFile, name: str) -> Any:
     if archive.getinfo(f"{name}.npy").file_size > 4096:  # Check before reading: a small archive may expand to any size.
         raise ValueError(f"{name} is not a single value")
     with archive.open(f"{name}.npy") as member:
@@ -163,7 +163,7 @@ def _check_header(path: Path, member: IO[bytes], expected: tuple[int, int]) -> N
         raise ScenarioError(f"{path}: matrix is stored column by column; store it row by row (numpy order C)")
 
 
-def _blocks(member: IO[bytes], rounds: int, row_bytes: int) -> Iterator[npt.NDArray[np.uint8]]:
+def _read_blocks(member: IO[bytes], rounds: int, row_bytes: int) -> Iterator[npt.NDArray[np.uint8]]:
     rows = max(1, _BLOCK_BYTES // row_bytes)
     for first in range(0, rounds, rows):
         size = min(rows, rounds - first) * row_bytes

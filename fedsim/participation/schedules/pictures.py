@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedsim.core.contracts import Vector
-from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, correlations, label_shares
+from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, compute_label_correlations, label_shares
 from fedsim.system.plot_style import INK, SOFT, STYLE, plain_ticks
 
 if TYPE_CHECKING:
@@ -188,7 +188,7 @@ def draw_gaps(axes: Axes, found: ScheduleSummary) -> None:
 def draw_labels(axes: Axes, label_counts: Counts, rates: Vector) -> None:
     """Draw each label's share of all data and of the participants' data, and its correlation with p_i."""
     there, seen = label_shares(rates, label_counts)
-    related = correlations(rates, label_counts)
+    related = compute_label_correlations(rates, label_counts)
     shown = np.arange(len(there)) if len(there) <= 20 else np.sort(np.argsort(-np.abs(seen - there))[:20])
     places = np.arange(len(shown))
     axes.bar(places - 0.2, there[shown], 0.38, color="#BDBDBD", label="all data")

@@ -8,10 +8,12 @@ from typing import Any
 import numpy as np
 
 from fedsim.core.contracts import Vector
-from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, correlations
+from fedsim.participation.schedules.statistics import Counts, ScheduleSummary, compute_label_correlations
 
 
-def facts(found: ScheduleSummary, label_counts: Counts | None = None, rates: Vector | None = None) -> dict[str, Any]:
+def summarize_as_numbers(
+    found: ScheduleSummary, label_counts: Counts | None = None, rates: Vector | None = None
+) -> dict[str, Any]:
     """Return a summary as plain numbers, with None for values that are unknown or undefined."""
     asked = found.probabilities
     realised = found.rates
@@ -25,8 +27,8 @@ def facts(found: ScheduleSummary, label_counts: Counts | None = None, rates: Vec
         "cohort_max": int(found.sizes.max()),
         "empty_probability": found.empty_probability,
         "empty_rounds": int((found.sizes == 0).sum()),
-        "p_asked": None if asked is None else _spread(asked),
-        "p_realised": _spread(realised),
+        "p_asked": None if asked is None else _summarize_spread(asked),
+        "p_realised": _summarize_spread(realised),
         "p_largest_difference": None if asked is None else float(np.abs(realised - asked).max()),
         "clients_never_seen": int((found.taken == 0).sum()),
         "age_mean": float(found.mean_age.mean()),
@@ -46,13 +48,13 @@ def facts(found: ScheduleSummary, label_counts: Counts | None = None, rates: Vec
     }
     if label_counts is not None and rates is not None and label_counts.shape[1] > 1:
         known["label_correlation"] = [
-            _replace_nan_with_none(float(value)) for value in correlations(rates, label_counts)
+            _replace_nan_with_none(float(value)) for value in compute_label_correlations(rates, label_counts)
         ]
     return known
 
 
-def rows(known: dict[str, Any]) -> list[tuple[str, str, str]]:
-    """Return the result of `facts` as table rows: (quantity, expected, observed)."""
+def build_table_rows(known: dict[str, Any]) -> list[tuple[str, str, str]]:
+    """Return the result of `summarize_as_numbers` as table rows: (quantity, expected, observed)."""
     rounds, clients = known["rounds"], known["clients"]
     table = [
         (
@@ -98,7 +100,7 @@ def gap_bins(found: ScheduleSummary) -> list[tuple[str, float]]:
     return bins
 
 
-def _spread(values: Vector) -> dict[str, float]:
+def _summarize_spread(values: Vector) -> dict[str, float]:
     return {"mean": float(values.mean()), "min": float(values.min()), "max": float(values.max())}
 
 

@@ -79,7 +79,7 @@ class ScheduleSummary:
         return away / self.came if self.came else float("nan")
 
 
-def summarise(process: Process, rounds: int) -> ScheduleSummary:
+def summarize_process(process: Process, rounds: int) -> ScheduleSummary:
     """Run a process through rounds 1..`rounds` and count."""
     clients = process.num_clients
     bands, columns = min(clients, BANDS), min(rounds, COLUMNS)
@@ -123,7 +123,7 @@ def summarise(process: Process, rounds: int) -> ScheduleSummary:
     )
 
 
-def correlations(rates: Vector, label_counts: Counts) -> Vector:
+def compute_label_correlations(rates: Vector, label_counts: Counts) -> Vector:
     """Return the correlation over clients between p_i and the share of each label in the client's data (C,).
 
     Clients without examples are left out; nan where one of the two does not vary.

@@ -15,7 +15,7 @@ from fedsim import optimizers
 from fedsim.core import LocalWork, ScenarioError, Strategy, World
 from fedsim.core.clusters import ClusterRule
 from fedsim.scenario.checks.strategy.clusters import check_inner_rules
-from fedsim.scenario.checks.triggers import Found, about, checks, defaults
+from fedsim.scenario.checks.triggers import Found, about, get_defaults, list_checks
 from fedsim.scenario.messages import did_you_mean
 
 MAX_CLIENTS = 100_000_000
@@ -43,7 +43,7 @@ def cross_problems(sections: Mapping[str, Any]) -> Found:
 
 def _run_checks(sections: Mapping[str, Any], *, each: bool) -> Found:
     """Run the checks that apply. With `each`, run only those that also cover the strategies under `compare:`."""
-    for check in checks():
+    for check in list_checks():
         if (each and not check.each) or any(name not in sections for name in check.needs):
             continue
         for topic in check.topics:
@@ -56,7 +56,7 @@ def _run_checks(sections: Mapping[str, Any], *, each: bool) -> Found:
                 there = value == topic.word
             elif topic.key:
                 kind: type = type(config)
-                there = bool(value) and value != defaults(kind).get(topic.key)
+                there = bool(value) and value != get_defaults(kind).get(topic.key)
             else:
                 there = config is not None
             if there:
@@ -64,7 +64,7 @@ def _run_checks(sections: Mapping[str, Any], *, each: bool) -> Found:
                 break
 
 
-def _keys(section: str, key: str) -> tuple[str, ...]:
+def _split_key(section: str, key: str) -> tuple[str, ...]:
     """Return the key path of a dotted key within a section."""
     return (section, *(part for part in key.split(".") if part))
 
@@ -75,7 +75,7 @@ def ask_config(section: str, config: Any, surroundings: Any, ask: Callable[[Any]
         found = list((ask or config.problems_in)(surroundings))
     except (OSError, ValueError, ScenarioError) as error:
         found = [("", f"cannot be checked: {getattr(error, 'strerror', None) or error}")]
-    yield from ((_keys(section, key), message) for key, message in found)
+    yield from ((_split_key(section, key), message) for key, message in found)
 
 
 @about("participation")
@@ -109,7 +109,7 @@ def _probabilities_unknown(data: Any, participation: Any, folder: str) -> bool:
     for size in (min(count, 1000), count):
         world = World(0, size, partial(_any_labels, size), folder)
         if not any(True for _ in ask_config("participation", participation, world, participation.misfits)):
-            return _process(participation, world) is None
+            return _build_process(participation, world) is None
     return False
 
 
@@ -117,7 +117,7 @@ def _any_labels(num_clients: int) -> npt.NDArray[np.int64]:
     return np.ones((num_clients, 2), np.int64)
 
 
-def _process(participation: Any, world: World) -> Any:
+def _build_process(participation: Any, world: World) -> Any:
     try:
         return participation.process(world).probabilities
     except ScenarioError:  # This separate error is reported when the run is assembled.
@@ -127,12 +127,12 @@ def _process(participation: Any, world: World) -> Any:
 @about("client")
 def check_client_optimizer(client: Any) -> Found:
     """Check that the client optimizer exists and that no option of another optimizer is set."""
-    yield from ((("client", key), message) for key, message in _optimizer(client))
+    yield from ((("client", key), message) for key, message in _check_optimizer(client))
 
 
 @lru_cache(maxsize=64)
-def _optimizer(client: LocalWork) -> tuple[tuple[str, str], ...]:
-    known, usual = optimizers.catalogue(), defaults(LocalWork)
+def _check_optimizer(client: LocalWork) -> tuple[tuple[str, str], ...]:
+    known, usual = optimizers.catalogue(), get_defaults(LocalWork)
     if client.optimizer not in known:
         hint = did_you_mean(client.optimizer, known) or f"; choose from {', '.join(known)}"
         return (("optimizer", f"unknown optimizer {client.optimizer!r}{hint}"),)

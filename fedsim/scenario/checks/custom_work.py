@@ -15,7 +15,7 @@ def check_app_exists(client: Any, folder: str) -> Found:
     yield from ((("client", *key.split(".")), message) for key, message in client.problems_in(folder))
 
 
-def _key(client: Any) -> str | None:
+def _find_custom_training_key(client: Any) -> str | None:
     """Return the key under `client:` that selects custom training, or None for the built-in training."""
     return "app" if client.app is not None else None if isinstance(client.work, OwnWork) else "work"
 
@@ -23,7 +23,7 @@ def _key(client: Any) -> str | None:
 @about("client.app", "client.work")
 def check_custom_training_gossip(client: Any, strategy: Any) -> Found:
     """Reject custom training in gossip, which has no server model to start from."""
-    key = _key(client)
+    key = _find_custom_training_key(client)
     if key is not None and strategy.name == "gossip":
         yield ("client", key), "starts from a server's model, and gossip has none; choose a strategy with a server"
 
@@ -31,7 +31,7 @@ def check_custom_training_gossip(client: Any, strategy: Any) -> Found:
 @about("client.app", "client.work")
 def check_custom_training_correction(client: Any, strategy: Any) -> Found:
     """Reject a drift correction with custom training, because fedsim cannot modify its gradients."""
-    key = _key(client)
+    key = _find_custom_training_key(client)
     corrected = isinstance(strategy, Rule) and strategy.corrected_by() is not None
     if key is not None and corrected:
         yield ("strategy",), f"corrects the clients' gradients, but client.{key} computes its own; remove one of them"
@@ -40,7 +40,7 @@ def check_custom_training_correction(client: Any, strategy: Any) -> Found:
 @about("client.app", "client.work", each=True)
 def check_custom_training_proximal_mu(client: Any, strategy: Any) -> Found:
     """Reject FedProx with custom training, which would ignore the proximal term."""
-    key = _key(client)
+    key = _find_custom_training_key(client)
     if key is not None and getattr(strategy.rule or strategy, "proximal_mu", None):
         text = f"proximal_mu would change the clients' objective, but client.{key} has its own; add the term there"
         yield ("strategy", "options" if strategy.name == "stock" else "name"), text

@@ -8,10 +8,10 @@ from math import prod
 from fedsim.compression.none import Nothing
 from fedsim.core import Problem, ScenarioError, Strategy, World
 from fedsim.data.table import Table
-from fedsim.scenario.checks.triggers import defaults
+from fedsim.scenario.checks.triggers import get_defaults
 from fedsim.scenario.scenario import Scenario
 from fedsim.scenario.sections import MemoryOptions
-from fedsim.scenario.tree import nearest
+from fedsim.scenario.tree import find_nearest_node
 
 
 def why_nobody(scenario: Scenario, num_clients: int | None = None) -> tuple[str, str] | None:
@@ -54,7 +54,7 @@ def _ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], 
     inner = rule.rule  # For a clustered strategy, this is the rule of each cluster.
     half = inner is not None and (inner.memories or inner.corrected_by() is not None)
     if not (rule.remembers or half or uplink or probe or scenario.compare):
-        for key, usual in defaults(MemoryOptions).items():
+        for key, usual in get_defaults(MemoryOptions).items():
             # The states of a personalization method lie in the same tier, but are always float32.
             if getattr(scenario.memory, key) != usual and not (key == "tier" and scenario.personalization):
                 yield ("memory", key), f"has no effect, because {rule.name} stores no client updates"
@@ -115,5 +115,5 @@ def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
         section, why = found
         notices.append(((section,), f"nobody takes part in any of {scenario.rounds:,} rounds; {why}"))
     for path, text in notices:
-        place, origin = nearest(scenario.origin.tree, path).place, scenario.origin
+        place, origin = find_nearest_node(scenario.origin.tree, path).place, scenario.origin
         yield Problem(place.file or origin.file, place.line, place.column, ".".join(path), f"warning: {text}")

@@ -11,15 +11,15 @@ from typing import Annotated, Any, Literal
 
 from annotated_types import Ge, MinLen
 
-from fedsim.scenario.check import INVALID, Findings, read_config
-from fedsim.scenario.tree import Entry, Items, Keys, Node, plain
+from fedsim.scenario.check import INVALID, ValidationContext, read_config
+from fedsim.scenario.tree import ListNode, MappingEntry, MappingNode, Node, to_plain_value
 from fedsim.scenario.types import keys_of
 
 Count = Annotated[int, Ge(1)]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Range:
+class SearchRange:
     """The numbers from `low` to `high`, inclusive. Only integers are sampled if the key requires them."""
 
     low: float
@@ -38,7 +38,7 @@ class Range:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Search:
+class SearchOptions:
     """The options of a hyperparameter search. All other keys are dotted scenario keys with a range or a list."""
 
     search: Literal["tpe", "random"]
@@ -60,11 +60,11 @@ class Search:
 
 
 @dataclass(frozen=True)
-class Searched:
+class ParsedSearch:
     """A parsed search: its options, the ranges and lists by dotted key, and the seeds of each trial."""
 
-    how: Search
-    axes: Mapping[str, Range | tuple[Any, ...]]
+    how: SearchOptions
+    axes: Mapping[str, SearchRange | tuple[Any, ...]]
     seeds: tuple[int, ...] | None
     ends: tuple[tuple[str, Node], ...]
     """The bounds of each range and all values of each list, with their locations. Each must give a valid scenario."""
@@ -72,32 +72,32 @@ class Searched:
     @property
     def ranges(self) -> dict[str, tuple[Any, ...]]:
         """The keys that have a range, each mapped to an empty tuple."""
-        return {key: () for key, axis in self.axes.items() if isinstance(axis, Range)}
+        return {key: () for key, axis in self.axes.items() if isinstance(axis, SearchRange)}
 
 
-def extract_search(tree: Keys, report: Findings) -> tuple[Keys, Searched | None]:
+def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[MappingNode, ParsedSearch | None]:
     """Return the tree with only the lists left under `sweep:`, and the search (None if absent or invalid)."""
     swept = tree.entries.get("sweep")
-    if swept is None or not isinstance(swept.node, Keys):
+    if swept is None or not isinstance(swept.node, MappingNode):
         return tree, None
-    known, entries = keys_of(Search), swept.node.entries
+    known, entries = keys_of(SearchOptions), swept.node.entries
     if "search" not in entries:
         return _without_search(tree, swept, report), None
-    own = Keys({key: entry for key, entry in entries.items() if key in known}, swept.node.place)
-    how = read_config(own, Search, ("sweep",), swept.key, report, {})
+    own = MappingNode({key: entry for key, entry in entries.items() if key in known}, swept.node.place)
+    how = read_config(own, SearchOptions, ("sweep",), swept.key, report, {})
     axes: dict[str, Any] = {}
     ends: list[tuple[str, Node]] = []
-    lists: dict[str, Entry] = {}
+    lists: dict[str, MappingEntry] = {}
     for key, entry in entries.items():
         if key in known:
             continue
-        if isinstance(entry.node, Keys):
-            axes[key] = read_config(entry.node, Range, ("sweep", key), entry.key, report, {})
+        if isinstance(entry.node, MappingNode):
+            axes[key] = read_config(entry.node, SearchRange, ("sweep", key), entry.key, report, {})
             ends += [(key, entry.node.entries[end].node) for end in ("low", "high") if end in entry.node.entries]
         else:
             lists[key] = entry
-            if isinstance(entry.node, Items):
-                axes[key] = tuple(plain(item) for item in entry.node.items)
+            if isinstance(entry.node, ListNode):
+                axes[key] = tuple(to_plain_value(item) for item in entry.node.items)
                 ends += [(key, item) for item in entry.node.items]
     if not axes and not lists:
         report.add(
@@ -105,27 +105,27 @@ def extract_search(tree: Keys, report: Findings) -> tuple[Keys, Searched | None]
         )
     kept = {key: entry for key, entry in tree.entries.items() if key != "sweep"}
     if lists:
-        kept["sweep"] = Entry(swept.key, Keys(lists, swept.node.place))
-    rest = Keys(kept, tree.place)
+        kept["sweep"] = MappingEntry(swept.key, MappingNode(lists, swept.node.place))
+    rest = MappingNode(kept, tree.place)
     if how is INVALID or INVALID in axes.values():
         return rest, None
     seeds = axes.pop("seed", None)
-    if isinstance(seeds, Range) or (seeds is not None and not axes):
+    if isinstance(seeds, SearchRange) or (seeds is not None and not axes):
         report.add(
             entries["seed"].key, ("sweep", "seed"), "seeds are not searched: a list of them is run in each trial"
         )
         return rest, None
-    return rest, Searched(how, axes, seeds, tuple(ends))
+    return rest, ParsedSearch(how, axes, seeds, tuple(ends))
 
 
-def _without_search(tree: Keys, swept: Entry, report: Findings) -> Keys:
+def _without_search(tree: MappingNode, swept: MappingEntry, report: ValidationContext) -> MappingNode:
     """Report and remove the search options and ranges in a `sweep:` that has no `search` key."""
-    assert isinstance(swept.node, Keys), "checked by the caller"
-    known = {*keys_of(Search)}
+    assert isinstance(swept.node, MappingNode), "checked by the caller"
+    known = {*keys_of(SearchOptions)}
     astray = {
         key: entry
         for key, entry in swept.node.entries.items()
-        if key in known or (isinstance(entry.node, Keys) and {"low", "high"} & {*entry.node.entries})
+        if key in known or (isinstance(entry.node, MappingNode) and {"low", "high"} & {*entry.node.entries})
     }
     for key, entry in astray.items():
         report.add(entry.key, ("sweep", key), "belongs to a search; add `search: tpe` or `search: random`")
@@ -133,5 +133,5 @@ def _without_search(tree: Keys, swept: Entry, report: Findings) -> Keys:
         return tree
     kept = {key: entry for key, entry in swept.node.entries.items() if key not in astray}
     entries = {key: entry for key, entry in tree.entries.items() if key != "sweep"}
-    grid = {"sweep": Entry(swept.key, Keys(kept, swept.node.place))} if kept else {}
-    return Keys(entries | grid, tree.place)
+    grid = {"sweep": MappingEntry(swept.key, MappingNode(kept, swept.node.place))} if kept else {}
+    return MappingNode(entries | grid, tree.place)

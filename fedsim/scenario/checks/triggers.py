@@ -26,7 +26,7 @@ F = TypeVar("F", bound=Callable[..., Found])
 
 
 @dataclass(frozen=True)
-class Topic:
+class CheckTrigger:
     """A trigger: a section that is present, a key with a non-empty, non-default value, or a key that equals `word`."""
 
     section: str
@@ -45,7 +45,7 @@ class Check:
 
     asks: Callable[..., Found]
     needs: tuple[str, ...]
-    topics: tuple[Topic, ...]
+    topics: tuple[CheckTrigger, ...]
     each: bool
 
 
@@ -65,10 +65,10 @@ def about(*topics: str, each: bool = False) -> Callable[[F], F]:
     return noted
 
 
-def _parse_topic(text: str) -> Topic:
+def _parse_topic(text: str) -> CheckTrigger:
     key, _, word = text.partition("=")
     section, _, inner = key.partition(".")
-    return Topic(section, inner.removesuffix("()"), word, inner.endswith("()"))
+    return CheckTrigger(section, inner.removesuffix("()"), word, inner.endswith("()"))
 
 
 def trial_population_size(rule: Any) -> int:
@@ -78,7 +78,7 @@ def trial_population_size(rule: Any) -> int:
 
 
 @cache
-def checks() -> tuple[Check, ...]:
+def list_checks() -> tuple[Check, ...]:
     """Return all checks in this package, ordered by module."""
     package = __name__.rpartition(".")[0]
     modules = [import_module(found.name) for found in walk_packages(import_module(package).__path__, f"{package}.")]
@@ -87,7 +87,7 @@ def checks() -> tuple[Check, ...]:
 
 
 @of_class
-def defaults(cls: type) -> Mapping[str, Any]:
+def get_defaults(cls: type) -> Mapping[str, Any]:
     """Return the defaults of a config's keys."""
     found = {f.name: f.default for f in fields(cls)} if is_dataclass(cls) else {}
     made = {f.name: f.default_factory() for f in fields(cls) if f.default_factory is not MISSING} if found else {}

@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 
 
-class _Kept:
+class _OpenSession:
     """The address of the open session, if any, and the exit stack that closes it."""
 
     def __init__(self) -> None:
@@ -19,13 +19,13 @@ class _Kept:
         self.stack.close()
 
 
-_kept: ContextVar[_Kept | None] = ContextVar("kept", default=None)
+_kept: ContextVar[_OpenSession | None] = ContextVar("kept", default=None)
 
 
 @contextmanager
 def kept_open() -> Iterator[None]:
-    """Keep a session that `connected` opens inside this block open until the block ends."""
-    kept = _Kept()
+    """Keep a session that `connected_to_cluster` opens inside this block open until the block ends."""
+    kept = _OpenSession()
     token = _kept.set(kept)
     try:
         with kept.stack:
@@ -42,22 +42,22 @@ def disconnect() -> None:
 
 
 @contextmanager
-def connected(address: str) -> Iterator[None]:
+def connected_to_cluster(address: str) -> Iterator[None]:
     """Connect to the cluster at `address` for this block, or reuse the kept session.
 
     Raises
     ------
     ClusterLostError : the cluster is unreachable, or has another version of Ray or Python.
     """
-    from fedsim.backends.ray.session import session
+    from fedsim.backends.ray.session import open_ray_session
 
     kept = _kept.get()
     if kept is None:
-        with session(address, 1):
+        with open_ray_session(address, 1):
             yield
         return
     if kept.address != address:
         kept.close()
-        kept.stack.enter_context(session(address, 1))
+        kept.stack.enter_context(open_ray_session(address, 1))
         kept.address = address
     yield

@@ -21,14 +21,14 @@ from fedsim.core.config.inputs import place_of
 from fedsim.engine.run.folder import SCENARIO
 from fedsim.metrics.spool import SPOOL
 from fedsim.scenario import Ray, Scenario
-from fedsim.scenario.plugins import code
-from fedsim.store.sink import deliver
-from fedsim.study.batch import CRASHED, STORE, Done, Numbered, RunJob, in_common_store, summary_in, tidy
-from fedsim.study.cluster.connection import connected
-from fedsim.study.cluster.file_transfer import SharedInputs, install, packed
-from fedsim.study.cluster.share import Ended, Share, run_share
-from fedsim.study.lanes import MOST, Grouping, grouping
-from fedsim.system.signals import Signals
+from fedsim.scenario.plugins import collect_plugin_sources
+from fedsim.store.sink import deliver_spool
+from fedsim.study.batch import CRASHED, STORE, Done, Numbered, RunJob, clean_up_study, in_common_store, summary_in
+from fedsim.study.cluster.connection import connected_to_cluster
+from fedsim.study.cluster.file_transfer import SharedInputs, install, pack_folder
+from fedsim.study.cluster.share import FinishedRun, MachineShare, run_share
+from fedsim.study.lanes import MOST, StreamAssignment, group_into_streams
+from fedsim.system.signals import StopSignals
 
 if TYPE_CHECKING:
     from fedsim.backends.ray.version_check import VersionCheck
@@ -51,7 +51,7 @@ def run_there(
     parallel: int | None,
     *,
     lanes: bool,
-    signals: Signals,
+    signals: StopSignals,
     done: Done,
     say: Say | None = None,
 ) -> None:
@@ -66,13 +66,13 @@ def run_there(
     Stopped : a signal arrived. The machines have saved their runs.
     """
     report = say or log.info
-    with signals.caught(), connected(address):
+    with signals.handling(), connected_to_cluster(address):
         from fedsim.backends.ray.version_check import check_versions
 
         signals.listen_again()  # Ray has replaced the signal handlers
         cores = _count_cores(min(len(jobs), parallel or len(jobs)), report, grow=True)
         dispatcher = _Dispatcher(check_versions(), parallel, signals, done, report)
-        found = shares([job.scenario for job in jobs.values()], cores, lanes=lanes)
+        found = group_into_shares([job.scenario for job in jobs.values()], cores, lanes=lanes)
         places = list(jobs)
         report(f"{found}{' of' if found.parallel > 1 else ', on'} the cluster at {address}")
         dispatcher.run([{places[number]: jobs[places[number]] for number in group} for group in found.groups], cores)
@@ -88,21 +88,21 @@ def _count_cores(wanted: int, report: Say, *, grow: bool) -> int:
     return count_hosts("auto", wanted, 0.0, {}, capacity_s=Ray.capacity_timeout_s, notice=notice, grow=grow)
 
 
-def shares(scenarios: list[Scenario], cores: int, *, lanes: bool) -> Grouping:
+def group_into_shares(scenarios: list[Scenario], cores: int, *, lanes: bool) -> StreamAssignment:
     """Group runs into shares for a cluster with `cores` cores.
 
     >>> from fedsim.scenario import from_dict
     >>> digits, linear = {"dataset": "digits", "clients": 5}, {"name": "linear"}
     >>> one = from_dict({"name": "a", "rounds": 9, "data": digits, "model": linear, "engine": {"kind": "serial"}})
-    >>> [len(group) for group in shares([one] * 60, 2, lanes=True).groups]
+    >>> [len(group) for group in group_into_shares([one] * 60, 2, lanes=True).groups]
     [10, 10, 10, 10, 10, 10]
     """
     most = min(MOST, max(FEWEST, -(-len(scenarios) // (SHARES * cores))))
-    return grouping(scenarios, cores, lanes=lanes, most=most)
+    return group_into_streams(scenarios, cores, lanes=lanes, most=most)
 
 
 @dataclass(frozen=True)
-class _Group:
+class _DispatchGroup:
     """Runs that are dispatched together, and how often they have been lost."""
 
     jobs: Numbered
@@ -112,18 +112,20 @@ class _Group:
 class _Dispatcher:
     """Sends groups of runs to the machines of a cluster and stores the results."""
 
-    def __init__(self, versions: VersionCheck, parallel: int | None, signals: Signals, done: Done, report: Say) -> None:
+    def __init__(
+        self, versions: VersionCheck, parallel: int | None, signals: StopSignals, done: Done, report: Say
+    ) -> None:
         import ray
 
-        from fedsim.backends.ray.cluster import Watch
+        from fedsim.backends.ray.cluster import ClusterLossDetector
 
         self._versions, self._parallel, self._signals = versions, parallel, signals
         self._done, self._report = done, report
         # Ray's retries are off, because this class counts the losses of each run.
         self._task: Any = ray.remote(num_cpus=1, max_retries=0, scheduling_strategy="SPREAD")(run_share)
-        self._watch = Watch("run the same command again to continue with the remaining runs")
+        self._watch = ClusterLossDetector("run the same command again to continue with the remaining runs")
         self._inputs = SharedInputs(ray.put)
-        self._running: dict[Any, _Group] = {}
+        self._running: dict[Any, _DispatchGroup] = {}
         self._store_failed = False
 
     def run(self, groups: list[Numbered], cores: int) -> None:
@@ -131,8 +133,8 @@ class _Dispatcher:
         import ray
 
         for folder in {job.folder.parent for jobs in groups for job in jobs.values()}:
-            tidy(folder)
-        waiting = deque(map(_Group, groups))
+            clean_up_study(folder)
+        waiting = deque(map(_DispatchGroup, groups))
         try:
             while waiting or self._running:
                 left = len(waiting) + len(self._running)
@@ -144,42 +146,42 @@ class _Dispatcher:
                 ready, _ = ray.wait(list(self._running), num_returns=1, timeout=1.0)
                 self._watch.check()
                 for task in ready:
-                    with self._signals.shielded():  # a finished run is stored even if a signal arrives
-                        waiting.extend(self._receive(task))
+                    with self._signals.deferring():  # a finished run is stored even if a signal arrives
+                        waiting.extend(self._receive_results(task))
         except ClusterLostError:  # the machines cannot be asked to save
             raise
         except BaseException:
-            with self._signals.shielded():
-                self._interrupt()
+            with self._signals.deferring():
+                self._interrupt_machines()
             raise
 
-    def _send(self, group: _Group) -> None:
+    def _send(self, group: _DispatchGroup) -> None:
         jobs = {place: replace(job, scenario=_attach_study_store(job)) for place, job in group.jobs.items()}
         paths = {one.path for job in jobs.values() for one in job.inputs if one.is_copied}
-        paths |= {str(path) for job in jobs.values() for path in code(job.scenario).values()}
+        paths |= {str(path) for job in jobs.values() for path in collect_plugin_sources(job.scenario).values()}
         begun = {
-            place: packed(job.folder)
+            place: pack_folder(job.folder)
             for place, job in jobs.items()
             if not job.anew and (job.folder / SCENARIO).is_file()
         }
-        share = Share(jobs, begun, self._inputs.of(sorted(paths)), str(Path.home()), self._versions)
+        share = MachineShare(jobs, begun, self._inputs.get_references(sorted(paths)), str(Path.home()), self._versions)
         self._running[self._task.remote(share)] = group
 
-    def _receive(self, task: Any) -> Iterator[_Group]:
+    def _receive_results(self, task: Any) -> Iterator[_DispatchGroup]:
         """Store a task's results, and yield the groups that must be dispatched again."""
         import ray
         from ray.exceptions import RayError, RayTaskError
 
         group = self._running.pop(task)
         try:
-            ended: Mapping[int, Ended] = ray.get(task)
+            ended: Mapping[int, FinishedRun] = ray.get(task)
         except RayTaskError as error:
             if isinstance(error.cause, FedsimError):
                 raise error.cause from error
-            yield from self._lost(group, f"{type(error.cause).__name__}: {error.cause}")
+            yield from self._retry_lost_runs(group, f"{type(error.cause).__name__}: {error.cause}")
         except RayError as error:
             self._watch.check(thoroughly=True)
-            yield from self._lost(group, f"{type(error).__name__}: {' '.join(str(error).split())[:160]}")
+            yield from self._retry_lost_runs(group, f"{type(error).__name__}: {' '.join(str(error).split())[:160]}")
         else:
             stopped = {}
             for place, one in ended.items():
@@ -189,9 +191,9 @@ class _Dispatcher:
                 else:
                     self._done(place, result)
             if stopped:
-                yield from self._lost(replace(group, jobs=stopped), "it received a signal on its machine")
+                yield from self._retry_lost_runs(replace(group, jobs=stopped), "it received a signal on its machine")
 
-    def _lost(self, group: _Group, why: str) -> Iterator[_Group]:
+    def _retry_lost_runs(self, group: _DispatchGroup, why: str) -> Iterator[_DispatchGroup]:
         """Yield the retries of a lost share: first as a group, then run by run, so that only the faulty run fails."""
         lost, count = group.lost + 1, len(group.jobs)
         if lost < (TOGETHER if count > 1 else ALONE):
@@ -199,13 +201,13 @@ class _Dispatcher:
             yield replace(group, lost=lost)
         elif count > 1:
             self._report(f"{count} runs lost their process on the cluster again and are restarted separately: {why}")
-            yield from (_Group({place: job}) for place, job in group.jobs.items())
+            yield from (_DispatchGroup({place: job}) for place, job in group.jobs.items())
         else:
             for place, job in group.jobs.items():
                 text = f"its process on the cluster was lost {lost} times: {why}"
                 self._done(place, RunResult(job.folder, "failed", summary_in(job.folder), CRASHED, text))
 
-    def _store_run(self, job: RunJob, ended: Ended) -> RunResult:
+    def _store_run(self, job: RunJob, ended: FinishedRun) -> RunResult:
         """Write a run's folder to its final place and its metrics to the database."""
         try:
             if ended.files:
@@ -219,14 +221,14 @@ class _Dispatcher:
         """Write a run's buffered metrics to the database. If that fails, the next study or run there writes them."""
         store = _attach_study_store(job).metrics.store or job.folder.absolute().parent / STORE
         try:
-            deliver(job.folder / SPOOL, store)
+            deliver_spool(job.folder / SPOOL, store)
         except Exception as error:  # any database error; the run's folder is complete regardless
             if not self._store_failed:
                 reason = " ".join(str(getattr(error, "orig", None) or error).split())
                 log.warning("%s cannot be written (%s); the metrics stay buffered in the run folders", store, reason)
             self._store_failed = True
 
-    def _interrupt(self) -> None:
+    def _interrupt_machines(self) -> None:
         """Make all machines save their runs, and store those runs so that they can be resumed."""
         import ray
         from ray.exceptions import RayError

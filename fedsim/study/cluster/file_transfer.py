@@ -24,7 +24,7 @@ YOUNG_S = 60.0
 """A working folder younger than this may belong to a process that has not locked it yet."""
 
 
-def packed(folder: Path) -> Files:
+def pack_folder(folder: Path) -> Files:
     """Return the files of a run's folder. The result is empty if the folder does not exist."""
     files = (path for path in folder.rglob("*") if path.is_file())
     inside = {path.relative_to(folder): path for path in files}
@@ -70,7 +70,7 @@ class SharedInputs:
         self._put = put
         self._known: dict[str, tuple[str, Any]] = {}
 
-    def of(self, paths: Iterable[str]) -> dict[str, tuple[str, Any]]:
+    def get_references(self, paths: Iterable[str]) -> dict[str, tuple[str, Any]]:
         """Return the SHA-256 digest of each file and the reference to its content, by path."""
         found = {}
         for path in paths:
@@ -83,13 +83,13 @@ class SharedInputs:
 
 def receive_inputs(files: Mapping[str, tuple[str, Any]], get: Callable[[Any], bytes], root: Path) -> None:
     """Write the files below `root` under their paths on the driver, unless this machine already has all of them."""
-    if all(_holds(path, digest) for path, (digest, _) in files.items()):
+    if all(_has_digest(path, digest) for path, (digest, _) in files.items()):
         return
     # The leading slash is removed because `root / "/a"` is "/a".
     unpack({path.lstrip("/"): get(content) for path, (_, content) in files.items()}, root)
 
 
-def _holds(path: str, digest: str) -> bool:
+def _has_digest(path: str, digest: str) -> bool:
     try:
         return sha256(Path(path).read_bytes()).hexdigest() == digest
     except OSError:

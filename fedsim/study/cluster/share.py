@@ -8,23 +8,23 @@ from functools import cache
 from typing import Any
 
 from fedsim.analysis.outcome import RunResult
-from fedsim.backends.ray.version_check import VersionCheck, software
+from fedsim.backends.ray.version_check import VersionCheck, read_software_versions
 from fedsim.core.config.inputs import sent_along
-from fedsim.study.batch import Batch, Numbered
-from fedsim.study.cluster.file_transfer import Files, packed, receive_inputs, unpack, working_folder
+from fedsim.study.batch import Numbered, SequentialRunner
+from fedsim.study.cluster.file_transfer import Files, pack_folder, receive_inputs, unpack, working_folder
 from fedsim.study.lanes import run_together
-from fedsim.system.signals import Stopped, listener
+from fedsim.system.signals import Stopped, get_stop_signals
 
 
 @dataclass(frozen=True)
-class Share:
+class MachineShare:
     """Runs that train together on one machine.
 
     Attributes
     ----------
     jobs : the runs, by their number in the study. Their folders are the final ones on the driver's machine.
     begun : the existing files of runs that were interrupted.
-    files : the input files of the runs, as returned by `SharedInputs.of`.
+    files : the input files of the runs, as returned by `SharedInputs.get_references`.
     home : the driver's home folder, which `~` in the scenarios refers to.
     versions : the software versions that the machine must have.
     """
@@ -37,7 +37,7 @@ class Share:
 
 
 @dataclass(frozen=True)
-class Ended:
+class FinishedRun:
     """The outcome of a run and the files of its folder. A run stopped by a signal has the status "interrupted"."""
 
     status: str
@@ -46,11 +46,11 @@ class Ended:
     files: Files
 
 
-_software = cache(software)
+_software = cache(read_software_versions)
 """Cached, because this process keeps running the code that it loaded even if the files change."""
 
 
-def run_share(share: Share) -> dict[int, Ended]:
+def run_share(share: MachineShare) -> dict[int, FinishedRun]:
     """Train a share and return its runs by number. Runs that a signal interrupts are saved and returned too.
 
     Raises
@@ -61,7 +61,7 @@ def run_share(share: Share) -> dict[int, Ended]:
 
     address: Callable[[], str] = ray.util.get_node_ip_address
     share.versions.check(ray.get_runtime_context().get_node_id(), address(), _software())
-    signals, found = listener(), dict[int, Ended]()
+    signals, found = get_stop_signals(), dict[int, FinishedRun]()
     with working_folder() as place:
         receive_inputs(share.files, ray.get, place / "files")
         jobs = {
@@ -75,12 +75,12 @@ def run_share(share: Share) -> dict[int, Ended]:
             folder = jobs[number].folder
             # Messages must name the run's final folder, not the temporary one.
             error = result.error.replace(str(folder), str(share.jobs[number].folder))
-            found[number] = Ended(result.status, result.exit_code, error, packed(folder))
+            found[number] = FinishedRun(result.status, result.exit_code, error, pack_folder(folder))
 
         try:
-            with sent_along(place / "files", share.home), signals.caught(), Batch(signals) as batch:
-                run_together({number: batch.job(job) for number, job in jobs.items()}, done)
+            with sent_along(place / "files", share.home), signals.handling(), SequentialRunner(signals) as batch:
+                run_together({number: batch.run_job(job) for number, job in jobs.items()}, done)
         except Stopped:
             for number in jobs.keys() - found.keys():
-                found[number] = Ended("interrupted", 0, "", packed(jobs[number].folder))
+                found[number] = FinishedRun("interrupted", 0, "", pack_folder(jobs[number].folder))
     return found

@@ -33,7 +33,7 @@ _servers: dict[int, ForkServer] = {}
 """The fork server by the pid of its owner: a forked copy of this process must start its own."""
 
 
-def processes(asked: int | None, rounds: int, *, own: bool) -> int:
+def count_worker_processes(asked: int | None, rounds: int, *, own: bool) -> int:
     """Return the number of worker processes for runs that have `rounds` rounds in total.
 
     `asked` is the user's choice, if any. `own` says that the runs train in the process that drives them; other runs
@@ -64,13 +64,13 @@ def _stop() -> None:
 
 
 @contextmanager
-def ahead(seeds: str, asked: int | None) -> Iterator[None]:
+def prestart_fork_server(seeds: str, asked: int | None) -> Iterator[None]:
     """Start the fork server while a scenario is being read, if that many `seeds` will need workers.
 
     If the scenario is rejected, the server is ended at once, because it would keep the command's pipes open.
     """
     early = os.getpid() not in _servers and seeds.isdecimal() and int(seeds) >= MANY_SEEDS
-    if early and processes(asked, WORTH, own=True) > 1:
+    if early and count_worker_processes(asked, WORTH, own=True) > 1:
         start()
     try:
         yield
@@ -94,26 +94,26 @@ class WorkerProcess:
             self.connection.send((name, grace_s, dict(os.environ), os.getcwd(), sys.path))
             self.connection.send(main)
 
-    def running(self, after_s: float | None = 0) -> bool:
+    def is_running(self, after_s: float | None = 0) -> bool:
         """Return whether the worker is still running after waiting up to `after_s` seconds (None: until it exits)."""
         return self._exit_code is None and not wait([self._lifeline], after_s)
 
     def terminate(self) -> None:
         """Send SIGTERM, on which a worker saves its runs and exits."""
-        self._signal(signal.SIGTERM)
+        self._send_signal(signal.SIGTERM)
 
-    def end(self, grace_s: float = 0) -> int:
+    def stop(self, grace_s: float = 0) -> int:
         """Give the worker `grace_s` seconds to exit, then kill it. Return its exit code, or minus its signal."""
         if self._exit_code is None:
             self.connection.close()
-            if self.running(grace_s):
-                self._signal(signal.SIGKILL)
-            self._exit_code = self._server.end(self.pid)
+            if self.is_running(grace_s):
+                self._send_signal(signal.SIGKILL)
+            self._exit_code = self._server.stop_worker(self.pid)
             os.close(self._lifeline)
         return self._exit_code
 
-    def _signal(self, number: signal.Signals) -> None:
-        if self.running():
+    def _send_signal(self, number: signal.Signals) -> None:
+        if self.is_running():
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 

@@ -7,6 +7,6 @@ with long_lived_allocations():
     import fedsim.study.lanes.batched_runs
     import fedsim.study.workers  # noqa: F401
     from fedsim.scenario import Scenario
-    from fedsim.scenario.types import homes
+    from fedsim.scenario.types import map_keys_to_paths
 
-    homes(Scenario)  # finds every catalogue, which the first scenario of each worker would
+    map_keys_to_paths(Scenario)  # finds every catalogue, which the first scenario of each worker would

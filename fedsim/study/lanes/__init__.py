@@ -13,14 +13,14 @@ from itertools import pairwise
 from math import ceil
 
 from fedsim.analysis.outcome import RunResult
-from fedsim.clients.kernels.update import Update
+from fedsim.clients.kernels.update import StepSettings
 from fedsim.engine.round.suspension import Suspendable
 from fedsim.scenario import Scenario, to_mapping
 from fedsim.scenario.sections import is_deterministic
 from fedsim.strategies.gossip import Gossip
 from fedsim.study.batch import local_device
-from fedsim.study.forking import processes
-from fedsim.system.garbage_collection import Litter
+from fedsim.study.forking import count_worker_processes
+from fedsim.system.garbage_collection import GarbageCounter
 
 MOST = 64
 """The maximum number of runs in one stream. This many are enough to fill the batches."""
@@ -28,7 +28,7 @@ MEMORY_BUDGET_BYTES = 512 << 20
 """The memory budget for the active runs of a process. Further runs of the stream wait until these have finished."""
 PIECES = 3
 """The approximate number of streams per process. Having several balances the load, as their durations are unknown."""
-_ENDED = Litter()
+_ENDED = GarbageCounter()
 """Tracks the memory that finished runs in this process may still hold."""
 Done = Callable[[int, RunResult], None]
 
@@ -46,7 +46,7 @@ def lane_key(scenario: Scenario) -> Hashable:
         or scenario.model.trained_by != "stack"
     ):
         return None
-    if work.timeout_s or work.lane == 1 or not work.ours or not Update.of(work).heavy_ball:
+    if work.timeout_s or work.lane == 1 or not work.ours or not StepSettings.from_config(work).heavy_ball:
         return None
     if task is not None and task.loss is not None and task.loss.kind != "cross_entropy":
         return None
@@ -60,7 +60,7 @@ def lane_key(scenario: Scenario) -> Hashable:
 
 
 @dataclass(frozen=True)
-class Grouping:
+class StreamAssignment:
     """An assignment of runs to streams: the run indices of each stream, and the number of processes."""
 
     groups: tuple[tuple[int, ...], ...]
@@ -69,7 +69,7 @@ class Grouping:
     def __str__(self) -> str:
         """Describe the grouping for the progress log.
 
-        >>> str(Grouping(((0, 1, 2), (3, 4)), 2)), str(Grouping(((0,), (1,)), 1))
+        >>> str(StreamAssignment(((0, 1, 2), (3, 4)), 2)), str(StreamAssignment(((0,), (1,)), 1))
         ('5 runs in streams of 3 and 2, on 2 processes', '2 runs, one after the other')
         """
         runs = sum(map(len, self.groups))
@@ -84,7 +84,9 @@ class Grouping:
         return f"{runs} runs in streams of {words}{where}"
 
 
-def grouping(scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool = True, most: int = MOST) -> Grouping:
+def group_into_streams(
+    scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool = True, most: int = MOST
+) -> StreamAssignment:
     """Group compatible runs into streams of at most `most` runs, so that every process has work.
 
     If `parallel` is None, serial runs use up to one process per available core. Other engines start their own
@@ -92,7 +94,7 @@ def grouping(scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool
     """
     keys = [lane_key(one) if lanes else None for one in scenarios]
     own = all(one.engine.kind == "serial" for one in scenarios)
-    count = processes(parallel, sum(one.rounds for one in scenarios), own=own)
+    count = count_worker_processes(parallel, sum(one.rounds for one in scenarios), own=own)
     kin: dict[Hashable, list[int]] = {}
     for place, key in enumerate(keys):
         kin.setdefault((place,) if key is None else key, []).append(place)
@@ -106,7 +108,7 @@ def grouping(scenarios: Sequence[Scenario], parallel: int | None, *, lanes: bool
         cuts = [round(part * len(places) / parts) for part in range(parts + 1)]
         groups += [tuple(places[first:last]) for first, last in pairwise(cuts)]
     groups.sort(key=lambda group: group[0])
-    return Grouping(tuple(groups), max(1, min(count, len(groups))))
+    return StreamAssignment(tuple(groups), max(1, min(count, len(groups))))
 
 
 def run_together(runs: Mapping[int, Suspendable[RunResult]], done: Done) -> None:
@@ -122,4 +124,4 @@ def run_together(runs: Mapping[int, Suspendable[RunResult]], done: Done) -> None
     queue = deque(runs.items())
     while queue:
         _ENDED.clear_above(MEMORY_BUDGET_BYTES // 4)
-        _ENDED.nbytes += RunGroup(done).drive(queue, MEMORY_BUDGET_BYTES)
+        _ENDED.nbytes += RunGroup(done).run_all(queue, MEMORY_BUDGET_BYTES)

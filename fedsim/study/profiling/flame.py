@@ -25,7 +25,7 @@ Bar = tuple[str, float, float]
 """(phase, start, duration), in seconds from the start of the round."""
 
 
-def bars(one: RoundProfile) -> dict[str, list[Bar]]:
+def build_timeline_bars(one: RoundProfile) -> dict[str, list[Bar]]:
     """Return the timeline bars of the driver and each host for one round.
 
     On a host, training and reduction alternate batch by batch, but they are drawn as two blocks. All transfer time is
@@ -53,7 +53,7 @@ def draw(profile: Profile, path: Path) -> None:
     from matplotlib.patches import Patch
 
     one = profile.typical
-    laid = bars(one)
+    laid = build_timeline_bars(one)
     scale, unit = (1e3, "ms") if one.wall_s < 1 else (1.0, "s")
     figure = Figure(figsize=(9, 1.9 + 0.55 * len(laid)), layout="constrained")
     axes: Any = figure.add_subplot()

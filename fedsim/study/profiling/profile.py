@@ -9,14 +9,14 @@ from statistics import median
 from time import perf_counter
 
 from fedsim.engine.experiment import build
-from fedsim.engine.round.server_loop import Loop
+from fedsim.engine.round.server_loop import ServerLoop
 from fedsim.engine.run.folder import create
-from fedsim.engine.run.session import Session
+from fedsim.engine.run.session import RunSession
 from fedsim.metrics import MetricsConfig, new_run_id
 from fedsim.metrics.events import Evaluated, Event
 from fedsim.metrics.sinks.base import Sink
 from fedsim.scenario import Scenario
-from fedsim.system.signals import listener
+from fedsim.system.signals import get_stop_signals
 
 PHASES = ("choose", "train", "reduce", "ship", "step", "record", "evaluate", "save", "idle")
 """The phases of a round in display order. `MEANING` describes them."""
@@ -65,13 +65,13 @@ class Profile:
         """The round with the median duration. Of two middle rounds, it is the longer one."""
         return sorted(self.rounds, key=lambda one: one.wall_s)[len(self.rounds) // 2]
 
-    def mean(self, actor: str, phase: str) -> float:
+    def compute_mean_seconds(self, actor: str, phase: str) -> float:
         """Return an actor's mean seconds per round in a phase. Unlike medians, these add up to the mean round."""
         return sum(one.phases.get(actor, {}).get(phase, 0.0) for one in self.rounds) / len(self.rounds)
 
 
 @dataclass
-class _Marks:
+class _PhaseTimes:
     """The start time of each phase of one round, and the durations that the hosts reported."""
 
     times: dict[str, float] = field(default_factory=dict)
@@ -83,21 +83,21 @@ class Profiler(Sink):
     """Records a session's phases, through the `at` callback, and its evaluation times, as a metrics sink."""
 
     def __init__(self) -> None:
-        self.session: Session | None = None
-        self.marks: dict[int, _Marks] = {}
+        self.session: RunSession | None = None
+        self.marks: dict[int, _PhaseTimes] = {}
         self.evaluations: dict[int, float] = {}
         self.end = 0.0
 
     def at(self, point: str, round: int) -> None:
         """Note the time at which a phase begins."""
-        marks = self.marks.setdefault(round, _Marks())
+        marks = self.marks.setdefault(round, _PhaseTimes())
         marks.times[point] = perf_counter()
         loop = None if self.session is None else self.session.loop
         if point == "record" and loop is not None:
             completed = loop.completed
             assert completed is not None, "a round is recorded only after it has run"
             marks.hosts = dict(completed.host_seconds)
-            replies = completed.outcome.replies if isinstance(loop, Loop) else ()
+            replies = completed.outcome.replies if isinstance(loop, ServerLoop) else ()
             nodes = {reply.node: reply.seconds["train"] for reply in replies}
             for host, served in loop.grid.served.items():
                 whole = marks.hosts.get(host, 0.0)  # can be less than its nodes' time if another host shared their work
@@ -107,7 +107,7 @@ class Profiler(Sink):
         """Note how long evaluations took."""
         self.evaluations |= {e.round: e.values["evaluate_s"] for e in events if isinstance(e, Evaluated)}
 
-    def profile(self, serial: bool) -> list[RoundProfile]:
+    def build_profile(self, serial: bool) -> list[RoundProfile]:
         """Return the profile of every round except the warm-up round."""
         numbers = sorted(self.marks)
         # A round ends when the next one starts, so that no time is unaccounted for.
@@ -121,7 +121,7 @@ class Profiler(Sink):
         return found[1:] or found
 
 
-def _split_into_phases(round: int, marks: _Marks, end: float, evaluated: float, serial: bool) -> RoundProfile:
+def _split_into_phases(round: int, marks: _PhaseTimes, end: float, evaluated: float, serial: bool) -> RoundProfile:
     """Split one round into phases. A serial run has one actor; otherwise, driver and hosts wait for each other."""
     at = marks.times
     wall = end - at["choose"]
@@ -147,19 +147,19 @@ def _split_into_phases(round: int, marks: _Marks, end: float, evaluated: float, 
     return RoundProfile(round, wall, actors)
 
 
-def profile(scenario: Scenario, folder: Path) -> Profile:
+def profile_run(scenario: Scenario, folder: Path) -> Profile:
     """Run a scenario in `folder` and profile its rounds. Nothing is written to the scenario's database."""
     scenario = replace(scenario, metrics=MetricsConfig())
     experiment = build(scenario)
     run = create(folder, "profile", overwrite=False)
     profiler = Profiler()
     try:
-        session = Session(experiment, run, new_run_id(), listener(), sinks=[profiler], at=profiler.at)
+        session = RunSession(experiment, run, new_run_id(), get_stop_signals(), sinks=[profiler], at=profiler.at)
         profiler.session = session
         session.run()
         assert session.loop is not None
         profiler.end = max(profiler.marks[max(profiler.marks)].times.values())
-        rounds = profiler.profile(session.place.get("kind") == "serial")
+        rounds = profiler.build_profile(session.place.get("kind") == "serial")
         return Profile(scenario.name, str(session.place.get("training", "")), rounds)
     finally:
         run.release()

@@ -13,14 +13,14 @@ from math import ceil, floor, inf, isfinite, nan
 from statistics import fmean, median
 from typing import TYPE_CHECKING, Any
 
-from fedsim.analysis.frames import load_run, rounds
+from fedsim.analysis.frames import load_run, read_rounds_csv
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.tables import format_axis_value
 from fedsim.core import ScenarioError
 from fedsim.core.rng import digest
 from fedsim.metrics.registry import HEADLINES, higher_is_better
 from fedsim.scenario import Scenario, Stop, override
-from fedsim.scenario.checks.searches import Range, Searched
+from fedsim.scenario.checks.searches import ParsedSearch, SearchRange
 from fedsim.study.axes import accepts_value
 from fedsim.study.search.goals import require_metric, without_target
 
@@ -79,7 +79,7 @@ class TrialScorer:
         order = sorted(ended, key=lambda number: (-ended[number] if self.higher else ended[number], number))
         return order[0] if order else None
 
-    def thresholds(self, last: int) -> tuple[tuple[int, float], ...]:
+    def compute_pruning_thresholds(self, last: int) -> tuple[tuple[int, float], ...]:
         """Return the pruning thresholds: the finished trials' median at each round except the early ones and `last`."""
         if len(self.finished) < MIN_FINISHED:
             return ()
@@ -100,7 +100,7 @@ class TrialScorer:
             return TrialScore(None, {})
         if self.metric is None:
             self.metric = runs[0].personal_metric or next(iter(runs[0].headlines), HEADLINES[0])
-        curves = [self._curve(run) for run in runs]
+        curves = [self._read_curve(run) for run in runs]
         curve = {
             round: fmean(one[round] for one in curves) for round in curves[0] if all(round in one for one in curves)
         }
@@ -118,8 +118,8 @@ class TrialScorer:
         self.finished.append(curve)
         return TrialScore(value, curve)
 
-    def _curve(self, run: RunResult) -> dict[int, float]:
-        frame = rounds(run.folder)
+    def _read_curve(self, run: RunResult) -> dict[int, float]:
+        frame = read_rounds_csv(run.folder)
         if self.metric in frame:
             seen = frame[["round", self.metric]].dropna()
         else:  # a tagged metric has no column in rounds.csv
@@ -131,7 +131,7 @@ class TrialScorer:
         return dict(zip(*(seen[name].tolist() for name in seen), strict=True))
 
 
-def trials(scenario: Scenario, search: Searched, scorer: TrialScorer) -> Trials:
+def generate_trials(scenario: Scenario, search: ParsedSearch, scorer: TrialScorer) -> Trials:
     """Yield each batch of runs, and receive their results through `send`.
 
     Values that are proposed again are not run again.
@@ -140,7 +140,7 @@ def trials(scenario: Scenario, search: Searched, scorer: TrialScorer) -> Trials:
     ------
     ScenarioError : Optuna is not installed, or the runs do not report the metric.
     """
-    study, how = _study(), search.how
+    study, how = _create_study(), search.how
     bare = override(scenario, [("sweep", None), ("compare", None)])
     own = without_target(bare.stop)
     axes, known = _build_search_space(bare, search), dict[str, TrialScore]()
@@ -148,7 +148,7 @@ def trials(scenario: Scenario, search: Searched, scorer: TrialScorer) -> Trials:
         # Optuna takes seeds of 32 bits
         study.sampler = _create_sampler(how.search, digest(scenario.seed, "search", first) % 2**32)
         asked = [study.ask(axes) for _ in range(min(how.batch, how.trials - first))]
-        drawn = [_values(one, search) for one in asked]
+        drawn = [_suggest_values(one, search) for one in asked]
         new: dict[str, tuple[int, dict[str, Any]]] = {}
         for one, values in zip(asked, drawn, strict=True):
             if repr(values) not in known:
@@ -168,7 +168,7 @@ def trials(scenario: Scenario, search: Searched, scorer: TrialScorer) -> Trials:
             _report_trial(study, one, known[repr(values)], 1 if scorer.higher else -1)
 
 
-def _study() -> optuna.Study:
+def _create_study() -> optuna.Study:
     try:
         import optuna
     except ImportError as error:
@@ -185,13 +185,13 @@ def _create_sampler(kind: str, seed: int) -> optuna.samplers.BaseSampler:
     return RandomSampler(seed=seed) if kind == "random" else TPESampler(seed=seed, constant_liar=True)
 
 
-def _build_search_space(bare: Scenario, search: Searched) -> dict[str, BaseDistribution]:
+def _build_search_space(bare: Scenario, search: ParsedSearch) -> dict[str, BaseDistribution]:
     """Return Optuna's search space. For a list, Optuna samples an index, because the values can have any type."""
     from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
 
     found: dict[str, BaseDistribution] = {}
     for key, axis in search.axes.items():
-        if not isinstance(axis, Range):
+        if not isinstance(axis, SearchRange):
             found[key] = CategoricalDistribution(range(len(axis)))
         elif _takes_whole_numbers(bare, key, axis):
             found[key] = IntDistribution(ceil(axis.low), floor(axis.high), log=axis.log)
@@ -200,14 +200,14 @@ def _build_search_space(bare: Scenario, search: Searched) -> dict[str, BaseDistr
     return found
 
 
-def _takes_whole_numbers(bare: Scenario, key: str, axis: Range) -> bool:
+def _takes_whole_numbers(bare: Scenario, key: str, axis: SearchRange) -> bool:
     """Return whether a key accepts only integers, by testing a value between two integers in its range."""
     return axis.low.is_integer() and axis.high.is_integer() and not accepts_value(bare, key, axis.low + 0.5)
 
 
-def _values(trial: optuna.Trial, search: Searched) -> dict[str, Any]:
+def _suggest_values(trial: optuna.Trial, search: ParsedSearch) -> dict[str, Any]:
     return {
-        key: value if isinstance(axis := search.axes[key], Range) else axis[value]
+        key: value if isinstance(axis := search.axes[key], SearchRange) else axis[value]
         for key, value in trial.params.items()
     }
 
@@ -225,7 +225,7 @@ def _trial_runs(
 
 def _add_pruning(own: Stop | None, scorer: TrialScorer, last: int) -> Stop | None:
     """Add the pruning thresholds to the scenario's stopping conditions, unless those use a different metric."""
-    thresholds = scorer.thresholds(last)
+    thresholds = scorer.compute_pruning_thresholds(last)
     if not thresholds or (own is not None and own.metric not in (None, scorer.metric)):
         return own
     own, stricter = own or Stop(), max if scorer.higher else min

@@ -20,18 +20,18 @@ from fedsim.analysis.comparison import ComparedRun
 from fedsim.analysis.frames import load_run
 from fedsim.analysis.outcome import RunResult
 from fedsim.analysis.per_client import find_stand_in
-from fedsim.analysis.tuned import Tried, Tuning
+from fedsim.analysis.tuned import Tuning, TuningResult
 from fedsim.core import FedsimError, Problem, ScenarioError
 from fedsim.core.config.spelling import field_name, respell
 from fedsim.metrics.registry import HEADLINES, check_rankable
 from fedsim.scenario import Scenario, as_plain, override, plain_text
 from fedsim.scenario.loading import MAX_RUNS
-from fedsim.scenario.messages import did_you_mean, show
+from fedsim.scenario.messages import did_you_mean, format_value
 from fedsim.scenario.types import keys_of
-from fedsim.study.batch import Planned, RunJob, recognised, run_folders
+from fedsim.study.batch import PlannedRun, RunJob, find_finished_run, run_folders
 from fedsim.study.search.goals import without_target
 from fedsim.study.workers import run_all
-from fedsim.system.signals import Signals
+from fedsim.system.signals import StopSignals
 
 FOLDER = "tuning"
 """The subfolder of a comparison that holds the tuning runs and their database."""
@@ -73,7 +73,11 @@ class Asked:
             if metric is not None:
                 raise ScenarioError("--tune-metric: has no effect without --tune; add --tune or remove this option")
             return None
-        axes = {key: _values(key, given) for key, given in tune.items()} if isinstance(tune, Mapping) else _read(tune)
+        axes = (
+            {key: _parse_values(key, given) for key, given in tune.items()}
+            if isinstance(tune, Mapping)
+            else _read(tune)
+        )
         count = index(seeds)
         if count < 1:
             raise ScenarioError(f"--tune-seeds: must be at least 1, got {count}")
@@ -88,29 +92,31 @@ def _read(options: Sequence[str]) -> Axes:
     for option in options:
         key, equals, text = (part.strip() for part in option.partition("="))
         if not equals or not key or not text:
-            raise ScenarioError(f"--tune: write KEY=VALUE,..., for instance client.lr=0.01,0.1; got {show(option)}")
+            raise ScenarioError(
+                f"--tune: write KEY=VALUE,..., for instance client.lr=0.01,0.1; got {format_value(option)}"
+            )
         if key in found:
             raise ScenarioError(f"--tune: {key} is listed twice; give all its values in one option")
         read = plain_text(f"[{text}]")
         if not isinstance(read, list):
             raise ScenarioError(f"--tune {option}: the values cannot be read; write them as in a scenario")
-        found[key] = _values(key, read[0] if len(read) == 1 and isinstance(read[0], list) else read)
+        found[key] = _parse_values(key, read[0] if len(read) == 1 and isinstance(read[0], list) else read)
     return found
 
 
-def _values(key: str, given: Any) -> tuple[Any, ...]:
+def _parse_values(key: str, given: Any) -> tuple[Any, ...]:
     listed = list(given) if isinstance(given, Iterable) and not isinstance(given, str | Mapping) else [given]
     values = [as_plain(one, key) for one in listed]
     if not values:
         raise ScenarioError(f"--tune {key}: give at least one value")
     twice = next((one for place, one in enumerate(values) if one in values[:place]), None)
     if twice is not None:
-        raise ScenarioError(f"--tune {key}: {show(twice)} is listed twice; remove the duplicate")
+        raise ScenarioError(f"--tune {key}: {format_value(twice)} is listed twice; remove the duplicate")
     return tuple(values)
 
 
 @dataclass(frozen=True)
-class Cell:
+class TuningPoint:
     """One method with one combination of values. `tried` is its tuning scenario; `compared` is used if it wins."""
 
     label: str
@@ -120,30 +126,37 @@ class Cell:
 
 
 @dataclass(frozen=True)
-class Grid:
+class TuningGrid:
     """The tuning grid of all methods. `kept` gives the reason for each (label, key) that is not tuned."""
 
     asked: Asked
     share: float | None
     seeds: tuple[int, ...]
-    cells: tuple[Cell, ...]
+    cells: tuple[TuningPoint, ...]
     kept: Mapping[tuple[str, str], str]
 
     @property
-    def plan(self) -> list[tuple[Cell, Planned]]:
+    def plan(self) -> list[tuple[TuningPoint, PlannedRun]]:
         """All tuning runs, ordered by seed."""
         return [
-            (cell, Planned.of(f"{cell.label}-{_format_values(cell.values)}-seed{seed}", replace(cell.tried, seed=seed)))
+            (
+                cell,
+                PlannedRun.from_scenario(
+                    f"{cell.label}-{_format_values(cell.values)}-seed{seed}", replace(cell.tried, seed=seed)
+                ),
+            )
             for seed in self.seeds
             for cell in self.cells
         ]
 
 
 def _format_values(values: Mapping[str, Any]) -> str:
-    return Tried("", values, ()).words
+    return TuningResult("", values, ()).words
 
 
-def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequence[str]], seeds: Sequence[int]) -> Grid:
+def build_tuning_grid(
+    asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequence[str]], seeds: Sequence[int]
+) -> TuningGrid:
     """Build the tuning grid for a comparison.
 
     Parameters
@@ -174,7 +187,7 @@ def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequenc
         raise ScenarioError("--tune: all entries must use the same validation split; set `validation` only once")
     exact = first.data.dataset == "quadratic"  # a quadratic has no examples to hold out
     share = None if exact else first.validation or DEFAULT_VALIDATION
-    cells: list[Cell] = []
+    cells: list[TuningPoint] = []
     problems: dict[Problem, None] = {}
     for label, keys in tuned.items():
         for values in product(*(asked.axes[key] for key in keys)) if keys else ():
@@ -188,16 +201,16 @@ def grid(asked: Asked, ready: Mapping[str, Scenario], said: Mapping[str, Sequenc
         raise ScenarioError(list(problems))
     start = first.seed + SEED_STEP
     fresh = (seed % 2**63 for seed in range(start, start + asked.seeds + len(seeds)) if seed % 2**63 not in seeds)
-    return Grid(
+    return TuningGrid(
         asked, share, tuple(seed for seed, _ in zip(fresh, range(asked.seeds), strict=False)), tuple(cells), kept
     )
 
 
-def _build_cell(label: str, whole: Scenario, values: Mapping[str, Any], share: float | None) -> Cell:
+def _build_cell(label: str, whole: Scenario, values: Mapping[str, Any], share: float | None) -> TuningPoint:
     chosen = override(whole, [*values.items(), ("validation", None)])
     tried = override(whole, [*values.items(), ("validation", share), ("probe", None)])  # a probe would only take time
     name = f"{whole.name}, {_format_values(values)}"[:200]
-    return Cell(label, values, replace(tried, name=name, stop=without_target(tried.stop)), chosen)
+    return TuningPoint(label, values, replace(tried, name=name, stop=without_target(tried.stop)), chosen)
 
 
 def _do_keys_overlap(first: str, second: str) -> bool:
@@ -211,8 +224,8 @@ def _lacks_key(config: Any, key: str) -> bool:
     for part in key.split("."):
         if not is_dataclass(config) or isinstance(config, type):
             return False
-        name = field_name(part, _keys(config))
-        if name not in _keys(config):
+        name = field_name(part, _get_config_keys(config))
+        if name not in _get_config_keys(config):
             return True
         config = getattr(config, name)
     return False
@@ -230,7 +243,7 @@ def _reject_unknown(axes: Axes, ready: Mapping[str, Scenario], kept: Mapping[tup
             lacking = [_lacks_key(one, key) for one in ready.values()]
             if all(lacking):
                 holders = (_get_dotted(one, section) for one in ready.values())
-                known = {name for held in holders if is_dataclass(held) for name in _keys(held)}
+                known = {name for held in holders if is_dataclass(held) for name in _get_config_keys(held)}
                 wrong.append(f"--tune {key}: none of the methods has such an option{did_you_mean(last, known)}")
             else:
                 wrong.append(f"--tune {key}: every entry with this option sets it explicitly; remove it there")
@@ -238,7 +251,7 @@ def _reject_unknown(axes: Axes, ready: Mapping[str, Scenario], kept: Mapping[tup
         raise ScenarioError("\n".join(wrong))
 
 
-def _keys(config: Any) -> Mapping[str, object]:
+def _get_config_keys(config: Any) -> Mapping[str, object]:
     kind: type = type(config)
     return keys_of(kind)
 
@@ -250,14 +263,14 @@ def _get_dotted(config: Any, key: str) -> Any:
 
 
 def run_grid(
-    found: Grid,
+    found: TuningGrid,
     parent: Path,
     *,
     last: int,
     parallel: int | None,
     lanes: bool,
     overwrite: bool,
-    signals: Signals,
+    signals: StopSignals,
     tell: Callable[[ComparedRun], None] | None,
     say: Callable[[str], None] | None,
 ) -> tuple[Tuning, dict[str, Scenario]]:
@@ -276,7 +289,7 @@ def run_grid(
     ended = {
         place: known
         for place, (path, one) in enumerate(zip(folders, runs, strict=True))
-        if not overwrite and (known := recognised(path, one)) is not None
+        if not overwrite and (known := find_finished_run(path, one)) is not None
     }
 
     def done(place: int, outcome: RunResult) -> None:
@@ -286,7 +299,9 @@ def run_grid(
             tell(ComparedRun(f"{cell.label}, {_format_values(cell.values)}", runs[place].scenario.seed, outcome))
 
     jobs = {
-        place: RunJob.of(one, folders[place], anew=overwrite) for place, one in enumerate(runs) if place not in ended
+        place: RunJob.from_planned_run(one, folders[place], anew=overwrite)
+        for place, one in enumerate(runs)
+        if place not in ended
     }
     if say is not None:
         again = f", {len(ended)} of them finished before" if ended else ""
@@ -300,7 +315,9 @@ def run_grid(
     averaged = min((len(end) for end in ends if end), default=last)
     width = len(found.cells)
     # Runs are ordered by seed, so those of one cell are `width` apart.
-    tried = tuple(Tried(cell.label, cell.values, tuple(values[place::width])) for place, cell in enumerate(found.cells))
+    tried = tuple(
+        TuningResult(cell.label, cell.values, tuple(values[place::width])) for place, cell in enumerate(found.cells)
+    )
     result = Tuning(metric, found.share, found.asked.axes, found.seeds, tried, found.kept, last, averaged)
     best = {
         label: next(cell.compared for cell, one in zip(found.cells, tried, strict=True) if one is picked)
@@ -312,7 +329,7 @@ def run_grid(
     return result, best
 
 
-def _raise_on_failures(plan: Sequence[tuple[Cell, Planned]], outcomes: Sequence[RunResult]) -> None:
+def _raise_on_failures(plan: Sequence[tuple[TuningPoint, PlannedRun]], outcomes: Sequence[RunResult]) -> None:
     """Raise TuningError if a run failed, because its cell has no score. Divergence counts as a valid result."""
     failed = [(cell, one, end) for (cell, one), end in zip(plan, outcomes, strict=True) if end.status == "failed"]
     if failed:

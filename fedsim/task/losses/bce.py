@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.core import Targets
 from fedsim.task.loss import Answer
-from fedsim.task.losses.numbers import Entrywise
+from fedsim.task.losses.numbers import ElementwiseLoss
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
 @dataclass(frozen=True, kw_only=True)
-class Bce(Entrywise):
+class Bce(ElementwiseLoss):
     """Binary cross-entropy with logits, for binary and multi-label classification.
 
     Targets are 0 or 1, of shape (n,) or (n, L), with one model output each. The loss is -y log s(output) - (1 - y)

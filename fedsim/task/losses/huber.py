@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from annotated_types import Gt
 
-from fedsim.task.losses.numbers import Entrywise
+from fedsim.task.losses.numbers import ElementwiseLoss
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
 @dataclass(frozen=True, kw_only=True)
-class Huber(Entrywise):
+class Huber(ElementwiseLoss):
     """Huber's loss of e = output - y: e^2 / 2 up to |e| = delta, then delta (|e| - delta / 2); for numbers.
 
     Huber, "Robust estimation of a location parameter", Annals of Mathematical Statistics 35, 1964.

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedsim.task.losses.numbers import Entrywise
+from fedsim.task.losses.numbers import ElementwiseLoss
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
 @dataclass(frozen=True, kw_only=True)
-class Mse(Entrywise):
+class Mse(ElementwiseLoss):
     """Squared error (output - y)^2 for regression, averaged over the elements of an example's target."""
 
     kind: Literal["mse"] = "mse"

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Entrywise(Loss):
+class ElementwiseLoss(Loss):
     """A loss that compares outputs and targets elementwise, and averages over the elements of each example."""
 
     answers: ClassVar[Answer] = "numbers"

@@ -23,23 +23,23 @@ def catalogue() -> Mapping[str, type[Any]]:
     return discover(__name__, __path__, "kind")
 
 
-def spelled(word: str) -> dict[str, Any]:
+def expand_metric_name(word: str) -> dict[str, Any]:
     """Expand a metric's name to its mapping of options.
 
-    >>> spelled("accuracy"), spelled("top_5")
+    >>> expand_metric_name("accuracy"), expand_metric_name("top_5")
     ({'kind': 'accuracy'}, {'kind': 'top_k', 'k': 5})
     """
     found = re.fullmatch(r"top_([1-9][0-9]{0,5})", word, re.ASCII)
     return {"kind": "top_k", "k": int(found[1])} if found else {"kind": word}
 
 
-def known(name: str) -> Any:
+def find_configured_metric(name: str) -> Any:
     """Return the latest configured metric of this name, or else the built-in one, or None."""
-    return brought.get(name) or named(name)
+    return brought.get(name) or find_builtin_metric(name)
 
 
-def named(name: str) -> Any:
+def find_builtin_metric(name: str) -> Any:
     """Return the shipped metric of a name such as `top_5`, None when there is none."""
-    options = spelled(name)
+    options = expand_metric_name(name)
     cls = catalogue().get(options.pop("kind"))
     return None if cls is None or name == "top_k" else cls(**options)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, floats, labelled
+from fedsim.task.metric import Measured, TaskMetric, predict_labels, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -24,7 +24,7 @@ class Accuracy(TaskMetric):
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
         """Return the number of correct predictions and the number of labels."""
-        return floats((labelled(output, y) == y).sum(), y.numel())
+        return to_float_arrays((predict_labels(output, y) == y).sum(), y.numel())
 
     def value(self, whole: Measured) -> float:
         """Return correct / total."""

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, floats, scores
+from fedsim.task.metric import Measured, TaskMetric, are_class_scores, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -39,8 +39,10 @@ class Auroc(TaskMetric):
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
         """Return the outputs and targets themselves, because the area needs all of them."""
-        classes = scores(output, y)
-        return floats(output if classes else output.reshape(len(y), -1), y if classes else y.reshape(len(y), -1))
+        classes = are_class_scores(output, y)
+        return to_float_arrays(
+            output if classes else output.reshape(len(y), -1), y if classes else y.reshape(len(y), -1)
+        )
 
     def add(self, one: Measured, other: Measured) -> Measured:
         """Concatenate the two batches."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 import numpy as np
 
 from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, floats, labelled, scores
+from fedsim.task.metric import Measured, TaskMetric, are_class_scores, predict_labels, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -36,13 +36,15 @@ class F1(TaskMetric):
         """Return each label's true positives, predicted positives and actual positives, and 1 for class scores."""
         import torch
 
-        found = labelled(output, y)
-        if scores(output, y):
+        found = predict_labels(output, y)
+        if are_class_scores(output, y):
             classes = output.shape[1]
             right = torch.bincount(y[found == y], minlength=classes)
-            return floats(right, torch.bincount(found, minlength=classes), torch.bincount(y, minlength=classes), 1)
+            return to_float_arrays(
+                right, torch.bincount(found, minlength=classes), torch.bincount(y, minlength=classes), 1
+            )
         yes, true = found.reshape(len(y), -1) > 0, y.reshape(len(y), -1) > 0
-        return floats((yes & true).sum(0), yes.sum(0), true.sum(0), 0)
+        return to_float_arrays((yes & true).sum(0), yes.sum(0), true.sum(0), 0)
 
     def value(self, whole: Measured) -> float:
         """Return the mean over the labels."""
@@ -55,7 +57,7 @@ def count_by_class(output: Tensor, y: Tensor) -> Measured:
     """Return the counts of `F1.measure`, but treat a single binary output as two classes."""
     import torch
 
-    if not scores(output, y) and y.numel() == len(y):
+    if not are_class_scores(output, y) and y.numel() == len(y):
         positive = output.reshape(-1) > 0
         output, y = torch.stack([~positive, positive], dim=1).float(), (y.reshape(-1) > 0).long()
     return F1().measure(output, y)

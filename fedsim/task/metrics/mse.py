@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, floats
+from fedsim.task.metric import Measured, TaskMetric, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -23,7 +23,7 @@ class MeanSquaredError(TaskMetric):
 
     def measure(self, output: Tensor, y: Tensor) -> Measured:
         """Return the sum of squared errors and the number of elements."""
-        return floats((output.double() - y.double()).square().sum(), y.numel())
+        return to_float_arrays((output.double() - y.double()).square().sum(), y.numel())
 
     def value(self, whole: Measured) -> float:
         """Return the mean."""

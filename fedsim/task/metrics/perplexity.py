@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 import numpy as np
 
 from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, floats
+from fedsim.task.metric import Measured, TaskMetric, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -27,7 +27,7 @@ class Perplexity(TaskMetric):
         """Return the sum of cross-entropies, and how many tokens there are."""
         from torch.nn.functional import cross_entropy
 
-        return floats(cross_entropy(output, y, reduction="none").double().sum(), len(y))
+        return to_float_arrays(cross_entropy(output, y, reduction="none").double().sum(), len(y))
 
     def value(self, whole: Measured) -> float:
         """Return exp(mean), or infinity on overflow."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 import numpy as np
 
 from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, floats
+from fedsim.task.metric import Measured, TaskMetric, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -33,7 +33,7 @@ class R2(TaskMetric):
         """Return the count and, per target element, the mean, the squared deviations and the squared errors."""
         wanted, given = y.double().reshape(len(y), -1), output.double().reshape(len(y), -1)
         mean = wanted.mean(0)
-        return floats(len(y), mean, (wanted - mean).square().sum(0), (wanted - given).square().sum(0))
+        return to_float_arrays(len(y), mean, (wanted - mean).square().sum(0), (wanted - given).square().sum(0))
 
     def add(self, one: Measured, other: Measured) -> Measured:
         """Combine the statistics of two batches."""

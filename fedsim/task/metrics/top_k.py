@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 from annotated_types import Ge, Le
 
 from fedsim.task.loss import Answer
-from fedsim.task.metric import Measured, TaskMetric, floats
+from fedsim.task.metric import Measured, TaskMetric, to_float_arrays
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -47,7 +47,7 @@ class TopK(TaskMetric):
         later = torch.arange(output.shape[1], device=y.device) > y[:, None]
         # counts worse classes, so that a NaN score is never a hit
         worse = ((output < own) | ((output == own) & later)).sum(1)
-        return floats((output.shape[1] - worse <= self.k).sum(), len(y))
+        return to_float_arrays((output.shape[1] - worse <= self.k).sum(), len(y))
 
     def value(self, whole: Measured) -> float:
         """Return hits / total."""
