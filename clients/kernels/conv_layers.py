@@ -154,7 +154,7 @@ class Function:
             if self.elementwise:
                 y = self.apply(leaf.clone())  # An activation may work in place.
             else:
-                y = self.apply(leaf.flatten(0, len(state.lane))).unflatten(0, (*state.lane, -1))
+                y = torch.unflatten(self.apply(leaf.flatten(0, len(state.lane))), 0, (*state.lane, -1))
         return y.detach(), lambda error: torch.autograd.grad(y, leaf, error)[0]
 
 

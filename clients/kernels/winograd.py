@@ -104,7 +104,7 @@ def _allocate_like(x: Tensor, channels: int) -> Tensor:
 
 def _split(x: Tensor, *others: Tensor) -> list[tuple[Tensor, ...]]:
     examples = max(1, _TILE_BYTES // (16 * x[0].numel()))
-    return [one.split(examples) for one in (x, *others)]
+    return [torch.split(one, examples) for one in (x, *others)]
 
 
 class _Convolve(torch.autograd.Function):

@@ -122,7 +122,7 @@ class StockStrategy(Coordinator):
             buffers = (np.einsum("i,ij->j", shares, rows) / shares.sum()).astype(np.float32)
         self.state = ServerState(np.concatenate([params, buffers]) if len(buffers) else params, None, None)
         deltas = [reply.sums["delta"] for reply in received]
-        adapters = self.adapters and measure_error(self.adapters, before, np.array(deltas), shares)
+        adapters = None if self.adapters is None else measure_error(self.adapters, before, np.array(deltas), shares)
         outcome = RoundResult(
             invited=self._cohort,
             cohort=Cohort(server_round, clients, add_exactly(reply.statistics for reply in received)),

@@ -25,7 +25,7 @@ def measure_forward_bytes(module: nn.Module, x: Tensor) -> int:
     with torch.no_grad(), _LargestActivation(x) as watched:
         output = module(x)
     # TorchScript hides its operations, so the output is counted separately.
-    largest = max(watched.largest, *map(_count_bytes, _find_tensors([x, output])))
+    largest: int = max(watched.largest, *map(_count_bytes, _find_tensors([x, output])))
     return LIVE_TENSORS * -(-largest // len(x))
 
 
@@ -35,7 +35,7 @@ class _LargestActivation(TorchFunctionMode):
     def __init__(self, x: Tensor) -> None:
         super().__init__()
         self.largest = 0
-        self._derived = WeakIdKeyDictionary({x: True})  # type: ignore[no-untyped-call]
+        self._derived = WeakIdKeyDictionary({x: True})
 
     def __torch_function__(
         self,
