@@ -272,7 +272,7 @@ class Trainer:
         A tensor that the module holds under several names is returned under each of them.
         """
         layout, first, found = self.segments.whole, 0, {}
-        tensors = dict(self.module.named_parameters(remove_duplicate=False))
+        tensors: dict[str, torch.Tensor] = dict(self.module.named_parameters(remove_duplicate=False))
         tensors |= self.module.named_buffers(remove_duplicate=False)
         for name in names:
             part = torch.from_numpy(rows[:, first : first + tensors[name].numel()])

@@ -209,7 +209,8 @@ def compare(
     from fedsim.study.search.tuning import Asked
     from fedsim.study.strategies import read_with_strategies
 
-    lines, changes = strategies, to_dotted_overrides(overrides)
+    lines = strategies
+    changes: Sequence[str | tuple[str, Any]] = to_dotted_overrides(overrides)
     if personalization is not None:
         lines, changes = add_personal_variants(source, lines, personalization, changes)
     return run_all(

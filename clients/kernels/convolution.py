@@ -196,7 +196,7 @@ def choose_forward(module: nn.Module, kernel: str, input_shape: tuple[int, ...])
 
         def run_chain(x: Tensor) -> Tensor:
             state = Pass([weight.detach() for weight in list_trainable(module)], training=False)
-            return torch.cat([chain.forward(part, state)[0] for part in x.split(EVALUATED_AT_ONCE)])
+            return torch.cat([chain.forward(part, state)[0] for part in torch.split(x, EVALUATED_AT_ONCE)])
 
         return run_chain
     if kernel == TunedSequentialKernel.name:

@@ -85,7 +85,8 @@ class PhaseTrainers:
                 raise result
             results.append(result)
         fields = zip(*((one.clients, one.deltas, one.losses, one.steps, one.examples) for one in results), strict=True)
-        return LaneResult(*map(np.concatenate, fields))
+        clients, deltas, losses, steps, examples = map(np.concatenate, fields)
+        return LaneResult(clients, deltas, losses, steps, examples)
 
     def _get_trainer(self, phase: Phase) -> Trainer:
         key = phase.is_copy, phase.epochs, phase.steps, phase.batches

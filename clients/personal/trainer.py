@@ -236,7 +236,8 @@ class PersonalTrainer(Trainer):
         if self.segments.all_shared:
             return shared
         if shared.ndim == 1 and not private.shape[1]:
-            return self._assemble(shared, private[:1])[0]
+            model: Rows = self._assemble(shared, private[:1])[0]
+            return model
         return self._assemble(shared, private)
 
     def _widen(self, given: Given) -> Given:
@@ -253,8 +254,8 @@ class PersonalTrainer(Trainer):
         if self.segments.all_shared:
             return given
         if given.pace is not None and given.pace.last is not None:
-            last = given.pace.last  # On a GPU this is a tensor, which `AdaptiveRates` passes to PyTorch.
-            last = cast(Rows, gpu_tensor(pad(as_array(last)))) if isinstance(last, torch.Tensor) else pad(last)
+            stored = cast("Rows | torch.Tensor", given.pace.last)  # On a GPU, `AdaptiveRates` needs a tensor.
+            last = cast(Rows, gpu_tensor(pad(as_array(stored)))) if isinstance(stored, torch.Tensor) else pad(stored)
             given = replace(given, pace=replace(given.pace, last=last))
         return given if given.shift is None else replace(given, shift=pad(given.shift))
 

@@ -113,8 +113,9 @@ def _print_split(scenario: Scenario, split: ClientData, summary: DataSummary) ->
 
     from fedsim.core import Targets
     from fedsim.core.input_fields import find_fields
+    from fedsim.data.reading.table_columns import format_names
     from fedsim.data.reading.table_texts import TextTable
-    from fedsim.data.table import Table, listed
+    from fedsim.data.table import Table
 
     labels = split.num_classes
     rows: list[tuple[str, Any, str, str]] = [
@@ -151,9 +152,9 @@ def _print_split(scenario: Scenario, split: ClientData, summary: DataSummary) ->
         typer.echo(f"features    {shape} {'int64' if targets.integers else 'float32'}")
     if isinstance(scenario.data, Table):
         names, others = scenario.data.used_columns(scenario.folder)
-        typer.echo(f"columns     {listed(names)}")
+        typer.echo(f"columns     {format_names(names)}")
         if others:
-            typer.echo(f"left out    {listed([f'{name} ({why})' for name, why in others.items()])}")
+            typer.echo(f"left out    {format_names([f'{name} ({why})' for name, why in others.items()])}")
     if is_text and scenario.data.label is None:
         typer.echo("targets     the next token")
     elif targets.shape or targets.numbers:

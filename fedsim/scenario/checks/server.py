@@ -51,20 +51,24 @@ def check_lora_method_is_buffered(server: Any, model: Any) -> Found:
 def check_strategy_is_buffered(server: Any, strategy: Any) -> Found:
     """Reject strategies that need synchronous rounds, and options that need the probabilities of a round."""
     remedy = "use `server: {kind: rounds}` or another strategy"
+    name = strategy.name
     if not isinstance(strategy, Rule):
-        yield ("strategy", "name"), f"{strategy.name} is not an aggregation rule with one server model; {remedy}"
+        yield ("strategy", "name"), f"{name} is not an aggregation rule with one server model; {remedy}"
         return
     if strategy.keeps_models:
-        yield ("strategy", "name"), f"{strategy.name} sends its model to the clients between rounds; {remedy}"
+        yield ("strategy", "name"), f"{name} sends its model to the clients between rounds; {remedy}"
     correction = strategy.corrected_by()
     if correction is not None and correction.everybody is not None:
-        yield ("strategy", "name"), f"{correction.name} needs synchronous rounds: {correction.everybody}; {remedy}"
+        yield (
+            ("strategy", "name"),
+            f"{name} with this correction needs synchronous rounds: {correction.everybody}; {remedy}",
+        )
     if getattr(strategy, "dp_delta", None) is not None:
         text = "the accountant needs a known sampling distribution, which a buffer does not have; remove this key"
         yield ("strategy", "dp_delta"), text
     # Listed arrivals may repeat the participation process. This is checked when the run is assembled.
     if server.arrivals is None and strategy.needs_probabilities():
-        text = f"{strategy.name} divides by each client's probability of being in a buffer, which is unknown"
+        text = f"{name} divides by each client's probability of being in a buffer, which is unknown"
         yield ("strategy", "probabilities"), f"{text}; give a list or `probabilities: estimated`"
     elif server.arrivals is None and (option := strategy.needs_coins()) is not None:
         text = f"{getattr(strategy, option)} assumes that clients participate independently, but arrivals do not"
