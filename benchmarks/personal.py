@@ -8,6 +8,7 @@ ratio to FedAvg. `--fluke` also runs fluke on the same data and cohorts, which n
 from __future__ import annotations
 
 import argparse
+import logging
 import multiprocessing
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
@@ -28,7 +29,7 @@ from fedsim.api import read
 from fedsim.engine.run.run import execute
 
 MLPS = {"Q": WORKLOADS["Q"], "W1": WORKLOADS["W1"], "W2": WORKLOADS["W2"]}
-ROUNDS = {"Q": 100, "W1": 60, "W2": 20}
+ROUNDS = {"Q": 50, "W1": 30, "W2": 10}
 WARM_UP = 4
 """Rounds that are not timed."""
 
@@ -120,6 +121,7 @@ def compare_memory(folder: Path) -> None:
 
 
 def main() -> None:
+    logging.disable(logging.WARNING)  # Runs with private parameters warn about their global model.
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--workloads", nargs="+", default=list(MLPS), choices=list(MLPS))
     parser.add_argument("--methods", nargs="+", default=["fedper", "ditto"])

@@ -63,7 +63,14 @@ def test_ditto_without_a_pull_is_local_training_on_the_same_batches(model, tmp_p
     np.testing.assert_array_equal(ditto, local)
 
 
-@pytest.mark.parametrize("method", [name for name in METHODS if name != "fedbn"])
+@pytest.mark.parametrize(
+    "method",
+    [
+        name if name in ("fedrep", "ditto", "apfl") else pytest.param(name, marks=pytest.mark.full)
+        for name in METHODS
+        if name != "fedbn"
+    ],
+)
 @pytest.mark.parametrize("model", [{"name": "mlp", "hidden": [6]}, {"name": ref("Net")}], ids=["stack", "vmap"])
 def test_batched_kernels_agree_with_the_sequential_one(method, model, tmp_path):
     # With epochs, the clients of a lane take different numbers of steps.

@@ -16,7 +16,7 @@ from safetensors.numpy import save_file
 
 import fedsim
 from fedsim.cli import main
-from fedsim.core import World
+from fedsim.core import World, personal
 from fedsim.core.config import inputs as reading
 from fedsim.core.config.inputs import get_input_marker
 from fedsim.participation.processes.full import Full
@@ -51,6 +51,7 @@ NO_INPUTS = {
     ("Lora", "train"),
     ("Text", "client"),  # what separates clients
     ("Stop", "metric"),
+    *((method.__name__, "private") for method in personal.catalogue().values()),  # patterns over tensor names
     ("LocalWork", "optimizer"),  # a word of a catalogue
     ("Ray", "address"),
     ("Auto", "address"),
