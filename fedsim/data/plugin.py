@@ -283,7 +283,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     else:
         raise build_mismatch_error(extension_point, plugin_ref)
 
-    def found(self: Any, seed: int, folder: str) -> Any:
+    def call_user_code(self: Any, seed: int, folder: str) -> Any:
         given = {"seed": seed, "folder": folder, "clients": self.clients, "test_fraction": self.test_fraction}
         if whole:
             return target
@@ -307,7 +307,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         "dataset",
         _KeywordData if not whole and takes_any_keyword(target) and "lazy" not in plugin_ref.given else CustomData,
         options=options,
-        methods={"found": found},
+        methods={"call_user_code": call_user_code},
         yields=OVERRIDABLE,
     )
 
