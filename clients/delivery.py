@@ -181,7 +181,7 @@ class UpdateDelivery:
         """Keep only the finite updates of the right length, and add them to the statistics."""
         deltas, size = lane.deltas, self.trainer.layout.size
         if deltas.shape != (len(lane.clients), size):
-            text = f"delta of shape {deltas.shape[1:]}, expected ({size},)"
+            text = f"the update has shape {deltas.shape[1:]}, expected ({size},)"
             self._failures.extend(Failure(int(c), "shape", text) for c in lane.clients)
             return lane.at(np.zeros(0, np.int64))
         if poisoned is not None:
@@ -230,7 +230,10 @@ class UpdateDelivery:
         first = int(bad[0])
         tensor = int(np.searchsorted(offsets, first, side="right")) - 1
         inside = first - offsets[tensor]
-        return f"{len(bad)} of {len(delta)} entries not finite, the first in {names[tensor]} at {inside}"
+        return (
+            f"{len(bad)} of {len(delta)} entries of the update are not finite; the first is in {names[tensor]} at "
+            f"index {inside}"
+        )
 
 
 def _raise_if_fatal(error: Exception) -> None:

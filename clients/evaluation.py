@@ -103,7 +103,9 @@ class Evaluator:
             self._quadratic = QuadraticObjective(data, weights)
             return
         if data.test is None or not len(data.test):
-            raise ScenarioError("data: no examples are held out, so the global model cannot be evaluated")
+            raise ScenarioError(
+                "data: there is no test set, so the global model cannot be evaluated; provide test examples"
+            )
         self._test = data.test
         targets = Targets.of(data)
         filled = (task or LearningTask()).filled(targets)
@@ -168,13 +170,13 @@ class Evaluator:
                 raise ScenarioError(f"model.name: {self._name}: {error}") from error
         if not fits:
             raise ScenarioError(
-                f"model.name: {self._name}: outputs of shape {tuple(output.shape)} do not fit {self._loss.kind}, which "
-                f"has targets of shape {tuple(y.shape)}"
+                f"model.name: {self._name}: the loss {self._loss.kind} cannot compare outputs of shape "
+                f"{tuple(output.shape)} with targets of shape {tuple(y.shape)}; change the model's output or task.loss"
             )
         if not drew and not torch.allclose(each, alone, rtol=1e-4, atol=1e-6, equal_nan=True):
             raise ScenarioError(
-                f"task.loss: {self._loss.kind}: an example's loss depends on the others of its batch; are outputs of "
-                f"shape {tuple(output.shape)} broadcast over targets of shape {tuple(y.shape)}?"
+                f"task.loss: {self._loss.kind}: an example's loss depends on the other examples in its batch; check "
+                f"whether outputs of shape {tuple(output.shape)} are broadcast over targets of shape {tuple(y.shape)}"
             )
 
     def evaluate(self, params: Parameters, run: Runner | None = None) -> dict[str, float]:

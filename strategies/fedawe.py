@@ -55,7 +55,13 @@ class FedAWE(OwnModelRule):
         yield from super().problems()
         for key in ("server_optimizer", "server_weight_decay") if self.output == "mean" else ():
             if getattr(self, key):
-                yield key, "acts on the run's model, but with `output: mean` the server does not hold it; remove one"
+                yield (
+                    key,
+                    (
+                        "cannot be combined with `output: mean`, because the server does not hold the clients' mean "
+                        "model; remove one of the two keys"
+                    ),
+                )
 
     def start(self, params: Parameters, population: Population) -> LastRounds:
         """Start with all models equal."""

@@ -200,7 +200,9 @@ class Gossip(TracksExplicitKeys, PeerRule):
             in_flight=int(np.count_nonzero(mail.arrival > round)),
         )
         balance = exchange.dropped + exchange.delivered + exchange.in_flight
-        assert attempted + before == balance, "messages do not balance"
+        assert attempted + before == balance, (
+            "the counts of sent, dropped, delivered and pending messages do not add up"
+        )
         return replace(state, mail=after), exchange
 
     def _find_failed_arcs(self, graph: Graph, seed: int, round: int) -> npt.NDArray[np.bool_]:

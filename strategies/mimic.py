@@ -54,7 +54,7 @@ class MimiC(Rule):
 
     remembers: ClassVar[bool] = True
     one_model: ClassVar[str] = (
-        "it stores the model's update from each client's last round, which does not apply to another model"
+        "it stores the server's update from each client's last round, which is not valid for another cluster's model"
     )
     linear: ClassVar[bool] = False
     memory_of: ClassVar[MemoryOf] = "update"

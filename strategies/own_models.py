@@ -48,7 +48,13 @@ class OwnModelRule(Rule):
     def problems(self) -> Iterator[tuple[str, str]]:
         """Reject a drift correction."""
         if self.correction is not None:
-            yield "correction", "assumes that clients start from the server's model, but here they start from their own"
+            yield (
+                "correction",
+                (
+                    "is not supported: a correction assumes that clients start from the server's model, but in this "
+                    "strategy they start from their own; remove this key"
+                ),
+            )
 
     def start(self, params: Parameters, population: Population) -> LastRounds:
         """Start with tau_i = 0."""

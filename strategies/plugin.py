@@ -52,7 +52,7 @@ def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
     def asking(self: Rule, state: Any, cohort: Cohort) -> Any:
         found = ask(self, state, cohort)
         if not isinstance(found, Mapping):
-            raise _build_error(plugin_ref, f"ask must return sums by name, got {type(found).__name__}")
+            raise _build_error(plugin_ref, f"ask must return a dict of sums by name, got {type(found).__name__}")
         for name, one in found.items():
             if not isinstance(one, Asked):
                 kinds = "a LinearSum(coefficients) or a Dot, or else ClientRows or ClientDots"
@@ -63,7 +63,7 @@ def _wrap_ask(plugin_ref: PluginRef, cls: type[Rule]) -> Callable[..., Any]:
                 )
             for given in one.coefficients if one.over == "cohort" and not isinstance(one, Dot) else ():
                 if np.shape(given) != (len(cohort),):
-                    text = f"of shape {np.shape(given)} for {len(cohort)} clients"
+                    text = f"of shape {np.shape(given)} for {len(cohort)} clients; give one coefficient per client"
                     raise _build_error(plugin_ref, f"ask: {name!r} has coefficients {text}")
             if one.reads and not self.remembers:
                 text = "the clients' previous updates; set remembers = True on the class so that clients store them"
@@ -112,7 +112,7 @@ def _build_error(plugin_ref: PluginRef, text: str) -> PluginError:
 
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.strategies",
-    "a strategy: a frozen dataclass derived from fedsim.core.Rule, with start, ask and step",
+    "a strategy: a frozen dataclass derived from fedsim.core.Rule, with the methods start, ask and step",
     build_config_class,
 )
 """The extension point for `strategy: {name: ...}`."""

@@ -84,7 +84,10 @@ class Stock(Strategy):
 
             yield from shipped.check_selection(self)
         if self.weights != "uniform":
-            yield "weights", "a stock strategy weights the clients itself; remove this key"
+            yield (
+                "weights",
+                "is not supported, because Flower's strategies weight the clients themselves; remove this key",
+            )
 
     @property
     def inside(self) -> Inner:

@@ -138,7 +138,7 @@ class VectorizedModule:
             shape, wanted = np.shape(named[name]) if name in named else None, tuple(value.shape)
             if shape != wanted:
                 got = "is missing" if shape is None else f"has shape {shape}"
-                raise PluginError(f"{where}: {what} {name} {got}, the model's has {wanted}")
+                raise PluginError(f"{where}: {what} {name} {got}, but the model's tensor has shape {wanted}")
         with torch.no_grad():
             for name, value in mine.items():
                 value.copy_(torch.as_tensor(np.asarray(named[name])))
@@ -162,7 +162,7 @@ class VectorizedModule:
             offsets = self.layout.offsets
             tensor = int(np.searchsorted(offsets, bad[0], side="right")) - 1
             raise PluginNonFiniteError(
-                f"{where}: returned {len(bad)} of {len(delta)} numbers that are not finite, the first in "
-                f"{self.layout.names[tensor]} at {bad[0] - offsets[tensor]}"
+                f"{where}: returned an update in which {len(bad)} of {len(delta)} numbers are not finite; the first "
+                f"is in {self.layout.names[tensor]} at index {bad[0] - offsets[tensor]}"
             )
         return delta

@@ -222,7 +222,10 @@ class _LoadedWork:
         """Validate the scalars that a client returned, and return them as the server decodes them."""
         values = _convert_to_array(given)
         if values is None or values.ndim != 1 or not callable(getattr(self._made, "restore", None)):
-            raise PluginError(f"{self._where}: scalars must be an array of shape (n,), and the class needs `restore`")
+            raise PluginError(
+                f"{self._where}: to send Work(scalars=...), the scalars must be an array of shape (n,), and the class "
+                "must define a `restore` method that rebuilds the update from them"
+            )
         sent = values.astype(np.float32)
         if not np.isfinite(sent).all():
             raise PluginNonFiniteError(f"{self._where}: returned scalars that are not finite: {sent.tolist()[:8]}")
@@ -245,7 +248,10 @@ class _LoadedWork:
         assert self._recorded is not None, "called only when a run is replayed"
         read = self._recorded.get((round, client))
         if read is None:
-            raise PluginError(f"client {client} sent nothing in round {round}")
+            raise PluginError(
+                f"the recorded run has no scalars from client {client} in round {round}, so its update cannot be "
+                "replayed"
+            )
         delta = self._rebuild_delta(read, client, round, batches, params)
         return CustomResult(delta, self._model.read_buffers(), len(batches), batches.examples, scalars=read)
 
@@ -255,7 +261,7 @@ class _LoadedWork:
         """Validate and convert what `train` returned. `buffers` (b,) are the buffers from before training."""
         if not isinstance(found, Work):
             raise PluginError(
-                f"{self._where}: should return fedsim.Work(delta or module, metrics, state), returned a "
+                f"{self._where}: must return fedsim.Work(delta or module, metrics, state), but returned a "
                 f"{type(found).__name__}"
             )
         try:
@@ -290,7 +296,7 @@ class _LoadedWork:
         values = _convert_to_array(given)
         if values is None or values.shape != (layout.size,):
             got = f"a {type(given).__name__}" if values is None else f"shape {values.shape}"
-            raise PluginError(f"{self._where}: returned a delta of {got}, expected shape ({layout.size},)")
+            raise PluginError(f"{self._where}: expected a delta of shape ({layout.size},), got {got}")
         return values.astype(np.float32)
 
     def _read_buffers(

@@ -199,7 +199,8 @@ def _in_lanes(module: nn.Module, x: Tensor, y: Tensor, loss: Loss) -> ModuleChec
                 if not torch.allclose(got, wanted, rtol=0.0, atol=_CLOSE * float(wanted.abs().max()) + 1e-7):
                     why = "the examples of a batch affect each other, so batches cannot be padded"
                     return ModuleCheckResult(
-                        "sequential", why if client else f"torch.func gives {name} another gradient"
+                        "sequential",
+                        why if client else f"torch.func and autograd compute different gradients for {name}",
                     )
     except Exception as error:
         return ModuleCheckResult("sequential", f"torch.func cannot map it over clients: {summarize(error)}")

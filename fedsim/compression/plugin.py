@@ -24,7 +24,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     def coding(self: Codec, vector: Row, chance: np.random.Generator) -> Row:
         read: Row = code(self, vector, chance)
         if np.shape(read) != np.shape(vector):
-            text = f"code gave shape {np.shape(read)}, expected {np.shape(vector)}"
+            text = f"`code` returned shape {np.shape(read)}, expected {np.shape(vector)}"
             raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
         return read
 
@@ -33,6 +33,6 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.codecs",
-    "a codec: a frozen dataclass derived from fedsim.compression.Codec, with code and nbytes",
+    "a codec: a frozen dataclass derived from fedsim.compression.Codec, with the methods code and nbytes",
     build_config_class,
 )

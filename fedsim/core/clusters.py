@@ -75,7 +75,10 @@ class ClusterRule(Strategy, ABC):
             if part is not None and part.one_model is not None:
                 yield key, f"is not supported when clients move between clusters: {part.one_model}"
         if self.weights != self.inner.weights:
-            yield "weights", "the inner rule sets the client weights; use inner.weights"
+            yield (
+                "weights",
+                "cannot be set here, because the inner rule decides the client weights; set inner.weights instead",
+            )
         if isinstance(getattr(self.inner, "probabilities", None), tuple):
             yield "inner.probabilities", "a list cannot be used, because clusters change; use known or estimated"
         if getattr(self.inner, "server_noise", 0.0):

@@ -68,7 +68,7 @@ class Codec(ABC):
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for invalid or conflicting options."""
         if self.weights is not None and self.feedback != "ef21":
-            yield "weights", "are only used by EF21-W; set feedback: ef21, or remove this key"
+            yield "weights", "is only used with feedback: ef21 (EF21-W); set feedback: ef21, or remove this key"
         if isinstance(self.weights, tuple) and not all(0 < one < float("inf") for one in self.weights):
             yield "weights", "must be positive and finite"
 

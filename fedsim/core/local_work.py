@@ -155,16 +155,18 @@ class LocalWork:
         ):
             if given[key] != held[key]:
                 custom = "is not used by client.work, which has its own training step; remove this key"
-                yield key, "the app has options of its own; set them in client.run_config" if self.app else custom
+                for_app = "does not apply to a Flower app, which has its own options; set them in client.run_config"
+                yield key, for_app if self.app else custom
         for key in METHOD_OPTIONS:
             if given[key] is not None and key not in self.work.takes:
-                yield key, f"is for client.work: {' or '.join(w for w, one in catalogue().items() if key in one.takes)}"
+                methods = " or ".join(w for w, one in catalogue().items() if key in one.takes)
+                yield key, f"only applies to client.work: {methods}; select that method, or remove this key"
         if not isinstance(self.work, OwnWork):
             yield from self.work.problems_in(self)
         if self.local_steps is not None and self.local_epochs is not None:
             yield "local_epochs", "give local_steps or local_epochs, not both"
         if self.rate_by_step and not self.ours:
-            yield "schedule.by", "only built-in training has a rate for each step; use by: round"
+            yield "schedule.by", "a schedule by step needs fedsim's built-in training; use by: round"
         if self.schedule is not None and self.lr_decay != 1.0:
             yield "schedule", "give lr_decay or a schedule, not both"
         if len(set(self.augment)) < len(self.augment):

@@ -39,7 +39,9 @@ class Failure:
     text: str
 
 
-LAST_OF_ONE = "`client.drop_last: true` leaves out a last batch of one example, which has no statistics"
+LAST_OF_ONE = (
+    "batch normalization needs at least two examples; set `client.drop_last: true` to skip a last batch of one example"
+)
 """Advice for batch norm failing on a batch of one example. It replaces the usual advice to skip failed clients."""
 
 

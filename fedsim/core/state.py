@@ -79,7 +79,9 @@ def flatten(state: Any, prefix: str = "") -> Arrays:
         for name, child in children:
             parts = flatten(child, _join(prefix, name))
             if twice := found.keys() & parts.keys():
-                raise UnsavableError(f"{min(twice)} is the name of two different values")
+                raise UnsavableError(
+                    f"two different values in the state have the same name, {min(twice)}; rename one of them"
+                )
             found |= parts
         return found
     return {} if state is None else {prefix: np.asarray(str(state) if _is_long(state) else state)}
@@ -125,7 +127,7 @@ def _build_outline(value: Any, prefix: str) -> Any:
     if isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
         return "array" if isinstance(value, np.ndarray) else "number"
     what = " of objects" if isinstance(value, np.ndarray) else ""
-    raise UnsavableError(f"{prefix or 'it'} is a {type(value).__name__}{what}")
+    raise UnsavableError(f"{prefix or 'the state'} is a {type(value).__name__}{what}")
 
 
 def _parse_key(key: Any, prefix: str) -> str | int:
@@ -133,7 +135,9 @@ def _parse_key(key: Any, prefix: str) -> str | int:
         return key
     if isinstance(key, int | np.integer):
         return int(key)
-    raise UnsavableError(f"{prefix or 'it'} has a key of type {type(key).__name__}, not text or a whole number")
+    raise UnsavableError(
+        f"{prefix or 'the state'} has a key of type {type(key).__name__}; keys must be strings or integers"
+    )
 
 
 def restore(template: T, arrays: Mapping[str, npt.NDArray[Any]], modules: Sequence[str] = ()) -> T:

@@ -57,7 +57,10 @@ class HuggingFace(OwnModule):
         if self.lora is not None and self.train is not None:
             yield "train", "with `lora`, the adapters and the head train; remove `train`, or use `lora.train`"
         if self.dtype not in ("auto", "float32") and self.needs_float32:
-            yield "dtype", f"pretrained layers train here, so they cannot be {self.dtype}; remove `dtype`"
+            yield (
+                "dtype",
+                f"cannot be {self.dtype}, because pretrained layers are trained and must be float32; remove `dtype`",
+            )
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if `path` is a folder without a model. A name on the hub is not looked up."""

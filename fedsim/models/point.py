@@ -79,7 +79,12 @@ class Point(Model):
         if not self.per_node:
             return starts[0]
         if not numbers:
-            raise ScenarioError("model.init: one starting point per node is for gossip; give one list of numbers here")
+            raise ScenarioError(
+                "model.init: one starting point per node is only for gossip; give a single list of numbers"
+            )
         if numbers[0] >= len(starts):
-            raise ScenarioError(f"model.init: node {numbers[0]} has no starting point, only {len(starts)} are listed")
+            raise ScenarioError(
+                f"model.init: node {numbers[0]} has no starting point, only {len(starts)} are listed; list one for "
+                "each node"
+            )
         return starts[numbers[0]]

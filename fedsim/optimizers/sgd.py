@@ -41,4 +41,4 @@ class Sgd(Optimizer):
     def problems(self) -> Iterator[tuple[str, str]]:
         """Reject `nesterov` without momentum."""
         if self.nesterov and not self.momentum:
-            yield "nesterov", "needs momentum, which is 0; write momentum: 0.9, or leave nesterov out"
+            yield "nesterov", "needs momentum, which is 0; set a momentum such as 0.9, or remove nesterov"

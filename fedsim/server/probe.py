@@ -94,7 +94,8 @@ def compared_rules(
     for tag, rule in zip(build_tags(chosen), chosen, strict=True):
         if rule.needs_probabilities() and not known:
             raise ScenarioError(
-                f"probe.family: {rule.name} needs the clients' p_i, which are unknown for this participation process"
+                f"probe.family: {rule.name} needs the participation probabilities, which are unknown for this "
+                "participation process; remove it from the list"
             )
         found[tag] = replace(rule, server_optimizer=None)
     return found

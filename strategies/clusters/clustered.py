@@ -82,7 +82,10 @@ class Clustered(ClusterRule):
         if self.distance is None and self.clusters is None:
             yield "", "set distance, clusters, or both, to say where the cluster tree is cut"
         if self.step_schedule is not None and self.step_schedule.by == "step":
-            yield "step_schedule.by", "the server takes one step per round; use round"
+            yield (
+                "step_schedule.by",
+                "a schedule by step is not supported, because the server takes one step per round; use by: round",
+            )
 
     def pace(self, round: int) -> float:
         """Return the step size m of a round.

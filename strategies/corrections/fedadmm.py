@@ -56,7 +56,10 @@ class FedADMM(Correction):
 
     linear: ClassVar[bool] = False
     memories: ClassVar[tuple[str, ...]] = ("augmented", "dual")
-    one_model: ClassVar[str] = "it accumulates changes of the clients' variables, and another model lacks earlier ones"
+    one_model: ClassVar[str] = (
+        "its updates add up each client's changes over time, and another cluster's model has not received the "
+        "earlier ones"
+    )
 
     name: Literal["fedadmm"] = "fedadmm"
     rho: Annotated[float, Gt(0)] = 1.0

@@ -89,7 +89,8 @@ class FedHyper(Correction):
         """Reject stored updates that are rescaled by the learning rate, because the rescaling ignores the factor."""
         if setting.rule.remembers and (setting.memory.of or setting.rule.memory_of) == "gradient":
             text = (
-                "gradient rescales stored updates by client.schedule only, but fedhyper also changes the learning rate"
+                "the value `gradient` rescales stored updates by client.schedule only, but fedhyper also changes the "
+                "learning rate"
             )
             yield "memory.of", f"{text}; set memory.of: update"
 

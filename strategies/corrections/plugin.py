@@ -30,6 +30,6 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.corrections",
-    "a correction: a frozen dataclass derived from fedsim.core.Correction, with start and step",
+    "a correction: a frozen dataclass derived from fedsim.core.Correction, with the methods start and step",
     build_config_class,
 )

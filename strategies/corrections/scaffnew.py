@@ -63,7 +63,10 @@ class Scaffnew(Correction):
         """Require one plain SGD step per round, and float32 memories for the clients' own models."""
         work = setting.client
         if work.local_steps != 1:
-            yield "client.local_steps", "scaffnew decides after every step whether to average: write local_steps: 1"
+            yield (
+                "client.local_steps",
+                "scaffnew decides after every step whether to average the models; set local_steps: 1",
+            )
         if work.optimizer != "sgd" or work.momentum or not work.constant_rate:
             yield "client", "scaffnew needs plain SGD, without momentum and with a constant learning rate"
         if setting.memory.dtype != "float32":

@@ -128,7 +128,7 @@ def _check_options(place: str, name: str, options: Mapping[str, Any]) -> Iterato
             yield f"{place}options", f"{name}: {key} must be a {_infer_option_type(parameters[key])}, got {value!r}"
     missing = [key for key, known in parameters.items() if known.default is known.empty and key not in options]
     if missing:
-        yield f"{place}options", f"{name} needs {', '.join(missing)}"
+        yield f"{place}options", f"{name} requires these options: {', '.join(missing)}"
 
 
 def _infer_option_type(parameter: inspect.Parameter) -> str:

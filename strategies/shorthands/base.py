@@ -42,4 +42,7 @@ class FedOpt(Shorthand):
         default = type(self).server_optimizer
         if not isinstance(self.server_optimizer, type(default)):
             kind = getattr(default, "kind", None)
-            yield "server_optimizer", f"must be of kind {kind} in this strategy; use name: fedavg for any other"
+            yield (
+                "server_optimizer",
+                f"must be of kind {kind} in this strategy; to use another server optimizer, set name: fedavg",
+            )

@@ -21,4 +21,7 @@ class CorrectedFedAvg(Shorthand):
     def problems(self) -> Iterator[tuple[str, str]]:
         """Reject a second correction."""
         if self.correction is not None:
-            yield "correction", "this strategy is already fedavg with a correction; use name: fedavg to choose another"
+            yield (
+                "correction",
+                "this strategy is already fedavg with a correction; to use another correction, set name: fedavg",
+            )

@@ -194,9 +194,9 @@ class Exits:
 
 MISTAKES = {
     Raises: "ValueError: no data here",
-    Nan: "returned 28 of 28 numbers that are not finite, the first in layers.0.weight at 0",
-    Shape: "returned a delta of shape (3,), expected shape (28,)",
-    Nothing: "should return fedsim.Work(delta or module, metrics, state), returned a NoneType",
+    Nan: "28 of 28 numbers are not finite; the first is in layers.0.weight at index 0",
+    Shape: "expected a delta of shape (28,), got shape (3,)",
+    Nothing: "must return fedsim.Work(delta or module, metrics, state), but returned a NoneType",
     Itself: "changed self.count;",
     Variable: "changed COUNT in test_custom_work.py;",
     Elsewhere: ", ".join(f"{name} in test_custom_work.py" for name in ("TABLE", "STORE", "Store.last")),

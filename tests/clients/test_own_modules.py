@@ -113,7 +113,7 @@ def pruned(features: int, classes: int) -> nn.Module:
     ("model", "kernel", "reason"),
     [
         (Written(make=Still), "vmap", "bytes a client"),
-        (Written(make=pruned), "sequential", "torch.func gives one.weight another gradient"),
+        (Written(make=pruned), "sequential", "different gradients for one.weight"),
         (Written(make=ByHand), "stack", "bytes a client"),
         (Layers(), "stack", "bytes a client"),
         (Layers(which="tanh"), "vmap", "bytes a client"),
@@ -399,5 +399,5 @@ def test_buffers_that_are_not_finite_stop_the_client_by_name() -> None:
     made = trainer(Written(make=Poisoned))
     done = UpdateDelivery(made, None, made.create_initial_model(), np.array([0]), 1).run(lambda lane: None)
     assert [(f.kind, f.text) for f in done.failures] == [
-        ("non-finite", "1 of 31 entries not finite, the first in mean at 1")
+        ("non-finite", "1 of 31 entries of the update are not finite; the first is in mean at index 1")
     ]

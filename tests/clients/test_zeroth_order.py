@@ -139,13 +139,13 @@ def test_other_engines_have_the_same_scalars(kind: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"client": {"samples": 3}}, "client.samples: is for client.work: zeroth_order"),
+        ({"client": {"samples": 3}}, "client.samples: only applies to client.work: zeroth_order"),
         ({"client": {**WORLD["client"], "momentum": 0.9}}, "client.momentum: "),
         ({"client": {**WORLD["client"], "local_epochs": 1}}, "client.local_epochs: zeroth_order"),
         ({"client": {**WORLD["client"], "epsilon": 0}}, "client.epsilon: must be"),
         (
             {"client": {**WORLD["client"], "schedule": {"kind": "inverse_sqrt", "by": "step"}}},
-            "client.schedule.by: only built-in training has a rate for each step",
+            "client.schedule.by: ",
         ),
         ({"uplink": {"codec": "sign", "feedback": "ef14"}}, "uplink.feedback: "),
         ({"strategy": {"name": "fisher"}}, "client.work: zeroth_order "),

@@ -197,7 +197,7 @@ FAILS = {
         "client_app.py",
         "model.state_dict())\n    metrics",
         "{k: v[:3] if v.dim() else v for k, v in model.state_dict().items()})\n    metrics",
-        "of the arrays in the reply, fc1.weight has shape (3, 64), the model's has (32, 64)",
+        "of the arrays in the reply, fc1.weight has shape (3, 64), but the model's tensor has shape (32, 64)",
     ),
     "other names": (
         "client_app.py",
@@ -210,7 +210,7 @@ FAILS = {
         "client_app.py",
         "model.state_dict())\n    metrics",
         "{k: v * float('nan') for k, v in model.state_dict().items()})\n    metrics",
-        "not finite, the first in fc1.weight at 0",
+        "not finite; the first is in fc1.weight at index 0",
     ),
 }
 

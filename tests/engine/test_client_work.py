@@ -168,7 +168,7 @@ def test_a_last_batch_of_one_that_cannot_be_normalised_is_reported_with_its_cure
     with pytest.raises(ClientError) as caught:
         fedsim.run(scenario, out=tmp_path / "run")
     assert "own.py:8: ValueError: Expected more than 1 value per channel" in str(caught.value)
-    assert "`client.drop_last: true` leaves out" in str(caught.value)
+    assert "`client.drop_last: true`" in str(caught.value)
     assert "on_client_error" not in str(caught.value)
     fedsim.run(scenario, out=tmp_path / "again", client__drop_last=True)
 

@@ -216,7 +216,7 @@ def test_a_file_gives_the_starting_values(tmp_path: Path) -> None:
     text = str(caught.value)
     assert "lacks first.weight" in text
     assert "holds more" in text
-    assert "holds norm.bias of shape (3,), the model's is (12,)" in text
+    assert "holds norm.bias of shape (3,), but the model expects shape (12,)" in text
 
 
 def test_a_shipped_model_starts_from_a_file_or_as_the_module_does(tmp_path: Path) -> None:

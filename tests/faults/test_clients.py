@@ -79,8 +79,8 @@ def returns_another_shape(result: LaneResult) -> LaneResult:
 MISDEEDS: dict[str, tuple[Callable[[LaneResult], LaneResult], str, type[FedsimError], str]] = {
     "raises": (raises, "raised", ClientError, "the client's disk is empty"),
     "hangs": (sleeps, "timeout", ClientError, "client.timeout_s"),
-    "returns NaN": (returns(np.nan), "non-finite", NonFiniteError, "1 of 650 entries not finite"),
-    "returns infinity": (returns(np.inf), "non-finite", NonFiniteError, "1 of 650 entries not finite"),
+    "returns NaN": (returns(np.nan), "non-finite", NonFiniteError, "1 of 650 entries"),
+    "returns infinity": (returns(np.inf), "non-finite", NonFiniteError, "1 of 650 entries"),
 }
 EVERY = [pytest.param(deed, marks=pytest.mark.full if deed == "returns infinity" else ()) for deed in MISDEEDS]
 
@@ -151,7 +151,7 @@ def test_a_delta_of_another_shape_is_nobodys_memory(misbehave: Callable[[Any], N
         told = [notice for notice in store.notices(run.id) if notice["client"] is not None]
     assert {notice["kind"] for notice in told} == {"shape"}
     assert BAD in {notice["client"] for notice in told}
-    assert "delta of shape (1300,), expected (650,)" in told[0]["text"]
+    assert "shape (1300,), expected (650,)" in told[0]["text"]
 
 
 def test_a_thousand_rounds_with_crashes_losses_and_nans_add_up(tmp_path: Path) -> None:

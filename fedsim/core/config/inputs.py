@@ -293,11 +293,13 @@ def describe_input_changes(before: Sequence[HashedInput], now: Sequence[HashedIn
     for place, one in old.items():
         other = new.get(place)
         if other is None:
-            lines.append(f"{one}: is not read any more, sha256 was {one.sha256[:8]}")
+            lines.append(f"{one}: is no longer an input of the run (its sha256 was {one.sha256[:8]})")
         elif other.sha256 != one.sha256:
             moved = f" (was {one.path})" if other.path != one.path else ""
             lines.append(f"{other}{moved}: sha256 was {one.sha256[:8]}, is {other.sha256[:8]}")
     lines += [
-        f"{one}: was not read before, sha256 is {one.sha256[:8]}" for place, one in new.items() if place not in old
+        f"{one}: is a new input of the run (its sha256 is {one.sha256[:8]})"
+        for place, one in new.items()
+        if place not in old
     ]
     return lines

@@ -133,7 +133,9 @@ class ModuleBuffers:
         for owner, key, _, first in self._kept:
             now = owner._buffers[key]
             if now is None or now.shape != first.shape:
-                raise ValueError(f"the module has replaced its buffer {key} by one of another shape")
+                raise ValueError(
+                    f"the module replaced its buffer {key} with a tensor of another shape; a buffer must keep its shape"
+                )
             parts.append(_encode(now.detach(), first).reshape(-1))
         return torch.cat(parts) if parts else torch.zeros(0)
 

@@ -161,7 +161,7 @@ def _check_trainable(module: nn.Module) -> Iterator[str]:
     """Yield the reasons why a module cannot be trained."""
     for name, value in module.named_parameters():
         if isinstance(value, UninitializedParameter):
-            yield f"the shape of {name} is still unknown after one example"
+            yield f"the shape of the lazy parameter {name} is still unknown after a forward pass on one example"
         elif value.device.type != "cpu":
             yield f"{name} is on {value.device}; build the module on the CPU and set `engine.device`"
         elif value.requires_grad and value.dtype != torch.float32:

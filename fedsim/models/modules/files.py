@@ -36,7 +36,7 @@ def load_file(module: nn.Module, weights: Weights) -> None:
     lines = [f"lacks {name}" for key, name in reversed(needed.items()) if key not in present]
     lines += [f"holds {name}, which the model does not have" for name in found if name not in wanted]
     lines += [
-        f"holds {name} of shape {tuple(value.shape)}, the model's is {tuple(wanted[name].shape)}"
+        f"holds {name} of shape {tuple(value.shape)}, but the model expects shape {tuple(wanted[name].shape)}"
         for name, value in found.items()
         if name in wanted and value.shape != wanted[name].shape
     ]

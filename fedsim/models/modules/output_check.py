@@ -37,7 +37,10 @@ def check_output(output: Any, whose: str) -> Tensor:
     if not isinstance(output, Tensor):
         raise ScenarioError(f"model: {whose} returns {type(output).__name__} from its forward pass, not a tensor")
     if output.isnan().any():
-        raise ScenarioError(f"model: {whose} returns NaN for the first examples with its initial weights")
+        raise ScenarioError(
+            f"model: {whose} returns NaN for the first examples, before any training; check the initial weights and "
+            "the data"
+        )
     return output
 
 
@@ -68,5 +71,6 @@ def refuse_counting(loss: Loss, before: dict[str, bytes]) -> None:
     """
     if counts := " and ".join(find_changed_names(before, loss.remembered())):
         raise ScenarioError(
-            f"task.loss: {loss.kind} changes {counts} with every batch, and other hosts would not see the change"
+            f"task.loss: {loss.kind} changes {counts} with every batch, and other hosts would not see the change; use "
+            "a loss that keeps no state"
         )

@@ -25,7 +25,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     def applying(self: Transform, state: Any, update: Vector, server: Server) -> Any:
         found = apply(self, state, update, server)
         if not isinstance(found, tuple) or len(found) != 2 or np.shape(found[1]) != np.shape(update):
-            text = f"apply must return (state, update), the update of shape {np.shape(update)}"
+            text = f"apply must return (state, update), where the update has shape {np.shape(update)}"
             raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
         return found
 
@@ -34,6 +34,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
 
 EXTENSION_POINT = ExtensionPoint(
     "fedsim.server_optimizers",
-    "a server optimizer: a frozen dataclass derived from fedsim.optimizers.server.Transform, with init and apply",
+    "a server optimizer: a frozen dataclass derived from fedsim.optimizers.server.Transform, with the methods init "
+    "and apply",
     build_config_class,
 )
