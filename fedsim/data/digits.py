@@ -55,7 +55,10 @@ class Digits:
         train = _IMAGES - int(_IMAGES * self.test_fraction)
         needed = self.clients * self.partition.least
         if needed > train:
-            yield "clients", f"{self.clients} clients need {needed} training images, and there are {train}"
+            yield (
+                "clients",
+                f"{self.clients} clients need {needed} training images, but there are only {train}; use fewer clients",
+            )
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:
         """Read the images from scikit-learn's data file. Importing the package itself would take seconds."""
@@ -82,6 +85,6 @@ def _bundled_file() -> Path:
         if found.is_file():
             return found
     raise ScenarioError(
-        "data.dataset: digits reads datasets/data/digits.csv.gz of the package scikit-learn, "
-        "which was not found: pip install scikit-learn"
+        "data.dataset: digits needs the file datasets/data/digits.csv.gz of scikit-learn, which was not found; run "
+        "pip install scikit-learn"
     )

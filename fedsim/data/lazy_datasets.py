@@ -180,7 +180,8 @@ def _add_hub(reader: DatasetReader, table: Any, columns: ColumnNames, owner: str
     if reader.datasets and isinstance(first := reader.datasets[0], HubRows):
         if set(rows.names) != set(first.names):
             raise InvalidPluginError(
-                f"the parts have different columns, {first.names} and {rows.names}; name `features`"
+                f"the parts have different columns, {first.names} and {rows.names}; list the columns to use in "
+                "`features`"
             )
         rows.names = first.names
     wanted = list(dict.fromkeys(name for name in (columns.label, client) if name is not None))

@@ -70,7 +70,11 @@ class Npz:
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that do not fit together."""
         if self.clients is None and not isinstance(self.partition, Natural):
-            yield "clients", f"is needed by the {self.partition.kind} partition; only natural counts the clients itself"
+            yield (
+                "clients",
+                f"is needed by the {self.partition.kind} partition; set the number of clients, or use the natural "
+                "partition",
+            )
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if the file is missing or damaged, and for each invalid array."""
@@ -81,7 +85,7 @@ class Npz:
         """Yield the problems that the headers of the arrays show."""
         path = place_of(self.path, folder)
         if not path.is_file():
-            kind = "is a folder" if path.is_dir() else "is not there"
+            kind = "is a folder" if path.is_dir() else "does not exist"
             yield "path", f"{path} {kind}; expected a .npz file with the arrays x and y"
         elif not is_zipfile(path):
             yield "path", f"{path} is not an .npz file (numpy.savez writes one), or it is truncated"
@@ -114,7 +118,7 @@ class Npz:
             wanted = channels_last(found[name].shape[1:]) if name in found else None
             if wanted is not None:
                 shape = f"(n, {', '.join(map(str, wanted))})"
-                advice = f"give {shape}, as `layout: channels_last` makes of it"
+                advice = f"set `layout: channels_last` to convert it to {shape}"
                 yield "path", f"{path}: {name} of shape {found[name].shape} looks like channels last; {advice}"
 
     def scale_problems_in(self, folder: str, *, tokens: bool) -> Iterator[tuple[str, str]]:
@@ -125,7 +129,10 @@ class Npz:
         for name, held in read_array_headers(path).items():
             if name in ("x", "x_test") and not (tokens and held.dtype == np.int64) and like_bytes(path, name):
                 text = f"{path}: {name} holds whole numbers from 0 to 255 ({held.dtype}), as images do: write"
-                yield "divide_by", f"{text} `divide_by: 255` to train on [0, 1], or `divide_by: 1` to leave them so"
+                yield (
+                    "divide_by",
+                    f"{text} `divide_by: 255` to train on [0, 1], or `divide_by: 1` to keep the values unchanged",
+                )
                 return
 
     @property

@@ -196,7 +196,10 @@ def hold_out(labels: Ints, fraction: float, seed: int) -> Ints:
     steps = np.floor(np.arange(len(labels) + 1) * fraction + 1e-9)
     kept = np.diff(steps) == 0
     if kept.all():
-        raise ScenarioError(f"data.test_fraction: {fraction} of {len(labels)} examples leaves none to test on")
+        raise ScenarioError(
+            f"data.test_fraction: {fraction} of {len(labels)} examples rounds down to an empty test set; give a "
+            "larger fraction"
+        )
     return np.sort(order[kept])
 
 
@@ -246,8 +249,8 @@ def hold_out_within(owners: Ints, fraction: float, seed: int, key: str = "test_f
     kept = rank >= np.repeat(np.floor(counts * fraction + 1e-9), counts)
     if kept.all():
         raise ScenarioError(
-            f"data.{key}: {fraction} of each client's examples (at most {counts.max()}) leaves none to test "
-            f"on; give a larger fraction{', or x_test and y_test' if key == 'test_fraction' else ''}"
+            f"data.{key}: {fraction} of each client's examples (at most {counts.max()}) rounds down to an empty test "
+            f"set; give a larger fraction{', or x_test and y_test' if key == 'test_fraction' else ''}"
         )
     return np.sort(order[kept])
 

@@ -117,7 +117,7 @@ def to_client_data(config: CustomData, plugin_ref: PluginRef, found: Any, seed: 
     if hasattr(found, "rows") and hasattr(found, "num_clients"):
         lacking = [name for name in OWN if not hasattr(found, name)]
         if lacking:
-            text = f"is client data without {' and '.join(lacking)}; see fedsim.core.ClientData"
+            text = f"returns client data that lack {' and '.join(lacking)}; see fedsim.core.ClientData"
             raise ScenarioError(f"data.dataset: {source}: {text}")
         return _make_rows_reproducible(_own_clients(config, plugin_ref, found), plugin_ref, seed)
     columns = ColumnNames(**{name: _get_setting(config, name) for name in COLUMNS})
@@ -180,7 +180,7 @@ def _own_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> A
     x, y = arrays.get("x"), arrays.get("y")
     rows = (0 if y is None or not y.ndim else len(y),)
     if marks.dtype != bool or marks.shape != rows:
-        text = f"test should mark each client's own test rows by true and false, shape {rows}"
+        text = f"`test` must be a boolean mask of the clients' own test rows, with shape {rows}"
         raise ScenarioError(f"data.dataset: {source}: {text}; got {marks.dtype} of shape {marks.shape}")
     if marks.all() or not marks.any():
         raise ScenarioError(f"data.dataset: {source}: test marks {'all' if marks.any() else 'none'} of the rows")
@@ -193,7 +193,7 @@ def _own_test_mask(config: CustomData, source: str, arrays: dict[str, Any]) -> A
 
 def _own_clients(config: CustomData, plugin_ref: PluginRef, found: ClientData) -> ClientData:
     if config.clients not in (None, found.num_clients):
-        text = f"gives data of {found.num_clients} clients, and `clients` is {config.clients}; leave it out"
+        text = f"returns data for {found.num_clients} clients, but `clients` is {config.clients}; remove `clients`"
         raise ScenarioError(f"data.clients: {plugin_ref.text}: {plugin_ref.place}: {text}")
     for one in fields(CustomData):
         used = one.name in ("dataset", "normalise", *GIVEN, *_get_option_names(config))
@@ -276,7 +276,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
         loads = isinstance(target, type) and not (hasattr(target, "__getitem__") and hasattr(target, "__len__"))
         method = inspect.getattr_static(target, "load", None) if loads else None
         if inspect.isfunction(method) and _find_load_arguments(method, dict.fromkeys(GIVEN), None) is None:
-            text = f"has load{inspect.signature(method)}; it may take {', '.join(GIVEN)}"
+            text = f"defines load{inspect.signature(method)}, but its only allowed parameters are {', '.join(GIVEN)}"
             raise build_mismatch_error(extension_point, plugin_ref, text)
     elif is_dataset(target) or isinstance(target, Mapping | list | tuple) or hasattr(target, "rows"):
         options, named = (), frozenset()

@@ -108,7 +108,7 @@ class Quadratic:
         dimension = len(self.centers[0])
         for place, center in enumerate(self.centers):
             if len(center) != dimension:
-                yield "centers", f"center {place} has {len(center)} numbers, center 0 has {dimension}"
+                yield "centers", f"center {place} has {len(center)} numbers, but center 0 has {dimension}"
             elif not all(map(math.isfinite, center)):
                 yield "centers", f"center {place} is not finite: {list(center)}"
             elif not all(abs(number) <= LARGEST for number in center):
@@ -116,7 +116,7 @@ class Quadratic:
         if isinstance(self.curvature, tuple) and len(self.curvature) != count:
             yield "curvature", f"give one number or one for each of the {count} centers, got {len(self.curvature)}"
         if self.clients not in (None, count):
-            yield "clients", f"there is one client for each center, {count}; got {self.clients}"
+            yield "clients", f"must equal the number of centers ({count}), got {self.clients}"
 
     def load(self, seed: int, folder: str = ".") -> QuadraticData:
         """Return the objectives."""

@@ -139,7 +139,7 @@ class Table:
             elif name in (self.label, self.client):
                 yield f"features.{place}", f"{name} is {'the label' if name == self.label else 'the client'}"
         if self.client is not None and self.client == self.label:
-            yield "client", f"{self.client} is the label"
+            yield "client", f"{self.client} is already the label column; choose another column"
         if self.encoding is not None and not is_text_encoding(self.encoding):
             yield "encoding", f"{self.encoding!r} is not a text encoding; examples are utf-8, cp1251 and shift_jis"
         if self.delimiter in ('"', "\n", "\r"):
@@ -151,7 +151,7 @@ class Table:
             if self.label is None:
                 yield "label", "is required: name the column to predict"
             if self.max_length is not None:
-                yield "max_length", "counts the tokens of `text`, or of `prompt` and `response`; name these columns"
+                yield "max_length", "applies only to text inputs; set `text`, or `prompt` and `response`"
             return
         if self.text is not None and len(keys) > 1:
             yield keys[1], "cannot be combined with `text`; give either `text`, or `prompt` and `response`"
@@ -182,7 +182,10 @@ class Table:
         x = np.array(columns)
         if len(x) >= MIN_PIXELS and 127 < x.max() <= 255 and x.min() >= 0 and np.array_equal(x, np.floor(x)):
             text = f"{place_of(self.path, folder)}: {len(x)} columns hold whole numbers from 0 to 255, as images do"
-            yield "divide_by", f"{text}: write `divide_by: 255` to train on [0, 1], or `divide_by: 1` to leave them so"
+            yield (
+                "divide_by",
+                f"{text}: write `divide_by: 255` to train on [0, 1], or `divide_by: 1` to keep the values unchanged",
+            )
 
     def warnings_in(self, folder: str, seed: int, answers: str | None = None) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for dropped columns and rows, and for likely mistakes. See `load` for the parameters."""
@@ -197,7 +200,7 @@ class Table:
                 # Class ids are nearly consecutive. Measurements, such as weights in grams, leave gaps.
                 has_gaps = count > FEW_VALUES and np.ptp(label.values) > 2 * count
                 if label.has_decimals or has_gaps or is_nearly_unique(count, len(label.values)):
-                    text = f"the {count:,} whole numbers in the column {label.name!r} are classes"
+                    text = f"the {count:,} whole numbers in the column {label.name!r} are treated as classes"
                     yield "label", f"{text}; for regression, set `task: {{loss: mse}}`"
             if label.texts is not None or answers != "numbers":  # Regression targets need not occur in training.
                 yield from (("label", text) for text in target_warnings(self._split_rows(table, seed, folder, answers)))
@@ -253,7 +256,7 @@ class Table:
         paths = {key: place_of(path, folder) for key, path in given.items() if path is not None}
         for key, path in paths.items():
             if not path.is_file():
-                kind = "is a folder" if path.is_dir() else "is not there"
+                kind = "is a folder" if path.is_dir() else "does not exist"
                 raise ColumnError(key, f"{path} {kind}; expected a CSV, Excel, JSON Lines or Parquet file")
         dialect = Dialect(self.encoding, self.delimiter, self.sheet, tuple(self.columns) or None)
         features = self._named_features or self.features

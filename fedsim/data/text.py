@@ -58,7 +58,7 @@ class Text:
         """Yield (key, message) if the file is missing."""
         path = place_of(self.path, folder)
         if not path.is_file():
-            kind = "is a folder" if path.is_dir() else "is not there"
+            kind = "is a folder" if path.is_dir() else "does not exist"
             yield "path", f"{path} {kind}; expected a text file, or token ids in a .npy file"
 
     def load(self, seed: int, folder: str = ".") -> Partitioned:

@@ -98,4 +98,4 @@ def _check_row(fields: list[str], ids: list[int], num_clients: int) -> str | Non
         return f"has more than two client ids: {given}; weights are not read, because `mixing` sets them; remove them"
     if max(ids) >= num_clients:
         return f"client ids go from 0 to {num_clients - 1}, got {given}"
-    return f"an edge joins two different clients, got {given}" if ids[0] == ids[1] else None
+    return f"an edge must join two different clients, got {given}" if ids[0] == ids[1] else None

@@ -84,7 +84,7 @@ class Torus(Topology):
     def problems_in(self, world: World) -> Problems:
         """Check that `rows` divides the number of clients."""
         if self.rows is not None and world.num_clients % self.rows:
-            yield "rows", f"must divide the {world.num_clients} clients, got {self.rows}"
+            yield "rows", f"must divide the number of clients ({world.num_clients}), got {self.rows}"
 
     def draw(self, world: World, key: int) -> Graph:
         """Return the grid, clients row by row."""
@@ -104,7 +104,7 @@ class Hypercube(Topology):
     def problems_in(self, world: World) -> Problems:
         """Check that the number of clients is a power of two."""
         if world.num_clients & (world.num_clients - 1):
-            yield "", f"a hypercube has 2, 4, 8, ... clients, got {world.num_clients}"
+            yield "", f"a hypercube needs 2, 4, 8, ... clients, got {world.num_clients}"
 
     def draw(self, world: World, key: int) -> Graph:
         """Return the hypercube."""
@@ -117,7 +117,8 @@ def _regular_problems(degree: int, world: World) -> Problems:
     if degree >= world.num_clients or degree * world.num_clients % 2:
         yield (
             "degree",
-            f"must be below the {world.num_clients} clients and give an even degree x clients, got {degree}",
+            f"must be less than the number of clients ({world.num_clients}), and degree x clients must be even, got "
+            f"{degree}",
         )
 
 
@@ -192,7 +193,7 @@ class WattsStrogatz(Topology):
     def problems_in(self, world: World) -> Problems:
         """Check that there are more clients than neighbors."""
         if self.neighbours >= world.num_clients:
-            yield "neighbours", f"must be below the {world.num_clients} clients, got {self.neighbours}"
+            yield "neighbours", f"must be less than the number of clients ({world.num_clients}), got {self.neighbours}"
 
     def draw(self, world: World, key: int) -> Graph:
         """Draw the graph."""
@@ -212,7 +213,7 @@ class BarabasiAlbert(Topology):
     def problems_in(self, world: World) -> Problems:
         """Check that there are more clients than edges per client."""
         if self.edges >= world.num_clients:
-            yield "edges", f"must be below the {world.num_clients} clients, got {self.edges}"
+            yield "edges", f"must be less than the number of clients ({world.num_clients}), got {self.edges}"
 
     def draw(self, world: World, key: int) -> Graph:
         """Draw the graph."""
@@ -236,7 +237,7 @@ class StochasticBlock(Topology):
     def problems_in(self, world: World) -> Problems:
         """Check that no block is empty."""
         if self.blocks > world.num_clients:
-            yield "blocks", f"must be at most the {world.num_clients} clients, got {self.blocks}"
+            yield "blocks", f"must not exceed the number of clients ({world.num_clients}), got {self.blocks}"
 
     def draw(self, world: World, key: int) -> Graph:
         """Draw the graph."""
@@ -272,7 +273,7 @@ class Edges(Topology):
         if len(pairs) and pairs.max() >= world.num_clients:
             yield "pairs", f"client ids go from 0 to {world.num_clients - 1}, got {pairs.min()} to {pairs.max()}"
         if (pairs[:, 0] == pairs[:, 1]).any():
-            yield "pairs", "an edge joins two different clients"
+            yield "pairs", "an edge must join two different clients"
 
     def _read(self, world: World, *, strict: bool) -> npt.NDArray[np.int64]:
         if self.path is None:

@@ -86,7 +86,7 @@ class Devices(TracksExplicitKeys):
         for name in _SPEEDS:
             yield from ((f"{name}.{key}".rstrip("."), message) for key, message in speed_problems(getattr(self, name)))
             if self.file is not None and (name in given or getattr(self, name) != getattr(Devices, name)):
-                yield name, "comes from the file; leave it out or leave out `file`"
+                yield name, "cannot be combined with `file`, which already gives this speed; remove one of them"
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for lists of the wrong length and for each problem in the file."""

@@ -92,7 +92,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
             raise build_mismatch_error(
                 extension_point,
                 plugin_ref,
-                "is a function; it is called with `world` and returns an object with cohort(round)",
+                "is a function, so it must take `world` and return an object with cohort(round)",
             )
     elif not isinstance(target, type) and callable(getattr(target, "cohort", None) or getattr(target, "process", None)):
         options, named = (), frozenset()
@@ -153,7 +153,7 @@ def _check_call(extension_point: ExtensionPoint, plugin_ref: PluginRef, name: st
     except TypeError:
         given = inspect.signature(method)
         raise build_mismatch_error(
-            extension_point, plugin_ref, f"has {name}{given}; it is called with ({', '.join(arguments)})"
+            extension_point, plugin_ref, f"defines {name}{given}, but fedsim calls it with ({', '.join(arguments)})"
         ) from None
 
 

@@ -54,7 +54,9 @@ def make_cohort_sampler(config: Participation, world: World, faults: Faults | No
 
 def _refuse_histories(config: Participation) -> None:
     if isinstance(config, REFUSED):
-        raise ScenarioError(f"probe: needs to redraw cohorts, but the cohorts of a {config.kind} are fixed")
+        raise ScenarioError(
+            f"probe: needs random participation, but kind: {config.kind} is fixed; use a random kind such as bernoulli"
+        )
     if isinstance(config, Groups | AllOf):
         for part in config.processes if isinstance(config, AllOf) else [group.process for group in config.groups]:
             _refuse_histories(part)

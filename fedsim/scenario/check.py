@@ -194,7 +194,7 @@ def _unknown_key_hint(
     home = report.homes.get(name, "")
     if home and home.split(".")[0] not in path:
         return f"; did you mean {home!r}?"
-    return f" (allowed here: {', '.join(known)})" if known else "; there are none here"
+    return f" (allowed here: {', '.join(known)})" if known else "; no keys are allowed here"
 
 
 def describe_expected(annotation: Any) -> str:

@@ -65,7 +65,7 @@ class Claim:
         if len(given) != 1:
             yield (
                 (given[1] if given else "of"),
-                "give one of above, below and within, with a label or a number"
+                "give exactly one of the keys `above`, `below` and `within`, with a label or a number"
                 + (f"; got {' and '.join(given)}" if given else ""),
             )
             return

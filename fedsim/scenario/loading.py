@@ -137,7 +137,7 @@ def _duplicate_values(runs: Sequence[Scenario], axes: Mapping[str, Any], sweep: 
             along = runs[: apart * len(items) : apart]
             for place, run in enumerate(along):
                 if run in along[:place]:
-                    text = f"{format_value(sweep[key][place])} is there twice, written differently; remove one"
+                    text = f"{format_value(sweep[key][place])} is listed twice in different spellings; remove one"
                     yield problem_at(items[place].place, f"sweep.{key}.{place}", text)
 
 
@@ -257,7 +257,7 @@ def _sweep_problems(
             yield ("sweep", key), f"{format_value(key)} does not start with a scenario key{did_you_mean(first, known)}"
     for key, values in sweep.items():
         for place in _find_repeated_positions(values):
-            yield ("sweep", key, str(place)), f"{format_value(values[place])} is there twice; each value is run once"
+            yield ("sweep", key, str(place)), f"{format_value(values[place])} is listed twice; remove the duplicate"
 
 
 def _find_repeated_positions(values: Sequence[Any]) -> Iterator[int]:

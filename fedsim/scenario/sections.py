@@ -98,7 +98,7 @@ class Processes:
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that exclude each other."""
         if isinstance(self.hosts, int) and self.nodes is not None and self.hosts > self.nodes:
-            yield "hosts", f"a host runs at least one node: at most nodes ({self.nodes}), got {self.hosts}"
+            yield "hosts", f"must not exceed the number of nodes ({self.nodes}), got {self.hosts}"
 
 
 RESERVED_RESOURCES = "is for custom resources only; each host takes one CPU, and gpus_per_host sets its GPUs"
@@ -139,7 +139,7 @@ class Ray:
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for options that exclude each other."""
         if isinstance(self.hosts, int) and self.nodes is not None and self.hosts > self.nodes:
-            yield "hosts", f"a host runs at least one node: at most nodes ({self.nodes}), got {self.hosts}"
+            yield "hosts", f"must not exceed the number of nodes ({self.nodes}), got {self.hosts}"
         if self.gpus_per_host > 1 and self.gpus_per_host != int(self.gpus_per_host):
             yield "gpus_per_host", f"must be a whole number if it is above 1, got {self.gpus_per_host}"
         if {"CPU", "GPU", "memory"} & set(self.resources):
@@ -162,13 +162,17 @@ class Ray:
             if {"CPU", "GPU", "memory"} & set(kind.resources):
                 yield f"classes.{k}.resources", RESERVED_RESOURCES
             if kind.hosts > len(kind.nodes):
-                text = f"a host runs at least one node: at most {len(kind.nodes)}, got {kind.hosts}"
+                text = f"must not exceed the number of nodes in this class ({len(kind.nodes)}), got {kind.hosts}"
                 yield f"classes.{k}.hosts", text
             for node in kind.nodes:
                 if node in taken:
                     yield f"classes.{k}.nodes", f"node {node} belongs to class {taken[node]} already"
                 if node >= (self.nodes or DEFAULT_NODES):
-                    yield f"classes.{k}.nodes", f"there is no node {node}: nodes is {self.nodes or DEFAULT_NODES}"
+                    yield (
+                        f"classes.{k}.nodes",
+                        f"there is no node {node}, because engine.nodes is {self.nodes or DEFAULT_NODES} and nodes "
+                        "are numbered from 0",
+                    )
                 taken.setdefault(node, k)
 
 

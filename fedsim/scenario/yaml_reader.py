@@ -138,7 +138,10 @@ class _Composer:
             elif isinstance(event, yaml.DocumentStartEvent):
                 documents += 1
                 if documents > 1:
-                    self._report(self._locate_event(event), "a second document starts here; a scenario file holds one")
+                    self._report(
+                        self._locate_event(event),
+                        "a second document starts here; a scenario file must hold only one YAML document",
+                    )
                     return
 
     def _locate_event(self, event: Any) -> SourceLocation:
@@ -181,7 +184,7 @@ class _Composer:
         tag = event.tag.replace("tag:yaml.org,2002:", "!!")
         self._report(
             self._locate_event(event),
-            f"the tag {tag} is not allowed; a scenario holds plain values",
+            f"the tag {tag} is not allowed; a scenario may hold only plain values",
             self._format_current_key(),
         )
         return False
@@ -200,7 +203,9 @@ class _Composer:
         place = self._locate_event(event)
         if event.anchor not in self.anchors:
             self._report(
-                place, f"*{event.anchor} names no anchor; write &{event.anchor} before it", self._format_current_key()
+                place,
+                f"*{event.anchor} refers to an undefined anchor; write &{event.anchor} before it",
+                self._format_current_key(),
             )
             self._add(ScalarNode(UnreadableNode(), place), 1, None)
             return
@@ -243,7 +248,7 @@ class _Composer:
                 merged.extend(value.items if isinstance(value, ListNode) else [value])
             elif name in entries:
                 first = entries[name].key
-                text = f"this key was given already in line {first.line}; a key may be given once"
+                text = f"this key was given already in line {first.line}; remove the duplicate"
                 self._report(key.place, text, ".".join(filter(None, [self._format_current_key(), name])))
             else:
                 entries[name] = MappingEntry(key.place, value)
@@ -259,7 +264,7 @@ class _Composer:
             return key.value
         text = format_value(to_plain_value(key))
         self._report(
-            key.place, f"a key must be text, got {text}; quote it if it is meant so", self._format_current_key()
+            key.place, f"a key must be text, got {text}; put it in quotes to use it as text", self._format_current_key()
         )
         return None
 

@@ -227,7 +227,7 @@ def _to_per_example_losses(plugin_ref: PluginRef, found: Any, count: int) -> Ten
 
     if not isinstance(found, torch.Tensor) or found.shape != (count,):
         got = f"a tensor of shape {tuple(found.shape)}" if isinstance(found, torch.Tensor) else type(found).__name__
-        text = f"must give one value per example, shape ({count},); got {got}"
+        text = f"must return one value per example, shape ({count},); got {got}"
         raise PluginError(f"{plugin_ref.text}: {plugin_ref.place}: {text}")
     return found
 

@@ -65,7 +65,7 @@ def test_a_world_without_anybody_is_reported_before_and_after(
     sections, why = EMPTY[case]
     scenario = write(tmp_path, **sections)
     assert main(["validate", scenario]) == 0
-    assert f"warning: nobody takes part in any of 6 rounds; {why}" in capsys.readouterr().err
+    assert f"warning: no client takes part in any of 6 rounds; {why}" in capsys.readouterr().err
     assert main(["run", scenario, "--out", str(tmp_path / "run")]) == 0
     told = capsys.readouterr()
     assert f"empty: nobody took part in any of 6 rounds; {why}" in told.out
@@ -100,7 +100,7 @@ def test_a_study_without_anybody_is_reported_before_and_after(
     scenario = write(tmp_path, **EMPTY["joins later" if name == "phase" else "unix time"][0])
     assert main([name, scenario, *options, "--parallel", "1", "--out", str(tmp_path / "all")]) == 0
     told = capsys.readouterr().err
-    assert "warning: nobody takes part in any of 6 rounds" in told
+    assert "warning: no client takes part in any of 6 rounds" in told
     assert "nobody took part in any of 6 rounds" in told
 
 
@@ -122,7 +122,7 @@ def test_a_world_with_somebody_is_told_nothing(tmp_path: Path, capsys: pytest.Ca
 @pytest.mark.parametrize(
     ("sections", "why"),
     [
-        ({"probe": {"every": 7}}, "probe.every: warning: nothing is probed: there are 6 rounds"),
+        ({"probe": {"every": 7}}, "probe.every: warning: the probe never runs, because the run ends after 6 rounds"),
         ({"uplink": {"codec": "none", "feedback": "ef14"}}, "uplink.feedback: warning: "),
         ({"memory": {"dtype": "int8"}}, "memory.dtype: warning: "),
         ({"memory": {"audit": 2}}, "memory.audit: warning: "),

@@ -150,7 +150,7 @@ def test_other_engines_have_the_same_scalars(kind: str, tmp_path: Path) -> None:
         ({"uplink": {"codec": "sign", "feedback": "ef14"}}, "uplink.feedback: "),
         ({"strategy": {"name": "fisher"}}, "client.work: zeroth_order "),
         ({"strategy": {"name": "scaffold"}}, "strategy"),
-        ({"strategy": {"name": "gossip"}}, "client.work: starts from a server's model"),
+        ({"strategy": {"name": "gossip"}}, "client.work: custom training starts from"),
     ],
 )
 def test_what_does_not_go_with_scalars_is_rejected(changes: dict[str, Any], text: str) -> None:

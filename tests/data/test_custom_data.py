@@ -60,7 +60,7 @@ TIMES = 1.7e9 + np.arange(30.0)
     [
         ((np.stack([Y, TIMES], axis=1), Y), "column 1 of x holds numbers that differ only beyond the 7 digits"),
         (pd.DataFrame({"at": TIMES, "label": Y}), "the column 'at' of the frame holds numbers that differ only"),
-        ((X.astype(np.uint8), Y, X, Y), "x is in uint8, x_test in float32"),
+        ((X.astype(np.uint8), Y, X, Y), "uint8, but x_test has float32"),
     ],
 )
 def test_numbers_that_would_be_others_in_training_are_rejected(found: Any, told: str) -> None:

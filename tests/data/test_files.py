@@ -82,17 +82,17 @@ def test_a_file_in_the_place_of_the_folder_is_called_a_file(tmp_path: Path) -> N
     ("content", "message"),
     [
         (b"", "has 0 bytes, too few for an IDX header of 16"),
-        (b"\x00\x00\x08\x01" + bytes(12), "begins with 0x00000801, an IDX file of this kind with 0x00000803"),
+        (b"\x00\x00\x08\x01" + bytes(12), "begins with 0x00000801, .* with 0x00000803"),
         (
             b"\x00\x00\x08\x03" + bytes([0, 0, 0, 2, 0, 0, 0, 2, 0, 0, 0, 2]) + bytes(7),
-            "promises 2 x 2 x 2 bytes, it holds 7",
+            "2 x 2 x 2 bytes, but it holds 7",
         ),
         (
             b"\x00\x00\x08\x03" + bytes([0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 2]) + bytes(5),
-            "promises 1 x 2 x 2 bytes, it holds 5",
+            "1 x 2 x 2 bytes, but it holds 5",
         ),
-        (b"\x00\x00\x08\x03" + b"\xff" * 12 + bytes(5), "promises 4294967295 x 4294967295 x 4294967295 bytes"),
-        (b"\x00\x00\x08\x03" + bytes(12), "is empty: its header promises 0 x 0 x 0"),
+        (b"\x00\x00\x08\x03" + b"\xff" * 12 + bytes(5), "4294967295 x 4294967295 x 4294967295 bytes"),
+        (b"\x00\x00\x08\x03" + bytes(12), "is empty: its header declares 0 x 0 x 0"),
     ],
     ids=["empty", "labels", "truncated", "too-long", "absurd", "no-images"],
 )
@@ -123,7 +123,7 @@ def test_training_and_test_images_must_have_one_size(idx_folder: Path) -> None:
     (idx_folder / "t10k-images-idx3-ubyte").write_bytes(
         b"\x00\x00\x08\x03" + bytes([0, 0, 0, 10, 0, 0, 0, 1, 0, 0, 0, 1]) + bytes(10)
     )
-    with pytest.raises(ScenarioError, match=r"training images are \(4, 5\), test images \(1, 1\)"):
+    with pytest.raises(ScenarioError, match=r"training images .* \(4, 5\), but test images .* \(1, 1\)"):
         Idx(path=str(idx_folder), clients=2).load(seed=1)
 
 

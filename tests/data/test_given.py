@@ -154,7 +154,7 @@ def test_targets_have_any_shape_and_features_may_be_tokens(y: Any, shape: tuple[
 
 
 WRONG: dict[str, tuple[Callable[[], Any], dict[str, Any], str]] = {
-    "number": (lambda: 3, {}, r"must give arrays by name .* a list of them .*; got int$"),
+    "number": (lambda: 3, {}, r"must return arrays by name .* a list of them .*; got int$"),
     "nothing": (lambda: None, {}, "got NoneType$"),
     "names": (
         lambda: {"x": X, "z": Y},
@@ -172,16 +172,16 @@ WRONG: dict[str, tuple[Callable[[], Any], dict[str, Any], str]] = {
     "stream": (Streamed, {}, r"got Streamed$"),
     "items": (lambda: Pairs(X, Y[:, None].repeat(2, 1)).x, {}, r"got ndarray$"),
     "triples": (lambda: TensorDataset(T(X), T(Y), T(Y)), {}, r"item 0 .* must be a pair \(x, y\), got tuple of 3$"),
-    "frame": (frame, {}, r"a frame needs `label`, the column to learn; it has a, kind, b, c$"),
+    "frame": (frame, {}, r"a frame needs `label`, the column to predict; .* a, kind, b, c$"),
     "column": (frame, {"label": "kin"}, r"label: there is no column 'kin'; did you mean 'kind'\?$"),
-    "no table": (lambda: (X, Y), {"label": "kind"}, r"`label` names columns of a frame .*; leave it out$"),
-    "clients": (lambda: [(X, Y), X], {}, r"that of client 1 is ndarray; put arrays in .*$"),
+    "no table": (lambda: (X, Y), {"label": "kind"}, r"`label` applies only to a DataFrame"),
+    "clients": (lambda: [(X, Y), X], {}, r"client 1 has type ndarray; put arrays in .*$"),
     "empty": (lambda: [(X, Y), (X[:0], Y[:0])], {}, r"client 1 has no examples; leave it out of the list$"),
-    "shapes": (lambda: [(X, Y), (X[:, :2], Y)], {}, r"client 1: an example of its x is \(2,\), of client 0 \(3,\)$"),
+    "shapes": (lambda: [(X, Y), (X[:, :2], Y)], {}, r"client 1: .* x have shape \(2,\), .* client 0 have \(3,\)$"),
     "tests": (
         lambda: {"x": X, "y": Y, "client": Y, "test": [(X, Y)]},
         {"clients": None},
-        r"test holds 1 parts, and there are 3 clients$",
+        r"test holds 1 parts, but there are 3 clients$",
     ),
 }
 

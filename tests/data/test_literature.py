@@ -116,7 +116,9 @@ def test_what_is_not_here_names_the_command_and_what_is_belongs_to_the_run(name:
     data = {"dataset": name} if text else {"dataset": name, "clients": 4}
     model = {"name": "embedding-gru"} if text else {"name": "linear"}
     world = {"name": "w", "rounds": 1, "data": data, "model": model, "strategy": {"name": "fedavg"}}
-    with pytest.raises(ScenarioError, match=rf"data\.dataset: {name} is not here; `fedsim data get {name}` fetches it"):
+    with pytest.raises(
+        ScenarioError, match=rf"data\.dataset: {name} has not been downloaded; `fedsim data get {name}` fetches it"
+    ):
         from_dict(world, {})
     (cache / name).mkdir()
     for file in catalogue()[name].files:
@@ -157,7 +159,7 @@ def test_the_test_folder_is_the_test_split(tmp_path: Path) -> None:
     assert [*data.inputs(".")["path"]] == ["train/a.json", "test/a.json"]
     loaded = data.load(seed=1)
     assert (loaded.num_examples.tolist(), loaded.test.y.tolist()) == ([3, 4], [0, 0, 1])
-    with pytest.raises(ScenarioError, match=r"data\.clients: 3 given, and .* has 2 writers"):
+    with pytest.raises(ScenarioError, match=r"data\.clients: 3 given, but .* only 2 writers"):
         Femnist(path=str(tmp_path), clients=3).load(seed=1)
 
 
@@ -168,11 +170,11 @@ def test_the_test_folder_is_the_test_split(tmp_path: Path) -> None:
         ({"user_data": {"f1": {"x": ["to be"], "y": ["o"]}}}, "user f1: x and y should be lists of numbers"),
         (
             {"user_data": {"f1": {"x": [[0.0] * 783], "y": [1]}}},
-            r"x should be rows of 784 numbers, is of shape \(1, 783",
+            r"x should be rows of 784 numbers, got shape \(1, 783",
         ),
-        ({"user_data": {"f1": {"x": [[0.0] * 784], "y": [1, 2]}}}, "1 examples, and labels of shape"),
+        ({"user_data": {"f1": {"x": [[0.0] * 784], "y": [1, 2]}}}, "1 examples, but the labels have shape"),
         ({"user_data": {"f1": {"x": [[0.0] * 784], "y": [62]}}}, "labels should be whole numbers from 0 to 61"),
-        ({"users": ["f1", "f1"]}, "user f1 is there twice"),
+        ({"users": ["f1", "f1"]}, "user f1 is listed twice"),
     ],
 )
 def test_a_file_that_is_not_femnist_is_reported(changed: dict[str, Any], message: str, tmp_path: Path) -> None:
@@ -183,7 +185,7 @@ def test_a_file_that_is_not_femnist_is_reported(changed: dict[str, Any], message
 
 def test_a_folder_without_json_is_reported(tmp_path: Path) -> None:
     ((_, absent),) = Femnist(path="x").problems_in(str(tmp_path))
-    assert absent.endswith("is not there; expected a folder with LEAF's .json files, or with train and test")
+    assert absent.endswith("does not exist; expected a folder with LEAF's .json files, or with train and test")
     ((_, empty),) = Femnist(path=".").problems_in(str(tmp_path))
     assert empty.endswith("holds no .json file; LEAF's preprocess.sh writes them")
 
@@ -256,8 +258,14 @@ class Evil:
         ),
         (pickle.dumps([1]), "expected `data`, bytes of shape"),
         (pickle.dumps({b"data": np.zeros((2, 3072), np.uint8), b"labels": [1]}), "expected `labels`, a list of 2"),
-        (pickle.dumps({b"data": np.zeros((1, 3072), np.uint8), b"labels": [10]}), r"the label 10, CIFAR-10 has 0\.\.9"),
-        (pickle.dumps({b"data": np.zeros((1, 3072), np.uint8), b"labels": [-1]}), r"the label -1, CIFAR-10 has 0\.\.9"),
+        (
+            pickle.dumps({b"data": np.zeros((1, 3072), np.uint8), b"labels": [10]}),
+            r"the label 10, but CIFAR-10 has .* 0\.\.9",
+        ),
+        (
+            pickle.dumps({b"data": np.zeros((1, 3072), np.uint8), b"labels": [-1]}),
+            r"the label -1, but CIFAR-10 has .* 0\.\.9",
+        ),
         (b"", "cannot be read as a python batch of CIFAR"),
         (b"no pickle", "cannot be read as a python batch of CIFAR"),
     ],

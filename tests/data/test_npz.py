@@ -114,7 +114,7 @@ def with_nan() -> np.ndarray[Any, Any]:
             {"x": np.zeros((0, 2)), "y": np.zeros(0, int)},
             "x should be numbers, shape (n, ...), got float64 of shape (0, 2)",
         ),
-        ({"x": X, "y": Y, "x_test": X[:, :1], "y_test": Y}, "an example of x is (2,), of x_test (1,)"),
+        ({"x": X, "y": Y, "x_test": X[:, :1], "y_test": Y}, "shape (2,), but those in x_test have (1,)"),
         ({"x": np.array([{"a": 1}] * 20), "y": Y}, "x holds Python objects; save it with .astype(float)"),
     ],
 )

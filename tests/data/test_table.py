@@ -114,7 +114,7 @@ def test_the_test_part_is_drawn_by_the_seed(folder: str) -> None:
         ({"label": "zzz"}, "it has age, height, town, smokes, kind, price, stars"),
         ({"features": ("age", "agee")}, "features.1: {path} has no column 'agee'; did you mean 'age'?"),
         ({"client": "citizen"}, "client: {path} has no column 'citizen'"),
-        ({"path": "no.csv"}, "path: {folder}/no.csv is not there"),
+        ({"path": "no.csv"}, "path: {folder}/no.csv does not exist"),
     ],
 )
 def test_what_is_not_there_is_reported(folder: str, options: dict[str, Any], told: str) -> None:

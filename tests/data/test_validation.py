@@ -59,7 +59,7 @@ def test_examples_made_on_demand_are_held_out_like_those_in_memory() -> None:
 
 
 def test_a_share_that_holds_out_nothing_is_rejected() -> None:
-    with pytest.raises(ScenarioError, match="leaves none to choose by"):
+    with pytest.raises(ScenarioError, match="empty validation set"):
         use_validation_set(Digits(clients=30).load(seed=1), 0.01, seed=1)
 
 

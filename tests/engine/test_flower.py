@@ -77,7 +77,7 @@ def test_a_run_under_flower_goes_on_from_its_checkpoint_with_the_memories_and_th
 @pytest.mark.parametrize(
     ("extra", "said"),
     [
-        ({"strategy": {"name": "gossip"}}, "engine.kind: Flower's engine sends models to the server only"),
+        ({"strategy": {"name": "gossip"}}, "engine.kind: Flower's engine sends models"),
         ({"probe": {"every": 1}}, "probe: "),
         ({"memory": {"tier": "disk"}}, "memory.tier: "),
     ],

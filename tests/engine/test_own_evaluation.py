@@ -188,7 +188,7 @@ def test_data_of_ones_own_mark_what_clients_hold_out(tmp_path: Path) -> None:
     ("changes", "message"),
     [
         ({"strategy": {"name": "gossip"}}, "gossip has no global model"),
-        ({"evaluate": {"clients": 13}}, "there are 12 clients, got 13"),
+        ({"evaluate": {"clients": 13}}, "evaluate.clients: .*12.*got 13"),
         ({"evaluate": {"personal_epochs": 1}}, "evaluate.clients: .*personal_epochs"),
         (
             {"evaluate": {}, "stop": {"metric": "client_accuracy_mean", "target": 0.5}},

@@ -44,7 +44,7 @@ def test_the_forms_of_other_tools_are_understood(tmp_path: Path, text: str) -> N
         ("1 2 0.5", "has more than two client ids: '1 2 0.5'; weights are not read"),
         ("1 2 {'weight': 0.5}", "has more than two client ids: '1 2 {'weight': 0.5}'; weights"),
         ("1 3", "client ids go from 0 to 2, got '1 3'"),
-        ("2 2", "an edge joins two different clients, got '2 2'"),
+        ("2 2", "an edge must join two different clients, got '2 2'"),
     ],
 )
 def test_every_other_line_is_rejected_with_its_number(tmp_path: Path, line: str, message: str) -> None:

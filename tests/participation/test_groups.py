@@ -73,7 +73,10 @@ F = Full()
         (Groups(groups=(Group(share=0.5, process=F), Group(size=4, process=F))), "shares or sizes, not both"),
         (Groups(groups=(Group(size=4, process=F), Group(size=4, process=F))), "add up to 8, but there are 10 clients"),
         (Groups(groups=(Group(size=14, process=F), Group(process=F))), "add up to 14, but there are 10 clients"),
-        (Groups(groups=(Group(size=10, process=F), Group(process=F))), "groups.1: no client of 10 is left"),
+        (
+            Groups(groups=(Group(size=10, process=F), Group(process=F))),
+            "groups.1: this group gets none of the 10 clients",
+        ),
         (Groups(groups=(Group(process=F), Group(process=F))), "groups.1: only one group may leave out"),
         (Groups(groups=(Group(process=F, joins_at=5, leaves_at=5),)), "groups.0.leaves_at: must come after joins_at"),
         (Groups(groups=(Group(process=Uniform(size=11)),)), "groups.0.process.size: must not exceed"),

@@ -162,7 +162,7 @@ def test_no_flipped_byte_anywhere_is_read_as_another_schedule(tmp_path: Path) ->
         ({"matrix": np.asfortranarray(PACKED)}, "store it row by row"),
         (
             {"matrix": PACKED | np.uint8(1), "hash": sha256((PACKED | np.uint8(1)).tobytes()).hexdigest()},
-            "matrix has bits beyond client 20",
+            "the last client is 20",
         ),
     ],
 )
@@ -203,7 +203,7 @@ def test_a_missing_file_or_a_folder_is_rejected(tmp_path: Path, name: str, said:
 def test_a_schedule_of_another_population_is_rejected(tmp_path: Path) -> None:
     write_schedule(tmp_path / "s.npz", PROCESS, 8)
     problems = list(Schedule(file="s.npz").problems_in(World(1, 22, folder=str(tmp_path))))
-    assert problems == [("file", f"{tmp_path / 's.npz'}: is for 21 clients, but there are 22")]
+    assert problems == [("file", f"{tmp_path / 's.npz'}: was written for 21 clients, but the scenario has 22")]
 
 
 @pytest.mark.parametrize("config", [Schedule(), Schedule(cohorts=((0,),), file="s.npz")])

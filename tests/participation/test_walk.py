@@ -173,7 +173,7 @@ def test_hosts_play_blocks_of_steps_and_each_step_is_as_if_alone(
     ("changes", "text"),
     [
         ({"topology": {"kind": "fresh_regular"}}, "participation.topology.kind: .*fresh_regular"),
-        ({"topology": {"kind": "regular", "degree": 9}}, "participation.topology.degree: must be below"),
+        ({"topology": {"kind": "regular", "degree": 9}}, "participation.topology.degree: must be less than"),
         ({"topology": {"kind": "edges", "pairs": [[0, 1]]}}, "participation.topology: .* 4 parts"),
         ({"topology": {"kind": "edges"}}, "participation.topology: give the edges"),
         ({"tokens": 6}, r"participation.tokens: must not exceed the number of clients \(5\)"),

@@ -103,7 +103,7 @@ MISTAKES = {
         'return {"x": x, "y": y}',
         "return type('Mine', (), {'num_clients': 6, 'rows': print, 'num_classes': 3, 'test': None})",
         2,
-        r"data.dataset: ./data.py:load \(.*/data.py:4\): is client data without num_examples and input_shape",
+        r"data.dataset: ./data.py:load \(.*/data.py:4\): returns client data that lack num_examples and input_shape",
     ),
     "missing option": (
         "data.py",
@@ -117,7 +117,7 @@ MISTAKES = {
         "def cohort(self, round)",
         "def cohort(self)",
         2,
-        r"participation.kind: .*has cohort\(self\); it is called with \(round\)",
+        r"participation.kind: .*defines cohort\(self\), but fedsim calls it with \(round\)",
     ),
     "step raises": (
         "rule.py",
@@ -181,7 +181,7 @@ MISTAKES = {
         'return {"x": x, "y": y}',
         "return x",
         2,
-        r"data.dataset: ./data.py:load: .*/data.py:4: must give arrays by name .*got ndarray",
+        r"data.dataset: ./data.py:load: .*/data.py:4: must return arrays by name .*got ndarray",
     ),
     "forward raises": ("net.py", "torch.relu", "torch.reluu", 3, r"./net.py:Net: .*/net.py:16: AttributeError"),
     "no tensor": ("net.py", "return self.two", "return 1, self.two", 2, r"/net.py:15\) returns tuple from its forward"),

@@ -29,7 +29,9 @@ def refused(**sections: Any) -> list[str]:
 @pytest.mark.parametrize("key", ["lr", "weight_decay", "proximal_mu"])
 def test_rates_that_float32_cannot_hold_are_rejected(key: str, value: float) -> None:
     (line,) = refused(client={key: value})
-    assert line == f"client.{key}: float32 holds numbers from 1.4e-45 to 3.4e+38, got {value:g}"
+    assert (
+        line == f"client.{key}: must be within the range of float32 (magnitudes from 1.4e-45 to 3.4e+38), got {value:g}"
+    )
 
 
 def test_rates_of_strategies_are_looked_at_wherever_they_stand() -> None:
@@ -101,7 +103,7 @@ def test_what_only_a_whole_run_can_tell_is_no_goal_where_it_never_will(metric: s
 def test_equal_values_on_an_axis_are_rejected(values: list[Any]) -> None:
     lines = refused(sweep={"seed": values})
     assert len(lines) == 1
-    assert lines[0].endswith("is there twice; each value is run once")
+    assert lines[0].endswith("is listed twice; remove the duplicate")
 
 
 def test_one_and_true_are_two_values_of_an_axis() -> None:
@@ -110,6 +112,6 @@ def test_one_and_true_are_two_values_of_an_axis() -> None:
 
 def test_a_section_of_a_sweep_that_says_the_same_in_other_words_is_rejected() -> None:
     averages = [{"name": "fedavg"}, {"name": "mifa"}, {"name": "fedavg", "server_lr": 1.0}]
-    with pytest.raises(ScenarioError, match=r"sweep\.strategy\.2: .* is there twice"):
+    with pytest.raises(ScenarioError, match=r"sweep\.strategy\.2: .* is listed twice"):
         expand({**BASE, "sweep": {"seed": [1, 2], "strategy": averages, "client.lr": [0.1, 0.2, 0.3]}})
     assert len(expand({**BASE, "sweep": {"strategy": averages[:2], "seed": [1, 2]}})) == 4

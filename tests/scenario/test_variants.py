@@ -88,7 +88,7 @@ def test_overrides_reach_variants_and_a_written_scenario_is_without_them() -> No
     [
         ({"name": "x", "client": {"lrr": 1}}, "compare.4.client.lrr: unknown key; did you mean 'lr'?"),
         ({"client": {"lr": 1}}, "compare.4.name: is missing"),
-        ({"name": "slow", "client": {"lr": 1}}, "'slow' is there twice"),
+        ({"name": "slow", "client": {"lr": 1}}, "'slow' is listed twice"),
         ({"name": "x", "clients": {"lr": 1}, "rounds": 4}, "compare.4.clients: is not a scenario key"),
         ({"name": "x", "seed": 4}, "compare.4.seed: cannot be changed by a variant"),
         ({"name": "x", "clients": {"lr": 1}}, "compare.4.clients: is not a scenario key; did you mean 'client'?"),

@@ -161,7 +161,7 @@ def test_a_round_that_is_judged_is_evaluated(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("swept", "message"),
     [
-        ({"client.lr": LR}, "sweep.client.lr: belongs to a search"),
+        ({"client.lr": LR}, "sweep.client.lr: is valid only in a hyperparameter search"),
         ({"search": "tpe"}, "sweep: give a key"),
         ({"search": "tpe", "client.lr": {"low": -1, "high": 1}}, "client.lr: must be a number of at least 0, got -1"),
         (

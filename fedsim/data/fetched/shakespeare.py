@@ -51,8 +51,8 @@ class Shakespeare:
         if train <= self.window:
             yield (
                 "window",
-                f"a role of {self.min_characters} characters has {train} to train on, and a window of {self.window} "
-                "needs one more than its length; shorten the window, or raise `min_characters`",
+                f"a role of {self.min_characters} characters has only {train} training characters, but a window of "
+                f"{self.window} needs {self.window + 1}; shorten the window, or raise `min_characters`",
             )
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
@@ -75,7 +75,7 @@ class Shakespeare:
         if self.clients is not None:
             if self.clients > len(parts):
                 available = f"{len(parts)} roles have at least {self.min_characters} characters"
-                raise ScenarioError(f"data.clients: {self.clients} given, and {available}")
+                raise ScenarioError(f"data.clients: {self.clients} given, but only {available}")
             # Sorting keeps the roles in their order.
             chosen = np.sort(stream(seed, "data.clients").permutation(len(parts))[: self.clients])
             parts = [parts[role] for role in chosen]

@@ -47,7 +47,10 @@ class FetchedTable:
         train = self.rows - int(self.rows * self.test_fraction)
         needed = self.clients * self.partition.least
         if needed > train:
-            yield "clients", f"{self.clients} clients need {needed} training rows, and there are {train}"
+            yield (
+                "clients",
+                f"{self.clients} clients need {needed} training rows, but there are only {train}; use fewer clients",
+            )
 
     def problems_in(self, folder: str) -> Iterator[tuple[str, str]]:
         """Yield (key, message) if the dataset has not been downloaded."""

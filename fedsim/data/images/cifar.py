@@ -97,7 +97,8 @@ class CifarFiles(ABC):
         if len(y) and not 0 <= y.min() <= y.max() < self.labels:
             wrong = y.max() if y.max() >= self.labels else y.min()
             raise ScenarioError(
-                f"data.path: {path} holds the label {wrong}, CIFAR-{self.labels} has 0..{self.labels - 1}"
+                f"data.path: {path} holds the label {wrong}, but CIFAR-{self.labels} has the labels "
+                f"0..{self.labels - 1}"
             )
         return x, y
 
@@ -151,8 +152,8 @@ def _read_records(path: Path, classes: int) -> tuple[npt.NDArray[np.uint8], Ints
     record = labels + _PIXELS
     if not len(content) or len(content) % record:
         raise ScenarioError(
-            f"data.path: {path} has {len(content)} bytes, not a whole number of CIFAR-{classes} records of {record}: "
-            "truncated, or another version of the data"
+            f"data.path: {path} has {len(content)} bytes, not a whole number of CIFAR-{classes} records of {record} "
+            "bytes; the file is truncated or in another format"
         )
     table = content.reshape(-1, record)
     y = table[:, labels - 1].astype(np.int64)  # In CIFAR-100, the coarse label comes before the fine one.

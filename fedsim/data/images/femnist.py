@@ -53,7 +53,7 @@ class Femnist:
         """Yield (key, message) for missing or damaged files."""
         place = place_of(self.path, folder)
         if not place.is_dir():
-            kind = "is a file, not a folder" if place.exists() else "is not there"
+            kind = "is a file, not a folder" if place.exists() else "does not exist"
             yield "path", f"{place} {kind}; expected a folder with LEAF's .json files, or with train and test"
         elif not json_files(self._train(folder)):
             yield "path", f"{self._train(folder)} holds no .json file; LEAF's preprocess.sh writes them"
@@ -80,7 +80,7 @@ class Femnist:
         place = place_of(self.path, folder)
         users, held = self.arrays(folder)
         if self.clients is not None and self.clients > len(users.names):
-            raise ScenarioError(f"data.clients: {self.clients} given, and {place} has {len(users.names)} writers")
+            raise ScenarioError(f"data.clients: {self.clients} given, but {place} has only {len(users.names)} writers")
         x, test, owners, train = _reshape_to_images(users.x), None, users.owners, None
         if held is not None:
             test = _reshape_to_images(held.x), held.y

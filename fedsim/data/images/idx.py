@@ -73,7 +73,8 @@ class IdxFiles(ABC):
         test_x, test_y = self.upright(*_read_split(test_images, test_labels))
         if x.shape[1:] != test_x.shape[1:]:
             raise ScenarioError(
-                f"data.path: {place}: training images are {x.shape[2:]}, test images {test_x.shape[2:]}"
+                f"data.path: {place}: training images have the size {x.shape[2:]}, but test images have "
+                f"{test_x.shape[2:]}"
             )
         return x, y, test_x, test_y
 
@@ -132,7 +133,7 @@ class Idx(IdxFiles):
 def _read_split(images: Path, labels: Path) -> tuple[npt.NDArray[np.uint8], Ints]:
     x, y = read_idx(images, _IMAGES), read_idx(labels, _LABELS)
     if len(x) != len(y):
-        raise ScenarioError(f"data.path: {images} holds {len(x)} images, {labels} {len(y)} labels")
+        raise ScenarioError(f"data.path: {images} holds {len(x)} images, but {labels} holds {len(y)} labels")
     return x[:, None], y.astype(np.int64)
 
 
@@ -147,16 +148,18 @@ def read_idx(path: Path, magic: int) -> npt.NDArray[np.uint8]:
     rank = magic & 0xFF
     if len(content) < 4 * (1 + rank):
         raise ScenarioError(
-            f"data.path: {path} has {len(content)} bytes, too few for an IDX header of {4 * (1 + rank)}"
+            f"data.path: {path} has {len(content)} bytes, too few for an IDX header of {4 * (1 + rank)} bytes"
         )
     found, *shape = np.frombuffer(content, ">u4", count=1 + rank).tolist()
     if found != magic:
-        raise ScenarioError(f"data.path: {path} begins with {found:#010x}, an IDX file of this kind with {magic:#010x}")
+        raise ScenarioError(
+            f"data.path: {path} begins with {found:#010x}, but an IDX file of this kind must begin with {magic:#010x}"
+        )
     size = int(np.prod(shape, dtype=object))  # The sizes in a damaged header could overflow 64 bits.
     given = len(content) - 4 * (1 + rank)
     if size != given:
         sizes = " x ".join(map(str, shape))
-        raise ScenarioError(f"data.path: {path} is damaged: its header promises {sizes} bytes, it holds {given}")
+        raise ScenarioError(f"data.path: {path} is damaged: its header declares {sizes} bytes, but it holds {given}")
     if size == 0:
-        raise ScenarioError(f"data.path: {path} is empty: its header promises {' x '.join(map(str, shape))} bytes")
+        raise ScenarioError(f"data.path: {path} is empty: its header declares {' x '.join(map(str, shape))} bytes")
     return np.frombuffer(content, np.uint8, offset=4 * (1 + rank)).reshape(shape)

@@ -33,7 +33,7 @@ def check_enough_examples(examples: int, clients: int, least: int) -> None:
     if examples < clients * least:
         raise ScenarioError(
             f"data.clients: {clients} clients with at least {least} each need {clients * least} training examples, "
-            f"and there are {examples}"
+            f"but there are only {examples}; use fewer clients"
         )
 
 

@@ -44,7 +44,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
             count = partitioner.num_partitions
             parts = [np.asarray(partitioner.load_partition(part)[ROW], np.int64) for part in range(count)]
         if count != clients:
-            raise PluginError(f"{plugin_ref.text}: gives {count} partitions, and there are {clients} clients")
+            raise PluginError(f"{plugin_ref.text}: returns {count} partitions, but there are {clients} clients")
         owners = np.full(len(labels), NOBODY, np.int64)
         for client, rows in enumerate(parts):
             if not len(rows):

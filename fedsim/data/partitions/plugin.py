@@ -39,7 +39,7 @@ def build_config_class(extension_point: ExtensionPoint, plugin_ref: PluginRef) -
     except TypeError:
         given = f"{getattr(owners, '__name__', 'owners')}{inspect.signature(owners)}"
         raise build_mismatch_error(
-            extension_point, plugin_ref, f"has {given}; it is called with ({', '.join(GIVEN)})"
+            extension_point, plugin_ref, f"has the signature {given}, but fedsim calls it with ({', '.join(GIVEN)})"
         ) from None
 
     def assign_owners(self: Any, labels: Ints, clients: int, seed: int) -> Ints:

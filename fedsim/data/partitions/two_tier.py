@@ -45,7 +45,7 @@ class TwoTier(Dealing):
         check_enough_examples(len(labels), clients, self.min_examples)
         fast = round(self.share * clients)
         if not 0 < fast < clients:
-            text = f"{self.share:g} of {clients} clients leaves one tier empty"
+            text = f"{self.share:g} of {clients} clients leaves one tier empty; choose a share closer to 0.5"
             raise ScenarioError(f"data.partition.share: {text}")
         order = by_label(labels, seed)
         owners = np.empty(len(labels), np.int64)

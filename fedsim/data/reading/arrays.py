@@ -117,10 +117,13 @@ def array_problems(
     if not missing and len(needed) == 4:
         x, x_test = arrays["x"], arrays["x_test"]
         if x.shape[1:] != x_test.shape[1:]:
-            yield "path", f"{source}: an example of x is {x.shape[1:]}, of x_test {x_test.shape[1:]}"
+            yield (
+                "path",
+                f"{source}: examples in x have shape {x.shape[1:]}, but those in x_test have {x_test.shape[1:]}",
+            )
         if {x.dtype.kind, x_test.dtype.kind} == {"u", "f"} and not is_accepted():
             text = "one `divide_by` cannot suit both; give both the same type"
-            yield "path", f"{source}: x is in {x.dtype}, x_test in {x_test.dtype}: {text}"
+            yield "path", f"{source}: x has type {x.dtype}, but x_test has {x_test.dtype}: {text}"
 
 
 def scale_problems(arrays: Mapping[str, Array | ArrayHeader], source: str) -> Iterator[tuple[str, str]]:
@@ -184,7 +187,11 @@ def _label_problem(arrays: Mapping[str, Array | ArrayHeader], name: str) -> Iter
     if y.dtype.hasobject:
         yield _python_objects(name, "int")
     elif y.dtype.kind not in "fiub" or y.ndim == 0 or 0 in y.shape:
-        advice = f"; number them: numpy.unique({name}, return_inverse=True)[1]" if y.dtype.kind in "US" else ""
+        advice = (
+            f"; convert them to integers with numpy.unique({name}, return_inverse=True)[1]"
+            if y.dtype.kind in "US"
+            else ""
+        )
         yield f"{name} should be integer labels or numbers, shape (n, ...), got {_describe_array(y)}{advice}"
     elif x is not None and x.ndim and len(y.shape) and x.shape[0] != y.shape[0]:
         yield f"{x.shape[0]} examples but {y.shape[0]} labels in {name}"

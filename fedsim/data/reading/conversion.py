@@ -69,7 +69,8 @@ def convert_dataset(found: Any, columns: ColumnNames, owner: str = "client") -> 
     if columns != ColumnNames() and not _is_tabular(found):
         name = next(key for key in ("label", "features", "client") if getattr(columns, key) is not None)
         raise InvalidPluginError(
-            f"`{name}` names columns of a frame or Hugging Face dataset, and this gives none; leave it out"
+            f"`{name}` applies only to a DataFrame or Hugging Face dataset, but these data have no columns; remove "
+            "the key"
         )
     with counted_together():
         one = _convert_to_arrays(found, columns)
@@ -120,7 +121,7 @@ def _convert_to_arrays(found: Any, columns: ColumnNames) -> GivenArrays:
         return _of_hub(found, columns)
     if is_items(found):
         return _of_items(found)
-    raise InvalidPluginError(f"must give {ALLOWED}; got {type(found).__name__}")
+    raise InvalidPluginError(f"must return {ALLOWED}; got {type(found).__name__}")
 
 
 def _holds_examples(part: Any) -> bool:
@@ -170,7 +171,8 @@ def _in_order(name: str, part: GivenArrays, first: GivenArrays) -> GivenArrays:
     if set(part.names) != set(first.names):
         other = ", ".join(map(str, sorted({*part.names} ^ {*first.names})))
         raise InvalidPluginError(
-            f"{name} has other columns than the first part: {other} is not in both; name `features`"
+            f"{name} and the first part have different columns: {other} is not in both; list the columns to use in "
+            "`features`"
         )
     places = [part.names.index(one) for one in first.names]
     return replace(part, arrays={**part.arrays, "x": part.arrays["x"][:, places]}, names=first.names)
@@ -193,7 +195,9 @@ def _convert_split(name: str, part: GivenArrays) -> Part:
         )
     x, y = part.arrays["x"], part.arrays["y"]
     if not x.ndim or not y.ndim or len(x) != len(y):
-        raise InvalidPluginError(f"{name}: x of shape {x.shape} and y of shape {y.shape} do not belong together")
+        raise InvalidPluginError(
+            f"{name}: x of shape {x.shape} and y of shape {y.shape} must have the same number of examples"
+        )
     return x, y
 
 
@@ -203,7 +207,10 @@ def _of_clients(found: Sequence[Any], columns: ColumnNames) -> GivenArrays:
         raise InvalidPluginError("the list of clients' data is empty")
     for client, one in enumerate(found):
         if not (isinstance(one, tuple | Mapping) or is_dataset(one)):
-            what = f"a list holds one dataset for each client, and that of client {client} is {type(one).__name__}"
+            what = (
+                f"a list must hold one dataset per client, but the entry for client {client} has type "
+                f"{type(one).__name__}"
+            )
             raise InvalidPluginError(f"{what}; put arrays in a tuple (x, y) or a dict")
     every = [_convert_to_arrays(one, replace(columns, client=None)) for one in found]
     every = [_in_order(f"client {client}", one, every[0]) for client, one in enumerate(every)]
@@ -238,7 +245,7 @@ def _with_own_tests(one: GivenArrays, tests: Sequence[Part]) -> GivenArrays:
         raise InvalidPluginError("`test` has one part per client, but there is no `client` array with client IDs")
     owners = np.unique(arrays[CLIENT])
     if len(owners) != len(tests):
-        raise InvalidPluginError(f"test holds {len(tests)} parts, and there are {len(owners)} clients")
+        raise InvalidPluginError(f"test holds {len(tests)} parts, but there are {len(owners)} clients")
     for place, part in enumerate(tests):
         if counts[place]:
             _require_same_shapes(f"test[{place}]", part, (arrays["x"], arrays["y"]), "the others")
@@ -255,7 +262,9 @@ def _with_own_tests(one: GivenArrays, tests: Sequence[Part]) -> GivenArrays:
 def _require_same_shapes(name: str, part: Part, first: Part, others: str = "client 0") -> None:
     for one, mine, wanted in zip("xy", part, first, strict=True):
         if mine.shape[1:] != wanted.shape[1:]:
-            text = f"an example of its {one} is {mine.shape[1:]}, of {others} {wanted.shape[1:]}"
+            text = (
+                f"the examples in its {one} have shape {mine.shape[1:]}, but those of {others} have {wanted.shape[1:]}"
+            )
             raise InvalidPluginError(f"{name}: {text}")
 
 
@@ -263,7 +272,7 @@ def _with_targets(x: Any, y: Any) -> Any:
     """Return a frame with its targets as one more column."""
     targets = _convert_to_array("y", y)
     if targets.shape != (len(x),):
-        raise InvalidPluginError(f"a frame of {len(x)} rows needs a target for each, and y is of shape {targets.shape}")
+        raise InvalidPluginError(f"a frame of {len(x)} rows needs one target per row, but y has shape {targets.shape}")
     return x.assign(**{TARGETS: targets})
 
 
@@ -283,7 +292,7 @@ def checked_columns(columns: ColumnNames, held: Sequence[Any], what: str) -> Col
     """
     label = columns.label or next((name for name in LABELS if name in held), None)
     if label is None:
-        raise InvalidPluginError(f"{what} needs `label`, the column to learn; it has {_format_names(held)}")
+        raise InvalidPluginError(f"{what} needs `label`, the column to predict; its columns are {_format_names(held)}")
     _require_columns(held, replace(columns, label=label))
     return replace(columns, label=label)
 
@@ -320,7 +329,8 @@ def feature_columns(read: Mapping[str, Array], columns: ColumnNames) -> list[str
     for name in names:
         if read[name].dtype.kind not in "fiub":
             raise InvalidPluginError(
-                f"the column {name!r} holds no numbers, or rows of different lengths; name `features`"
+                f"the column {name!r} holds no numbers, or rows of different lengths; list the columns to use in "
+                "`features`"
             )
         if read[name].ndim > 1 and len(names) > 1:
             text = "holds arrays, so it cannot be combined with other columns; name one as `features`"
@@ -385,7 +395,7 @@ def _read_items(dataset: Any) -> CachedItems:
         for name, array, first in zip("xy", (x, y), (pairs.x[0], pairs.y[0]), strict=True) if place else ():
             if array.shape != np.shape(first):
                 raise InvalidPluginError(
-                    f"{name} of item {place} is of shape {array.shape}, of item 0 {np.shape(first)}"
+                    f"{name} of item {place} has shape {array.shape}, but that of item 0 has {np.shape(first)}"
                 )
         pairs.append(x, y)
     return pairs
@@ -398,7 +408,7 @@ def _number_labels(one: GivenArrays) -> GivenArrays:
     if not texts:
         return one
     if len(texts) < len(parts):
-        raise InvalidPluginError(f"{texts[0]} holds text, and {next(n for n in parts if n not in texts)} numbers")
+        raise InvalidPluginError(f"{texts[0]} holds text, but {next(n for n in parts if n not in texts)} holds numbers")
     values = np.unique(np.concatenate([part.astype(str) for part in parts.values()]))
     coded = {name: np.searchsorted(values, part.astype(str)) for name, part in parts.items()}
     return replace(one, arrays={**one.arrays, **coded}, texts=values)

@@ -64,7 +64,10 @@ def pack_parts(parts: Sequence[Part], pad_id: int = 0) -> tuple[list[tuple[Array
     names = list(parts[0][0])
     for inputs, _ in parts:
         if set(inputs) != set(names):
-            raise InvalidPluginError(f"one x holds {', '.join(names)}, and another {', '.join(inputs)}")
+            raise InvalidPluginError(
+                f"all parts of the data need the same inputs, but one x holds {', '.join(names)} and another "
+                f"{', '.join(inputs)}"
+            )
     rows = {name: [_read_rows(name, inputs[name]) for inputs, _ in parts] for name in names}
     if ATTENTION_MASK not in rows and len(set(_find_lengths(rows.get("input_ids", ())))) > 1:
         rows[ATTENTION_MASK] = [[np.ones(len(row), np.int64) for row in part] for part in rows["input_ids"]]

@@ -45,7 +45,7 @@ def check_files_exist(folder: Path, files: Mapping[str, Sequence[str]]) -> Itera
     """Yield a message for each missing file. `files` maps a description to the accepted file names."""
     if not folder.is_dir():
         expected = ", ".join(names[0] for names in files.values())
-        kind = "is a file, not a folder" if folder.exists() else "is not there"
+        kind = "is a file, not a folder" if folder.exists() else "does not exist"
         yield f"{folder} {kind}; expected a folder with {expected}"
         return
     for what, names in files.items():

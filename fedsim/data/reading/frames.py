@@ -87,7 +87,9 @@ def _select_features(
         if share == 0 and not any(isinstance(one, str) for one in frame[name]) and frame[name].notna().any():
             _reject_missing(frame[name], source, where, named)  # booleans with missing values
         elif 0 < share < 0.5 and str(value).strip():
-            text = f"the column {name!r} of {source} holds numbers, and text first in {where(row)}: {value!r}"
+            text = (
+                f"the column {name!r} of {source} mixes numbers and text; the first text is in {where(row)}: {value!r}"
+            )
             raise ScenarioError(f"data.{named}: {text}; correct it, or list `features` without it")
         else:
             _reject_formatted(frame[name], source, where, named, _WITH_UNIT)

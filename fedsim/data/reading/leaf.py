@@ -44,7 +44,7 @@ def read_users(files: Sequence[Path], size: int, classes: int, most: int | None 
     for path in files:
         for name, x, y in _read_users(path, size, classes):
             if name in names:
-                raise ScenarioError(f"data.path: {path}: user {name} is there twice")
+                raise ScenarioError(f"data.path: {path}: user {name} is listed twice; remove the duplicate")
             names.append(name)
             parts.append((x, y))
             if len(names) == most:
@@ -83,9 +83,9 @@ def _read_users(path: Path, size: int, classes: int) -> Iterator[tuple[str, npt.
 
 def _check_examples(x: npt.NDArray[np.float32], y: npt.NDArray[Any], size: int, classes: int) -> str | None:
     if x.ndim != 2 or x.shape[1] != size:
-        return f"x should be rows of {size} numbers, is of shape {x.shape}"
+        return f"x should be rows of {size} numbers, got shape {x.shape}"
     if y.shape != x.shape[:1]:
-        return f"{len(x)} examples, and labels of shape {y.shape}"
+        return f"x has {len(x)} examples, but the labels have shape {y.shape}"
     if y.dtype.kind not in "iu" or y.min() < 0 or y.max() >= classes:
         return f"labels should be whole numbers from 0 to {classes - 1}"
     if not np.isfinite(x).all():

@@ -31,7 +31,7 @@ class Statistics:
     def problems(self) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for lists of different lengths."""
         if len(self.mean) != len(self.std):
-            yield "std", f"give as many as mean, {len(self.mean)}; got {len(self.std)}"
+            yield "std", f"must have as many entries as `mean` ({len(self.mean)}), got {len(self.std)}"
 
 
 Normalise = Statistics | Literal["channel"] | None

@@ -74,7 +74,7 @@ def interpret_targets(source: str, y: Array, y_test: Array | None, *, numbers: b
             for name, part in zip(parts, whole, strict=True):
                 if part.max() < 0:
                     raise ScenarioError(
-                        f"data.path: {source}: all targets in {name} are {IGNORE_INDEX}, so none counts"
+                        f"data.path: {source}: all targets in {name} are {IGNORE_INDEX} (masked), so no target is left"
                     )
             classes = 1 + max(1, *(int(part.max()) for part in whole))
             return TrainingTargets(whole[0], whole[1] if others else None, classes, masked=True)

@@ -38,8 +38,8 @@ def use_validation_set(data: ClientData, fraction: float, seed: int) -> Partitio
     shares[held.num_examples - shares <= overlap] = 0  # Otherwise no training example would be left.
     if not shares.any():
         raise ScenarioError(
-            f"validation: {fraction:g} of each client's examples (at most {held.num_examples.max()}) leaves none to "
-            f"choose by; give a larger share{' or `data.stride`' if overlap else ''}"
+            f"validation: {fraction:g} of each client's examples (at most {held.num_examples.max()}) rounds down to "
+            f"an empty validation set; give a larger share{' or `data.stride`' if overlap else ''}"
         )
     if overlap:
         left = held.offsets[owners + 1] - np.arange(len(owners))  # 1 for the last of each client
@@ -60,15 +60,16 @@ def _in_memory(data: ClientData) -> Partitioned:
     """Return any client data as a `Partitioned` with all training examples in memory."""
     if getattr(data, "own_test", None) is not None:
         raise ScenarioError(
-            "validation: these client data have an own_test, which would be lost; leave one of them out"
+            "validation: cannot be used with custom client data that define `own_test`; remove `validation` or "
+            "`own_test`"
         )
     counts = data.num_examples
     width = data.rows(np.zeros(1, np.int64), np.zeros((1, 1), np.int64))
     size = int(counts.sum()) * (width.x.nbytes + width.y.nbytes)
     if size > MOST_BYTES:
         raise ScenarioError(
-            f"validation: these data are made on demand, and would take {size / 2**30:.1f} GiB in memory; at most "
-            f"{MOST_BYTES >> 30} are taken: hold examples out of fewer clients"
+            f"validation: the generated data would take {size / 2**30:.1f} GiB in memory; the limit is "
+            f"{MOST_BYTES >> 30} GiB, so use fewer clients or remove `validation`"
         )
     x: list[Any] = []
     y: list[Any] = []

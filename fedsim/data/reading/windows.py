@@ -54,7 +54,7 @@ class Windows:
         if not sum(map(len, held)):
             raise ScenarioError(
                 f"data.test_fraction: {self.test_fraction} of each client's part is too short for a window of "
-                f"{self.window} tokens and the one after it"
+                f"{self.window} tokens plus the next token; raise test_fraction, or shorten data.window"
             )
         owners = np.repeat(np.arange(len(kept)), [len(windows) for windows in kept])
         (x, y), test = _split_inputs_and_targets(np.concatenate(kept)), _split_inputs_and_targets(np.concatenate(held))
@@ -67,8 +67,8 @@ class Windows:
         kept, held = self._windows(part[:train]), self._windows(part[train:])
         if not len(kept):
             raise ScenarioError(
-                f"data.window: client {number} has {len(part)} tokens of {source}, {train} of them to train on: fewer "
-                f"than a window of {self.window} and the token after it"
+                f"data.window: client {number} has {len(part)} tokens of {source}, {train} of them to train on, but a "
+                f"window of {self.window} needs {self.window + 1}; shorten the window"
             )
         return kept, held
 

@@ -72,7 +72,9 @@ class Source:
     def missing(self) -> str:
         """Return the error message for a scenario that uses the dataset before it is downloaded."""
         size = f"{self.megabytes:.0f} MB"
-        return f"{self.name} is not here; `fedsim data get {self.name}` fetches it ({size}) into {self.folder}"
+        return (
+            f"{self.name} has not been downloaded; `fedsim data get {self.name}` fetches it ({size}) into {self.folder}"
+        )
 
     def whole(self) -> bool:
         """Return whether all files exist and have the right checksums."""

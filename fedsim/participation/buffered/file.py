@@ -61,7 +61,9 @@ def read_arrivals(path: Path, num_clients: int) -> RecordedSchedule:
         if "matrix" in arrays:
             raise ScenarioError(f"{path}: is the schedule of a synchronous run; use it as `participation.file`")
         if int(arrays["clients"]) != num_clients:
-            raise ScenarioError(f"{path}: is for {int(arrays['clients'])} clients, but there are {num_clients}")
+            raise ScenarioError(
+                f"{path}: was written for {int(arrays['clients'])} clients, but the scenario has {num_clients}"
+            )
         schedule = RecordedSchedule(num_clients, _build_steps(arrays, num_clients), "server.file")
         if hash_arrivals(schedule, len(schedule.recorded)).hexdigest() != str(arrays["hash"]):
             raise ValueError("the arrivals do not match the hash stored in the file")

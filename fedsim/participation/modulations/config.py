@@ -53,8 +53,8 @@ class Modulation(ABC):
         if own is not None and never.size:
             yield (
                 "modulate.cutoff",
-                f"client {never[0]} (p = {own[never[0]]:g}) stays below it in every round, and {len(never)} of "
-                f"{len(own)} clients could never participate; lower it, or raise the probabilities",
+                f"client {never[0]} (p = {own[never[0]]:g}) stays below the cutoff in every round, and {len(never)} "
+                f"of {len(own)} clients could never participate; lower the cutoff, or raise the probabilities",
             )
 
     def over(self, process: Process, world: World) -> ModulatedProcess:

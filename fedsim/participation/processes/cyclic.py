@@ -88,7 +88,10 @@ class Cyclic(Participation):
         """Yield (key, message) for probabilities outside (0, 1]."""
         yield from probability_problems(self.probabilities)
         if self.phase == "turns" and not isinstance(self.probabilities, float | int):
-            yield "phase", "turns must have equal length: give one probability for all clients, not a list or a law"
+            yield (
+                "phase",
+                "turns must have equal length: give one probability for all clients, not a list or a distribution",
+            )
 
     def problems_in(self, world: World) -> Iterator[tuple[str, str]]:
         """Yield (key, message) for a list of the wrong length."""

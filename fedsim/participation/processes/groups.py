@@ -147,7 +147,10 @@ class Groups(Participation):
             return
         for k, group in enumerate(self.groups):
             if starts[k] == starts[k + 1]:
-                yield f"groups.{k}", f"no client of {world.num_clients} is left for this group"
+                yield (
+                    f"groups.{k}",
+                    f"this group gets none of the {world.num_clients} clients; change the shares or sizes",
+                )
                 continue
             yield from prefix_problems(f"groups.{k}.process", group.process.misfits(self.inner(world)[k]))
 

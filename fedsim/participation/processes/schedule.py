@@ -104,5 +104,5 @@ class Schedule(Participation):
         except ScenarioError as error:
             return None, str(error)
         if saved.clients != world.num_clients:
-            return None, f"{path}: is for {saved.clients} clients, but there are {world.num_clients}"
+            return None, f"{path}: was written for {saved.clients} clients, but the scenario has {world.num_clients}"
         return saved, None

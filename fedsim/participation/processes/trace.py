@@ -139,7 +139,7 @@ class Trace(Participation):
         if not isinstance(found.length_s, float):  # Each client has its own cycle.
             if any(found.cohort(round).size for round in range(1, rounds + 1)):
                 return None
-            return f"none of the {rounds:,} rounds starts inside a window: change offset_s or round_s"
+            return f"none of the {rounds:,} rounds starts inside an availability window; change offset_s or round_s"
         times = found.compute_round_times(np.arange(1, rounds + 1))
         # A client is available at t if more windows have started than ended.
         started = np.searchsorted(np.sort(found.start_s), times, side="right")
@@ -152,7 +152,7 @@ class Trace(Participation):
         if not self.cycle and self.offset_s >= end:
             text = f"the last window ends at {end:.15g} s, before round 1 at {self.offset_s:.15g} s"
             return f"{text}: lower offset_s, or give cycle: true"
-        return f"none of the {rounds:,} rounds starts inside a window: change offset_s or round_s"
+        return f"none of the {rounds:,} rounds starts inside an availability window; change offset_s or round_s"
 
 
 _MAX_CHECKED_ROUNDS = 1_000_000

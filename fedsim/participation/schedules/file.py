@@ -137,7 +137,7 @@ def _validate(path: Path, archive: zipfile.ZipFile, before: Signature) -> SavedS
     if digest.hexdigest() != str(_read_scalar(archive, "hash")):
         raise ScenarioError(f"{path}: corrupted: the matrix does not match the hash stored in the file")
     if unused:
-        raise ScenarioError(f"{path}: matrix has bits beyond client {clients - 1}")
+        raise ScenarioError(f"{path}: the matrix marks clients that do not exist (the last client is {clients - 1})")
     matrix = _load_matrix(path, archive, start, (rounds, row_bytes))
     return SavedSchedule(rounds, clients, digest.hexdigest(), matrix, path, before)
 
@@ -169,7 +169,7 @@ def _read_blocks(member: IO[bytes], rounds: int, row_bytes: int) -> Iterator[npt
         size = min(rows, rounds - first) * row_bytes
         data = member.read(size)
         if len(data) < size:
-            raise EOFError("the matrix ends early")
+            raise EOFError("the matrix has fewer rounds than its header declares")
         yield np.frombuffer(data, np.uint8).reshape(-1, row_bytes)
     if member.read(1):
         raise ValueError("the matrix is longer than its header declares")

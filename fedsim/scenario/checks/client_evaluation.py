@@ -25,7 +25,11 @@ def check_evaluated_clients(evaluate: Any, data: Any) -> Found:
     if data.dataset == "quadratic":
         yield KEY, "quadratic has no examples to evaluate clients on; test_loss is the objective itself"
     elif isinstance(evaluate.clients, int) and data.num_clients is not None and evaluate.clients > data.num_clients:
-        yield KEY, f"there are {data.num_clients} clients, got {evaluate.clients}; use `all` to evaluate every client"
+        yield (
+            KEY,
+            f"must not exceed the number of clients ({data.num_clients}), got {evaluate.clients}; use `all` to "
+            "evaluate every client",
+        )
 
 
 @about("evaluate.clients")

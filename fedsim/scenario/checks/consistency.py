@@ -92,7 +92,7 @@ def check_probabilities_are_known(data: Any, participation: Any, devices: Any, s
     if devices is not None and (devices.deadline_s is not None or devices.invite > 1):
         whose = "the probability of replying in time also depends on the devices"
     elif _probabilities_unknown(data, participation, folder):
-        whose = f"participation of kind {participation.kind} does not provide it here"
+        whose = f"participation of kind {participation.kind} does not provide these probabilities here"
     else:
         return
     advice = "give a list with one probability per client, or `probabilities: estimated`"
@@ -141,7 +141,7 @@ def _check_optimizer(client: LocalWork) -> tuple[tuple[str, str], ...]:
         if key not in own and getattr(client, key) != usual[key]:
             homes = [word for word, cls in known.items() if key in optimizers.options(cls)]
             listed = " and ".join(part for part in (", ".join(homes[:-1]), homes[-1]) if part)
-            found.append((key, f"belongs to {listed}; {client.optimizer} takes {', '.join(own)}"))
+            found.append((key, f"is an option of {listed}; {client.optimizer} takes {', '.join(own)}"))
     return (*found, *optimizers.chosen(client).problems())
 
 
@@ -164,7 +164,10 @@ def float32_problems(config: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[
     [(('lr',), 'float32 holds numbers from 1.4e-45 to 3.4e+38, got 1e+39')]
     """
     if isinstance(config, float) and config and isfinite(config) and not SMALLEST / 2 < abs(config) <= LARGEST:
-        yield path, f"float32 holds numbers from {SMALLEST:.2g} to {LARGEST:.2g}, got {config:g}"
+        yield (
+            path,
+            f"must be within the range of float32 (magnitudes from {SMALLEST:.2g} to {LARGEST:.2g}), got {config:g}",
+        )
     elif is_dataclass(config):
         for field in fields(config):
             value = getattr(config, field.name)

@@ -25,7 +25,10 @@ def check_custom_training_gossip(client: Any, strategy: Any) -> Found:
     """Reject custom training in gossip, which has no server model to start from."""
     key = _find_custom_training_key(client)
     if key is not None and strategy.name == "gossip":
-        yield ("client", key), "starts from a server's model, and gossip has none; choose a strategy with a server"
+        yield (
+            ("client", key),
+            "custom training starts from the server's model, but gossip has no server; choose a strategy with a server",
+        )
 
 
 @about("client.app", "client.work")
@@ -42,7 +45,10 @@ def check_custom_training_proximal_mu(client: Any, strategy: Any) -> Found:
     """Reject FedProx with custom training, which would ignore the proximal term."""
     key = _find_custom_training_key(client)
     if key is not None and getattr(strategy.rule or strategy, "proximal_mu", None):
-        text = f"proximal_mu would change the clients' objective, but client.{key} has its own; add the term there"
+        text = (
+            f"proximal_mu would change the clients' objective, but client.{key} defines its own objective; add the "
+            "proximal term in that code"
+        )
         yield ("strategy", "options" if strategy.name == "stock" else "name"), text
 
 
@@ -51,7 +57,7 @@ def check_app_step_counts(client: Any, strategy: Any) -> Found:
     """Reject a Flower app with a rule that must know each client's number of local steps."""
     if strategy.rule is not None and strategy.rule.needs_steps:
         text = "divides by each client's number of steps; choose another strategy"
-        yield ("client", "app"), f"an app takes its own steps, and {strategy.rule.name} {text}"
+        yield ("client", "app"), f"a Flower app chooses its own number of steps, but {strategy.rule.name} {text}"
 
 
 @about("client.work", each=True)
@@ -61,7 +67,10 @@ def check_zeroth_order_strategy(client: Any, strategy: Any) -> Found:
         text = "sends scalars, but a stock Flower strategy needs models; choose another strategy"
         yield ("client", "work"), f"{client.work.name} {text}"
     elif client.work.restores and not getattr(strategy, "idle", True):
-        text = f"sends only scalars that encode its update, but {strategy.name} needs other vectors too"
+        text = (
+            f"sends only scalars that encode its update, but {strategy.name} needs other vectors too; choose another "
+            "strategy"
+        )
         yield ("client", "work"), f"{client.work.name} {text}"
 
 

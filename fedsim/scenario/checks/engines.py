@@ -13,7 +13,7 @@ from fedsim.strategies.shorthands.fedprox import FedProx
 def check_node_count(data: Any, engine: Any) -> Found:
     """Reject more nodes than clients."""
     if data.num_clients is not None and engine.nodes > data.num_clients:
-        yield ("engine", "nodes"), f"a node holds at least one client: at most {data.num_clients}, got {engine.nodes}"
+        yield ("engine", "nodes"), f"must not exceed the number of clients ({data.num_clients}), got {engine.nodes}"
 
 
 @about("engine.hosts")
@@ -21,7 +21,10 @@ def check_host_count(data: Any, engine: Any) -> Found:
     """Reject more hosts than the default number of nodes."""
     nodes = None if data.num_clients is None else min(DEFAULT_NODES, data.num_clients)
     if isinstance(engine.hosts, int) and engine.nodes is None and nodes is not None and engine.hosts > nodes:
-        text = f"a host runs at least one node: nodes is {nodes} by default, got {engine.hosts} hosts; give nodes too"
+        text = (
+            f"must not exceed the number of nodes ({nodes} by default), got {engine.hosts}; lower it, or set "
+            "engine.nodes"
+        )
         yield ("engine", "hosts"), text
 
 
@@ -29,7 +32,7 @@ def check_host_count(data: Any, engine: Any) -> Found:
 def check_flower_gossip(engine: Any, strategy: Any) -> Found:
     """Reject gossip on Flower's engine, which has no channel between nodes."""
     if strategy.name == "gossip":
-        text = "Flower's engine sends models to the server only, gossip sends them between nodes; use serial or ray"
+        text = "Flower's engine sends models only to the server, but gossip sends them between nodes; use serial or ray"
         yield ("engine", "kind"), text
 
 
@@ -37,7 +40,10 @@ def check_flower_gossip(engine: Any, strategy: Any) -> Found:
 def check_flower_memory_tier(engine: Any, memory: Any) -> Found:
     """Reject disk storage of client updates on Flower's engine, which keeps them in its contexts."""
     if memory.tier == "disk":
-        yield ("memory", "tier"), "Flower's engine stores updates in Context.state; use ram, or engine serial or ray"
+        yield (
+            ("memory", "tier"),
+            "Flower's engine cannot store updates on disk; use tier: ram, or the engine serial or ray",
+        )
 
 
 @about("engine.kind=flower")
@@ -61,7 +67,7 @@ def check_stock_node_count(strategy: Any, data: Any, engine: Any) -> Found:
 def check_stock_engine(strategy: Any, engine: Any) -> Found:
     """Reject a stock strategy on Flower's engine, where its results are not known to be reproducible."""
     if engine.kind == "flower":
-        yield ("engine", "kind"), "a stock strategy is not reproducible on Flower's engine; use serial or ray"
+        yield ("engine", "kind"), "a stock Flower strategy is not reproducible on Flower's engine; use serial or ray"
 
 
 @about("strategy.name=stock")
@@ -84,7 +90,9 @@ def check_stock_proximal_mu(strategy: Any, client: Any) -> Found:
 def check_fedprox_has_one_mu(strategy: Any, client: Any) -> Found:
     """Reject a proximal term that is given twice, because the two would add up."""
     if isinstance(strategy.rule, FedProx):
-        text = f"fedprox has its own proximal_mu; remove this key and set the strategy's to {client.proximal_mu:g}"
+        text = (
+            f"fedprox has its own proximal_mu; remove this key and set strategy.proximal_mu to {client.proximal_mu:g}"
+        )
         yield ("client", "proximal_mu"), text
 
 

@@ -24,14 +24,14 @@ def check_data_files(data: Any, folder: str) -> Found:
 def check_quadratic_needs_point(data: Any, model: Any) -> Found:
     """Require the model `point` for the dataset `quadratic`."""
     if model.name != "point":
-        yield ("model", "name"), f"dataset quadratic is for the model point, got {model.name}"
+        yield ("model", "name"), f"the dataset quadratic requires the model point, got {model.name}"
 
 
 @about("model.name=point")
 def check_point_needs_quadratic(data: Any, model: Any) -> Found:
     """Require the dataset `quadratic` for the model `point`."""
     if data.dataset != "quadratic":
-        yield ("model", "name"), f"the model point is for the dataset quadratic, got {data.dataset}"
+        yield ("model", "name"), f"the model point requires the dataset quadratic, got {data.dataset}"
 
 
 @about("model.name=point")

@@ -57,7 +57,7 @@ def check_stop_is_measured(stop: Any, data: Any, strategy: Any, devices: Any) ->
 def check_probe_has_rule(probe: Any, strategy: Any) -> Found:
     """Require a strategy with a server rule, whose coefficients the probe reads."""
     if not isinstance(strategy, Rule):
-        text = f"needs the coefficients of a server update, and {strategy.name} has none; remove this section"
+        text = f"needs a server with an aggregation rule, but {strategy.name} has none; remove this section"
         yield ("probe",), text
 
 
@@ -66,7 +66,10 @@ def check_probe_participation(probe: Any, participation: Any) -> Found:
     """Require random participation, because the probe resamples the cohort of a round."""
     fixed = [part.kind for part in walk_processes(participation) if part.kind in ("schedule", "trace")]
     if fixed:
-        yield ("probe",), f"resamples cohorts, but a {fixed[0]} is fixed; use a random kind of participation"
+        yield (
+            ("probe",),
+            f"needs random participation, but kind: {fixed[0]} is fixed; use a random kind such as bernoulli",
+        )
 
 
 @about("probe")

@@ -18,7 +18,7 @@ def check_lora_start(model: Any) -> Found:
     """Reject initializers that would draw B, because round 0 must be the base model."""
     init = getattr(model, "init", "module")
     if find_lora(model) is not None and init != "module" and not isinstance(init, Weights):
-        text = f"{init} would draw the adapters again, but B must start at zero"
+        text = f"{init} would reinitialize the LoRA adapters, but their factor B must start at zero"
         yield ("model", "init"), f"{text}; remove this key, or load the base with `init: {{file: ...}}`"
 
 
@@ -27,21 +27,21 @@ def check_moving_base(model: Any, strategy: Any) -> Found:
     """Require a server that moves the model by a linear combination of updates, which the base can then complete."""
     lora = find_lora(model)
     if lora is not None and lora.moves_base and (why := _find_obstacle_to_exact_aggregation(strategy)):
-        text = f"{lora.method} makes the model the same linear combination of the clients' models as the factors"
+        text = f"{lora.method} corrects the base weights so that the clients' models are aggregated exactly"
         yield ("strategy",), f"model.lora.method: {text}, but {why}; use another strategy, or method: fedit or ffa"
 
 
 def _find_obstacle_to_exact_aggregation(strategy: Any) -> str | None:
     rule = strategy.rule
     if rule is None:
-        return f"{strategy.name} does not state its coefficients to a server"
+        return f"{strategy.name} has no server with known aggregation weights"
     correction = rule.corrected_by()
     if not rule.linear or (correction is not None and not correction.linear):
         return f"the update of {strategy.name} is not linear in the clients' updates"
     if rule.server_optimizer is not None or rule.server_weight_decay:
-        return "a server optimizer or server_weight_decay moves the factors in another way"
+        return "a server optimizer or server_weight_decay changes the aggregated factors"
     if getattr(rule, "server_noise", None):
-        return "the change of the base would reveal the clients' updates without server_noise"
+        return "the correction would reveal the clients' updates without server_noise"
     return None
 
 
@@ -53,9 +53,9 @@ def check_paused_factor_with_strategy(model: Any, strategy: Any) -> Found:
         return
     name = getattr(rule.corrected_by(), "name", None)
     if name in _SPANS_ROUNDS:
-        why = f"{name} must move both in certain rounds"
+        why = f"{name} must update both factors in certain rounds"
     elif rule.keeps_models:
-        why = f"under {strategy.name} the clients start from their own models, which differ in both"
+        why = f"under {strategy.name} the clients start from their own models, which differ in both factors"
     else:
         return
     text = f"{lora.method} averages one factor per round, but {why}"
@@ -79,6 +79,6 @@ def check_private_factor(model: Any, strategy: Any, client: Any) -> Found:
         return
     text = f"{lora.method} keeps {lora.variant.private} on the clients and sends the other factor to a server"
     if strategy.name == "gossip":
-        yield ("strategy",), f"model.lora.method: {text}, but gossip has none; use another strategy or method"
+        yield ("strategy",), f"model.lora.method: {text}, but gossip has no server; use another strategy or method"
     elif client.work.restores:
-        yield METHOD, f"{text}, but the scalars of {client.work.name} encode both; use another method"
+        yield METHOD, f"{text}, but the scalars of {client.work.name} encode both factors; use another method"

@@ -48,7 +48,7 @@ def _ineffective_options(scenario: Scenario) -> Iterator[tuple[tuple[str, ...], 
     """Yield (key path, reason) for each option that has no effect in this scenario."""
     probe, uplink, rule, stop = scenario.probe, scenario.uplink, scenario.strategy, scenario.stop
     if probe is not None and probe.every > scenario.rounds:
-        yield ("probe", "every"), f"nothing is probed: there are {scenario.rounds} rounds"
+        yield ("probe", "every"), f"the probe never runs, because the run ends after {scenario.rounds} rounds"
     if isinstance(uplink, Nothing) and uplink.feedback != "none":
         yield ("uplink", "feedback"), "has no effect, because codec is none"
     inner = rule.rule  # For a clustered strategy, this is the rule of each cluster.
@@ -113,7 +113,7 @@ def warnings(scenario: Scenario, *, alone: bool = False) -> Iterator[Problem]:
         notices += [(("data", key), text) for key, text in in_table]
     if found is not None:
         section, why = found
-        notices.append(((section,), f"nobody takes part in any of {scenario.rounds:,} rounds; {why}"))
+        notices.append(((section,), f"no client takes part in any of {scenario.rounds:,} rounds; {why}"))
     for path, text in notices:
         place, origin = find_nearest_node(scenario.origin.tree, path).place, scenario.origin
         yield Problem(place.file or origin.file, place.line, place.column, ".".join(path), f"warning: {text}")

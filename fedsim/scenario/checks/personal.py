@@ -20,7 +20,7 @@ def check_personalization_training(personal: Any, client: Any) -> Found:
     """Reject custom local training with a method that changes the local steps."""
     if personal.changes_training and not client.ours:
         key = "work" if client.app is None else "app"
-        text = f"{personal.method} changes the local steps, but client.{key} takes its own"
+        text = f"{personal.method} changes the local steps, but client.{key} runs its own training loop"
         yield ("personal", "method"), f"{text}; remove client.{key}, or use local, fedper, lg or fedbn"
     elif client.work.restores:
         text = f"{client.work.name} sends scalars that would reveal the updates of the private parameters too"

@@ -17,7 +17,10 @@ def check_listed_probabilities_fit(data: Any, strategy: Any) -> Found:
     """Check that a list in `strategy.probabilities` has one entry per client."""
     listed = strategy.probabilities
     if isinstance(listed, tuple) and data.num_clients not in (None, len(listed)):
-        yield ("strategy", "probabilities"), f"has {len(listed)} entries for {data.num_clients} clients"
+        yield (
+            ("strategy", "probabilities"),
+            f"has {len(listed)} entries for {data.num_clients} clients; give one per client",
+        )
 
 
 @about("strategy.problems_in", each=True)

@@ -49,9 +49,12 @@ def check_probed_family(probe: Any) -> Found:
         elif not rule.linear:
             why = "is not linear in the clients' updates, so its update has no coefficients"
         elif rule.corrected_by() is not None:
-            why = "has a correction, which would change the clients' updates"
+            why = "uses a drift correction, which would change the clients' updates"
         elif _requests_dot_products(rule):
-            why = "adapts to the clients' updates, which a strategy in the family does not see; probe it in its own run"
+            why = (
+                "adapts to the clients' updates, which strategies in probe.family do not receive; probe it in its "
+                "own run"
+            )
         if why:
             yield ("probe", "family", str(number), "name"), f"{rule.name} {why}"
 

@@ -27,7 +27,7 @@ def check_client_schedule(client: Any, rounds: Any) -> Found:
 def check_server_schedule(strategy: Any, rounds: Any) -> Found:
     """Reject a server schedule that counts local steps or overflows float32."""
     if strategy.server_schedule.by == "step":
-        text = "counts local steps, and the server takes one step a round; use round"
+        text = "cannot count local steps, because the server takes one step per round; use `round`"
         yield ("strategy", "server_schedule", "by"), text
         return
     try:

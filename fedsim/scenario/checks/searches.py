@@ -112,7 +112,9 @@ def extract_search(tree: MappingNode, report: ValidationContext) -> tuple[Mappin
     seeds = axes.pop("seed", None)
     if isinstance(seeds, SearchRange) or (seeds is not None and not axes):
         report.add(
-            entries["seed"].key, ("sweep", "seed"), "seeds are not searched: a list of them is run in each trial"
+            entries["seed"].key,
+            ("sweep", "seed"),
+            "the seed cannot be a search range; give a list of seeds, all of which run in each trial",
         )
         return rest, None
     return rest, ParsedSearch(how, axes, seeds, tuple(ends))
@@ -128,7 +130,9 @@ def _without_search(tree: MappingNode, swept: MappingEntry, report: ValidationCo
         if key in known or (isinstance(entry.node, MappingNode) and {"low", "high"} & {*entry.node.entries})
     }
     for key, entry in astray.items():
-        report.add(entry.key, ("sweep", key), "belongs to a search; add `search: tpe` or `search: random`")
+        report.add(
+            entry.key, ("sweep", key), "is valid only in a hyperparameter search; add `search: tpe` or `search: random`"
+        )
     if not astray:
         return tree
     kept = {key: entry for key, entry in swept.node.entries.items() if key not in astray}

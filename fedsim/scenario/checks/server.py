@@ -30,7 +30,10 @@ def check_arrivals_cover_rounds(server: Any, rounds: int) -> Found:
 def check_updates_can_arrive(server: Any, devices: Any, faults: Any) -> Found:
     """Reject over-selection, and faults that lose every update."""
     if devices is not None and devices.invite > 1:
-        yield ("devices", "invite"), "a buffered server waits for no cohort; set server.concurrency instead"
+        yield (
+            ("devices", "invite"),
+            "over-selection does not apply to a buffered server; set server.concurrency instead",
+        )
     for kind in ("crash", "message_loss") if faults is not None and server.is_simulated else ():
         if getattr(faults, kind) == 1:
             yield ("faults", kind), "every update is lost, so the server's buffer can never fill"

@@ -93,7 +93,11 @@ def extract_variants(
         return tree, (), tuple(kept)
     for number, one in enumerate(found):
         if any(one.name == other.name for other in found[:number]):
-            report.add(one.place, ("compare", str(one.position), "name"), f"{format_value(one.name)} is there twice")
+            report.add(
+                one.place,
+                ("compare", str(one.position), "name"),
+                f"{format_value(one.name)} is listed twice; remove the duplicate",
+            )
     entries = {key: entry for key, entry in tree.entries.items() if key != "compare"}
     if kept:
         entries["compare"] = MappingEntry(listed.key, ListNode(tuple(kept.values()), listed.node.place))

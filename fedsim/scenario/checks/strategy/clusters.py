@@ -48,9 +48,12 @@ def check_clusters_app(client: Any, strategy: Any) -> Found:
 def check_starting_points(data: Any, model: Any, strategy: Any) -> Found:
     """Check a list of starting points: gossip needs one per client, and a clustered strategy one per model."""
     if strategy.name != "gossip" and not _is_clustered(strategy):
-        yield ("model", "init"), f"one start per node is for gossip; {strategy.name} takes one list of numbers"
+        yield (
+            ("model", "init"),
+            f"one starting point per node is only for gossip; {strategy.name} takes one list of numbers",
+        )
     elif _is_clustered(strategy) and len(model.starts) != strategy.starts:
-        text = f"one start for each of its models ({strategy.starts}), got {len(model.starts)}"
+        text = f"one starting point for each of its models ({strategy.starts}), got {len(model.starts)}"
         yield ("model", "init"), f"{strategy.name} takes {text}"
     elif strategy.name == "gossip" and data.num_clients is not None and len(model.starts) != data.num_clients:
-        yield ("model", "init"), f"give one start per client ({data.num_clients}), got {len(model.starts)}"
+        yield ("model", "init"), f"give one starting point per client ({data.num_clients}), got {len(model.starts)}"

@@ -44,7 +44,7 @@ def check_full_participation(strategy: Any, participation: Any, devices: Any, on
     if devices is not None and devices.invite > 1:
         yield ("devices", "invite"), f"{text}, including stragglers; remove this key"
     if on_client_error == "drop":
-        yield ("on_client_error",), f"{text}, but drop continues without failed clients; use fail"
+        yield ("on_client_error",), f"{text}, but `drop` continues without failed clients; use `fail`"
 
 
 @about("strategy.correction", "strategy.corrected_by()", each=True)
