@@ -1,7 +1,7 @@
-"""The host for gossip: its clients keep their own models and publish them to other hosts.
+"""The host for decentralized (gossip) training, in which clients keep their own models and exchange them.
 
-`handle_all` receives what all hosts published in the previous phase. It returns the replies, which go to the driver,
-and this host's new publications, which go from host to host.
+A round has several phases. In each phase, a host reads the models that all hosts published in the previous phase. It
+then sends its replies to the driver, and publishes its own models directly to the other hosts.
 """
 
 from __future__ import annotations

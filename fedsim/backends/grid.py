@@ -1,4 +1,4 @@
-"""The base classes of all back ends: Flower's `TuningGrid` interface over a fixed set of numbered nodes."""
+"""The base classes of all back ends. Each is a grid: Flower's interface for sending messages to a set of nodes."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ Notice = Callable[..., None]
 
 
 Work = Mapping[int, Task] | Sequence[Message]
-"""The work of a round: tasks by node number if the grid is `near`, otherwise Flower messages."""
+"""The work of a round: `Task` objects by node number if the nodes are on this machine, otherwise Flower messages."""
 
 
 @dataclass(frozen=True)
 class SentWork:
-    """The work that a grid has accepted; `collect` takes it. `tasks` is None if the work was sent as messages."""
+    """A handle for work that was sent, to pass to `collect`. `tasks` is None if it was sent as Flower messages."""
 
     ids: Sequence[str] = ()
     tasks: Mapping[int, Task] | None = None
@@ -51,7 +51,7 @@ class CollectedReplies:
 
 
 def as_messages(replies: Iterable[Message | Reply]) -> Iterable[Message]:
-    """Narrow the type of the replies to a strategy's own messages. Only fedsim's tasks are answered with a `Reply`."""
+    """Return the replies typed as Flower messages. Use this only for work that was sent as Flower messages."""
     return cast(Iterable[Message], replies)
 
 
@@ -111,7 +111,7 @@ class NodeGrid(FixedGrid):
         self.emptied = False
         """Whether a host was lost with its clients' state, and the nodes have not been restored yet."""
         self.footprint: Mapping[int, int] = {}
-        """The bytes that the run is predicted to hold, by the id of their owner."""
+        """The predicted memory use of the run in bytes, keyed by the `id` of the object that holds the memory."""
         self.host_seconds: dict[str, float] = {}
         self.served: dict[str, list[int]] = {}
         self._sent: dict[str, Message] = {}
@@ -119,7 +119,7 @@ class NodeGrid(FixedGrid):
 
     def send_work(self, work: Work) -> SentWork:
         """Send a round's work to the nodes, without waiting for the replies."""
-        assert not isinstance(work, Mapping), "only a `near` grid accepts tasks"
+        assert not isinstance(work, Mapping), "this grid accepts only Flower messages, not Task objects"
         return SentWork(list(self.push_messages(work)))
 
     def collect(self, sent: SentWork) -> CollectedReplies:
@@ -175,7 +175,7 @@ class NodeGrid(FixedGrid):
         """Describe the back end for the run's summary."""
 
     def place(self) -> dict[str, Any]:
-        """Return `describe()` with the device and, for `engine.kind: auto`, the reason for the choice."""
+        """Describe where the run trains: the back end, the device and, for `engine.kind: auto`, why it was chosen."""
         return {**self.describe(), "device": self.device, **({"chosen": self.chosen} if self.chosen else {})}
 
     def device_name(self) -> str:
@@ -188,19 +188,19 @@ class NodeGrid(FixedGrid):
 
     @abstractmethod
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call a method of the nodes that `arguments` names; return the results by node, ascending."""
+        """Call a method on each node that is a key of `arguments`. Return the results in ascending node order."""
 
     def one_node_per_host(self) -> list[int]:
-        """Return one node of each host, to reach it with `each`. The list is empty if the hosts cannot evaluate."""
+        """Return one node of each host, so that `each` can call every host once. Empty if hosts cannot evaluate."""
         return []
 
     def check_not_emptied(self, method: str) -> None:
-        """Raise HostLostError for any call but `restore` while a host lacks its state, so that it is never saved."""
+        """Raise HostLostError for any call except `restore` after a host lost its state, so that none is saved."""
         if self.emptied and method != "restore":
-            raise HostLostError(f"a host was lost, and has nothing to {method}")
+            raise HostLostError(f"cannot call {method}: a host was lost, and its state is not restored yet")
 
     def audit(self, weights: Vector, name: str = DELTA) -> Vector:
-        """Recompute sum_i weights_i m_i over all clients' memories called `name`, in ascending order of nodes."""
+        """Recompute the weighted sum of all clients' stored vectors called `name`, adding the nodes in order."""
         parts = self.each("audit", dict.fromkeys(range(self.num_nodes), (weights, name)))
         total: Vector = np.zeros_like(parts[0])
         for part in parts.values():
@@ -215,4 +215,4 @@ class NodeGrid(FixedGrid):
 
 
 def ignore_notice(text: str, kind: str = "waiting", host: str | None = None, round: int | None = None) -> None:
-    """Ignore a notice."""
+    """Discard a message about a long wait or a lost host. This is the default `Notice` callback."""

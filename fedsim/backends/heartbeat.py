@@ -1,4 +1,4 @@
-"""Tell a frozen host from a slow machine. Health checks import this module, so it must not load PyTorch."""
+"""Distinguish a frozen host from a slow machine. Health checks import this module, so it must not load PyTorch."""
 
 from __future__ import annotations
 

@@ -56,12 +56,12 @@ class HostPlan:
     memories : the names of these vectors.
     halves : the client-side hooks of the rule and of its drift correction.
     peers : the gossip settings, in a gossip run.
-    foreign : custom local work.
+    foreign : the user's custom local training, if any.
     uplink : how clients compress what they send.
     deterministic : the value of `engine.deterministic`.
     gpu_share : the fraction of a GPU's memory that one host may plan to use.
     gpus : the CUDA_VISIBLE_DEVICES of each worker process. Ray assigns GPUs itself.
-    buffered : whether the tasks are the steps of a buffered server.
+    buffered : whether the server is asynchronous, with a buffer of updates.
     evaluation_batch : the number of examples in an evaluation batch.
     personal : the personalization method.
     last_seen : whether clients keep the model that they last trained, for `evaluate.last_seen`.
@@ -144,7 +144,7 @@ class Host:
         return {LAST_SEEN: Memory(size, path=path, device=self.device)} if self.plan.last_seen else {}
 
     def create_memories(self, node: int) -> dict[str, Memory]:
-        """Create the empty memories of a node, by name."""
+        """Create a node's empty stores for its clients' vectors (such as their last updates), by name."""
         plan, size = self.plan, self.trainer.layout.size
         if plan.memory is None:
             return {}
@@ -206,13 +206,13 @@ class Host:
         return self._proximal[proximal_mu]
 
     def alone(self, node: int, asked: Task | RecordDict, client: int) -> None:
-        """Train one client of a task as a trial, and discard the result."""
+        """Train one client on its own and discard the result, to find out whether that client crashes the host."""
         self.nodes[node].alone(asked if isinstance(asked, Task) else _decode_task(asked), client)
 
     def handle_all(
         self, calls: Sequence[tuple[int, Any]], published: Sequence[Publications] = ()
     ) -> tuple[list[Any], float, Publications]:
-        """Answer a round's calls in node order. Return the replies, the seconds taken, and no publications.
+        """Handle a round's calls in node order. Return the replies, the seconds taken, and empty `Publications`.
 
         A `Task` is answered with a `Reply`, and a Flower `RecordDict` with another `RecordDict`.
         """

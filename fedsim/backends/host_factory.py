@@ -1,4 +1,4 @@
-"""Create the kind of host that a plan asks for."""
+"""Create the right kind of host for a run's settings."""
 
 from __future__ import annotations
 

@@ -166,7 +166,7 @@ class HostedGrid(NodeGrid):
         self.predict = None if stateful else predict
         self.host_of = {node: host for host, nodes in enumerate(self.nodes_of) for node in nodes}
         self.published: list[Any] = []
-        """References to what the hosts published in the last phase. The data itself never reaches the driver."""
+        """References to the models that gossip hosts shared in the last phase. The driver never reads the models."""
         self._jobs: dict[int, NodeJob] = {}
         self._lost: set[int] = set()
         self._losses: Counter[tuple[int, int]] = Counter()
@@ -197,10 +197,10 @@ class HostedGrid(NodeGrid):
 
     @abstractmethod
     def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
-        """Have the host train one client of a job as a trial whose result is discarded. Return the reference."""
+        """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
 
     def whole(self, job: NodeJob, answer: Any) -> Any:
-        """Return the replies, seconds and publications in a host's answer; raise LostError if it is unreadable."""
+        """Unpack a host's answer into replies, seconds and published models. Raise LostError if it is unreadable."""
         return answer
 
     def submit(self, batch: dict[str, Message]) -> None:
@@ -274,12 +274,12 @@ class HostedGrid(NodeGrid):
                 self._replace_host(job, lost)
                 if self.stateful:
                     del self._jobs[job.host]  # Already replaced; `replace_lost` must wait only for the other hosts.
-                    raise HostLostError(f"{lost}, and with it its clients' memories") from lost
+                    raise HostLostError(f"{lost}, together with its clients' stored updates") from lost
                 self._mark_crashed(job)
                 job.reference = self.send(job)
 
     def _compute_time_limit(self, job: NodeJob) -> float | None:
-        """Return a job's time limit. It lets the host time out slow clients itself, first by lane and then singly."""
+        """Return a job's time limit, which lets the host time out slow clients itself: by batch, then one by one."""
         if self.timeout_s is None or not job.iterate_task_clients():
             return None
         return GRACE_S + 3 * self.timeout_s * sum(len(clients) for _, clients in job.iterate_task_clients())
@@ -296,7 +296,9 @@ class HostedGrid(NodeGrid):
         attempts = self._losses[job.host, job.round]
         self._report_notice(str(lost), lost.kind, job)
         self.hosts.replace(job.host)
-        self._report_notice(f"{self.hosts.name(job.host)} was replaced ({attempts} of {ATTEMPTS})", "retry", job)
+        self._report_notice(
+            f"{self.hosts.name(job.host)} was replaced (attempt {attempts} of {ATTEMPTS})", "retry", job
+        )
         # A timeout would happen again on a retry, so search for its cause at once.
         if attempts < ATTEMPTS and lost.kind != "timeout":
             return

@@ -30,7 +30,7 @@ RAW = "raw"
 
 
 def build_model_record(given: ArrayRecord, order: Order) -> ArrayRecord:
-    """Return the record of a round's large arrays: the parameters and the vectors that the order broadcasts."""
+    """Return the record of a round's large arrays: the model parameters and the vectors sent to all clients."""
     if not order.shared:
         return given
     shared = {SHARED + name: one for name, one in order.shared.items()}
@@ -38,7 +38,7 @@ def build_model_record(given: ArrayRecord, order: Order) -> ArrayRecord:
 
 
 def model_versions(task: Task) -> ArrayRecord:
-    """Return the record of the large arrays of a buffered server's step: its versions and their broadcast vectors."""
+    """Return the record of an asynchronous step's large arrays: each model version and the vectors sent with it."""
     assert task.buffered is not None
     found = {f"{VERSION}{version}": params for version, params in task.buffered.models.items()}
     for version, order in task.buffered.orders.items():

@@ -29,7 +29,7 @@ class SerialGrid(NodeGrid):
         self._published: Publications = {}
 
     def send_work(self, work: Work) -> SentWork:
-        """Accept a round's work. It is done in `collect`."""
+        """Store a round's work. The clients train only when `collect` is called."""
         return SentWork(tasks=work) if isinstance(work, Mapping) else super().send_work(work)
 
     def begin(self, sent: SentWork) -> list[StartedTask]:
@@ -58,7 +58,7 @@ class SerialGrid(NodeGrid):
         return dict(zip(ordered, contents, strict=True))
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call the nodes one after the other."""
+        """Call a method on the given nodes, one after the other, and return the results by node."""
         found: dict[int, Any] = self.host.each(method, arguments)
         return found
 
@@ -71,4 +71,4 @@ class SerialGrid(NodeGrid):
         return {"kind": "serial", "nodes": self.num_nodes, "training": self.host.trainer.describe()}
 
     def close(self) -> None:
-        """Nothing to release."""
+        """Do nothing, because this grid holds no resources."""

@@ -27,7 +27,7 @@ _edition = count()
 
 @dataclass(frozen=True)
 class SharedArrayRef:
-    """The location of an array in shared memory: the segment (process, file, edition, capacity) and the byte offset."""
+    """The location of an array in shared memory: its segment (process, file, version, capacity) and byte offset."""
 
     process: int
     file: int

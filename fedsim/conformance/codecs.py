@@ -29,11 +29,11 @@ def is_keyed(codec: Codec) -> Verdict:
         given = vector.copy()
         one, two = (np.array(codec.code(given, rng.stream(2, "codec laws", 7))) for _ in range(2))
         if one.shape != vector.shape:
-            return Verdict("is_keyed", False, f"shape {one.shape} of a vector {vector.shape}")
+            return Verdict("is_keyed", False, f"the output has shape {one.shape}, the input {vector.shape}")
         if one.tobytes() != two.tobytes():
             return Verdict("is_keyed", False, f"{one.tolist()}, then {two.tolist()}")
         if given.tobytes() != vector.tobytes():
-            return Verdict("is_keyed", False, "the vector was written to")
+            return Verdict("is_keyed", False, "the codec modified its input vector")
     return Verdict("is_keyed", True, "4 vectors, twice each")
 
 
@@ -41,12 +41,12 @@ def is_finite(codec: Codec) -> Verdict:
     """Finite: zeros decode to zeros, and finite input decodes to finite output."""
     zeros = _read(codec, np.zeros(SIZE, np.float32), 1)
     if zeros.any():
-        return Verdict("is_finite", False, f"zeros are read as {zeros.tolist()}")
+        return Verdict("is_finite", False, f"zeros are decoded as {zeros.tolist()}")
     for scale in (1e-30, 1.0, 1e15):
         read = _read(codec, _build_test_vectors()[0] * np.float32(scale), 1)
         if not np.isfinite(read).all():
             return Verdict("is_finite", False, f"at {scale:g}: {read.tolist()}")
-    return Verdict("is_finite", True, "sizes 1e-30 to 1e15")
+    return Verdict("is_finite", True, "finite for magnitudes from 1e-30 to 1e15")
 
 
 def counts_bytes(codec: Codec) -> Verdict:
@@ -67,7 +67,7 @@ def passes_whole_vectors(codec: Codec) -> Verdict:
 
 @dataclass(frozen=True)
 class _DrawStatistics:
-    """Statistics of many draws: the largest bias in standard errors; E ||C(x) - x||^2 / ||x||^2 and its error."""
+    """The largest bias in standard errors, the mean relative squared error, and the standard error of that mean."""
 
     off: float
     loss: float
@@ -86,25 +86,28 @@ def _measure_draws(codec: Codec, vector: Row) -> _DrawStatistics:
 def is_unbiased_where_claimed(codec: Codec) -> Verdict:
     """Unbiased: over 4,000 draws, the mean decoded vector is within 5 standard errors of the input in every entry."""
     if not codec.unbiased:
-        return not_applicable("is_unbiased_where_claimed", "does not claim it")
+        return not_applicable("is_unbiased_where_claimed", "the codec does not claim to be unbiased")
     worst = max(_measure_draws(codec, vector).off for vector in _build_test_vectors())
-    return Verdict("is_unbiased_where_claimed", worst < DEVIATIONS, f"{worst:.2f} standard errors at worst")
+    return Verdict("is_unbiased_where_claimed", worst < DEVIATIONS, f"the largest bias is {worst:.2f} standard errors")
 
 
 def has_its_variance(codec: Codec) -> Verdict:
-    """Error: E ||C(x) - x||^2 is at most omega ||x||^2, or (1 - delta) ||x||^2; 4,000 draws, 5 standard errors."""
+    """Error: the relative squared error over 4,000 draws is within the stated bound, up to 5 standard errors.
+
+    The bound is the codec's `variance`, or 1 minus its `contraction`, whichever is smaller.
+    """
     omega, delta = codec.variance(SIZE), codec.contraction(SIZE)
     bounds = [one for one in (omega, None if delta is None else 1.0 - delta) if one is not None]
     if not bounds:
         return not_applicable("has_its_variance", "the codec states no error bound")
     if delta is not None and not 0 < delta <= 1:
-        return Verdict("has_its_variance", False, f"delta {delta:g}")
+        return Verdict("has_its_variance", False, f"the contraction must be in (0, 1], got {delta:g}")
     found = [_measure_draws(codec, vector) for vector in _build_test_vectors()]
     excess = max(one.loss - DEVIATIONS * one.error for one in found)
     return Verdict(
         "has_its_variance",
         excess <= min(bounds) + 1e-9,
-        f"{max(one.loss for one in found):.3g}, bound {min(bounds):.3g}",
+        f"relative squared error {max(one.loss for one in found):.3g}, bound {min(bounds):.3g}",
     )
 
 

@@ -52,10 +52,13 @@ def off_is_the_rule(rule: Rule) -> Verdict:
     correction = rule.corrected_by()
     if correction is None or correction.off is None:
         return not_applicable(
-            "off", "there is no correction" if correction is None else "no option turns it off (`off`)"
+            "off",
+            "there is no correction"
+            if correction is None
+            else "the correction names no option that turns it off (`off`)",
         )
     if rule.correction is None:
-        return not_applicable("off", "the correction is the rule's own")
+        return not_applicable("off", "the correction is built into the rule")
     cohorts = [*draw_bernoulli_cohorts(12, 2, 0.5, 3), [], [0, 1]]
     without = replace(rule, correction=None)
     turned = replace(rule, correction=replace(correction, **{correction.off: 0.0}))
@@ -70,7 +73,7 @@ def memories_wait(rule: Rule) -> Verdict:
     correction = rule.corrected_by()
     if correction is None or not correction.memories:
         return not_applicable(
-            "delay", "there is no correction" if correction is None else "clients remember nothing for it"
+            "delay", "there is no correction" if correction is None else "the correction stores nothing on the clients"
         )
     moments = list(play(rule, Problem(), [[0], *[[1], []] * 25, [0], [0, 1]]))
     kept = {name: {now.memories[name][0].tobytes() for now in moments[1:51]} for name in correction.memories}
@@ -80,10 +83,12 @@ def memories_wait(rule: Rule) -> Verdict:
 
 
 def rows_are_apart(rule: Rule) -> Verdict:
-    """*rows*: a client's gradient shift, start and stored state do not depend on the other clients in its lane."""
+    """*rows*: a client's gradient shift, initial model and stored state do not depend on other clients in its batch."""
     problem, correction, everybody = Problem(), rule.corrected_by(), np.arange(2)
     if correction is None or correction.idle:
-        return not_applicable("rows", "there is no correction" if correction is None else "clients do nothing for it")
+        return not_applicable(
+            "rows", "there is no correction" if correction is None else "the correction has no client-side hooks"
+        )
     *_, now = play(rule, problem, [[0], [1], [0, 1]])
     _, lane = build_hook_inputs(rule, problem, now, everybody)
     delta = np.array([[0.25], [-1.5]])
@@ -105,7 +110,7 @@ def rows_are_apart(rule: Rule) -> Verdict:
         for both, single in ((given.shift, one.shift), (given.start, one.start)):
             pairs += [] if both is None or single is None else [(both[own], single)]
         off = max([off, *(float(np.abs(a - b).max()) for a, b in pairs)])
-    return Verdict("rows", off == 0.0, f"shifts, starts and memories are at most {off:.1e} apart")
+    return Verdict("rows", off == 0.0, f"batched and separate clients differ by at most {off:.1e}")
 
 
 def _simulate_to_end(rule: Rule, problem: Problem, cohorts: list[list[int]]) -> Moment:
@@ -127,7 +132,7 @@ def controls_are_means(rule: Rule) -> Verdict:
                 worst = max(worst, float(np.abs(mean - weights @ now.memories[name]).max()))
     if not reported:
         return not_applicable("means", "the correction keeps no running mean")
-    return Verdict("means", bool(worst < NEAR), f"at most {worst:.1e} from sum_i a_i m_i in 120 rounds")
+    return Verdict("means", bool(worst < NEAR), f"the running mean's error is at most {worst:.1e} in 120 rounds")
 
 
 def first_round_is_the_rules(rule: Rule) -> Verdict:
@@ -139,4 +144,4 @@ def first_round_is_the_rules(rule: Rule) -> Verdict:
     given = correction.begin(lane)
     shift = 0.0 if given.shift is None else float(np.abs(given.shift).max())
     away = 0.0 if given.start is None else float(np.abs(given.start - problem.start).max())
-    return Verdict("first round", shift == away == 0.0, f"gradients shifted by {shift:g}, starts moved by {away:g}")
+    return Verdict("first round", shift == away == 0.0, f"gradients shifted by {shift:g}, initial models by {away:g}")

@@ -134,7 +134,7 @@ def keeps_shapes(made: Makes) -> Verdict:
     """*fixed keys*: the aggregated arrays are finite, and have the names and shapes of the model."""
     for round, record in enumerate(_run_rounds(made), 1):
         if record is None:
-            return Verdict("fixed keys", holds=False, seen=f"round {round}: nothing came back")
+            return Verdict("fixed keys", holds=False, seen=f"round {round}: the strategy returned no model")
         got = {name: array.numpy() for name, array in record.items()}
         good = {name: a.shape for name, a in got.items()} == SHAPES and all(a.dtype.kind == "f" for a in got.values())
         if not good or not all(np.isfinite(a).all() for a in got.values()):
@@ -164,7 +164,7 @@ def writes_to_nothing(made: Makes) -> Verdict:
     after = [one.content.array_records.get("arrays") for one in replies]
     changed = sum(now is None or _flatten_record(now).tobytes() != was for now, was in zip(after, before, strict=True))
     same = not _flatten_record(model).any()
-    seen = f"{changed} of {len(replies)} replies written to; the model {'as it was' if same else 'written to'}"
+    seen = f"{changed} of {len(replies)} replies were modified; the model was {'unchanged' if same else 'modified'}"
     return Verdict("pure", same and not changed, seen)
 
 
@@ -172,7 +172,9 @@ def survives_an_empty_round(made: Makes) -> Verdict:
     """*empty rounds*: the strategy handles a round without replies, and the model stays finite."""
     end = _get_final_model(_run_rounds(made, empty=2))
     return Verdict(
-        "empty rounds", bool(np.isfinite(end).all()), f"nobody in round 2; ended at {np.round(end, 4).tolist()}"
+        "empty rounds",
+        bool(np.isfinite(end).all()),
+        f"no replies in round 2; the model ended at {np.round(end, 4).tolist()}",
     )
 
 

@@ -40,7 +40,7 @@ class Problem:
 
     @property
     def optimum(self) -> Vector:
-        """The minimizer of sum_i a_i f_i, (d,)."""
+        """The minimizer (d,) of the weighted sum of the clients' objectives."""
         found: Vector = self.curvature @ self.centers / self.curvature.sum()
         return found
 
@@ -131,7 +131,7 @@ def play(
 
 
 def build_hook_inputs(rule: Rule, problem: Problem, now: Moment, clients: Ids) -> tuple[Order, Before]:
-    """Return what the server sends in the round after `now`, and what the clients know before they train."""
+    """Return the inputs of the client-side hooks for the next round: the server's message and the clients' state."""
     cohort, correction = Cohort(now.round + 1, clients), rule.corrected_by()
     order = rule.order(now.rule, cohort)
     if correction is not None:
@@ -188,7 +188,7 @@ def _simulate_round(
 def _run_clients(
     halves: list[ClientHalf], problem: Problem, clients: Ids, lane: Before, order: Order
 ) -> dict[str, Vector]:
-    """Train clients between their hooks, and return their deltas and the hooks' vectors (C, d) by name."""
+    """Run the clients' hooks and training. Return their updates, and the vectors (clients, d) to store by name."""
     given = [half.begin(given_to(half, lane)) for half in halves]
     delta = _train(problem, lane.params, clients, given, order.pull, problem.lr * order.rate)
     steps = np.full(len(clients), problem.steps)
@@ -200,7 +200,7 @@ def _run_clients(
 
 
 def _train(problem: Problem, params: Vector, clients: Ids, given: list[Given], pull: float, lr: float) -> Vector:
-    """Return the clients' deltas (C, d)."""
+    """Run local gradient descent, and return one update per client, with shape (clients, d)."""
     centers, curvature = problem.centers[clients], problem.curvature[clients, None]
     starts = [one.start for one in given if one.start is not None]
     start = np.broadcast_to(starts[0] if starts else params, centers.shape)

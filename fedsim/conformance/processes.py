@@ -50,7 +50,7 @@ def order_does_not_matter(build: Builds) -> Verdict:
     differ = {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != whole[r - 1]}
     differ |= {r for r in range(ROUNDS, 0, -1) if backwards.cohort(r).tolist() != whole[r - 1]}
     differ |= {r for r in (1, 7, ROUNDS) if build(_build_test_world()).cohort(r).tolist() != whole[r - 1]}
-    seen = f"{len(differ)} of {ROUNDS} rounds differ when asked backwards, twice or alone"
+    seen = f"{len(differ)} of {ROUNDS} rounds differ when requested in reverse order, twice or alone"
     return Verdict("order", not differ, seen)
 
 
@@ -83,7 +83,7 @@ def answers_are_its_own(build: Builds) -> Verdict:
         if cohort.flags.writeable:
             cohort[:] = 0
         differ += process.cohort(round).tolist() != whole[round - 1]
-    return Verdict("schedule", not differ, f"{differ} of {ROUNDS} rounds differ after a cohort was written to")
+    return Verdict("schedule", not differ, f"{differ} of {ROUNDS} rounds differ after the returned array was modified")
 
 
 def frequencies_are_the_probabilities(build: Builds) -> Verdict:
@@ -96,7 +96,9 @@ def frequencies_are_the_probabilities(build: Builds) -> Verdict:
         for round in range(1, 2001):
             came[first.cohort(round)] += 1 / 2000
         off = float(np.abs(came - first.probabilities).max())
-        return Verdict("probabilities", off < SHARE, f"no draw; frequencies in 2000 rounds are at most {off:.2g} off")
+        return Verdict(
+            "probabilities", off < SHARE, f"deterministic; frequencies over 2000 rounds are off by at most {off:.2g}"
+        )
     rounds = (1, 2, 9, 60)
     excess, variance = np.zeros((2, len(rounds), CLIENTS))
     for seed in range(SEEDS):

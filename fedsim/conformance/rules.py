@@ -29,7 +29,7 @@ def writes_to_nothing(rule: Rule) -> Verdict:
         *_, after = play(rule, Problem(), [clients], begun)
         changed = sorted(name for name, bits in _convert_state_to_bytes(begun).items() if before.get(name) != bits)
         if changed or len(before) != len(_convert_state_to_bytes(begun)):
-            seen = f"round {after.round} wrote to the state it was given ({', '.join(changed) or 'another structure'})"
+            seen = f"round {after.round} modified its input state ({', '.join(changed) or 'its structure'})"
             return Verdict("pure", holds=False, seen=seen)
         if repr(rule) != options:
             return Verdict("pure", holds=False, seen=f"round {after.round} changed the rule: {options} to {rule!r}")
@@ -55,12 +55,12 @@ def goes_on_from_its_state(rule: Rule) -> Verdict:
     try:
         saved = {name: array.copy() for name, array in pack_state((half.rule, half.correction)).items()}
     except UnsavableError as error:
-        return Verdict("resumes", holds=False, seen=f"no checkpoint can hold the state: {error}")
+        return Verdict("resumes", holds=False, seen=f"the state cannot be saved in a checkpoint: {error}")
     state, own = restore((first.rule, first.correction), saved)
     begun = Moment(half.round, half.params, state, own, half.memories, half.seen)
     rest = list(play(rule, Problem(), COHORTS[4:], begun))
     same = _convert_state_to_bytes(rest[-1]) == _convert_state_to_bytes(whole[-1])
-    return Verdict("resumes", same, f"ended at {rest[-1].params.tolist()}, without a break {whole[-1].params.tolist()}")
+    return Verdict("resumes", same, f"resumed: {rest[-1].params.tolist()}, uninterrupted: {whole[-1].params.tolist()}")
 
 
 def survives_empty_rounds(rule: Rule) -> Verdict:
@@ -68,7 +68,7 @@ def survives_empty_rounds(rule: Rule) -> Verdict:
     with np.errstate(invalid="ignore", over="ignore"):
         *_, last = play(rule, Problem(), [[0], [1], *[[]] * 20, *draw_bernoulli_cohorts(20, 2, 0.5, 5)])
     finite = bool(np.isfinite(last.params).all())
-    return Verdict("empty rounds", finite, f"ended at {last.params.tolist()}")
+    return Verdict("empty rounds", finite, f"the model ended at {last.params.tolist()}")
 
 
 def _convert_state_to_bytes(now: Moment) -> dict[str, bytes]:

@@ -79,7 +79,9 @@ def ignores_generators(bench: TrainingFixture) -> Verdict:
         random.setstate(state)
         np.random.set_state(numpy_state)  # noqa: NPY002
     verdict = _compare_results("generators", found[0], found[1], "under other global seeds")
-    return Verdict("generators", verdict.holds and not moved, f"{verdict.seen}; moved: {'yes' if moved else 'no'}")
+    return Verdict(
+        "generators", verdict.holds and not moved, f"{verdict.seen}; global state changed: {'yes' if moved else 'no'}"
+    )
 
 
 def has_a_shape(bench: TrainingFixture) -> Verdict:
@@ -95,7 +97,7 @@ def goes_on_from_its_state(bench: TrainingFixture) -> Verdict:
     kept = _collect_states(here(bench.clients, 1, {}))
     straight = here(bench.clients, 2, kept)
     elsewhere = bench.open()(bench.clients, 2, {client: bench.again(state) for client, state in kept.items()})
-    return _compare_results("resumes", straight, elsewhere, "round 2 elsewhere")
+    return _compare_results("resumes", straight, elsewhere, "round 2 on another host")
 
 
 def keeps_what_it_was_given(bench: TrainingFixture) -> Verdict:
@@ -103,7 +105,7 @@ def keeps_what_it_was_given(bench: TrainingFixture) -> Verdict:
     here = bench.open()
     kept = _collect_states(here(bench.clients, 1, {}))
     if not kept:
-        return not_applicable("keeps", "its clients keep nothing")
+        return not_applicable("keeps", "the clients keep no state")
     return _compare_results("keeps", here(bench.clients, 2, kept), here(bench.clients, 2, kept), "the same round twice")
 
 
@@ -111,4 +113,4 @@ def ignores_other_clients(bench: TrainingFixture) -> Verdict:
     """*company*: a client's result does not depend on which other clients train on the same host."""
     together = bench.open()(bench.clients, 1, {})
     alone = {client: bench.open()((client,), 1, {})[client] for client in bench.clients}
-    return _compare_results("company", together, alone, "alone")
+    return _compare_results("company", together, alone, "trained alone")

@@ -151,8 +151,8 @@ def test_a_package_may_have_any_name(package: str, hosts: str, tmp_path: Path) -
     ("given", "said"),
     [
         ("mod=1 other=2", ["mod: the app has no such option; it has mode; did you mean 'mode'?"]),
-        ("mode", ['mode: not key=value with a number, true, false or "text"']),
-        ("mode=some text", ['text: not key=value with a number, true, false or "text"']),
+        ("mode", ['mode: expected key=value with a number, true, false or "text"']),
+        ("mode=some text", ['text: expected key=value with a number, true, false or "text"']),
         ("no.toml", ["no.toml: cannot be read: "]),
     ],
 )

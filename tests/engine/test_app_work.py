@@ -147,7 +147,7 @@ def test_a_client_of_the_older_kind_trains_as_one_of_today(tmp_path: Path) -> No
     assert "client.who" in set(older.rounds["metric"])
     text = (tmp_path / "older" / "pkg" / "both.py").read_text()
     (tmp_path / "older" / "pkg" / "both.py").write_text(text.replace("+ self.who]", "+ self.who] * 2"))
-    with pytest.raises(ClientError, match=r"`fit` returned 2 arrays, the model's state_dict\(\) has 1: answer"):
+    with pytest.raises(ClientError, match=r"`fit` returned 2 arrays, but the model's state_dict\(\) has 1: answer"):
         fedsim.run(about, client={"app": "./older"}, out=tmp_path / "wrong")
 
 

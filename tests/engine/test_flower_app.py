@@ -42,4 +42,4 @@ def test_an_app_gives_the_same_on_hosts_as_in_one_process(tmp_path: Path) -> Non
 def test_a_folder_without_an_app_is_rejected(tmp_path: Path) -> None:
     done = _run(tmp_path / "out.npz", app=tmp_path)
     assert done.returncode == 2
-    assert done.stderr.strip() == f"{tmp_path}: there is no Flower app here: no pyproject.toml"
+    assert done.stderr.strip() == f"{tmp_path}: is not a Flower app, because it contains no pyproject.toml"

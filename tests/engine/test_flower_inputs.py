@@ -86,5 +86,5 @@ def test_nothing_is_saved_while_a_lost_node_is_waited_for(stateful: bool, monkey
     monkeypatch.setattr(link, "get_node_ids", Mock(side_effect=[[], KeyboardInterrupt]))
     with pytest.raises(HostLostError if stateful else KeyboardInterrupt):
         grid.each("save", {0: (None, 1)})
-    with pytest.raises(HostLostError, match="has nothing to save"):
+    with pytest.raises(HostLostError, match="cannot call save"):
         grid.each("save", {0: (None, 1)})

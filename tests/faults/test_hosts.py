@@ -126,7 +126,7 @@ def test_a_host_that_dies_with_its_reply_unread_is_replaced_and_changes_no_resul
     )
     assert killed
     assert_as_undisturbed(run, undisturbed)
-    assert any("was lost with its reply" in notice["text"] for notice in notices(run) if notice["host"])
+    assert any("before its reply" in notice["text"] for notice in notices(run) if notice["host"])
 
 
 def poisoned(deed: str) -> type[ray_grid._HostActor]:

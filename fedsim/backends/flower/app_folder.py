@@ -41,7 +41,7 @@ def read_app(folder: Path, overrides: Sequence[str] = ()) -> FlowerApp:
     """
     project = folder / "pyproject.toml"
     if not project.is_file():
-        raise ScenarioError(f"{folder}: there is no Flower app here: no pyproject.toml")
+        raise ScenarioError(f"{folder}: is not a Flower app, because it contains no pyproject.toml")
     try:
         app = get_project_config(folder)["tool"]["flwr"]["app"]
         server, client = str(app["components"]["serverapp"]), str(app["components"]["clientapp"])
@@ -69,8 +69,8 @@ def read_overrides(given: Sequence[str]) -> dict[str, Any]:
     >>> read_overrides(["rounds=five lr"])
     Traceback (most recent call last):
     ...
-    fedsim.core.errors.ScenarioError: --run-config: lr: not key=value with a number, true, false or "text"
-    --run-config: rounds=five: not key=value with a number, true, false or "text"
+    fedsim.core.errors.ScenarioError: --run-config: lr: expected key=value with a number, true, false or "text"
+    --run-config: rounds=five: expected key=value with a number, true, false or "text"
     """
     found: dict[str, Any] = {}
     problems = []
@@ -78,7 +78,7 @@ def read_overrides(given: Sequence[str]) -> dict[str, Any]:
         try:
             found.update(flatten_dict(tomllib.loads(toml)))
         except ValueError:
-            problems.append(f'--run-config: {piece}: not key=value with a number, true, false or "text"')
+            problems.append(f'--run-config: {piece}: expected key=value with a number, true, false or "text"')
     if problems:
         raise ScenarioError("\n".join(problems))
     return found

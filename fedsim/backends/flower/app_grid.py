@@ -29,7 +29,7 @@ from fedsim.backends.grid import FIRST_NODE_ID, FixedGrid
 from fedsim.core import ClusterLostError
 
 OWN_HOST_WAIT = 0.25
-"""The fraction of its timeout for which a message waits for its assigned host."""
+"""A message waits for its assigned host for this fraction of its timeout. After that, any host may take it."""
 
 
 @dataclass(frozen=True)
@@ -235,7 +235,7 @@ class AppGrid(FixedGrid):
     # Called by the main thread
 
     def check(self) -> None:
-        """Raise when a host has failed."""
+        """Raise an error if a host has failed or the app's run has ended."""
         if self._failure is not None:
             raise self._failure
 

@@ -94,7 +94,7 @@ class RemoteAppHost:
     def handle(
         self, message: Message, context: Context, key: tuple[int, ...]
     ) -> tuple[Message, Context | None, CapturedOutput]:
-        """Answer a message."""
+        """Run the ClientApp on one message, and return the result together with the captured output."""
         return *self._host.handle(message, context, key), self._read_output()
 
     def _read_output(self) -> CapturedOutput:

@@ -139,7 +139,9 @@ def _get(reference: Any) -> Any:
     try:
         return ray.get(reference)
     except RayError as error:
-        raise ClusterLostError(f"a host of the app was lost: {' '.join(str(error).split())[:300]}") from error
+        raise ClusterLostError(
+            f"a worker process that runs the ClientApp was lost: {' '.join(str(error).split())[:300]}"
+        ) from error
 
 
 def _print_output(output: CapturedOutput) -> None:

@@ -92,7 +92,7 @@ class _LoadedApp:
         self._lr = None if rate is None else float(plan.run_config[rate])
 
     def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
-        """Train one client; see `CustomWork.train`."""
+        """Train one client by sending a training message to the ClientApp, and return the client's update."""
         config: dict[str, Any] = {"lr": self._work.rate(round) if self._lr is None else self._lr}
         config |= {**self._plan.train_config, "server-round": round}
         self._model.load(start)
@@ -144,13 +144,13 @@ class _LoadedApp:
         found = list(content.array_records.values())
         metric_records = list(content.metric_records.values())
         if len(found) != 1:
-            raise PluginError(f"{self._where}: the reply should hold one ArrayRecord, it holds {len(found)}")
+            raise PluginError(f"{self._where}: the reply must contain exactly one ArrayRecord, got {len(found)}")
         metrics = {
             name: value for record in metric_records for name, value in record.items() if not isinstance(value, list)
         }
         examples = metrics.pop(EXAMPLES, None)
         if not isinstance(examples, int | float) or not examples >= 0:
-            raise PluginError(f"{self._where}: the reply's metrics should hold {EXAMPLES!r}, got {examples}")
+            raise PluginError(f"{self._where}: the reply's metrics must include {EXAMPLES!r} >= 0, got {examples}")
         arrays = {name: array.numpy() for name, array in found[0].items()}
         # ArrayRecord(list) uses the keys "0", "1", ...; such arrays are in the order in which they were sent.
         if set(arrays) == {str(place) for place in range(len(arrays))} and set(arrays) != set(names):

@@ -102,14 +102,16 @@ def _build_state_key(node: int, name: str) -> str:
 
 def _call_node_method(node: Node, action: str, values: list[Any]) -> RecordDict:
     """Call a node's `save` or `restore` method, or one of `QUERIES`."""
-    assert action in ("save", "restore", *QUERIES), f"nodes under Flower cannot {action}"
+    assert action in ("save", "restore", *QUERIES), (
+        f"a node that runs under Flower does not support the action {action!r}"
+    )
     if action not in QUERIES and values[0] is not None:
         values[0] = CheckpointURL(values[0]) if "://" in values[0] else Path(values[0])
     return records.pack_values(action, [call_node_method(node, action, values)])
 
 
 class StoredHost:
-    """Creates the host in a Flower simulation from the plan and data in Ray's object store, once per process."""
+    """Builds the `Host` of a Flower simulation once per process, from the settings and data in Ray's object store."""
 
     def __init__(self, plan: Any, data: Any, num_nodes: int) -> None:
         self.plan, self.data, self.num_nodes = plan, data, num_nodes

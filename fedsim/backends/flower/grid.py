@@ -117,7 +117,7 @@ class FlowerGrid(NodeGrid):
     def _register(self, flower_id: int, part: int, parts: int) -> None:
         if part < 0:
             raise ClusterLostError(
-                "a SuperNode does not say which clients it holds; start it with "
+                "a SuperNode has no partition-id, which selects its clients; start it with "
                 f"--node-config 'partition-id=K num-partitions={self.num_nodes}'"
             )
         self._parts = min(parts or self.num_nodes, self.num_nodes)
@@ -130,7 +130,7 @@ class FlowerGrid(NodeGrid):
         lines = describe_input_changes(self.inputs, read) if read else []
         if lines:
             where = f"SuperNode with partition-id {part}"
-            advice = "there; give it the same files as the server"
+            advice = "on that machine; give it the same files as the server"
             raise InputsChangedError("\n".join(f"{where}: {line} {advice}" for line in lines))
 
     def submit(self, batch: dict[str, Message]) -> None:
@@ -211,7 +211,7 @@ class FlowerGrid(NodeGrid):
         self._ids.pop(part, None)
         text = f"node {asked.node} was lost: {reason}"
         if self.stateful:
-            raise HostLostError(f"{text}; its clients' memories are gone")
+            raise HostLostError(f"{text}; its clients' stored updates were lost with it")
         if asked.attempts >= self.attempts:
             raise ClusterLostError(f"{text}, {asked.attempts} times")
         self.notice(f"{text}; its work goes to the next SuperNode with partition-id {part}", kind="retry")
@@ -230,7 +230,7 @@ class FlowerGrid(NodeGrid):
         self._collect()
 
     def each(self, method: str, arguments: Mapping[int, Sequence[Any]]) -> dict[int, Any]:
-        """Call `save` or `restore` (shared location, round), or one of `client_app.QUERIES`, on each given node."""
+        """Call a node method on each given node: `save`, `restore`, or one of `client_app.QUERIES`."""
         self.check_not_emptied(method)
         self._collect()
         for node, given in arguments.items():

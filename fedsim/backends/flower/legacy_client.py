@@ -38,11 +38,11 @@ def from_fit_result(content: RecordDict, names: Sequence[str], examples: str, wh
     """
     found = recorddict_to_fitres(content, keep_input=False)
     if found.status.code is not Code.OK:
-        raise PluginError(f"{where}: the client refused to fit: {found.status.message}")
+        raise PluginError(f"{where}: the client's `fit` reported a failure: {found.status.message}")
     arrays = parameters_to_ndarrays(found.parameters)
     if len(arrays) != len(names):
         wanted = f"{len(names)}: {', '.join(names)}"
-        raise PluginError(f"{where}: `fit` returned {len(arrays)} arrays, the model's state_dict() has {wanted}")
+        raise PluginError(f"{where}: `fit` returned {len(arrays)} arrays, but the model's state_dict() has {wanted}")
     numbers = {name: value for name, value in found.metrics.items() if isinstance(value, int | float)}
     return RecordDict(
         {

@@ -18,10 +18,10 @@ from fedsim.backends.processes.worker import Worker
 
 
 class ProcessGrid(HostedGrid):
-    """Runs nodes in worker processes on this machine; see `HostedGrid`.
+    """Runs nodes in worker processes on this machine, and replaces workers that are lost.
 
-    Tasks and replies are pickled directly, so hosts load Flower only for the messages of its built-in strategies. If
-    `cost` is given, a host may take over single clients from another host's nodes; see `work_stealing`.
+    Tasks and replies are pickled directly, so hosts load Flower only for the messages of its built-in strategies.
+    If `cost` is given, a host may take over single clients from another host's nodes; see `work_stealing`.
     """
 
     kind = "processes"
@@ -85,7 +85,7 @@ class ProcessGrid(HostedGrid):
         return [(node, _decode_if_task(asked)) for node, asked in job.calls], self.published
 
     def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
-        """Have the host train one client; see `HostedGrid.alone`."""
+        """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
         return self.hosts.call(job.host, "alone", call[0], _decode_if_task(call[1]), client)
 
 

@@ -76,7 +76,7 @@ class HostProcess:
 
 
 class ProcessHosts:
-    """The host processes of one run; see `fedsim.backends.hosted_grid.HostBackend`.
+    """Starts, calls and replaces the worker processes of one run. This implements `HostBackend`.
 
     Parameters
     ----------
@@ -133,7 +133,7 @@ class ProcessHosts:
         return number
 
     def wait(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> Any:
-        """Wait for a call's result, which is valid until the host's next call; see `HostBackend.wait`."""
+        """Wait for a call's result, which is valid until the host's next call. Raise LostError if the host is lost."""
         return self._unpack_answer(self._await_answer(reference, host, doing, limit_s), host, copy=False)
 
     def _await_answer(self, reference: int, host: int, doing: str, limit_s: float | None = None) -> tuple[bool, Any]:
@@ -169,10 +169,10 @@ class ProcessHosts:
         try:
             return content.read(self.reader, copy=copy)
         except (OSError, ValueError) as gone:
-            raise LostError("host-lost", f"{self.name(host)} was lost with its reply ({gone})") from gone
+            raise LostError("host-lost", f"{self.name(host)} was lost before its reply was read ({gone})") from gone
 
     def kept(self, reference: int, host: int, doing: str) -> Any:
-        """Wait for a call's result and return a copy that stays valid; see `HostBackend.kept`."""
+        """Wait for a call's result, and return a copy that stays valid after the host's next call."""
         return self._unpack_answer(self._await_answer(reference, host, doing), host, copy=True)
 
     def replace(self, host: int) -> None:
@@ -238,7 +238,7 @@ class ProcessHosts:
         # Require both signs: another process may have run out of memory, and a user may have killed the host.
         if kills > self._killed_for_memory and code == -signal.SIGKILL:
             self._killed_for_memory = kills
-            text = f"{self.name(host)} was killed for memory; {suggest_memory_savings(self.plan, len(self.nodes_of))}"
+            text = f"{self.name(host)} ran out of memory; {suggest_memory_savings(self.plan, len(self.nodes_of))}"
             return LostError("out-of-memory", text)
         how = f"ended by {signal.Signals(-code).name}" if code < 0 else f"it exited with code {code}"
         return LostError("host-lost", f"{self.name(host)} was lost ({how})")

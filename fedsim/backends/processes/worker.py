@@ -29,7 +29,7 @@ from fedsim.core.errors import HostLostError
 
 PR_SET_PDEATHSIG = 1
 KEPT_PHASES = 2
-"""How many phases' publications stay in shared memory. Other hosts may still be reading the previous one."""
+"""The number of gossip phases whose models stay in shared memory. Other hosts may still read the previous phase."""
 
 
 class Worker:
@@ -53,12 +53,12 @@ class Worker:
     def handle_all(
         self, calls: Sequence[Any], published: Sequence[PackedValue]
     ) -> tuple[list[Any], float, list[PackedValue]]:
-        """Answer a round's calls. Publications stay in shared memory, and the driver gets only their location."""
+        """Handle a round's calls. Models for other hosts stay in shared memory; the driver gets only their location."""
         try:
             # A new reader for each phase, because the next publications lie in other memory.
             received = [packed.read(SharedMemoryReader()) for packed in published]
         except (OSError, ValueError) as gone:
-            raise HostLostError(f"the models that a lost host had published are gone ({gone})") from gone
+            raise HostLostError(f"cannot read the models of another host, which was lost ({gone})") from gone
         replies, seconds, offers = self.host.handle_all(calls, received)
         if not offers:
             return replies, seconds, []

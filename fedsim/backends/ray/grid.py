@@ -45,7 +45,7 @@ class _HostActor(HostActor):
 
 
 class RayGrid(HostedGrid):
-    """Runs nodes on Ray actors; see `HostedGrid`. Each host reserves CPUs, GPUs and its class's custom resources."""
+    """Runs nodes on Ray actors. Each actor reserves CPUs, GPUs and any custom resources from `engine.classes`."""
 
     kind = "ray"
     actor_type: ClassVar[type[HostActor]] = _HostActor
@@ -91,17 +91,17 @@ class RayGrid(HostedGrid):
         return self.hosts.call(job.host, "handle_all", job.calls, len(large), *large, *self.published)
 
     def _collect(self, job: NodeJob) -> Any:
-        """Wait for a host's answer. If it needs the publications of a lost host, the run has to roll back."""
+        """Wait for a host's answer. If the host needs models from a lost host, the run returns to a checkpoint."""
         try:
             return super()._collect(job)
         except ClusterLostError as failure:
             cause = failure.__cause__
             if self.published and isinstance(cause, RayTaskError) and isinstance(cause.cause, ObjectLostError):
-                raise HostLostError(f"host {job.host} needs models that a lost host had published") from cause
+                raise HostLostError(f"host {job.host} needs the models of another host, which was lost") from cause
             raise
 
     def alone(self, job: NodeJob, call: tuple[Any, ...], client: int) -> Any:
-        """Have the actor train one client; see `HostedGrid.alone`."""
+        """Start training one client of a job on its own, to test for a crash. Return a reference to wait on."""
         return self.hosts.call(job.host, "alone", call, client, *self._build_arguments(job))
 
     def _build_arguments(self, job: NodeJob) -> list[Any]:
@@ -119,7 +119,9 @@ class RayGrid(HostedGrid):
         try:
             transport.attach(replies, posted, self.hosts.reader)
         except (OSError, ValueError) as gone:
-            raise LostError("host-lost", f"{self.hosts.name(job.host)} was lost with its reply ({gone})") from gone
+            raise LostError(
+                "host-lost", f"{self.hosts.name(job.host)} was lost before its reply was read ({gone})"
+            ) from gone
         return replies, taken, published
 
     def close(self) -> None:

@@ -73,7 +73,7 @@ class HostActor:
         return gpu.get_gpu_name()
 
     def reads_shared_memory(self, posted: SharedArrayRef, expected: bytes) -> bool:
-        """Return whether this host can read the driver's shared memory, where `posted` holds the bytes `expected`."""
+        """Test whether this host can read the driver's shared memory, by comparing `posted` with `expected`."""
         try:
             self.beside = has_shared_memory() and self.reader.read(posted).tobytes() == expected
         except (OSError, ValueError):
@@ -178,7 +178,7 @@ class RayHosts:
         try:
             return getattr(self.actors[host], method).remote(*arguments)
         except OSError as error:
-            raise self._cut_off(error) from error
+            raise self._build_connection_error(error) from error
 
     def wait(self, reference: Any, host: int, doing: str, limit_s: float | None = None) -> Any:
         """Return a call's result. During a long wait, report every few seconds what the host is `doing`.
@@ -203,7 +203,7 @@ class RayHosts:
                 self.check_cluster(thoroughly=True)
                 raise self._build_loss_error(host, error) from error
             except OSError as error:
-                raise self._cut_off(error) from error
+                raise self._build_connection_error(error) from error
             now = time.monotonic()
             self.check_cluster()
             if now - said > PATIENCE_S:
@@ -220,7 +220,7 @@ class RayHosts:
         """Return a call's result. Unlike shared memory, a Ray object stays valid after the host's next call."""
         return self.wait(reference, host, doing)
 
-    def _cut_off(self, error: OSError) -> ClusterLostError:
+    def _build_connection_error(self, error: OSError) -> ClusterLostError:
         """Return the error for a broken connection to Ray, or raise a more specific one if a Ray process has died."""
         until = time.monotonic() + SEEN_S
         while time.monotonic() < until:
@@ -298,7 +298,7 @@ class RayHosts:
                     raise ClusterLostError(f"{self.name(host)} cannot start: {lost}") from error
                 reference = self.actors[host].ready.remote()
             except OSError as error:
-                raise self._cut_off(error) from error
+                raise self._build_connection_error(error) from error
             self.check_cluster()
             now = time.monotonic()
             waited = f"waiting for {self.name(host)} to start for {now - began:.0f} s"
@@ -349,7 +349,7 @@ class RayHosts:
             self._killed_for_memory = kills
             return LostError(
                 "out-of-memory",
-                f"{self.name(host)} was killed for memory; {suggest_memory_savings(self.plan, len(self.nodes_of))}",
+                f"{self.name(host)} ran out of memory; {suggest_memory_savings(self.plan, len(self.nodes_of))}",
             )
         why = reason.rpartition("The actor ")[2].partition(". ")[0][:160]
         return LostError("host-lost", f"{self.name(host)} was lost ({type(error).__name__}: {why})")

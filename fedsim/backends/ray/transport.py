@@ -36,7 +36,7 @@ class LargeRecord:
         self._reference: Any = None
 
     def get_argument_for(self, beside: bool) -> Any:
-        """Return the argument for a host: a place in shared memory if it is `beside` the driver, else a reference."""
+        """Return where a host finds the record: shared memory on the driver's machine (`beside`), else Ray's store."""
         if beside and self.posted:
             return self.posted
         if self._reference is None:
