@@ -36,10 +36,10 @@ class RoundAugmenter:
     round: int
 
     def apply(self, x: Tensor, clients: Ids, first: int, positions: Integers, black: Tensor | None = None) -> Tensor:
-        """Augment the images x (A, K, B, c, h, w) of A clients, for K steps beginning with step `first`.
+        """Augment the images x (clients, steps, batch, channels, height, width), starting at local step `first`.
 
-        `positions` (A, K, B) are the examples' indices within their clients. `black` (c, 1, 1) is the value of a black
-        pixel after standardization, or None if that value is 0.
+        `positions` (clients, steps, batch) are the examples' indices within their clients. `black` (c, 1, 1) is the
+        value of a black pixel after standardization, or None if that value is 0.
         """
         steps = np.arange(first, first + positions.shape[1])[None, :, None]
         flat = x.reshape(-1, *x.shape[3:])

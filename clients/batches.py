@@ -1,4 +1,4 @@
-"""Draw the mini-batches of local training, for all clients of a lane at once.
+"""Draw the mini-batches of local training for all clients of a lane (a group of clients that train together).
 
 A client's batches depend only on (seed, round, client) and its number of examples, never on the other clients in
 the lane.
@@ -52,7 +52,7 @@ class BatchSizes:
 
     @cached_property
     def scale(self) -> npt.NDArray[np.float32]:
-        """1/size for the examples of a batch of that size, 0 for padding: (C, K, B) or (1, K, B), float32."""
+        """Each example's weight in its batch's mean loss: 1 / size, or 0 for padding. Float32 (C or 1, K, B)."""
         inside = np.arange(max(self.widths, default=0)) < self.sizes[:, :, None]
         # Avoid dividing by 0; an empty batch is all padding anyway.
         return np.divide(inside, np.maximum(self.sizes, 1)[:, :, None], dtype=np.float32)
@@ -172,7 +172,10 @@ def _draw_equal_sized(
 
 @lru_cache(maxsize=64)
 def _plan_one_client(work: LocalWork, count: int) -> tuple[Integers, BatchSizes, int]:
-    """For a client with `count` examples, return the stream indices (K, B), the batch sizes and the stream length."""
+    """Plan the batches of a client with `count` examples, as indices into its shuffled sequence of examples.
+
+    Return the indices (steps, batch), the size of each batch, and the length of the sequence.
+    """
     starts, sizes, inside, _ = _cut_streams(work, np.array([count]), np.array([0]))
     places = inside[0] if count <= work.step_examples else starts[0, :, None] + inside[0]
     return places, BatchSizes.from_sizes(sizes), int((starts + sizes).max(initial=0))
@@ -185,7 +188,7 @@ def _count_usable(work: LocalWork, counts: Integers) -> Integers:
 
 
 def _cut_streams(work: LocalWork, counts: Integers, taken: Integers) -> tuple[Integers, Integers, Integers, Integers]:
-    """Cut each client's stream into batches.
+    """Cut each client's stream (its examples in shuffled order, repeated as needed) into batches.
 
     Returns
     -------
@@ -230,7 +233,9 @@ def _draw_streams(
     shuffled: npt.NDArray[np.bool_],
     first: Integers,
 ) -> tuple[Integers, Integers]:
-    """Return the streams of all shuffled clients in one array, and the index at which each stream begins, (C,).
+    """Draw each client's shuffled sequence of examples (its stream).
+
+    Return all streams in one array, and the index (C,) at which each begins.
 
     A stream begins with permutation number `first` (C,) and holds enough whole permutations for `lengths` (C,)
     examples. Clients that are not shuffled have empty streams.

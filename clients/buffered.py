@@ -1,4 +1,7 @@
-"""A node under a buffered server. Its task names the jobs that arrive in a step, each with its model version.
+"""The client side of buffered asynchronous training.
+
+A job is one client's training from one version of the model. In each server step, a node receives a task that lists the
+jobs whose updates arrive in that step.
 
 If training depends on nothing that a client stores, a job's update is a pure function of its version. The node can
 then train it ahead of its arrival, in one lane with jobs of other versions, and keep the update until it arrives.
@@ -34,18 +37,21 @@ from fedsim.core.messages import Assignment, BufferedWork
 from fedsim.core.sums import Asked, LinearSum, add, join
 
 UPDATES, STATISTICS = "trained ahead", "statistics of trained ahead"
-"""The memories that hold the updates that have not arrived yet, and their loss, steps and examples, by slot."""
+"""The memories that hold, by slot, the computed updates that have not arrived, and their loss, steps and examples."""
 MODELS = "models trained ahead"
 """The memory that holds the trained models of these updates, for `evaluate.last_seen`."""
 ROUNDS_PER_REPEAT = 2**32
-"""A repeated job draws its random numbers like a job of this many rounds later, which no run reaches."""
+"""The offset added to the round number in a repeated job's random seed. No run has this many rounds."""
 
 
 class _StatesOfStep(ClientStateStore):
-    """The states of custom training, of which each pass of a step sees the writes of the earlier passes."""
+    """The clients' custom training states during one server step, in which a client may train more than once.
+
+    A later training pass sees what the earlier passes of the same step wrote.
+    """
 
     def open_step(self, step: int) -> None:
-        """Start the transaction of a server step; see `ClientStateStore.open`."""
+        """Start a server step. Writes of earlier steps are committed, and those of an earlier attempt are discarded."""
         super().open(step)
 
     def open(self, round: int) -> Mapping[int, bytes]:
@@ -76,7 +82,7 @@ class BufferedNode(Node):
         return self.trainer.group if UPDATES in self.memories and self.trainer.plan.lane > 1 else 0
 
     def begin_task(self, task: Task) -> StartedTask:
-        """Start a step. All its work is done in `finish`."""
+        """Start a step. All its work is done in `finish_task`."""
         if task.buffered is None:
             return super().begin_task(task)
         return StartedTask(self, task, UpdateDelivery(self.trainer, None, task.params, _NOBODY, task.round), 0.0)
@@ -115,13 +121,13 @@ class BufferedNode(Node):
                 super().alone(_start_from_version(part, job, work), client)
 
     def _open_memories(self, round: int) -> None:
-        """Do nothing: `finish` opens the memories once for all parts of a step."""
+        """Do nothing: `finish_task` opens the memories once for all parts of a step."""
 
     def _get_sending_round(self, task: Task) -> int:
         return self._step
 
     def _train_ahead(self, work: BufferedWork, struck: Sequence[Failure]) -> dict[int, Failure]:
-        """Train the jobs in `work.ahead` and store their updates. Return the failures by the number of the job."""
+        """Train the jobs in `work.ahead` before they arrive, and store their updates. Return failures by job number."""
         failed: dict[int, Failure] = {}
 
         def classify(job: Assignment) -> Hashable:
@@ -166,7 +172,7 @@ class BufferedNode(Node):
         self.memories[STATISTICS].write(here, statistics.view(np.float32))
 
     def _read_updates(self, clients: Ids, jobs: Sequence[Assignment]) -> Iterator[LaneResult]:
-        """Yield the stored updates of some of the jobs' clients, in the lanes in which they would have trained."""
+        """Yield the stored updates of jobs that trained ahead, grouped into the same lanes as if they trained now."""
         slot_of = {job.client: job.slot for job in jobs}
         for first in range(0, len(clients), self.trainer.group):
             here = clients[first : first + self.trainer.group]
@@ -176,7 +182,10 @@ class BufferedNode(Node):
             yield LaneResult(here, deltas, losses, steps.astype(np.int64), examples.astype(np.int64))
 
     def store_last_seen(self, starts: Parameters, lane: LaneResult) -> None:
-        """Store a lane's models. If they trained ahead, the versions that they started from may be gone by now."""
+        """Store the models that a lane has trained, for `evaluate.last_seen`.
+
+        If the jobs trained before their arrival, the model versions that they started from may no longer exist.
+        """
         if not self._arriving_slots or MODELS not in self.memories:
             return super().store_last_seen(starts, lane)
         slots = np.array([self._arriving_slots[client] for client in lane.clients.tolist()])
@@ -225,7 +234,9 @@ _NOBODY: Ids = np.zeros(0, np.int64)
 
 
 def _group_jobs(jobs: Sequence[Assignment], classify: Callable[[Assignment], Hashable]) -> list[list[int]]:
-    """Group the positions of jobs by pass and then by class. Pass k holds the k-th job of each client.
+    """Group the indices of jobs so that no group has a client twice, and all jobs of a group have the same key.
+
+    Each client's first job comes in the first groups, its second job in later ones, and so on.
 
     >>> jobs = [Assignment(0, 7, 0), Assignment(1, 7, 1), Assignment(2, 8, 1), Assignment(3, 9, 0)]
     >>> _group_jobs(jobs, lambda job: job.version)
@@ -257,7 +268,7 @@ def _add_draws(jobs: Sequence[Assignment], given: Callable[[Ids], Given] | None,
 
 
 def _merge(reply: Reply, part: Reply) -> Reply:
-    """Return a node's reply with one more part added."""
+    """Merge the reply for one more group of arrivals into the node's reply for the step."""
     return replace(
         reply,
         clients=np.concatenate([reply.clients, part.clients]),

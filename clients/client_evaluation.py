@@ -20,7 +20,7 @@ from fedsim.task.metric import Measured
 DECILES = 10
 """The number of groups into which clients are sorted by their participation probability."""
 PERSONAL_CHUNK = 16
-"""The least number of clients in a chunk of personal evaluation."""
+"""The minimum number of clients in one unit of work (chunk) when clients fine-tune before evaluation."""
 
 
 def own_part(data: ClientData) -> Any | None:
@@ -87,7 +87,7 @@ def add_measurements(metric: TaskMetric, parts: Iterable[tuple[int, Measured]], 
 def measure_own_models(
     evaluator: Evaluator, models: Parameters, clients: Ids, fine_tuning: LocalWork | None, round: int
 ) -> list[tuple[int, Measured]]:
-    """Measure each client's model on the client's own examples; see `Evaluator.by_owner`.
+    """Measure the task's first metric for each client, with the client's own model and on its own examples.
 
     `models` is (C, d + b), or (d + b,) if all clients start from the same. With `fine_tuning`, each client first trains
     a copy with the learning rate of `round`.
@@ -130,7 +130,7 @@ def _evaluated_data(evaluator: Evaluator) -> Any:
 
 
 def _iterate_batches(evaluator: Evaluator, clients: Ids, chunks: range | None = None) -> Iterator[tuple[Examples, Ids]]:
-    """Cut the clients' examples into batches, and yield those numbered in `chunks` (or all) with their owners."""
+    """Cut the clients' examples into batches, and yield those in `chunks` (or all) with each example's client."""
     data, size = _evaluated_data(evaluator), evaluator.batch_size
     counts = data.num_examples[clients]
     owners = np.repeat(clients, counts)

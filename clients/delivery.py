@@ -28,8 +28,10 @@ from fedsim.data.lazy import ExampleError
 from fedsim.plugins.errors import PluginError, format_error, place_of_error
 
 Faults = Callable[[int, Ids], Mapping[Any, npt.NDArray[np.bool_]]]
-"""Returns the injected faults of a round as a mask by kind. `crash` and `message_loss` lose the update; `nan` corrupts
-it."""
+"""A function that returns a round's injected faults, as a mask for each kind of fault.
+
+`crash` and `message_loss` lose the client's update, and `nan` corrupts it.
+"""
 
 
 METRIC_SUM_PREFIX, METRIC_COUNT_PREFIX = "told.", "telling."
@@ -47,11 +49,12 @@ class DeliveryResult:
 
 @dataclass
 class UpdateDelivery:
-    """One round of training for some clients.
+    """Trains some clients for one round, and passes on only the valid updates.
 
-    A client that raises an error, takes longer than `timeout_s` or delivers values that are not finite is reported as
-    a failure and removed from its lane. The clients in `struck` have already failed and are not trained. For `kept`,
-    `foreign`, `given` and `buffers`, see `Trainer.train_lanes`.
+    A client that raises an error, takes longer than `timeout_s` or delivers values that are not finite is reported as a
+    failure and removed from its lane. The clients in `struck` have already failed and are not trained. `kept` holds the
+    optimizer states, `foreign` the inputs of custom training, `given` the strategy's inputs and `buffers` the local
+    buffers, as in `Trainer.train_lanes`.
     """
 
     trainer: Trainer

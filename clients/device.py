@@ -113,7 +113,7 @@ def _same_bits(one: Array, other: Array) -> bool:
 
 
 class DeviceArray(NDArrayOperatorsMixin):
-    """A tensor on a GPU that behaves like a NumPy array; see the module's docstring."""
+    """A tensor on a GPU that supports NumPy's operators and functions, so that the same code runs on both devices."""
 
     __slots__ = ("tensor",)
 

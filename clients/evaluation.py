@@ -46,7 +46,7 @@ _KEY = 1
 
 @dataclass(frozen=True)
 class ChunkResults:
-    """The results of some consecutive chunks of a job.
+    """The results of some consecutive chunks of an evaluation, such as batches of the test set.
 
     `independent` is False if a chunk could have affected the next: the model drew random numbers or changed its
     buffers. Such a job gives its proper result only if all chunks run in one call.
@@ -194,7 +194,7 @@ class Evaluator:
         return found
 
     def run(self, job: Job, count: int) -> list[Any]:
-        """Run all chunks of a job in this process; see `Runner`."""
+        """Compute all chunks of an evaluation in this process, and return their results in order."""
         return job(self, range(count)).results
 
     def run_on_host(self, job: Job, chunks: range) -> ChunkResults:
@@ -226,7 +226,9 @@ class Evaluator:
     def by_owner(
         self, params: Parameters, batches: Iterable[tuple[Examples, Ids]], *, check: bool = True
     ) -> ChunkResults:
-        """Measure the task's first metric on batches of examples (B,), each given with the clients (B,) that own them.
+        """Measure the task's first metric separately for each client, on batches that mix several clients' examples.
+
+        Each batch of examples (B,) comes with the id of the client that owns each example (B,).
 
         The results are pairs of a client and its measurement; a client that spans batches appears more than once.
         `check=False` skips the test of whether the batches were independent.
@@ -253,7 +255,7 @@ class Evaluator:
         return self._personal[1]
 
     def _test_batches(self, chunks: range, params: Parameters) -> ChunkResults:
-        """Return the summed loss with its weight, and the metrics' measurements, for some test batches; see `Job`."""
+        """Evaluate some test batches. Return the summed loss, its total weight, and the measurements of the metrics."""
         losses, measured = [], []
         with self._loaded_model(params) as independent:
             for number in chunks:
@@ -280,7 +282,7 @@ class Evaluator:
 
     @contextmanager
     def _loaded_model(self, params: Parameters) -> Iterator[Callable[[], bool]]:
-        """Load a model (d + b,) into the module, turn off gradients, and key the global random generators.
+        """Load a model (d + b,) into the module, turn off gradients, and seed the global random generators.
 
         Yields a function that returns whether generators and buffers are still as they were at the start.
         """

@@ -16,9 +16,9 @@ from fedsim.models.modules.trial import restoring_module
 
 USUAL_ROWS = 512
 USUAL_BYTES = 512 << 20
-"""A batch has `USUAL_ROWS` examples if these need at most this much memory."""
+"""An evaluation batch has `USUAL_ROWS` examples if they need at most this many bytes."""
 REDUCED_BYTES = {"cpu": 64 << 20, "cuda": 512 << 20}
-"""The memory for a batch of larger examples. A few of those already keep a CPU core busy."""
+"""The bytes of an evaluation batch when examples are large. A few large examples already keep a CPU core busy."""
 
 
 def choose_batch_size(example_bytes: int, device: str = "cpu") -> int:

@@ -44,7 +44,9 @@ def from_bfloat16(stored: npt.NDArray[np.int16]) -> Rows:
 
 
 def to_int8(values: Rows, key: int, clients: Ids) -> npt.NDArray[np.uint8]:
-    """Round rows (C, d) to (C, 4 + d) bytes, the scale first. `key` and `clients` (C,) determine the rounding.
+    """Quantize rows (C, d) to int8. Each result row has 4 bytes for its scale, followed by d entries.
+
+    The rounding is stochastic, and is seeded by `key` and the ids `clients` (C,).
 
     >>> from_int8(to_int8(np.array([[0.0, 127.0, -5.0]], np.float32), 7, np.array([3]))).tolist()
     [[0.0, 127.0, -5.0]]

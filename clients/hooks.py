@@ -25,7 +25,7 @@ from fedsim.plugins.extension_point import given_to
 
 @dataclass(frozen=True, eq=False)
 class _StartedLane:
-    """A lane's state before training, and the shift that each hook added to its gradients."""
+    """The hooks' inputs for a lane before training, and the term that each hook added to the gradients."""
 
     clients: Ids
     before: Before
@@ -103,7 +103,7 @@ class ClientHooks:
         return found
 
     def read(self, name: str, clients: Ids) -> tuple[npt.NDArray[np.int64], Rows]:
-        """Read a memory like `Memory.read`. For the lane that has just trained, reuse the rows read before training."""
+        """Read the clients' stored vectors like `Memory.read`, but reuse those already read for the current lane."""
         if self._last is not None and name in self._last.before.own and _are_equal(self._last.clients, clients):
             return np.arange(len(clients)), self._last.before.own[name]
         return self._memories[name].read(clients)

@@ -157,7 +157,7 @@ class Memory:
         return np.stack([self._get_row(slot) for slot in slots])
 
     def commit_or_roll_back(self, round: int) -> None:
-        """Bring the rows to their state after `round`: commit its writes, or discard those of a later round."""
+        """Set the vectors to those at the end of `round`: commit its writes, or discard a later round's."""
         if self._round > round:
             self.open(self._round)  # Opening a round again discards its writes.
             self._round = round
@@ -171,7 +171,7 @@ class Memory:
             yield client, self._get_row(slot)
 
     def save(self, folder: Path, stem: str) -> None:
-        """Write the rows to the files STEM.ids.npy and STEM.rows.npy."""
+        """Write the client ids and their vectors to two files: the path prefix plus `.ids.npy` and `.rows.npy`."""
         self.commit()
         np.save(folder / f"{stem}.ids.npy", _sort_clients_and_slots(self._known)[0])
         with (folder / f"{stem}.rows.npy").open("wb") as file:
@@ -215,7 +215,10 @@ class Memory:
         self._pending = self._write_to_free_slots(snapshot["pending_ids"], snapshot["pending_rows"])
 
     def weighted_sum(self, weights: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
-        """Compute sum_i weights_i h_i (d,) in ascending order of clients, to audit a running mean."""
+        """Return the weighted sum (d,) of the stored vectors, added in ascending order of clients.
+
+        An audit compares this sum with the server's running mean.
+        """
         total = self._device.put(np.zeros(self.size))
         for client, stored in self.items():
             if weights[client] != 0.0:

@@ -43,7 +43,7 @@ from fedsim.models.lora import Lora
 from fedsim.models.lora.factors import find_paused_entries
 
 TAKEN = "taken"
-"""The memory that counts the rounds in which a client delivered, if batches carry over between rounds."""
+"""The name of the per-client count of rounds with a delivered update. `client.carry_batches` needs it."""
 PROBE_ROWS = 64
 """The number of stored rows that are read at a time by the probe, or for a sum over all memories."""
 
@@ -109,7 +109,7 @@ class Node:
 
     @property
     def memory(self) -> Memory | None:
-        """The stored updates h_i."""
+        """The store that holds each client's last update, h_i."""
         return self.memories.get(DELTA)
 
     def train(self, task: Task) -> Reply:
@@ -202,7 +202,7 @@ class Node:
     def probe(
         self, params: Parameters, clients: Ids, round: int, sketch: RandomProjection, order: Order = NOTHING
     ) -> tuple[Vector, Vector]:
-        """Return the sketches of the update that each client would send in `round`, and of its memory.
+        """Return random projections (sketches) of each client's would-be update in `round` and of its stored update.
 
         Both have shape (len(clients), width); a client without a memory has a row of zeros. `order` is what the server
         would send to these clients with the model. Nothing is stored.
@@ -302,7 +302,7 @@ class Node:
         return np.asarray(np.concatenate([models[:, first:end] for first, end in ranges.tolist()], axis=1))
 
     def lend(self, work: Callable[..., Any], *given: Any) -> Any:
-        """Call `work(self, *given)` on this node's host."""
+        """Call the function `work` on this node's host, with the node and `given` as its arguments."""
         return work(self, *given)
 
     def get_sibling(self, index: int) -> Node:
@@ -312,7 +312,7 @@ class Node:
         return Node(index, self.trainer, None, self.faults, self.timeout_s, **shared, lora=self._lora)
 
     def deltas(self, params: Parameters, clients: Ids, round: int, sketch: RandomProjection) -> Vector:
-        """Return the sketches (C, s) of the clients' updates in `round`, for clustering. Nothing is stored.
+        """Return random projections (C, s) of the clients' updates in `round`, for clustering. Nothing is stored.
 
         No drift correction is applied, because clusters are found by the drift. A client that fails has a row of NaN.
         """
@@ -335,7 +335,7 @@ class Node:
         return np.stack([self.trainer.compute_losses(params, clients) for params in models], axis=1)
 
     def audit(self, weights: Vector, name: str = DELTA) -> Vector:
-        """Recompute sum_i weights_i m_i over this node's memories of a name."""
+        """Return the weighted sum of this node's stored vectors of one name, to check the server's running mean."""
         assert name in self.memories, "an audit needs memories"
         return self.memories[name].weighted_sum(weights)
 
@@ -354,7 +354,7 @@ class Node:
                 part.clear()
 
     def _list_stores(self) -> list[tuple[Memory | ClientStateStore, str]]:
-        """Return everything that holds client state, each with the stem of its file names."""
+        """Return every store of client state, each with the prefix of its checkpoint file names."""
         stores: list[tuple[Memory | ClientStateStore, str]] = [
             (one, self._build_file_stem(name)) for name, one in self.memories.items()
         ]
@@ -446,7 +446,7 @@ class Node:
     def _carry_paused(
         self, task: Task, clients: Ids, vectors: dict[str, Rows], paused: PausedEntries
     ) -> dict[str, Rows]:
-        """Return a lane's vectors with the paused entries as its memories hold them, or zero without a memory."""
+        """Fill the entries that do not train in this round (as in RoLoRA) with their stored values, or with zero."""
         carried = {
             name: paused.fill(rows, self.halves.get_server_copy(name))
             for name, rows in vectors.items()
@@ -507,7 +507,7 @@ class Node:
                 self.memories[name].write(clients, vectors[name])
 
     def _store_local(self, starts: Parameters, lane: LaneResult) -> None:
-        """Write what a lane's clients keep from training from `starts` alone, whatever the strategy."""
+        """Store the client state that comes from local training alone and does not depend on the strategy."""
         clients = lane.clients
         if self.states is not None and lane.states is not None:
             self.states.write(clients, lane.states)
@@ -543,7 +543,7 @@ class StartedTask:
 
     @cached_property
     def asked(self) -> list[Lane]:
-        """The lanes that can be batched with those of other nodes. If there are none, `Node.finish_task` trains."""
+        """The lanes that can be batched with those of other nodes. If empty, `Node.finish_task` does the training."""
         delivery, cutter = self.delivery, self.node.trainer.cutter
         if cutter is None or any(part is not None for part in (delivery.timeout_s, delivery.buffers, delivery.foreign)):
             return []
@@ -551,12 +551,12 @@ class StartedTask:
 
 
 def collect_lanes(turns: Iterable[StartedTask]) -> list[Lane]:
-    """Return the lanes of several turns, so that they can be trained together."""
+    """Return the lanes of several started tasks, so that they can be trained together."""
     return [lane for turn in turns for lane in turn.asked]
 
 
 def finish_tasks(turns: Iterable[StartedTask], results: LaneResults, first: int = 0) -> Iterator[Reply]:
-    """Yield the reply of each turn. Their lanes are those of `results`, starting at number `first`."""
+    """Yield the reply of each started task. The tasks' lanes are those of `results`, starting at number `first`."""
     for turn in turns:
         last = first + len(turn.asked)
         yield turn.node.finish_task(turn, results.iterate_lanes(range(first, last)) if turn.asked else None)

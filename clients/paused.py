@@ -1,4 +1,4 @@
-"""What clients send and store in a round in which some entries do not train, as one of RoLoRA's factors.
+"""Handle the parameters that do not train in some rounds (are paused), such as one of RoLoRA's two factors.
 
 A paused entry is not sent. In each memory it keeps its value from the last round in which the client trained it, so
 that a memory holds one part for each factor. A linear sum that reads a memory sees that value as the client's new one.
@@ -40,7 +40,10 @@ class PausedEntries:
         return self.fill(deltas, old)
 
     def select_terms(self, request: Sent, terms: BatchContribution) -> BatchContribution:
-        """Return the terms as a request sees them, given those in which the updates are as they are stored."""
+        """Return the vectors that a request sums, given those in which paused entries hold their stored values.
+
+        Only a linear sum that reads a memory sees the stored values. All other requests see zero there.
+        """
         if isinstance(request, LinearSum) and request.stale is not None:
             return terms
         memories: Mapping[str, tuple[Ids, Rows]] = {

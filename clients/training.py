@@ -165,7 +165,10 @@ class Trainer:
         )
         plain = self._held is None and not find_paused_tensors(self._lora, self.layout, 1)
         self.cutter = LaneSplitter(self._kernel, self.group, work.clip_update) if plain else None
-        """Cuts lanes for batching with other nodes. None for buffers or paused tensors, which need `train_lanes`."""
+        """Splits clients into lanes that can be batched with those of other nodes.
+
+        It is None if the model has buffers or paused tensors, which need `train_lanes`.
+        """
 
     def _build(self, *numbers: int) -> torch.nn.Module:
         """Build a newly initialized module. `numbers` extend the seed, so that gossip clients can start differently."""
@@ -189,7 +192,7 @@ class Trainer:
         data: ClientData,
         work: LocalWork,
     ) -> Kernel:
-        """Build the chosen kernel. `found` is the result of the trial of a custom model or loss."""
+        """Build the chosen kernel. `found` is the result of testing a custom model or loss on a few examples."""
         if isinstance(data, QuadraticData):
             return QuadraticKernel(data, work, self._seed)
         common = (self.layout, data, work, self._seed, self._device)
@@ -249,7 +252,7 @@ class Trainer:
         return np.broadcast_to(params, (len(clients), self.layout.total)), np.zeros(len(clients), bool)
 
     def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
-        """Return whole models (C, d + b) with the states of custom work applied, if that work provides for it."""
+        """Return each client's personalized model (C, d + b), if the custom training code defines `personalize`."""
         kernel = self._kernel
         return kernel.personalize(models, clients, round, states) if isinstance(kernel, CustomKernel) else models
 
@@ -397,14 +400,14 @@ class Trainer:
 
     @property
     def mixes_rounds(self) -> bool:
-        """Whether the clients of one lane can train for different rounds, which `Given.draws` then names."""
+        """Whether one lane can hold clients that train for different rounds. `Given.draws` then lists these rounds."""
         work, kernel = self._work, self._kernel
         plain = isinstance(kernel, LaneKernel) and not work.augment and not may_draw(kernel.source)
         return work.constant_rate and (plain or isinstance(kernel, QuadraticKernel))
 
     @property
     def carries(self) -> bool:
-        """Whether clients continue their batch streams across rounds, which requires `Given.taken`."""
+        """Whether each client continues its shuffled pass across rounds (`client.carry_batches`); see `Given.taken`."""
         return self._work.carry_batches
 
     def predict_cost(self, clients: Ids) -> npt.NDArray[np.int64]:

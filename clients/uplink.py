@@ -40,7 +40,11 @@ WRITTEN = "uplink round"
 
 @dataclass(frozen=True)
 class UplinkPlan:
-    """The compression settings of a run. `scales` holds s_i (N,), and `rescales` says that f is not 1."""
+    """The compression settings of a run.
+
+    `scales` (N,) holds EF21-W's factor for each client. `rescales` says whether stored vectors are rescaled to the
+    current learning rate.
+    """
 
     codec: Codec
     seed: int
@@ -60,7 +64,10 @@ class UplinkPlan:
 
 @dataclass
 class Uplink:
-    """The uplink of one node in one round. `payload` sums the bytes sent, `square` the decoded |delta|^2."""
+    """Compresses what one node's clients send in one round.
+
+    `payload` is the total number of bytes sent, and `square` is the sum of the decoded updates' squared norms.
+    """
 
     plan: UplinkPlan
     memories: Mapping[str, Memory]

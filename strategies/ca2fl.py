@@ -62,17 +62,17 @@ class CA2FL(Rule):
         yield from uniform_only(self.weights, "ca2fl")
 
     def start(self, params: Parameters, population: Population) -> CacheState:
-        """Start with H = 0."""
+        """Start with the mean H of the cached updates at zero."""
         seen = np.zeros(population.num_clients, bool) if self.mean_over == "seen" else None
         return CacheState(np.zeros(len(params)), seen, population)
 
     def ask(self, state: CacheState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S (delta_i - h_i) twice: exactly for the update, and rounded like the memories for H."""
+        """Request the sum of fresh minus cached updates twice: exact for the step, and rounded for the mean."""
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
 
     def step(self, state: CacheState, cohort: Cohort, sums: Sums) -> tuple[CacheState, Vector | None]:
-        """Add the buffer's mean innovation to H, then renew H."""
+        """Compute the update H + mean(delta_i - h_i) over the buffer, then update the mean H of the cached updates."""
         count, cached, seen = state.population.num_clients, state.mean, state.seen
         if seen is not None:
             cached = cached * (count / max(1, int(seen.sum())))

@@ -46,15 +46,15 @@ class FedAsync(Rule):
     """The factor w(tau) for `mixing` at staleness tau. The default is (1 + tau)^-0.5."""
 
     def start(self, params: Parameters, population: Population) -> Population:
-        """Return the population, which supplies the a_i."""
+        """Return the population as the state, because it holds the client weights."""
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S a_i m_i delta_i and, if an update is stale, sum_S a_i m_i (x_s - x)."""
+        """Request the weighted sum of the updates and, if any is stale, that of starting minus current models."""
         shares = state.weights[cohort.clients] * self.mixing * self.staleness.compute(cohort.staleness)
         return {"update": LinearSum(shares)} | ({"lag": LinearSum(shares, of=LAG)} if cohort.staleness.any() else {})
 
     def step(self, state: Population, cohort: Cohort, sums: Sums) -> tuple[Population, Vector | None]:
-        """Add the two sums, and divide by sum_S a_i."""
+        """Add the two sums, and divide by the total weight of the clients in the buffer."""
         total = sums["update"] + sums["lag"] if "lag" in sums else sums["update"]
         return state, total / state.weights[cohort.clients].sum() if len(cohort) else None

@@ -54,11 +54,11 @@ class FedAU(Rule):
         yield from uniform_only(self.weights, "fedau")
 
     def start(self, params: Parameters, population: Population) -> IntervalEstimatorState:
-        """Start with w_i = 1."""
+        """Start with an aggregation weight of 1 for every client."""
         return intervals.start(population.num_clients)
 
     def ask(self, state: IntervalEstimatorState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request (1/N) sum_S w_i delta_i."""
+        """Request the sum of the updates, each weighted by its client's mean participation interval divided by N."""
         return {"update": LinearSum(state.weight[cohort.clients] / len(state.weight))}
 
     def step(

@@ -68,7 +68,7 @@ class FedAvg(Rule):
         )
 
     def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S a_i delta_i, or sum_S (a_i / p_i) delta_i."""
+        """Request the weighted sum of the updates. `inverse_probability` also divides each weight by p_i."""
         weights = state.population.weights[cohort.clients]
         scaled = weights * state.get_factors()[cohort.clients] if self.normalise == "inverse_probability" else weights
         return {"update": LinearSum(scaled)}

@@ -70,7 +70,7 @@ class FedAWE(OwnModelRule):
         )
 
     def order(self, state: LastRounds, cohort: Cohort) -> Order:
-        """Let the receivers get x, also if the run's model is the clients' mean."""
+        """Make sure that the last participants receive the server's average, even with `output: mean`."""
         return NOTHING if state.ahead is None else Order({AHEAD: state.ahead})
 
     def server_rate(self, round: int) -> float:
@@ -78,7 +78,7 @@ class FedAWE(OwnModelRule):
         return 1.0
 
     def ask(self, state: LastRounds, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S a_i (x_i - x) and sum_S a_i (t - tau_i) delta_i."""
+        """Request the weighted sums of the clients' offsets from the server's model, and of their repeated updates."""
         weights, gaps = state.population.weights[cohort.clients], cohort.round - state.rounds[cohort.clients]
         return {"offset": LinearSum(weights, of=OFFSET), "echo": LinearSum(weights * gaps)}
 

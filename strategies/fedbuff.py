@@ -44,13 +44,13 @@ class FedBuff(Rule):
     """The weight w(tau) of an update with staleness tau. The default is (1 + tau)^-0.5."""
 
     def start(self, params: Parameters, population: Population) -> Population:
-        """Return the population, which supplies the a_i."""
+        """Return the population as the state, because it holds the client weights."""
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S a_i w(tau_i) delta_i."""
+        """Request the sum of the updates, each weighted by its client's weight and its staleness weight."""
         return {"update": LinearSum(state.weights[cohort.clients] * self.staleness.compute(cohort.staleness))}
 
     def step(self, state: Population, cohort: Cohort, sums: Sums) -> tuple[Population, Vector | None]:
-        """Divide the sum by sum_S a_i."""
+        """Divide the sum by the total weight of the clients in the buffer."""
         return state, sums["update"] / state.weights[cohort.clients].sum() if len(cohort) else None

@@ -57,12 +57,12 @@ class FedExP(Rule):
         return ()
 
     def ask(self, state: tuple[()], cohort: Cohort) -> Mapping[str, Asked]:
-        """Request sum_S delta_i and sum_S ||delta_i||^2."""
+        """Request the sum of the updates and the sum of their squared norms."""
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones), "squares": Dot(ones)}
 
     def step(self, state: tuple[()], cohort: Cohort, sums: Sums) -> tuple[tuple[()], Vector | None]:
-        """Divide by |S| and extrapolate."""
+        """Average the updates, and multiply the mean by the extrapolation factor."""
         count = len(cohort)
         if count == 0:
             return state, None

@@ -59,12 +59,12 @@ class FedNova(Rule):
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S a_i delta_i / n_i, up to a common factor."""
+        """Request the weighted sum of the updates, each divided by its client's local work, up to a common factor."""
         normalizers, _ = _relative_work(state, cohort)
         return {"update": LinearSum(state.weights[cohort.clients] / normalizers)}
 
     def step(self, state: Population, cohort: Cohort, sums: Sums) -> tuple[Population, Vector | None]:
-        """Multiply by tau_eff and divide by the participants' total weight."""
+        """Multiply by the effective number of steps (tau_eff), and divide by the participants' total weight."""
         if len(cohort) == 0:
             return state, None
         weights = state.weights[cohort.clients]
@@ -75,7 +75,7 @@ class FedNova(Rule):
 
 
 def _relative_work(population: Population, cohort: Cohort) -> tuple[Vector, Vector]:
-    """Return n_i and e_i (|S|,), both divided by the n_i of the client with the most steps.
+    """Return FedNova's normalizers n_i and effective steps e_i (|S|,), divided by the n_i with the most steps.
 
     The common divisor cancels in the update. It makes the factors exactly 1 for equal step counts.
     """
@@ -92,7 +92,7 @@ def _relative_work(population: Population, cohort: Cohort) -> tuple[Vector, Vect
 
 @lru_cache(maxsize=32)
 def _compute_step_distances(work: LocalWork, round: int, most: int) -> tuple[Vector, Vector]:
-    """Return n and e after 0, 1, ..., `most` steps of SGD in a round."""
+    """Return FedNova's normalizer n and effective steps e after 0, 1, ..., `most` steps of SGD in a round."""
     rates = [work.rate(round, step) for step in range(1, most + 1)]
     unit = max(rates, default=0.0)  # distances are in units of the largest learning rate
 

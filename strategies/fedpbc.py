@@ -1,8 +1,7 @@
 """FedPBC: all clients train in every round, and the server sends its average only to the participants.
 
-Xiang, Ioannidis, Yeh, Joe-Wong and Su, 2024, arXiv 2404.10091. PBC stands for postponed broadcast.
-Every client trains from its own model x_i in every round, also when it
-cannot reach the server:
+Xiang, Ioannidis, Yeh, Joe-Wong and Su, 2024, arXiv 2404.10091. PBC stands for postponed broadcast. Every client trains
+from its own model x_i in every round, also when it cannot reach the server:
 
     on all clients:   x_i <- x_i + delta_i
     x = mean_S x_i
@@ -41,7 +40,7 @@ class FedPBC(OwnModelRule):
     name: Literal["fedpbc"] = "fedpbc"
 
     def ask(self, state: LastRounds, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S a_i (x_i - x) and sum_S a_i delta_i, with x_i from before the round."""
+        """Request the weighted sums of the participants' offsets from the server's model, and of their updates."""
         weights = state.population.weights[cohort.clients]
         return {"offset": LinearSum(weights, of=OFFSET), "update": LinearSum(weights)}
 

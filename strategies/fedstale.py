@@ -78,7 +78,7 @@ START, NEW = 0.5, 0.2
 
 @dataclass(frozen=True)
 class AutoBeta:
-    """The moving averages of both sums, the resulting beta, and whether its formula is valid for this run."""
+    """The state of `beta: auto`: two moving averages, their ratio beta, and whether its formula holds for this run."""
 
     product: float
     square: float
@@ -95,7 +95,11 @@ class AutoBeta:
 
 @dataclass(frozen=True)
 class StaleState:
-    """H = sum_i a_i h_i (d,), the source of 1/p_i, the state of `beta: auto`, and the beta_i (N,) of `per_client`."""
+    """FedStale's server state.
+
+    It holds the weighted mean H (d,) of the stored updates, the source of the factors 1/p_i, the state of `beta: auto`,
+    and each client's beta (N,) under `beta: per_client`.
+    """
 
     mean: Vector
     inverse: InverseProbabilities
@@ -150,7 +154,7 @@ class FedStale(Rule):
         return self.probabilities == "known"
 
     def start(self, params: Parameters, population: Population) -> StaleState:
-        """Start with H = 0."""
+        """Start with the mean H of the stored updates at zero."""
         known = inverse.create_inverse_probabilities(self.probabilities, population)
         if self.beta == "per_client":
             return StaleState(np.zeros(0), known, betas=np.full(population.num_clients, self._at_most(START)))
@@ -186,7 +190,7 @@ class FedStale(Rule):
         return asked
 
     def step(self, state: StaleState, cohort: Cohort, sums: Sums) -> tuple[StaleState, Vector | None]:
-        """Compute the update with the old H, then add the change to H."""
+        """Compute the update with the old mean H of the stored updates, then update H."""
         after = state.inverse.advance(cohort)
         if len(cohort) == 0 and self.on_empty == "skip":
             return replace(state, inverse=after), None
@@ -203,7 +207,7 @@ class FedStale(Rule):
         return StaleState(state.mean + sums["innovation"], after, auto), update
 
     def memory_mean(self, state: StaleState) -> Vector | None:
-        """Return H, or None under `beta: per_client`."""
+        """Return the weighted mean H of the stored updates, or None under `beta: per_client`."""
         return state.mean if state.betas is None else None
 
     def diagnostics(self, state: StaleState, cohort: Cohort) -> Diagnostics:

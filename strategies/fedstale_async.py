@@ -104,7 +104,7 @@ class FedStaleAsync(Rule):
         return ArrivalHistory(integers, integers, numbers, integers, numbers, integers, population)
 
     def ask(self, state: ArrivalHistory, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the terms of the clients in the buffer, and sum a_i b_i h_i over the other clients."""
+        """Request the terms of the buffer's clients, and the weighted sum of the others' stored updates."""
         clients, a = cohort.clients, state.population.weights
         p = self._estimate_probabilities(self._count_arrivals(state, cohort), cohort)
         b = self._weigh_memories(state, cohort, p)
@@ -144,7 +144,7 @@ class FedStaleAsync(Rule):
         return replace(state, buffers=buffers, last_step=last_step, interval=interval)
 
     def _estimate_probabilities(self, counted: ArrivalHistory, cohort: Cohort) -> Vector:
-        """Return the p_i (N,)."""
+        """Return each client's probability of being in a buffer, (N,)."""
         seen = counted.buffers > 0
         if self.probabilities == "estimated":
             return 1.0 / np.where(seen, counted.interval, self.cutoff)
@@ -154,7 +154,7 @@ class FedStaleAsync(Rule):
         return np.broadcast_to(np.asarray(self.probabilities, np.float64), seen.shape)
 
     def _weigh_memories(self, state: ArrivalHistory, cohort: Cohort, p: Vector) -> Vector:
-        """Return the b_i (N,); 0 for a client that has no stored update."""
+        """Return the weight (N,) of each client's stored update, given its age; 0 if there is no stored update."""
         stored, b = np.flatnonzero(state.buffers), np.zeros(len(p))
         b[stored] = self._weigh(self.memory_staleness, cohort.round - 1 - state.version[stored], p[stored])
         return b

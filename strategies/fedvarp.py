@@ -80,20 +80,20 @@ class FedVARP(Rule):
         return self._unbiased is not None and self._unbiased.needs_probabilities()
 
     def start(self, params: Parameters, population: Population) -> StaleState:
-        """Start with H = 0."""
+        """Start with the mean H of the stored updates at zero."""
         if self._unbiased is not None:
             return self._unbiased.start(params, population)
         return StaleState(np.zeros(len(params)), InverseProbabilities(population))
 
     def ask(self, state: StaleState, cohort: Cohort) -> Mapping[str, Asked]:
-        """Request sum_S (delta_i - h_i) twice: exactly for the update, and rounded like the memories for H."""
+        """Request the sum of fresh minus stored updates twice: exact for the step, and rounded for the mean."""
         if self._unbiased is not None:
             return self._unbiased.ask(state, cohort)
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones), "innovation": LinearSum(ones, -ones, stored=True)}
 
     def step(self, state: StaleState, cohort: Cohort, sums: Sums) -> tuple[StaleState, Vector | None]:
-        """Divide by |S| for the update, then add 1/N of the change in the memories to H."""
+        """Compute the update from the participants' mean correction, then update the mean H of the stored updates."""
         if self._unbiased is not None:
             return self._unbiased.step(state, cohort, sums)
         if len(cohort) == 0:
@@ -103,7 +103,7 @@ class FedVARP(Rule):
         return replace(state, mean=mean), sums["update"] / len(cohort) + state.mean
 
     def memory_mean(self, state: StaleState) -> Vector:
-        """Return H."""
+        """Return the weighted mean H of the stored updates."""
         return state.mean
 
     def diagnostics(self, state: StaleState, cohort: Cohort) -> Diagnostics:

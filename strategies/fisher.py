@@ -59,7 +59,7 @@ class Fisher(Rule):
     name: Literal["fisher"] = "fisher"
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Return F and F delta for the client to send."""
+        """Return the vectors that the client sends: its Fisher information, and that information times its update."""
         assert trained.fisher is not None, "`informed` makes clients compute the Fisher information"
         fisher = np.where(trained.fisher < LEAST, 0.0, trained.fisher).astype(trained.fisher.dtype)
         return {"fisher": fisher, "fisher x local": fisher * trained.delta}
@@ -69,7 +69,7 @@ class Fisher(Rule):
         return population
 
     def ask(self, state: Population, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S a_i delta_i, sum_S a_i F_i and sum_S a_i F_i delta_i."""
+        """Request the weighted sums of the updates, of the Fisher information, and of their products."""
         weights = state.weights[cohort.clients]
         return {
             "update": LinearSum(weights),
@@ -78,7 +78,7 @@ class Fisher(Rule):
         }
 
     def step(self, state: Population, cohort: Cohort, sums: Sums) -> tuple[Population, Vector | None]:
-        """Divide coordinate by coordinate."""
+        """Divide the Fisher-weighted sum of the updates by the total Fisher information, coordinate by coordinate."""
         if len(cohort) == 0:
             return state, None
         mean, fisher = sums["update"] / state.weights[cohort.clients].sum(), sums["fisher"]

@@ -206,7 +206,7 @@ class Gossip(TracksExplicitKeys, PeerRule):
         return replace(state, mail=after), exchange
 
     def _find_failed_arcs(self, graph: Graph, seed: int, round: int) -> npt.NDArray[np.bool_]:
-        """Return a mask (E,) of the arcs whose edge is down."""
+        """Return a mask (E,) of the directed edges that are down in this round."""
         if self.edge_drop_fraction == 0:
             return np.zeros(len(graph.senders), bool)
         # Both arcs of an edge get the same random number.

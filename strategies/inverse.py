@@ -56,7 +56,7 @@ class InverseProbabilities:
 
 
 def create_inverse_probabilities(probabilities: Probabilities, population: Population) -> InverseProbabilities:
-    """Return the factors before round 1."""
+    """Return the source of the factors 1/p_i, in its state before round 1."""
     if probabilities == "estimated":
         return InverseProbabilities(population, intervals.start(population.num_clients))
     if isinstance(probabilities, tuple):

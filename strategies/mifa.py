@@ -32,7 +32,7 @@ from fedsim.core.contracts import Cohort, LinearSum, Parameters, Population, Rul
 
 @dataclass(frozen=True)
 class MifaState:
-    """H = sum_i a_i h_i (d,), and which clients have participated so far (N,)."""
+    """MIFA's server state: the weighted mean H (d,) of the stored updates, and which clients have participated (N,)."""
 
     mean: Vector
     seen: npt.NDArray[np.bool_]
@@ -59,7 +59,7 @@ class MIFA(Rule):
     """In a round without participants, move the model by H or skip the round."""
 
     def start(self, params: Parameters, population: Population) -> MifaState:
-        """Start with H = 0."""
+        """Start with the mean H of the stored updates at zero."""
         return MifaState(np.zeros(len(params)), np.zeros(population.num_clients, bool), population)
 
     def _should_update(self, seen: npt.NDArray[np.bool_], cohort: Cohort) -> bool:
@@ -73,17 +73,17 @@ class MIFA(Rule):
         return seen
 
     def ask(self, state: MifaState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the change of H."""
+        """Request the change of the mean H: the weighted sum of the participants' fresh minus stored updates."""
         weights = state.population.weights[cohort.clients]
         # H must sum the memories as they are stored, after rounding.
         return {"innovation": LinearSum(weights, -weights, stored=True)}
 
     def step(self, state: MifaState, cohort: Cohort, sums: Sums) -> tuple[MifaState, Vector | None]:
-        """Add the change to H, and return the new H as the update."""
+        """Update the mean H of the stored updates, and return the new mean as the model update."""
         mean = state.mean + sums["innovation"]
         seen = self._mark_seen(state, cohort)
         return MifaState(mean, seen, state.population), mean if self._should_update(seen, cohort) else None
 
     def memory_mean(self, state: MifaState) -> Vector:
-        """Return H."""
+        """Return the weighted mean H of the stored updates."""
         return state.mean

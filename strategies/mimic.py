@@ -71,12 +71,12 @@ class MimiC(Rule):
         return MimicState(never, np.zeros(0, np.int64), np.zeros((0, len(params))))
 
     def ask(self, state: MimicState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S (delta_i - h_i)."""
+        """Request the sum of the participants' fresh minus stored updates."""
         ones = np.ones(len(cohort))
         return {"update": LinearSum(ones, -ones)}
 
     def step(self, state: MimicState, cohort: Cohort, sums: Sums) -> tuple[MimicState, Vector | None]:
-        """Add each participant's V_i, and discard stored updates that no client refers to any more."""
+        """Add the server update from each participant's last round, and discard those that no client needs any more."""
         if len(cohort) == 0:
             return state, None
         # (R,) the number of participants whose last round is each stored round. New clients match none, so V_i = 0.

@@ -13,7 +13,7 @@ from fedsim.core.contracts import Cohort, Ids, Parameters, Population, Rule, Vec
 from fedsim.core.sums import UNSENT
 
 OFFSET = UNSENT + "offset"
-"""The vector x_i - x from the server's model to a client's starting point. It and delta_i are one upload."""
+"""The name of the vector x_i - x, a client's own model minus the server's. It shares an upload with the update."""
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class OwnModelRule(Rule):
             )
 
     def start(self, params: Parameters, population: Population) -> LastRounds:
-        """Start with tau_i = 0."""
+        """Start with no client having participated."""
         return LastRounds(population, np.zeros(population.num_clients, np.int64))
 
     def receivers(self, state: LastRounds, round: int) -> Ids:
@@ -65,10 +65,10 @@ class OwnModelRule(Rule):
         return np.flatnonzero(state.rounds == round - 1)
 
     def begin(self, lane: Before) -> Given:
-        """Train from x_i."""
+        """Start each client's training from its own model."""
         return Given(start=lane.own[OWN_MODEL], relative=True)
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Keep the trained model until the server's arrives."""
+        """Store the trained model as the client's own, until the client receives the server's model."""
         start = lane.own[OWN_MODEL]
         return {OWN_MODEL: start + trained.delta, OFFSET: start - lane.params}

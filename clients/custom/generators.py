@@ -15,9 +15,9 @@ import numpy as np
 
 
 def seed_generators(*key: int) -> None:
-    """Seed the generators of the process.
+    """Seed the global random generators of Python, NumPy and PyTorch.
 
-    `torch.manual_seed` also formats the stack for devices that are not there, a thousand times the cost of the rest.
+    `torch.manual_seed` is avoided: it formats a stack trace for each absent device, which is a thousand times slower.
     """
     import torch
 
@@ -31,7 +31,7 @@ def seed_generators(*key: int) -> None:
 
 
 def get_generator_states() -> tuple[Any, Any, Any, Any]:
-    """Return the states of the generators of the process."""
+    """Return the states of the global random generators of Python, NumPy and PyTorch."""
     import torch
 
     on_gpu = torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None  # type: ignore[no-untyped-call]
@@ -39,7 +39,7 @@ def get_generator_states() -> tuple[Any, Any, Any, Any]:
 
 
 def put_back(states: tuple[Any, Any, Any, Any]) -> None:
-    """Put the generators into states that `get_generator_states` returned."""
+    """Restore the global random generators to the states that `get_generator_states` returned."""
     import torch
 
     random.setstate(states[0])
@@ -51,7 +51,7 @@ def put_back(states: tuple[Any, Any, Any, Any]) -> None:
 
 @contextmanager
 def seeded_generators(*key: int) -> Iterator[None]:
-    """Seed the generators for a block, and put them back: they belong to the process."""
+    """Seed the global random generators inside a `with` block, and restore their previous states afterward."""
     before = get_generator_states()
     seed_generators(*key)
     try:

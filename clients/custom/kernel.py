@@ -78,7 +78,7 @@ class CustomWorkFactory(Protocol):
 
 
 class CustomKernel:
-    """Trains clients one at a time with custom work; see `Kernel`."""
+    """The kernel that trains clients one at a time with custom training code (`client.work` or `client.app`)."""
 
     name = "foreign"
 
@@ -86,7 +86,7 @@ class CustomKernel:
         self._work = work
 
     def personalize(self, models: Parameters, clients: Ids, round: int, states: Mapping[int, bytes]) -> Parameters:
-        """Return the models (C, d + b) with the clients' states applied, if the work provides for that."""
+        """Return each client's personalized model (C, d + b), if the custom code defines `personalize`."""
         if not isinstance(self._work, PersonalizingWork):
             return models
         models = np.array(models)

@@ -106,9 +106,10 @@ class VectorizedModule:
         return self._moving
 
     def copy_state_dict(self, *, frozen: bool = True) -> dict[str, npt.NDArray[Any]]:
-        """Return the dense tensors in the module's `state_dict` by name. `frozen` includes those outside the vector.
+        """Return the module's dense `state_dict` tensors by name. With `frozen`, include those that do not train.
 
-        They are copies, except for the shared frozen parameters of a module that is not lent, which are read-only.
+        They are copies, except for the shared frozen parameters of a module that user code never receives, which are
+        read-only.
         """
         found = {}
         for name, value in self._dense_state().items():

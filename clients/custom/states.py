@@ -20,7 +20,7 @@ from fedsim.core.state import save_arrays
 
 Arrays = dict[str, npt.NDArray[Any]]
 HEAD = 8
-"""The size in bytes of the header that gives the length of the JSON outline."""
+"""The size in bytes of the header that gives the length of the JSON description of a stored value's structure."""
 
 
 class UnserializableStateError(TypeError):
@@ -137,18 +137,18 @@ class ClientStateStore:
         self._pending |= {client: state or b"" for client, state in left if state or client in self._held}
 
     def commit_or_roll_back(self, round: int) -> None:
-        """Bring the states to how they were after `round`: commit its writes, or discard those of a later round."""
+        """Set the states to those at the end of `round`: commit its writes, or discard those of a later round."""
         if self._round <= round:
             self._held |= self._pending
         self._round, self._pending = round, {}
 
     def read_settled(self, round: int) -> Mapping[int, bytes]:
-        """Return the states as they are after `round`; see `commit_or_roll_back`."""
+        """Commit or discard the pending writes, and return the clients' states at the end of `round`."""
         self.commit_or_roll_back(round)
         return self._held
 
     def save(self, folder: Path, stem: str) -> None:
-        """Write the committed states to STEM.states.npz."""
+        """Write the committed states to a file whose name is the given path prefix plus `.states.npz`."""
         assert not self._pending, "`commit_or_roll_back` must be called before `save`"
         save_arrays(folder / f"{stem}.states.npz", dict(_pack_states(self._held, "")))
 

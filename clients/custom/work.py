@@ -40,7 +40,7 @@ PURPOSE = 3
 
 @dataclass(frozen=True)
 class ClassWork:
-    """A picklable description of a user's class with a `train` method; see `CustomWorkFactory`.
+    """A picklable description of a user's class with a `train` method, from which each host creates an instance.
 
     Attributes
     ----------
@@ -123,14 +123,14 @@ class _QuadraticSource:
         self.example_bytes = 4 * data.centers.shape[1]
 
     def rows(self, clients: npt.NDArray[np.int64], positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Return the examples; see `Source.rows`."""
+        """Return the centers and curvatures of the given clients as examples (x, y)."""
         x = self._data.rows(clients, positions).x
         curvature = np.broadcast_to(self._data.curvature[clients, None].astype(np.float32), positions.shape)
         return copy_to_tensor(x, self._device), copy_to_tensor(np.ascontiguousarray(curvature), self._device)
 
 
 class _LoadedWork:
-    """An instance of the user's class on a host; see `CustomWork`."""
+    """An instance of the user's training class, loaded on a host and ready to train clients."""
 
     def __init__(
         self,
@@ -153,7 +153,7 @@ class _LoadedWork:
         self._optional = find_optional_arguments(made.train)
 
     def train(self, client: int, round: int, start: Parameters, state: bytes | None, shared: Shared) -> CustomResult:
-        """Train one client; see `CustomWork.train`."""
+        """Call the user's `train` for one client, and return its validated update, metrics and new state."""
         batches = ClientBatches(self._source, self._work, self._seed, round, client, self._model)
         self._model.load(start)
         params, buffers = start[: self._model.layout.size], self._model.read_buffers()
@@ -174,7 +174,7 @@ class _LoadedWork:
         return replace(done, delta=self._rebuild_delta(read, client, round, batches, params), scalars=read)
 
     def personalize(self, client: int, round: int, model: Parameters, state: bytes) -> Parameters:
-        """Return a client's own model; see `PersonalizingWork`."""
+        """Return the model that the user's `personalize` builds from the global model and a client's state."""
         method = getattr(self._made, "personalize", None)
         if not callable(method):
             return model

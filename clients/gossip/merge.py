@@ -37,7 +37,7 @@ _GROUP_ENTRIES = 1 << 17
 
 @dataclass(frozen=True)
 class TensorSlices:
-    """The names and slices of the L tensors in a flat model (d + b,) whose variance is restored. Buffers never are."""
+    """The names and positions of the tensors whose variance a merge restores. Buffers are never included."""
 
     names: tuple[str, ...]
     slices: tuple[slice, ...]
@@ -141,7 +141,7 @@ def merge(rows: Sequence[MergeInputs], out: Models, tensors: TensorSlices, *, co
 
 
 def _write_weighted_average(row: MergeInputs, wide: Matrix, average: Vector) -> None:
-    """Write sum_j m_j w_j into `average`, adding in the order of the row."""
+    """Write the weighted average of the models into `average`. They are added in the order in which they are listed."""
     whole = np.flatnonzero(row.weights == 1.0)
     if len(whole):
         average[:] = row.models[whole[0]]  # the others have weight 0, and 0 * inf would be NaN

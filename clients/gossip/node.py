@@ -223,7 +223,7 @@ class PeerNode:
         return self._summarize(merged) if self._measured else {"merged": len(made)}
 
     def _refresh_moments(self, rows: MixingRows) -> None:
-        """Recompute the moments of the models that have been merged since their moments were last computed."""
+        """Recompute the tensors' means and variances for the models that a merge has changed."""
         mine = self._find_indices(rows.clients)
         stale = mine[self._stale[mine]]
         if self._measured and len(stale):
@@ -248,7 +248,10 @@ class PeerNode:
     def _find_sender_model(
         self, round: int, client: int, sender: int, sent: int, published: Published
     ) -> tuple[Models, npt.NDArray[np.float64], npt.NDArray[np.float64]]:
-        """Return a sender's model and moments: the client's own, one published in this round, or one in the inbox."""
+        """Return a sender's model with its tensors' means and variances.
+
+        The model is the client's own, one published in this round, or one stored in the inbox.
+        """
         if sender == client:
             place = sender // self.plan.num_nodes
             return self.models[place], self.moments.means[place], self.moments.variances[place]

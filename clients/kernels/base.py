@@ -13,7 +13,7 @@ from fedsim.core.client_hooks import PLAIN, Given
 from fedsim.core.contracts import Ids, Parameters
 
 AT_ONCE = 1024
-"""The most examples of one client in a backward pass. A larger batch is split, and the gradients are summed."""
+"""The maximum number of one client's examples in a backward pass. Larger batches are split and accumulated."""
 
 
 @dataclass(frozen=True)

@@ -29,7 +29,7 @@ LANE_BYTES = {"cpu": 8 << 20, "cuda": 8 << 30}
 TRANSIENT_FACTOR = 8
 """On a CPU, activations that autograd does not save may take this many times `lane_bytes`. They are freed at once."""
 LONGEST = 4096
-"""The most clients in a lane under `lane: auto`. Larger lanes are not faster."""
+"""The maximum number of clients in a lane under `lane: auto`. Larger lanes are not faster."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,9 @@ def choose_kernel(
     tokens: bool = False,
     found: ModuleCheckResult | None = None,
 ) -> KernelChoice:
-    """Choose the kernel and the lane size. `found` is the result of the trial of a custom model or loss.
+    """Choose the kernel (the implementation of local training) and how many clients it trains at once.
+
+    `found` is the result of testing a custom model or loss on a few examples, which is called its trial.
 
     - Quadratic problems always use the `quadratic` kernel, and `lane: 1` otherwise selects `sequential`.
       So do bfloat16, gradient accumulation and gradient checkpointing.

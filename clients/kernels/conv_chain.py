@@ -71,7 +71,7 @@ _SIZE = frozenset({"size", getattr})
 
 
 class _NoChainError(Exception):
-    """The module does something that a chain cannot."""
+    """The module uses an operation that the `convolution` kernel does not support."""
 
 
 @dataclass(frozen=True)
@@ -102,7 +102,9 @@ class Chain:
 
 
 def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
-    """Return the chain that equals a module in its current mode, train or eval, or None if there is none.
+    """Express a module as a plain sequence of supported layers (a `Chain`), or return None if that is impossible.
+
+    The chain matches the module in its current mode, train or eval.
 
     torch.fx traces the forward pass. The chain must then reproduce the module's output and its random draws. That test
     uses fixed random weights and inputs, so that all processes come to the same conclusion.
@@ -123,7 +125,7 @@ def find_chain(module: nn.Module, input_shape: tuple[int, ...]) -> Chain | None:
 
 
 def _build_chain(module: nn.Module, x: Tensor) -> Chain:
-    """Translate a module, and compare the two on the batch `x`."""
+    """Translate a module into a `Chain`, and check that both give the same output on the batch `x`."""
     generators.seed_from_key(_KEY)
     expected, drawn = module(x.clone()), torch.get_rng_state()
     generators.seed_from_key(_KEY)
@@ -255,7 +257,10 @@ def _bind(node: fx.Node) -> Callable[[Tensor], Tensor]:
 
 
 def _arrange(layers: list[Layer], images: dict[int, tuple[int, ...]], weights: Sequence[Tensor]) -> Chain:
-    """Move max pooling forward, and give each convolution its fastest form. The choice depends only on shapes."""
+    """Reorder the layers so that max pooling comes early, and choose each convolution's fastest implementation.
+
+    The choice depends only on shapes.
+    """
     if not images:
         raise _NoChainError
     for depth in range(len(layers)):
@@ -283,7 +288,7 @@ def _is_elementwise(layer: Layer) -> bool:
 
 
 def _choose_form(layer: Convolution, rest: list[Layer], image: tuple[int, ...], weight: Tensor) -> list[Layer]:
-    """Return the layers that replace a simple convolution and the `rest` of the chain."""
+    """Choose the fastest implementation of a convolution. Return its layers, followed by the `rest` of the chain."""
     if winograd.suits(weight.shape, layer.stride, layer.padding, layer.dilation, 1) and winograd.has_even_sides(image):
         return [WinogradConvolution(layer.weight), *rest]
     between = next((depth for depth, other in enumerate(rest) if not _is_elementwise(other)), None)

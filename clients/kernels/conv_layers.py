@@ -57,14 +57,17 @@ class Layer(Protocol):
 
 @dataclass(frozen=True)
 class Dense:
-    """y = x W^T + b for x (B, in), given the indices of W and b. The `first` layer needs no gradient of its input."""
+    """A linear layer, y = x W^T + b, that refers to W and b by their indices among the parameters.
+
+    The `first` layer of a chain does not compute the gradient of its input.
+    """
 
     weight: int
     bias: int | None
     first: bool = False
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Return the linear layer's output and its backward function."""
         weight = state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
@@ -88,7 +91,7 @@ class Bias:
     weight: int
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Add the bias, and return the output and the backward function."""
         bias = state.weights[self.weight].view(*state.lane, 1, -1, 1, 1)
 
         def backward(error: Tensor) -> Tensor:
@@ -100,10 +103,10 @@ class Bias:
 
 @dataclass(frozen=True)
 class Relu:
-    """max(x, 0)."""
+    """The ReLU activation, max(x, 0)."""
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Apply ReLU, and return the output and the backward function."""
         y = x.relu()
         return y, lambda error: aten.threshold_backward.default(error, y, 0)
 
@@ -116,7 +119,7 @@ class Dropout:
     channels: bool = False
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Apply dropout, and return the output and the backward function."""
         # PyTorch fills a mask in the order of its memory, so the mask must not inherit the order of `x`.
         mask = functional.dropout(torch.ones((*x.shape[:2], 1, 1) if self.channels else x.shape), self.p)
         return x * mask, lambda error: error * mask
@@ -124,12 +127,12 @@ class Dropout:
 
 @dataclass(frozen=True)
 class Reshape:
-    """Gives each example the `shape`."""
+    """Reshapes each example of a batch to `shape`."""
 
     shape: tuple[int, ...]
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Reshape the examples, and return the output and the backward function."""
         # The copy restores the memory order of `x`, in which the earlier layers are fastest.
         return x.reshape(*state.lane, -1, *self.shape), lambda error: torch.empty_like(x).copy_(error.reshape(x.shape))
 
@@ -146,7 +149,7 @@ class Function:
     increasing: bool = False
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Apply the function, and return the output and the backward function."""
         if not state.training:
             return self.apply(x.clone() if self.elementwise else x), lambda error: error
         with torch.inference_mode(mode=False):
@@ -165,7 +168,7 @@ class Pool:
     mean: bool = False
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Pool the images, and return the output and the backward function."""
         x = channels_last(x)
         if self.mean:
             return Function(lambda x: functional.avg_pool2d(x, 2))(x, state)
@@ -190,7 +193,7 @@ class Convolution:
         return (self.stride, self.dilation, self.groups) == ((1, 1), (1, 1), 1)
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Convolve the images, and return the output and the backward function."""
         x, weight = channels_last(x), channels_last(state.weights[self.weight])
 
         def backward(error: Tensor) -> Tensor:
@@ -214,12 +217,12 @@ class Convolution:
 
 @dataclass(frozen=True)
 class WinogradConvolution:
-    """A convolution that suits Winograd's form; see `fedsim.clients.kernels.winograd`."""
+    """A 3x3 convolution computed with Winograd's algorithm, which is faster for layers with many channels."""
 
     weight: int
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Convolve the images, and return the output and the backward function."""
         x, weight = channels_last(x), state.weights[self.weight]
 
         def backward(error: Tensor) -> Tensor:
@@ -241,7 +244,7 @@ class PooledConvolution:
     sparse: bool
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Convolve and pool the images, and return the output and the backward function."""
         layer = self.convolution
         x, weight = channels_last(x), state.weights[layer.weight]
         filters = weight.shape[0]
@@ -284,7 +287,7 @@ class PooledConvolution:
 
 
 class WindowConvolution:
-    """A simple convolution that 2x2 pooling follows, as one matrix product. This is fastest for few channels.
+    """A convolution before 2x2 pooling, computed as one matrix product. This is fastest for few channels.
 
     The four outputs of a pooling window read one input patch with the side k + 1. Each filter is copied to its four
     offsets in such a patch, which gives a matrix (4 * filters, patch). It multiplies the patches (patch, windows * B).
@@ -314,7 +317,7 @@ class WindowConvolution:
         self._sources[self._copies] = torch.arange(prod(filters)).repeat(4)
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Return the four outputs of each pooling window, and the backward function."""
         index, lane, examples = self._convolution.weight, state.lane, x.shape[-4]
         weight, (rows, size) = state.weights[index], self._matrix
         pixels = torch.empty((*lane, 1 + prod(self._image), examples))
@@ -342,7 +345,7 @@ class WindowPool:
     mean: bool = False
 
     def __call__(self, x: Tensor, state: Pass) -> tuple[Tensor, Backward]:
-        """Apply the layer; see `Layer`."""
+        """Pool each window's four outputs, and return the result and the backward function."""
         (examples, filters, height, width), clients = x.shape[-4:], prod(state.lane)
         size = examples * filters * height * width
         inner = 1, height * width * examples, width * examples, examples

@@ -40,7 +40,7 @@ _KEY = 1
 
 
 class ConvolutionStepper:
-    """Takes one local step for stacked clients whose model is a batchable chain, with the cross-entropy loss."""
+    """Takes one local step for several clients at once, for a `Chain` of layers with the cross-entropy loss."""
 
     name = "convolution"
 
@@ -48,7 +48,7 @@ class ConvolutionStepper:
         self._chain, self._loss = chain, CrossEntropy()
 
     def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
-        """Take one step; see `Stepper.step`."""
+        """Update the clients' parameters by one step, and return each client's batch loss before the step."""
         state = _begin_step(stacked.weights, stacked, update, lane=batch.x.shape[:1])
         logits, passes = self._chain.forward(batch.x, state)
         losses, error = self._loss.errors(logits, _NO_BIAS, batch.y, batch.scale)
@@ -129,13 +129,13 @@ class ConvolutionKernel(SequentialKernel):
 
 @dataclass(frozen=True)
 class Tuning:
-    """The ways in which a module that is no chain is sped up."""
+    """The speedups for a convolutional module that is not a plain `Chain` of layers."""
 
     channels_last: bool
     winograd: bool
 
     def describe(self) -> str:
-        """Return the ways that are used; empty if there are none."""
+        """Describe the enabled speedups for the log. The result is empty if there are none."""
         return " and ".join(["channels last"] * self.channels_last + ["Winograd convolutions"] * self.winograd)
 
     def prepare(self, x: Tensor) -> Tensor:
@@ -148,7 +148,7 @@ class Tuning:
 
 
 class TunedSequentialKernel(SequentialKernel):
-    """Calls the module as `tuning` says. The other arguments are `SequentialKernel`'s."""
+    """A `SequentialKernel` that calls the module with the speedups in `tuning`."""
 
     name = "tuned_sequential"
 
@@ -164,7 +164,7 @@ class TunedSequentialKernel(SequentialKernel):
 
 
 def find_tuning(module: nn.Module, input_shape: tuple[int, ...]) -> Tuning:
-    """Return how to speed up a module in its current mode, train or eval."""
+    """Return the speedups that are valid for a module in its current mode, train or eval."""
     parts = [*module.modules()]
     images = len(input_shape) == 3 and any(isinstance(part, nn.Conv2d) for part in parts)
     gains = images and not any(isinstance(part, _SLOWER_WITH_CHANNELS_LAST) for part in parts)
@@ -172,7 +172,10 @@ def find_tuning(module: nn.Module, input_shape: tuple[int, ...]) -> Tuning:
 
 
 def _accepts_channels_last(module: nn.Module, input_shape: tuple[int, ...]) -> bool:
-    """Return whether the format leaves the output unchanged. It breaks `view`, and it permutes dropout masks."""
+    """Return whether the channels-last format leaves the module's output unchanged.
+
+    The format makes `view` fail, and it permutes dropout masks.
+    """
 
     def compute_output(prepare: Callable[[Tensor], Tensor]) -> Tensor:
         with torch.no_grad(), generators.restoring_generators(), restoring_module(module):

@@ -100,7 +100,7 @@ class Source(Protocol):
 
 
 _POOLS: WeakValueDictionary[tuple[int, torch.device], Source] = WeakValueDictionary()
-"""The pools in use, by data and device. All trainers and runs of a process share one copy of the data on a GPU."""
+"""The device copies of datasets, by dataset and device. All trainers and runs of a process share them."""
 
 
 def create_source(data: ClientData, device: torch.device) -> Source:
@@ -121,7 +121,7 @@ class GatheringSource:
     def __init__(self, data: ClientData, device: torch.device) -> None:
         self._data, self._device = data, device
         self.seeded = data if isinstance(data, SeededRows | LazyData) else None
-        """The data, if their training batches may use random numbers."""
+        """The dataset if it may draw random numbers when it returns training batches, and otherwise None."""
         self.black: Tensor | None = None
         if isinstance(data, LazyData) and data.mean is not None and data.std is not None:
             self.black = -copy_to_tensor(data.mean, device) / copy_to_tensor(data.std, device)
@@ -130,7 +130,7 @@ class GatheringSource:
         self.example_bytes = 4 * prod(data.input_shape)
 
     def rows(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Return the examples; see `Source.rows`."""
+        """Return the examples (x, y) at `positions` (C, B) of the given clients, copied to the device."""
         return self.to_tensors(self._data.rows(clients, positions))
 
     def to_tensors(self, examples: Examples) -> tuple[Tensor, Tensor]:
@@ -160,7 +160,7 @@ class DeviceResidentSource:
         self.example_bytes = 4 * prod(data.input_shape)
 
     def rows(self, clients: Ids, positions: npt.NDArray[np.int64]) -> tuple[Tensor, Tensor]:
-        """Return the examples; see `Source.rows`."""
+        """Return the examples (x, y) at `positions` (C, B) of the given clients, gathered on the device."""
         starts, last = self._offsets[clients], self._offsets[clients + 1] - 1
         places = np.minimum(positions + starts[:, None], last[:, None])
         index = as_readonly_tensor(self._order[places].reshape(-1), self._device)

@@ -66,7 +66,7 @@ class LaneKernel:
         kept: npt.NDArray[np.float32] | None = None,
         given: Given = PLAIN,
     ) -> LaneResult:
-        """Train the clients of one lane; see `Kernel.train`."""
+        """Train the clients of one lane together for one round, and return their updates."""
         rounds = given.get_draw_rounds(round)
         batches = draw(self.work, self.seed, rounds, clients, self.source.counts[clients], given.taken)
         return self.train_on_batches(self.source, batches, params, clients, round, kept, given)

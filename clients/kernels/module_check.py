@@ -42,7 +42,7 @@ _CLOSE = 1e-3
 
 @dataclass(frozen=True)
 class ModuleCheckResult:
-    """The result of the trial.
+    """The result of testing a custom module on a few examples: which kernel can train it, and how.
 
     Attributes
     ----------
@@ -171,7 +171,7 @@ def _compute_checked_output(whose: str, module: nn.Module, x: Tensor, y: Tensor,
 
 
 def _takes_one(module: nn.Module, x: Tensor) -> bool:
-    """Return whether the module can train on one example. Batch normalization cannot compute statistics from it."""
+    """Return whether the module can train on a batch of one example, which batch normalization cannot."""
     try:
         module(x[:1])
     except (ValueError, torch.jit.Error):

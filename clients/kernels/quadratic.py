@@ -42,7 +42,7 @@ class QuadraticKernel:
         kept: npt.NDArray[np.float32] | None = None,
         given: Given = PLAIN,
     ) -> LaneResult:
-        """Train the clients of a lane; see `Kernel.train`."""
+        """Train the clients of a lane for one round with exact gradients, and return their updates."""
         update = self._update.for_round(round, given)
         work = update.work
         centers, curvature = self._data.centers[clients], self._data.curvature[clients, None]

@@ -85,7 +85,7 @@ class SequentialKernel:
         kept: npt.NDArray[np.float32] | None = None,
         given: Given = PLAIN,
     ) -> LaneResult:
-        """Train the clients one after the other; see `Kernel.train`."""
+        """Train the clients one after the other for one round, and return their updates."""
         rounds = given.get_draw_rounds(round)
         batches = draw(self._work, self._seed, rounds, clients, self._source.counts[clients], given.taken)
         steps, update, size = batches.steps, self._update.for_round(round, given), self._layout.size
@@ -141,7 +141,7 @@ class SequentialKernel:
         return tuple(weight.detach().unsqueeze(0) for weight in self._weights)
 
     def _stack(self, starts: list[Tensor], slots: Tensor, done: Tensor | None) -> StackedParameters:
-        """Load a client's starting weights into the module, and return them as a stack of one client."""
+        """Load a client's starting weights into the module, and return them with a leading client axis of length 1."""
         with torch.no_grad():
             for weight, memory, start in zip(self._weights, self._memory, starts, strict=True):
                 if self._own:  # The previous client must not decide where a parameter is stored, or with which strides.
@@ -207,7 +207,7 @@ class SequentialKernel:
         y: Tensor,
         key: int,
     ) -> Tensor | None:
-        """Call the hook of a step; see `call_hook`. Unless it takes the step, it leaves the buffers unchanged."""
+        """Call the `on_step` hook before a local step. The buffers change only if the hook supplies the gradients."""
 
         def differentiate(points: tuple[Tensor, ...]) -> tuple[Tensor, list[Tensor]]:
             for weight, point in zip(self._weights, points, strict=True):

@@ -50,7 +50,7 @@ class StackStepper:
         assert biases == tuple(w[:1] for w in weights), f"not weight, bias, weight, bias ...: {layout}"
 
     def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
-        """Take one step; see `Stepper.step`."""
+        """Update the clients' parameters by one step, and return each client's batch loss before the step."""
         weights, biases = stacked.weights[0::2], stacked.weights[1::2]
         inputs = [batch.x.flatten(2)]  # (A, B, in)
         for weight, bias in zip(weights[:-1], biases[:-1], strict=True):
@@ -81,7 +81,10 @@ class StackStepper:
 
 
 def _update_weights(weight: Tensor, error: Tensor, inputs: Tensor, rate: float, kept: float = 1.0) -> None:
-    """Set weights (A, out, in) to kept W - rate E^T A in place. A client's result does not depend on the others."""
+    """Apply an SGD step to a layer's weights (clients, out, in) in place: W <- kept * W - rate * E^T A.
+
+    E is the layer's backpropagated error and A is its input. A client's result does not depend on the others.
+    """
     if error.shape[:2] != (1, 1):
         weight.baddbmm_(error.mT, inputs, beta=kept, alpha=-rate)
         return
@@ -103,7 +106,10 @@ WIDTHS = (16, 8, 4)
 
 @dataclass(frozen=True, kw_only=True)
 class CrossEntropyOfLanes(CrossEntropy):
-    """Cross-entropy for A clients from several lanes. `left_over` (T,) indexes the remainders of the lanes."""
+    """Cross-entropy for the clients of several lanes at once, rounded exactly as for each lane alone.
+
+    `left_over` indexes the examples at the end of each lane that do not fill a SIMD vector.
+    """
 
     left_over: Integers
     vector: int
@@ -133,7 +139,9 @@ def log_softmax(front: Tensor, left_over: Integers, vector: int) -> Tensor:
 
 
 def left_over(lanes: Integers, broad: int, vector: int) -> Integers:
-    """Return the indices into A * B of each lane's remainder: its last (clients * broad) mod `vector` examples.
+    """Return the flat indices of the examples at the end of each lane that do not fill a SIMD vector.
+
+    These are the last (clients * broad) mod `vector` examples of a lane, where `broad` is the padded batch size.
 
     `lanes` (A,) gives the lane of each row. A lane's rows must be in order, but need not be adjacent.
 

@@ -130,7 +130,9 @@ def make_writable(gradients: Sequence[Tensor]) -> list[Tensor]:
 
 
 def clip_gradients(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
-    """Return each client's gradients times min(1, most / (norm + 1e-6)), the norm being over all its tensors.
+    """Clip each client's gradients to the norm `most`, where the norm is over all of the client's tensors.
+
+    As in PyTorch, the gradients are multiplied by min(1, most / (norm + 1e-6)).
 
     >>> first, second = clip_gradients([torch.tensor([[3.0], [0.3]]), torch.tensor([[4.0], [0.4]])], 1.0)
     >>> [round(value, 5) for value in [*first.flatten().tolist(), *second.flatten().tolist()]]
@@ -144,7 +146,7 @@ def clip_gradients(gradients: Sequence[Tensor], most: float) -> list[Tensor]:
 def split_optimizer_state(
     kept: npt.NDArray[np.float32], size: int, slots: int
 ) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float64] | None]:
-    """Split stored optimizer states into slots (C, slots, size) and, if they have them, step counts (C,)."""
+    """Split stored optimizer states into state vectors (C, slots, size) and, if present, step counts (C,)."""
     vectors = kept[:, : slots * size].reshape(len(kept), slots, size)
     return vectors, kept[:, -1].astype(np.float64) if kept.shape[1] > slots * size else None
 

@@ -1,4 +1,4 @@
-"""Calls `Given.on_step` before each local step, and lets it compute gradients on the step's batches."""
+"""Call a user's `on_step` hook before each local step, and let it compute gradients on the step's batches."""
 
 from __future__ import annotations
 
@@ -68,14 +68,17 @@ class _GradientRecorder(StackedParameters):
 
 @dataclass(frozen=True)
 class HookedStep:
-    """Wraps the `step` of a batched kernel. `order` holds the lane's row of each stacked client."""
+    """Wraps a batched kernel so that the `on_step` hook runs before each step.
+
+    The kernel sorts the clients. `order` holds each sorted client's original row in the lane.
+    """
 
     usual: Callable[[StackedParameters, Step, StepSettings], Tensor]
     hook: StepHook
     order: Ids
 
     def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
-        """Call the hook, and take the step; see `Stepper.step`."""
+        """Call the hook and take one step. Return each client's batch loss before the step."""
 
         def differentiate(points: tuple[Tensor, ...]) -> tuple[Tensor, Sequence[Tensor]]:
             recorder = _GradientRecorder(points, stacked.starts, stacked.slots)

@@ -1,4 +1,6 @@
-"""Streams: train the lanes of several nodes or runs in one batch, with results bitwise identical to separate lanes.
+"""Train the lanes of several nodes or runs in one batch, with results bitwise identical to training them separately.
+
+A lane is a group of one node's clients that train together. A *stream* is several lanes joined into one batch.
 
 A client's result depends on its lane in only two ways: the width to which each step's batches are padded, and which
 examples fall into the remainder of the softmax. Lanes with the same padding and the same step settings can share a
@@ -38,7 +40,7 @@ from fedsim.privacy.clipping import clip_rows
 from fedsim.task.losses.cross_entropy import CrossEntropy
 
 WINDOW_BYTES = 64 << 20
-"""The most bytes of updates that may wait for their nodes to sum them. On a GPU the limit is one full lane."""
+"""The maximum bytes of computed updates that wait to be summed. On a GPU the limit is one full lane."""
 Integers = npt.NDArray[np.int64]
 
 
@@ -60,7 +62,7 @@ class Lane:
 
     @property
     def beside(self) -> Given:
-        """The strategy's corrections for the lane's clients."""
+        """The strategy's extra training inputs for the lane's clients, such as a drift correction."""
         return PLAIN if self.given is None else self.given(self.clients)
 
     def train_separately(self, given: Given) -> LaneResult:
@@ -70,7 +72,7 @@ class Lane:
         return self.rebase(self.kernel.train(given.start, self.clients, self.round, given=given), given)
 
     def rebase(self, result: LaneResult, given: Given) -> LaneResult:
-        """Add the distance from `params` to the clients' own starting points to a result's updates, in place."""
+        """Make a result's updates relative to `params`, in place, if the clients started from their own models."""
         if given.start is not None and not given.relative:
             result.deltas.__iadd__(given.start - self.params)  # `+=` would also assign to a frozen field.
         return result
@@ -91,7 +93,10 @@ class CompositeKernel(ABC):
 
     @abstractmethod
     def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher) -> list[LaneResult]:
-        """Return what the lanes' kernels return for each lane alone, bit for bit. `givens` are the lanes' `beside`."""
+        """Train several lanes at once, with results bitwise identical to training each alone.
+
+        `givens` holds the strategy's extra training inputs for each lane.
+        """
 
 
 @dataclass(frozen=True, eq=False)
@@ -113,7 +118,7 @@ class LaneSplitter:
 
 
 class LaneBatcher:
-    """Trains lanes together. Between rounds it keeps one array for updates, and the kernels that run the streams."""
+    """Trains several lanes in one batch. It reuses its kernels and its array for updates between rounds."""
 
     def __init__(self) -> None:
         self._pool = np.empty((0, 0), np.float32)
@@ -124,7 +129,7 @@ class LaneBatcher:
         return LaneResults(self, lanes)
 
     def get_shared_kernel(self, kernel: LaneKernel) -> LaneKernel:
-        """Return the one kernel that runs all streams with these settings, so that only its buffers have to grow."""
+        """Return the kernel for these settings. All joined lanes share it, so that its buffers are allocated once."""
         return self._leads.setdefault((kernel.layout, kernel.update), kernel)
 
     def get_output_buffer(self, rows: int, size: int, device: torch.device) -> npt.NDArray[np.float32]:
@@ -145,7 +150,7 @@ class LaneResults:
         """The time spent on training so far."""
 
     def get_training_seconds(self, numbers: range) -> float:
-        """Return the training time of some lanes. The time of a stream is divided by the number of clients."""
+        """Return the training time of some lanes. Lanes that trained together split it by client count."""
         return sum(self._shares.get(number, 0.0) for number in numbers)
 
     def iterate_lanes(self, numbers: range) -> Iterator[LaneResult]:
@@ -192,7 +197,7 @@ class LaneResults:
         return dict(zip(numbers, found, strict=True))
 
     def _train_composite(self, first: int, kernel: CompositeKernel) -> dict[int, LaneResult | Exception]:
-        """Train the lane `first`, together with as many following lanes of its family as fit into one lane."""
+        """Train the lane `first`, with as many following lanes of the same kernel `family` as fit into one lane."""
         lead, lanes, rows = self._lanes[first], [], 0
         for lane in self._lanes[first:]:
             rows += len(lane.clients)
@@ -210,7 +215,7 @@ class LaneResults:
 
 
 def can_share_stream(kernel: Kernel) -> bool:
-    """Return whether a kernel's lanes can share a stream. That needs `stack`, SGD and cross-entropy."""
+    """Return whether a kernel's lanes can be joined into one batch. That needs `stack`, SGD and cross-entropy."""
     return (
         isinstance(kernel, LaneKernel)
         and isinstance(kernel.stepper, StackStepper)
@@ -228,7 +233,7 @@ def can_share_stream(kernel: Kernel) -> bool:
 
 
 def _get_lane_device(lane: Lane) -> torch.device:
-    """Return the device of a lane whose kernel `can_share_stream` lanes."""
+    """Return the device on which a lane trains. The lane's kernel must satisfy `can_share_stream`."""
     return cast("LaneKernel", lane.kernel).device
 
 
@@ -330,7 +335,7 @@ def _draw_batches(lanes: Sequence[Lane], given: Mapping[int, Given]) -> list[_Sa
 def _train_in_stream(
     lead: LaneKernel, part: Sequence[_SampledLane], pool: npt.NDArray[np.float32]
 ) -> dict[int, LaneResult | Exception]:
-    """Train lanes in one stream, and write their updates into `pool`."""
+    """Train several lanes as one batch of clients, and write their updates into `pool`."""
     joined = _JoinedSource(part)
     params: Parameters | Tensor = part[0].lane.params
     counts = [len(one.rows) for one in part]
@@ -363,7 +368,7 @@ def _train_in_stream(
 
 
 class _JoinedSource:
-    """Presents the examples of several lanes as one source, whose client ids are the rows of the stream."""
+    """Presents the examples of several lanes as one source. Its client ids are the rows of the joined batch."""
 
     def __init__(self, part: Sequence[_SampledLane]) -> None:
         steps, broad = len(part[0].widths), max(part[0].widths, default=0)
@@ -388,7 +393,7 @@ class _JoinedSource:
         return np.concatenate([one.counts[self._clients[self._of == k]] for k, one in enumerate(self._sources)])
 
     def rows(self, clients: Ids, positions: Integers) -> tuple[Tensor, Tensor]:
-        """Return the examples; see `Source.rows`. Batches that several runs share are gathered once."""
+        """Return the examples (x, y) of the given rows. Batches that several runs share are gathered once."""
         of, ids = self._of[clients], self._clients[clients]
         if len(self._sources) == 1 and not self._several:
             return self._sources[0].rows(ids, positions)
@@ -411,7 +416,7 @@ class _MultiLaneStepper:
         self._steppers: dict[tuple[int, int], StackStepper] = {}
 
     def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
-        """Take one step; see `Stepper.step`."""
+        """Update the parameters of all lanes by one step, and return each client's batch loss before the step."""
         rows, broad = batch.x.shape[:2]
         if (rows, broad) not in self._steppers:
             width = detect_simd_width()

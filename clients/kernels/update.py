@@ -55,7 +55,7 @@ class StepSettings:
 
     @classmethod
     def from_config(cls, work: LocalWork) -> StepSettings:
-        """Return the first step of the first round."""
+        """Return the settings of the first local step of the first round."""
         optimizer = chosen(work)
         sgd = isinstance(optimizer, Sgd) and not optimizer.nesterov
         heavy_ball = sgd and work.clip_norm is None
@@ -64,7 +64,7 @@ class StepSettings:
         return cls(work, optimizer, 1, 1, work.rate(1), heavy_ball, plain, alike, work.constant_rate)
 
     def for_round(self, round: int, given: Given = PLAIN) -> StepSettings:
-        """Return the first step of a round, with the strategy's proximal term and learning rate multiplier."""
+        """Return the settings of a round's first step, with the strategy's proximal term and learning rate factor."""
         private = given.private if given.pull or self.work.proximal_mu else frozenset()
         special = given.pace is not None or bool(given.frozen or private)
         if self.steady and given.pull == 0.0 and given.rate == 1.0 and not special and not given.decay:

@@ -34,7 +34,7 @@ class VmapStepper:
         self.gradient = vmap(grad_and_value(weighted))
 
     def step(self, stacked: StackedParameters, batch: Step, update: StepSettings) -> Tensor:
-        """Take one step; see `Stepper.step`."""
+        """Update the clients' parameters by one step, and return each client's batch loss before the step."""
         parameters = dict(zip(self._names, stacked.weights, strict=True))
         # `scale` is (1, B) when all batches have the same size, but vmap needs one row for each client.
         whole = batch.x, batch.y, self._loss.reweigh(batch.y, batch.scale.expand(len(batch.x), -1))

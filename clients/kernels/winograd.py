@@ -81,12 +81,12 @@ def differentiate(error: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Ten
 
 
 def _transform_filters(weight: Tensor) -> Tensor:
-    """Return G g G^T as (16, filters, C)."""
+    """Apply Winograd's filter transform G g G^T to each filter g. The result is (16, filters, channels)."""
     return (_FILTER @ weight.reshape(-1, 9).t()).view(16, *weight.shape[:2])
 
 
 def _transform_tiles(x: Tensor) -> Tensor:
-    """Return B^T d B as (16, tiles, C)."""
+    """Apply Winograd's input transform B^T d B to each 4x4 tile d. The result is (16, tiles, channels)."""
     padded = functional.pad(x.permute(0, 2, 3, 1), (0, 0, 1, 1, 1, 1)).contiguous()
     tiles = padded.unfold(1, 4, 2).unfold(2, 4, 2).permute(4, 5, 0, 1, 2, 3).reshape(16, -1)
     return (_INPUT @ tiles).view(16, -1, x.shape[1])

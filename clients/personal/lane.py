@@ -46,7 +46,7 @@ class TrainingLane:
         self._trained_copy = False
         self._examples = np.zeros(self._count, np.int64)
         self._result: LaneResult | None = None
-        """The sum of all calls of `train`."""
+        """The accumulated result of all calls of `train` in this round."""
 
     @property
     def params(self) -> Rows:
@@ -63,7 +63,7 @@ class TrainingLane:
         batches: str | None = None,
         on_step: StepHook | None = None,
     ) -> None:
-        """Train the clients' models; see `PersonalLane.train`."""
+        """Train the clients' models, or only their shared or private part. The shared change is sent to the server."""
         fixed: dict[str | None, tuple[Role, ...]] = {None: (), "shared": ("private",), "private": ("shared",)}
         if only not in fixed:
             raise ValueError(f"lane.train: `only` must be 'shared', 'private' or None, got {only!r}")
@@ -98,7 +98,7 @@ class TrainingLane:
         steps: int | None = None,
         batches: str | None = "copy",
     ) -> Rows:
-        """Train a second model; see `PersonalLane.train_copy`."""
+        """Train a second model for each client from `start` (C, d), and return it. It is not sent to the server."""
         self._keep_result()
         start, owned = self._device.put(start.astype(np.float32, copy=False)), self._own_buffers.shape[1]
         shift = self._compute_shift(start if anchor is None else anchor, proximal_mu) if proximal_mu else None

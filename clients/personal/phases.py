@@ -47,7 +47,7 @@ class Phase:
     decay: float = 0.0
 
     def combine(self, given: Given, rows: slice) -> Given:
-        """Return the kernel's inputs for the clients in `rows`, whose strategy has the inputs `given`."""
+        """Merge this phase's settings with the strategy's training inputs `given`, for the clients in `rows`."""
         if self.is_copy:
             shift = None if self.shift is None else self.shift[rows]
             return Given(shift, taken=given.taken, draws=given.draws, frozen=self.frozen, decay=self.decay)
@@ -73,7 +73,7 @@ class PhaseTrainers:
     def train_together(
         self, phase: Phase, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher
     ) -> LaneResult:
-        """Run a phase for the clients of several lanes in streams, with the results that each lane gets alone."""
+        """Run a phase for several lanes in one batch, with the same results as for each lane alone."""
         kernel, parts = self._get_trainer(phase).kernel, []
         for lane, given, rows in zip(lanes, givens, list_rows(lanes), strict=True):
             start = phase.start if phase.start.ndim == 1 else phase.start[rows]

@@ -53,7 +53,7 @@ def create_trainer(
 
 
 class PersonalTrainer(Trainer):
-    """Trains whole models with the trainer `whole`, and shows only their shared tensors.
+    """Trains whole models with the trainer `whole`, but exposes only their shared tensors to the rest of fedsim.
 
     `layout` and all vectors in arguments and results cover the shared tensors, unless a method says otherwise. Each
     node has its own instance (`with_memory`), which reads the states of the node's clients from `memory`. The new
@@ -112,7 +112,7 @@ class PersonalTrainer(Trainer):
         return whole
 
     def to_state_dict(self, params: Parameters) -> dict[str, npt.NDArray[Any]]:
-        """Return the `state_dict()` of `complete(params)`."""
+        """Return the `state_dict()` of the model with the shared tensors `params` and initial values elsewhere."""
         return self.whole.to_state_dict(self.complete(params))
 
     @property
@@ -177,13 +177,13 @@ class PersonalTrainer(Trainer):
         given: Given,
         foreign: CustomWorkInputs | None,
     ) -> LaneResult:
-        """Train one lane with the personalization method; see `Trainer.train_lane`."""
+        """Train one lane with the personalization method. Return the shared updates and the new states."""
         assert kept is None, "only gossip keeps optimizer states, and gossip is not personalized"
         run = partial(self._phases.train, clients=clients, round=round, given=self._widen(given), foreign=foreign)
         return self._apply_method(run, starts, self._read(clients)[0], round)
 
     def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher) -> list[LaneResult]:
-        """Apply the method once to the lanes of several nodes; see `CompositeKernel.train_together`."""
+        """Train the lanes of several nodes with one call of the method, with the results of each lane alone."""
         trainers = [cast(_PersonalKernel, lane.kernel).trainer for lane in lanes]
         states = np.concatenate([one._read(lane.clients)[0] for one, lane in zip(trainers, lanes, strict=True)])
         each = [lane.params if given.start is None else given.start for lane, given in zip(lanes, givens, strict=True)]
@@ -265,7 +265,7 @@ class PersonalTrainer(Trainer):
 
 
 class _PersonalKernel(CompositeKernel):
-    """Lets the lanes of one node's `PersonalTrainer` share streams with those of the host's other nodes."""
+    """Lets a node's `PersonalTrainer` train its lanes in one batch with those of the host's other nodes."""
 
     name = "personal"
 
@@ -280,9 +280,9 @@ class _PersonalKernel(CompositeKernel):
         kept: npt.NDArray[np.float32] | None = None,
         given: Given = PLAIN,
     ) -> LaneResult:
-        """Train one lane; see `Kernel.train`."""
+        """Train one lane with the personalization method, and return its result."""
         return self.trainer.train_lane(params, clients, round, kept, given, None)
 
     def train_together(self, lanes: Sequence[Lane], givens: Sequence[Given], streams: LaneBatcher) -> list[LaneResult]:
-        """Train several lanes; see `CompositeKernel.train_together`."""
+        """Train several lanes at once, with the same results as for each lane alone."""
         return self.trainer.train_together(lanes, givens, streams)

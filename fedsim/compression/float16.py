@@ -27,5 +27,5 @@ class Float16(Codec):
         return np.clip(vector, -LARGEST, LARGEST).astype(np.float16).astype(vector.dtype)
 
     def nbytes(self, size: int) -> int:
-        """Return 2 d."""
+        """Return the compressed size: 2 bytes per entry."""
         return 2 * size

@@ -30,17 +30,17 @@ class Log(Codec):
     """Bits per entry. Each additional bit halves the error."""
 
     def places(self, vector: Row) -> Row:
-        """Return the exponent p of each entry. The entries must not be 0."""
+        """Return the rounded, scaled logarithm p of each entry's magnitude. The entries must not be 0."""
         most = 2 ** (self.bits - 2) - 1
         found: Row = np.clip(np.rint(2.0 ** (self.bits - 5) * np.log(np.abs(vector, dtype=np.float64))), -most, most)
         return found
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
-        """Return sign(x) exp(p / s) for each entry."""
+        """Return the vector with each magnitude rounded to the nearest level of the logarithmic scale."""
         found, some = np.zeros_like(vector), vector != 0
         found[some] = np.sign(vector[some]) * np.exp(self.places(vector[some]) / 2.0 ** (self.bits - 5))
         return found
 
     def nbytes(self, size: int) -> int:
-        """Return ceil(d bits / 8)."""
+        """Return the compressed size: `bits` per entry, rounded up to whole bytes."""
         return ceil(size * self.bits / 8)

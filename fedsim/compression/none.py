@@ -18,11 +18,11 @@ class Nothing(Codec):
     unbiased: ClassVar[bool] = True
 
     def code(self, vector: Row, chance: np.random.Generator) -> Row:
-        """Return the vector."""
+        """Return the vector unchanged."""
         return vector
 
     def nbytes(self, size: int) -> int:
-        """Return 4 d."""
+        """Return the uncompressed size: 4 bytes per entry."""
         return VALUE_BYTES * size
 
     def whole(self, size: int) -> bool:
@@ -30,9 +30,9 @@ class Nothing(Codec):
         return True
 
     def variance(self, size: int) -> float:
-        """Return 0."""
+        """Return the variance bound omega, which is 0 without compression."""
         return 0.0
 
     def contraction(self, size: int) -> float:
-        """Return 1."""
+        """Return the contraction factor, which is 1 without compression."""
         return 1.0

@@ -44,5 +44,5 @@ class Qsgd(Codec):
         return VALUE_BYTES + ceil(size * ceil(log2(2 * self.levels + 1)) / 8)
 
     def variance(self, size: int) -> float:
-        """Return min(d/s^2, sqrt(d)/s)."""
+        """Return the variance bound omega = min(d/s^2, sqrt(d)/s), for d entries and s levels."""
         return min(size / self.levels**2, sqrt(size) / self.levels)

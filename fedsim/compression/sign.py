@@ -35,5 +35,5 @@ class Sign(Codec):
         return VALUE_BYTES + ceil(size / 8)
 
     def contraction(self, size: int) -> float:
-        """Return 1/d."""
+        """Return the contraction factor 1/d, for a vector with d entries."""
         return 1.0 / size

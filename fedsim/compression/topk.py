@@ -39,16 +39,16 @@ class TopK(Codec):
         return np.where(above, vector, vector.dtype.type(0))
 
     def nbytes(self, size: int) -> int:
-        """Return 8 k, or 4 d if all entries are kept, because then no indices are needed."""
+        """Return 8 bytes per kept entry. If all are kept, no indices are needed, and an entry takes 4 bytes."""
         kept = count_kept_entries(self.k, size)
         return VALUE_BYTES * size if kept >= size else (VALUE_BYTES + INDEX_BYTES) * kept
 
     def whole(self, size: int) -> bool:
-        """Return whether k = d."""
+        """Return whether all entries are kept, so that compression is lossless."""
         return count_kept_entries(self.k, size) >= size
 
     def contraction(self, size: int) -> float:
-        """Return k/d."""
+        """Return the contraction factor k/d, for k of d entries kept."""
         return count_kept_entries(self.k, size) / size
 
     def fits(self, size: int) -> str | None:

@@ -19,16 +19,19 @@ import numpy as np
 import numpy.typing as npt
 
 Rows = npt.NDArray[Any]
-"""(C, d), float32 in a run; hooks keep the precision of their arguments."""
+"""One vector per client, (C, d). Runs use float32, but hooks keep the precision of their arguments."""
 OWN_MODEL = "own model"
 """The name of the memory that holds a client's own model; see `Rule.receivers`."""
 AHEAD = "own model ahead"
-"""The name of a shared vector that the receivers add to the global model. It is part of the same download."""
+"""The name of a broadcast vector that clients add to the global model before they store it as their own.
+
+It is part of the model's download and adds no traffic.
+"""
 
 
 @dataclass(frozen=True)
 class Order:
-    """What the server sends with the model in a round; nothing by default.
+    """The extra data that the server sends to the clients along with the model in a round. It is empty by default.
 
     Attributes
     ----------
@@ -54,7 +57,7 @@ class Order:
         return "NOTHING" if self is NOTHING else super().__reduce_ex__(protocol)
 
     def beside(self, other: Order) -> Order:
-        """Merge two orders, which must use different names."""
+        """Merge this `Order` with another one. Their vectors and numbers must have different names."""
         twice = set(self.shared) & set(other.shared) | set(self.numbers) & set(other.numbers)
         assert not twice, f"both orders use the names {twice}"
         return Order(
@@ -66,13 +69,13 @@ class Order:
         )
 
     def at(self, places: npt.NDArray[Any]) -> Order:
-        """Return the order for some positions of the cohort."""
+        """Return a copy that keeps the per-client numbers only for the clients at these positions of the cohort."""
         if not self.numbers:
             return self
         return replace(self, numbers={name: each[places] for name, each in self.numbers.items()})
 
     def sent(self) -> Order:
-        """Return the order as clients receive it; `NOTHING` itself if it is empty."""
+        """Return a copy as the clients receive it, with float32 vectors. An empty `Order` returns `NOTHING`."""
         if self.empty:
             return NOTHING
         return replace(self, shared={name: one.astype(np.float32, copy=False) for name, one in self.shared.items()})
@@ -88,7 +91,7 @@ NOTHING = Order()
 
 @dataclass(frozen=True)
 class Before:
-    """The inputs of the hooks for a lane of C clients, as of before training.
+    """The inputs of the client hooks for C clients that train together (a lane), before their training starts.
 
     Attributes
     ----------
@@ -171,7 +174,9 @@ StepHook = Callable[[LocalStep], Rows | None]
 
 @dataclass(frozen=True)
 class Given:
-    """A lane's training inputs besides the model; none by default.
+    """Extra inputs that modify the local training of a lane's C clients, such as a gradient correction.
+
+    By default, training is not modified.
 
     Attributes
     ----------
@@ -204,7 +209,7 @@ class Given:
     decay: float = 0.0
 
     def get_draw_rounds(self, round: int) -> int | npt.NDArray[np.int64]:
-        """Return the round that keys the random draws of a lane of `round`, or one per client (C,) if they differ."""
+        """Return the round number that seeds the lane's random draws, or one per client (C,) if they differ."""
         if self.draws is None:
             return round
         return self.draws if (self.draws != self.draws[0]).any() else int(self.draws[0])
@@ -231,11 +236,14 @@ class ClientHalf:
     """The reason why the hooks cannot be used when clients move between server models; None if they can."""
 
     def begin(self, lane: Before) -> Given:
-        """Return the lane's training inputs."""
+        """Run before local training. Return how to modify it, for example with a term to add to every gradient."""
         return PLAIN
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Return vectors (C, d) by name: the new value of every memory, and any that only enter sums."""
+        """Run after local training. Return named vectors (C, d) for the clients to store or for the server to sum.
+
+        The result must hold the new value of every name in `memories`.
+        """
         return {}
 
     def known(self, lane: Before) -> Mapping[str, Rows]:

@@ -98,7 +98,7 @@ class ClusterRule(Strategy, ABC):
 
     @property
     def memory_of(self) -> MemoryOf:  # type: ignore[override]  # a class variable in the base class
-        """How the inner rule interprets stored updates. See `Strategy.memory_of`."""
+        """Whether the inner rule uses stored updates as sent, or rescales them to the learning rate."""
         return self.rule.memory_of
 
     @property
@@ -120,7 +120,7 @@ class ClusterRule(Strategy, ABC):
 
     @abstractmethod
     def place(self, state: Any, cohort: Cohort, told: npt.NDArray[Any]) -> tuple[Any, Placement | None]:
-        """Return the next state and the assignment from this round on, or None to keep the current one.
+        """Assign clients to models. Return the next state and the new assignment, or None to keep the current one.
 
         This is called only after `asks` returned a query. `told` holds the answers, (M, k) or (M, s); see `Question`.
         """

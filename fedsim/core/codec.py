@@ -58,11 +58,17 @@ class Codec(ABC):
         return False
 
     def variance(self, size: int) -> float | None:
-        """Return omega with E ||C(x) - x||^2 <= omega ||x||^2. An unbiased codec needs it for error feedback."""
+        """Return the variance bound omega, with E ||C(x) - x||^2 <= omega ||x||^2 for this codec C.
+
+        An unbiased codec needs it for error feedback.
+        """
         return None
 
     def contraction(self, size: int) -> float | None:
-        """Return delta in (0, 1] with E ||C(x) - x||^2 <= (1 - delta) ||x||^2, or None if there is no such bound."""
+        """Return the contraction factor delta in (0, 1] of this codec C, or None if it has none.
+
+        It satisfies E ||C(x) - x||^2 <= (1 - delta) ||x||^2.
+        """
         return None
 
     def problems(self) -> Iterator[tuple[str, str]]:

@@ -21,7 +21,9 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Coefficients:
-    """A round's update as v = sum_{i in S} fresh_i delta_i + sum_{i=1..N} stale_i h_i, with h_i from before the round.
+    """A round's update, written as a linear combination of the fresh and the stored client updates.
+
+    The update is v = sum_{i in S} fresh_i delta_i + sum_{i=1..N} stale_i h_i, with h_i from before the round.
 
     Attributes
     ----------

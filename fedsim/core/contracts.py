@@ -145,7 +145,7 @@ class Diagnostics:
 
 SILENT = Diagnostics()
 WEIGHT, CUTOFF = ADDED_UP = ("weight", "cutoff")
-"""The diagnostic vectors that are summed over a run."""
+"""The names of the per-client diagnostics that are summed over a run."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -209,7 +209,7 @@ class PeerRule(Strategy):
 
 @dataclass(frozen=True)
 class Setting:
-    """The parts of a scenario that a correction can validate: its rule and three sections."""
+    """The parts of a scenario against which a correction validates itself: the aggregation rule and three sections."""
 
     rule: Rule
     client: LocalWork
@@ -233,7 +233,9 @@ class Correction(ClientHalf, ABC):
     """True if `step` returns the rule's update unchanged, so that the rule's coefficients remain valid."""
 
     off: ClassVar[str | None] = None
-    """The option that disables the correction at 0, with results bitwise identical to the plain rule. None if absent.
+    """The name of the option that turns the correction off at 0, or None if there is no such option.
+
+    The results are then bitwise identical to those of the rule without a correction.
     """
 
     everybody: ClassVar[str | None] = None
@@ -248,7 +250,7 @@ class Correction(ClientHalf, ABC):
         yield from ()
 
     def memory_means(self, state: RuleState) -> Mapping[str, Vector]:
-        """Return the state's running means sum_i a_i m_i (d,) by memory name. An audit recomputes them."""
+        """Return the state's running means (d,) of the clients' stored vectors, by name. An audit recomputes them."""
         return {}
 
     def regrouped(self, state: RuleState, audit: Callable[[str, Vector], Vector]) -> RuleState:
@@ -272,7 +274,7 @@ class Correction(ClientHalf, ABC):
         return NOTHING
 
     def ask(self, state: RuleState, cohort: Cohort) -> Mapping[str, Asked]:
-        """Request the sums that `step` needs, in addition to those of the rule. See `Rule.ask`."""
+        """Return the sums over the clients that `step` needs, by name, in the same form as `Rule.ask`."""
         return {}
 
     @abstractmethod
@@ -363,7 +365,7 @@ class Rule(Strategy, ClientHalf, ABC):
 
     @property
     def keeps_models(self) -> bool:
-        """Whether each client keeps its own model, which the server's replaces only for the `receivers`."""
+        """Whether each client keeps its own model. Only the clients in `receivers` replace it with the server's."""
         return OWN_MODEL in self.memories
 
     def receivers(self, state: RuleState, round: int) -> Ids:

@@ -17,7 +17,7 @@ BUFFERS = "model.buffers"
 """The reserved name of the sum of the clients' buffers (b,), which is requested along with the rule's sums."""
 
 CARRY = "model.lora.carry"
-"""The reserved name of the numbers in an `Order` that rescale the entries that a stored update keeps."""
+"""The reserved name of the per-client factors in an `Order` that rescale the paused entries of stored updates."""
 
 PAYLOAD = "payload_bytes"
 """The statistic that counts uploaded bytes when clients do not send full model-sized vectors."""
@@ -46,7 +46,7 @@ LAST_OF_ONE = (
 
 
 class Assignment(NamedTuple):
-    """A job of a buffered server, as its node sees it.
+    """One client's training job under a buffered asynchronous server, as it is sent to the client's node.
 
     Attributes
     ----------
@@ -63,7 +63,7 @@ class Assignment(NamedTuple):
 
 @dataclass(frozen=True)
 class BufferedWork:
-    """What a task adds under a buffered server, where each client starts from a model version of its own.
+    """The part of a `Task` for buffered asynchronous training, where each client starts from its own model version.
 
     Attributes
     ----------

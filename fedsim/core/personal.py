@@ -150,7 +150,7 @@ class PersonalMethod:
 
 
 def with_length(work: LocalWork, epochs: int | None, steps: int | None) -> LocalWork:
-    """Return the settings of a phase that takes `epochs` or `steps`. Without either, it is as long as `work` says.
+    """Return a copy of the training settings `work` with the given `epochs` or `steps`, if either is set.
 
     >>> with_length(LocalWork(local_steps=5), 2, None).epochs
     2

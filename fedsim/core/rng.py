@@ -165,14 +165,17 @@ _TWO_32 = float(2**32)
 
 @dataclass(frozen=True, eq=False)
 class BernoulliThresholds:
-    """Probabilities, (N,) or scalar, as thresholds for 32 random bits: p = (whole + rest) / 2**32, 0 <= rest <= 1."""
+    """Probabilities, (N,) or scalar, converted to thresholds that 32 random bits are compared with.
+
+    A probability is p = (whole + rest) / 2**32, with 0 <= rest <= 1.
+    """
 
     whole: npt.NDArray[np.uint32]
     rest: npt.NDArray[np.float64]
 
     @classmethod
     def from_probabilities(cls, probabilities: npt.NDArray[np.float64] | float) -> BernoulliThresholds:
-        """Split probabilities in [0, 1]; p = 1 becomes (2**32 - 1) + 1."""
+        """Convert probabilities in [0, 1] to thresholds. p = 1 becomes whole = 2**32 - 1 and rest = 1."""
         scaled = np.asarray(probabilities, dtype=np.float64) * _TWO_32
         whole = np.minimum(np.floor(scaled), _TWO_32 - 1)
         return cls(whole.astype(np.uint32), scaled - whole)

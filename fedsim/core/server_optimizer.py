@@ -19,7 +19,7 @@ Parameters = npt.NDArray[np.float32]
 
 @dataclass(frozen=True)
 class Server:
-    """The server's position before a step.
+    """What a server optimizer may know before a step: the round, the parameters and the learning rate.
 
     Attributes
     ----------

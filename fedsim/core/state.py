@@ -39,7 +39,10 @@ class VariableSizeState(ABC):
 
     @abstractmethod
     def shaped(self, arrays: Mapping[str, npt.NDArray[Any]]) -> Self:
-        """Return a template with the same structure as the flattened state `arrays`. Its values are ignored."""
+        """Return an instance with the same structure as the saved state `arrays`, into which it can be restored.
+
+        The values of the instance are ignored.
+        """
 
 
 def _iterate_children(value: Any) -> Iterator[tuple[str, Any]] | None:

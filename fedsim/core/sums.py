@@ -1,9 +1,9 @@
-"""The requests that a rule sends to the clients. Nodes answer them in float64.
+"""The requests with which an aggregation rule obtains sums of client updates. Nodes compute them in float64.
 
-`LinearSum` and `Dot` request sums, so that no client's vector travels. `ClientRows` and `ClientDots` request one row
-per client. Each request knows its serialized form, how a node adds a batch of clients to it, how the nodes' replies are
-combined, and its value when all vectors are at hand. `plan_sums` decides which requests are sent, `select_node_share`
-splits them by node, and `reduce` combines the nodes' replies.
+`LinearSum` and `Dot` request sums, so that no individual vector leaves its node. `ClientRows` and `ClientDots` request
+one row per client. Each request knows its serialized form, how a node adds a batch of clients to it, how the nodes'
+replies are combined, and its value when all vectors are at hand. `plan_sums` decides which requests are sent,
+`select_node_share` splits them by node, and `reduce` combines the nodes' replies.
 
 Vectors have names. `delta` is a client's update, and its memory h_i is the last update that the client sent. Client
 hooks (`fedsim.core.client_hooks`) can produce other vectors, such as SCAFFOLD's `control`, and store them under the
@@ -29,21 +29,22 @@ DELTA = "delta"
 BUFFERS = "buffers"
 """The vector (b,) of a module's buffers, which change without being trained. No rule requests it."""
 LAG = "lag"
-"""The vector x_s - x (d,): the model version that a client started from, minus the current model.
+"""The name of the vector x_s - x (d,): the model version that a client started from, minus the current model.
 
-A buffered server answers a `LinearSum` of it from its own versions. Request it only if an update is stale."""
+A buffered server answers a `LinearSum` of it from its own versions. Request it only if an update is stale.
+"""
 LOST = "lost of "
 """A prefix for the name of a stored vector: its rounding error, the stored value minus the computed one.
 
 It is an artifact of the simulation and does not count as traffic. With float32 memories the sum is left out."""
 UNSENT = "unsent "
-"""A prefix for the name of a hook's vector that needs no upload of its own. It is neither compressed nor counted."""
+"""A name prefix for a hook's vector that needs no separate upload. It is neither compressed nor counted as traffic."""
 Sums = Mapping[str, Vector]
 """The float64 results by the names that `ask` gave them.
 
 Their shapes are (d,) for `LinearSum`, (1,) for `Dot`, (k, d) for `ClientRows` and (|S|, 1) for `ClientDots`."""
 Total = Any
-"""A node's unfinished answer to a request, which only that request reads. None is the empty total."""
+"""A node's running total for a request. Its form depends on the request, and None means that it is empty."""
 
 _Ids = npt.NDArray[np.int64]
 _Rows = npt.NDArray[Any]
@@ -98,7 +99,7 @@ class _PerClient:
         raise NotImplementedError
 
     def uniform_weight(self, *, coarse: bool) -> None:
-        """Return None: the result is not a multiple of sum_S delta_i."""
+        """Return None, because per-client rows are not a multiple of the sum of the cohort's updates."""
 
     def finish(self, total: Total, size: int, buffers: int = 0) -> Vector:
         """Return a node's reply, given the blocks of rows that it has collected."""
@@ -118,7 +119,10 @@ class _PerClient:
 
 @dataclass(frozen=True)
 class LinearSum(_Summed):
-    """A request for the vector sum_i fresh_i delta_i + stale_i h_i (d,) over the cohort S, in ascending order of ids.
+    """A request for a weighted sum (d,) of the participants' fresh and stored updates.
+
+    The sum is sum_i fresh_i delta_i + stale_i h_i over the cohort S, in ascending order of ids. delta_i is client i's
+    update in this round, and h_i is its previous one.
 
     Attributes
     ----------
@@ -158,7 +162,7 @@ class LinearSum(_Summed):
 
     @property
     def options(self) -> list[Any]:
-        """Everything but the coefficients, as JSON values. `restore_request` puts both together again."""
+        """The request's fields except its coefficients, as JSON values. `restore_request` rebuilds it from both."""
         return [self.stale is not None, self.stored, self.of, self.over]
 
     def length(self, size: int, buffers: int = 0) -> int:
@@ -176,7 +180,7 @@ class LinearSum(_Summed):
         return LinearSum(self.fresh[places], stale, self.stored, self.of, self.over)
 
     def rescaled(self, factors: Vector, clients: _Ids) -> LinearSum:
-        """Return the request with each h_i multiplied by `factors` (N,). `clients` (|S|,) is the cohort."""
+        """Return the request with each client's stored update scaled by `factors` (N,). `clients` is the cohort."""
         if self.stale is None or self.of != DELTA:  # Only updates scale with the learning rate; controls do not.
             return self
         return replace(self, stale=self.stale * (factors[clients] if self.over == "cohort" else factors))
@@ -191,7 +195,7 @@ class LinearSum(_Summed):
         return len(mine) == len(theirs) and all(map(np.array_equal, mine, theirs))
 
     def uniform_weight(self, *, coarse: bool) -> float | None:
-        """Return c if the result is c sum_S delta_i with c != 0, else None."""
+        """Return the common weight if this sum weights all fresh updates equally and is not zero, and else None."""
         plain = self.of == DELTA and self.over == "cohort" and self.stale is None and not (coarse and self.stored)
         return float(self.fresh[0]) if plain and self.fresh[0] != 0 and np.all(self.fresh == self.fresh[0]) else None
 
@@ -225,7 +229,9 @@ class LinearSum(_Summed):
 
 @dataclass(frozen=True)
 class Dot(_Summed):
-    """A request for the number sum_i weights_i <one_i, other_i> over the cohort, as a vector of length 1.
+    """A request for a weighted sum of inner products of client vectors, such as the sum of squared update norms.
+
+    The result is sum_i weights_i <one_i, other_i> over the cohort, as a vector of length 1.
 
     Its methods have the same meaning as those of `LinearSum`.
 
@@ -245,26 +251,26 @@ class Dot(_Summed):
 
     @property
     def reads(self) -> bool:
-        """Whether the sum reads h_i."""
+        """Whether the sum reads the clients' stored updates."""
         return "h" in (self.one, self.other)
 
     @property
     def cohort_memory(self) -> str | None:
-        """`delta` if the sum reads h_i."""
+        """The name of the memory that the sum reads: `delta` if it uses stored updates, and otherwise None."""
         return DELTA if self.reads else None
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
-        """The weights."""
+        """All arrays of coefficients, which are only the clients' weights."""
         return (self.weights,)
 
     @property
     def options(self) -> list[Any]:
-        """The two factors."""
+        """The names of the two vectors in the inner product, as JSON values."""
         return [self.one, self.other]
 
     def length(self, size: int, buffers: int = 0) -> int:
-        """Return 1."""
+        """Return the length of the result, which is a single number."""
         return 1
 
     def in_float64(self) -> Dot:
@@ -276,7 +282,7 @@ class Dot(_Summed):
         return replace(self, weights=self.weights[places])
 
     def rescaled(self, factors: Vector, clients: _Ids) -> Dot:
-        """Return the request with each h_i multiplied by `factors` (N,)."""
+        """Return the request with each client's stored update scaled by `factors` (N,)."""
         power = (self.one == "h") + (self.other == "h")
         return replace(self, weights=self.weights * factors[clients] ** power) if power else self
 
@@ -287,7 +293,7 @@ class Dot(_Summed):
         return np.array_equal(self.weights, other.weights)
 
     def uniform_weight(self, *, coarse: bool) -> None:
-        """Return None: the result is not a multiple of sum_S delta_i."""
+        """Return None, because the result is not a multiple of the sum of the cohort's updates."""
 
     def add(self, total: Vector | None, terms: BatchContribution) -> Vector | None:
         """Add a batch to a node's running total client by client, so that the size of batches does not matter."""
@@ -387,7 +393,7 @@ class ClientRows(_PerClient):
 
 @dataclass(frozen=True)
 class ClientDots(_PerClient):
-    """A request for the terms weights_i <one_i, other_i> of a `Dot`, as an array (|S|, 1) with one row per client.
+    """A request for one weighted inner product per client, as an array (|S|, 1): the terms that a `Dot` adds up.
 
     The rows belong to the `cohort.clients` of `step`. The attributes are those of `Dot`.
 
@@ -405,17 +411,17 @@ class ClientDots(_PerClient):
 
     @property
     def reads(self) -> bool:
-        """Whether the request reads h_i."""
+        """Whether the request reads the clients' stored updates."""
         return "h" in (self.one, self.other)
 
     @property
     def cohort_memory(self) -> str | None:
-        """`delta` if the request reads h_i."""
+        """The name of the memory that the request reads: `delta` if it uses stored updates, and otherwise None."""
         return DELTA if self.reads else None
 
     @property
     def coefficients(self) -> tuple[Vector, ...]:
-        """The weights."""
+        """All arrays of coefficients, which are only the clients' weights."""
         return (self.weights,)
 
     @property
@@ -424,7 +430,7 @@ class ClientDots(_PerClient):
         return ["dots", self.one, self.other]
 
     def length(self, size: int, buffers: int = 0) -> int:
-        """Return 1."""
+        """Return the length of a client's row, which is a single number."""
         return 1
 
     def in_float64(self) -> ClientDots:
@@ -436,7 +442,7 @@ class ClientDots(_PerClient):
         return replace(self, weights=self.weights[places])
 
     def rescaled(self, factors: Vector, clients: _Ids) -> ClientDots:
-        """Return the request with each h_i multiplied by `factors` (N,)."""
+        """Return the request with each client's stored update scaled by `factors` (N,)."""
         return replace(self, weights=Dot(self.weights, self.one, self.other).rescaled(factors, clients).weights)
 
     def same(self, other: Asked, *, coarse: bool) -> bool:
@@ -461,9 +467,9 @@ class ClientDots(_PerClient):
 
 @dataclass(frozen=True)
 class StoredRows:
-    """A request for the h_i of all clients that have one, from before the round. `split` reads the result.
+    """A request for every client's stored update from before the round. `split` reads the result.
 
-    The server holds up to N rows at once. Only fedsim makes this request, for a LoRA base that moves.
+    The server holds up to N rows at once. Only fedsim makes this request, when FedEx-LoRA changes the base weights.
     """
 
     of: ClassVar[str] = DELTA
@@ -578,7 +584,7 @@ class SumPlan:
 
     @property
     def everywhere(self) -> bool:
-        """Whether nodes without participants also have something to add."""
+        """Whether nodes without participants must also reply, because a sum covers all stored updates."""
         return any(one.over == "all memories" for one in self.sent.values())
 
     @property
@@ -635,13 +641,13 @@ def reduce(parts: Sequence[Sums], asked: Mapping[str, Sent], size: int, buffers:
 
 
 def join(reply: Vector, later: Vector) -> Vector:
-    """Return a node's reply to a request, given the replies for its first clients and for its later ones."""
+    """Join a node's two partial replies to a request: for its first clients, and for its later ones."""
     return reply + later if reply.ndim == 1 else np.concatenate([reply, later])
 
 
 Statistics = Mapping[str, float]
 NOTHING: Statistics = {}
-"""The identity of `add`."""
+"""Empty statistics. Adding them with `add` changes nothing."""
 
 
 def add(one: Statistics, other: Statistics) -> dict[str, float]:

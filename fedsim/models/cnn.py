@@ -35,7 +35,7 @@ class Cnn(Network):
 
     @property
     def smallest_side(self) -> int:
-        """Each pooling halves the image."""
+        """The smallest image side that the model accepts. Each pooling halves the image."""
         return 1 << len(self.channels)
 
     def problems(self) -> Iterator[tuple[str, str]]:

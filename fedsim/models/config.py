@@ -34,7 +34,9 @@ class Model(ABC):
 
     trained_by: ClassVar[Literal["stack", "vmap", "quadratic", "sequential"]] = "vmap"
     """The kernel that trains several clients at once: `stack` for linear layers with ReLU between them, `vmap` for any
-    other module, and `quadratic` for the model `point`. A model that is known to need `sequential` skips the trial."""
+    other module, and `quadratic` for the model `point`. A model that is known to need `sequential` is not tested for
+    batched training.
+    """
     convolves: ClassVar[bool] = False
     """Whether the model is convolutional. It then needs images (channels, height, width) with sides of at least
     `smallest_side`, and on a CPU it trains with the kernels for convolutions."""
@@ -52,7 +54,7 @@ class Model(ABC):
 
     @property
     def keeps_values(self) -> bool:
-        """Whether the values with which the module is built are used. It is then built with seeded generators."""
+        """Whether the module's own initial weights are used. It is then built with seeded generators."""
         return self.brought
 
     @property
@@ -122,7 +124,7 @@ class Network(Model):
 
     @property
     def keeps_values(self) -> bool:
-        """Whether the values with which the module is built are used."""
+        """Whether the module's own initial weights are used."""
         return self.brought or self.init == "module" or self.start_file is not None
 
     @property

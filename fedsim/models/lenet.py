@@ -30,7 +30,7 @@ class LeNet(Network):
 
     @property
     def smallest_side(self) -> int:
-        """Two 5x5 convolutions, and two poolings."""
+        """The smallest image side that survives two 5x5 convolutions and two poolings."""
         return 12 if self.padded else 16
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:

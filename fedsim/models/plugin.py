@@ -34,7 +34,10 @@ YIELDED = ("lora", "save")
 
 @dataclass(frozen=True, kw_only=True)
 class _KeywordModule(OwnModule):
-    """A custom model with `**kwargs`. The saved defaults of the `YIELDED` keys would reach it on resume."""
+    """A custom model that takes `**kwargs`, and so receives the `YIELDED` keys itself.
+
+    fedsim's defaults for these keys must not be saved, because the module would receive them on resume.
+    """
 
     lora: Lora | None = field(default=None, metadata={"internal": True})
     save: Literal["all", "trainable"] = field(default="all", metadata={"internal": True})

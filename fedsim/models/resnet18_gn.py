@@ -36,7 +36,10 @@ class ResNet18(Network):
             yield "groups", f"must divide 64 (1, 2, 4, 8, 16, 32 or 64), got {self.groups}"
 
     def module(self, input_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-        """Return (B, channels, H, W) -> logits (B, C): a 3x3 stem without pooling (as for CIFAR), four stages."""
+        """Return the network: (B, channels, H, W) -> logits (B, C).
+
+        As is usual for CIFAR, a 3x3 convolution without pooling comes before the four residual stages.
+        """
         from torch import nn
 
         groups = self.groups

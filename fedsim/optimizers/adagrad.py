@@ -24,12 +24,12 @@ class Adagrad(Optimizer):
 
     @property
     def slots(self) -> int:
-        """One slot, for the sum of squared gradients."""
+        """The number of state vectors per client: one, for the sum of squared gradients."""
         return 1
 
     def step(
         self, weight: Tensor, gradient: Tensor, slots: tuple[Tensor, ...], rate: float, count: float | Tensor
     ) -> None:
-        """Take one step; see `Optimizer.step`."""
+        """Take one Adagrad step, updating the weights and the sum of squared gradients in place."""
         squares = slots[0].addcmul_(gradient, gradient, value=1)
         weight.addcdiv_(gradient, squares.sqrt().add_(self.eps), value=-rate)

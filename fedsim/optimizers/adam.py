@@ -27,13 +27,13 @@ class Adam(Optimizer):
 
     @property
     def slots(self) -> int:
-        """Two slots, for the first and the second moment."""
+        """The number of state vectors per client: two, for the first and the second moment."""
         return 2
 
     def step(
         self, weight: Tensor, gradient: Tensor, slots: tuple[Tensor, ...], rate: float, count: float | Tensor
     ) -> None:
-        """Take one step; see `Optimizer.step`."""
+        """Take one Adam step, updating the weights and both moments in place."""
         (first, second), (beta1, beta2) = slots, self.betas
         first.lerp_(gradient, 1 - beta1)
         second.mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)

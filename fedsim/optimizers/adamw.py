@@ -28,13 +28,13 @@ class AdamW(Optimizer):
 
     @property
     def slots(self) -> int:
-        """Two slots, for the first and the second moment."""
+        """The number of state vectors per client: two, for the first and the second moment."""
         return 2
 
     def step(
         self, weight: Tensor, gradient: Tensor, slots: tuple[Tensor, ...], rate: float, count: float | Tensor
     ) -> None:
-        """Take one step; see `Optimizer.step`."""
+        """Take one AdamW step, updating the weights and both moments in place."""
         if self.weight_decay:
             weight.mul_(1 - rate * self.weight_decay)  # decay first, so that the step itself is not decayed
         Adam(betas=self.betas, eps=self.eps).step(weight, gradient, slots, rate, count)

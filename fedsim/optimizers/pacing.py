@@ -22,7 +22,10 @@ MAX_GROWTH = 1.1
 
 @dataclass(frozen=True)
 class AuthorsPace(Pace):
-    """Select the authors' step rule. `last` is required, and `epsilon` is already divided by the cohort size."""
+    """Selects the step rule of the FedHyper authors' code.
+
+    `last` is required, and `epsilon` is already divided by the cohort size.
+    """
 
 
 class AdaptiveRates:

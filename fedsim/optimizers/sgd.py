@@ -26,13 +26,13 @@ class Sgd(Optimizer):
 
     @property
     def slots(self) -> int:
-        """One slot for the velocity v, or none without momentum."""
+        """The number of state vectors per client: one for the velocity, or none without momentum."""
         return 1 if self.momentum else 0
 
     def step(
         self, weight: Tensor, gradient: Tensor, slots: tuple[Tensor, ...], rate: float, count: float | Tensor
     ) -> None:
-        """Take one step; see `Optimizer.step`."""
+        """Take one SGD step, updating the weights and the velocity in place."""
         if slots:
             velocity = slots[0].mul_(self.momentum).add_(gradient)
             gradient = gradient.add(velocity, alpha=self.momentum) if self.nesterov else velocity

@@ -39,11 +39,11 @@ class Apfl(PersonalMethod):
     """Let each client learn its own alpha, starting from `alpha`."""
 
     def start(self, params: Parameters) -> Mapping[str, Parameters]:
-        """Start v_i from the initial model."""
+        """Initialize the client's personal model to the run's initial model."""
         return {"v": params, "alpha": np.array([self.alpha], np.float32)}
 
     def train(self, lane: PersonalLane) -> None:
-        """Train w as usual, and update v_i and alpha before each of its steps."""
+        """Train the global model as usual, and update the personal model and alpha before each step."""
 
         def update_personal(step: LocalStep) -> None:
             w, v, alpha = step.params, lane.state["v"][step.rows], lane.state["alpha"][step.rows]
@@ -56,7 +56,7 @@ class Apfl(PersonalMethod):
         lane.train(on_step=update_personal)
 
     def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
-        """Return the mixture y."""
+        """Return the model to evaluate: alpha times the personal model plus (1 - alpha) times the global model."""
         mixture: Rows = state["alpha"] * state["v"] + (1 - state["alpha"]) * params
         return mixture
 

@@ -38,23 +38,23 @@ class Ditto(PersonalMethod):
     """Steps in which the personal model trains, instead of `epochs`."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Reject two lengths for the personal training."""
+        """Reject setting both `epochs` and `steps`."""
         if self.epochs is not None and self.steps is not None:
             yield "steps", "give epochs or steps, not both"
 
     def start(self, params: Parameters) -> Mapping[str, Parameters]:
-        """Start v_i from the initial model."""
+        """Initialize the client's personal model to the run's initial model."""
         return {"v": params}
 
     def train(self, lane: PersonalLane) -> None:
-        """Train v_i with the received model as its anchor, then train the received model."""
+        """Train the personal model, regularized toward the received model. Then train the received model."""
         lane.state["v"] = lane.train_copy(
             lane.state["v"], anchor=lane.params, proximal_mu=self.proximal_mu, epochs=self.epochs, steps=self.steps
         )
         lane.train()
 
     def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
-        """Return v_i."""
+        """Return the clients' personal models, which are the ones evaluated."""
         return state["v"]
 
     def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:

@@ -30,5 +30,5 @@ class FedBabu(PersonalMethod):
     fine_tune_epochs: ClassVar[int] = 1
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Select the head."""
+        """Return the head's tensors, which keep their initial values."""
         return model.head

@@ -26,5 +26,5 @@ class FedPer(PersonalMethod):
     method: Literal["fedper"] = "fedper"
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Keep the head."""
+        """Return the head's tensors, which stay with each client."""
         return model.head

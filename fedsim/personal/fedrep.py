@@ -35,12 +35,12 @@ class FedRep(PersonalMethod):
     """Steps in which the head trains, instead of `head_epochs`."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Reject two lengths for the head's phase."""
+        """Reject setting both `head_epochs` and `head_steps`."""
         if self.head_epochs is not None and self.head_steps is not None:
             yield "head_steps", "give head_epochs or head_steps, not both"
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Keep the head."""
+        """Return the head's tensors, which stay with each client."""
         return model.head
 
     def train(self, lane: PersonalLane) -> None:

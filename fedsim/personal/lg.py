@@ -27,5 +27,5 @@ class LgFedAvg(PersonalMethod):
     method: Literal["lg"] = "lg"
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Keep everything but the head."""
+        """Return all tensors except the head's. They stay with each client."""
         return [name for name in model.names if name not in model.head]

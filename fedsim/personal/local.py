@@ -38,5 +38,5 @@ class LocalOnly(PersonalMethod):
             yield "private", "local keeps the whole model private; remove this key, or use `method: fedper`"
 
     def select_private(self, model: ModelParts) -> Collection[str]:
-        """Keep all tensors."""
+        """Return all tensors, because the whole model stays with each client."""
         return model.names

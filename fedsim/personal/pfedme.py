@@ -42,7 +42,7 @@ class PFedMe(PersonalMethod):
     """
 
     def start(self, params: Parameters) -> Mapping[str, Parameters]:
-        """Start v_i from the initial model."""
+        """Initialize the client's personal model to the run's initial model."""
         return {"v": params}
 
     def train(self, lane: PersonalLane) -> None:
@@ -62,7 +62,7 @@ class PFedMe(PersonalMethod):
         lane.train(on_step=compute_envelope_gradient)
 
     def model(self, params: Rows, state: Mapping[str, Rows]) -> Rows:
-        """Return v_i."""
+        """Return the clients' personal models, which are the ones evaluated."""
         return state["v"]
 
     def count_gradients(self, work: LocalWork, counts: Counts) -> Counts:

@@ -51,7 +51,7 @@ ORDERS: tuple[float, ...] = (
 )
 """The RDP orders that are tried. With little noise the best order is between 1 and 2."""
 TIGHT = 64
-"""The largest j for which the tighter term of the fixed-size bound is computed."""
+"""The largest index j in the bound for fixed-size sampling for which the tighter term is computed."""
 
 
 @lru_cache(maxsize=16)
@@ -98,7 +98,7 @@ def _compute_fixed_size_rdp(order: float, share: float, ratio: float) -> float:
 
 
 def _fixed_log_moment(order: int, share: float, ratio: float) -> float:
-    """Return (a-1) RDP at an integer order a."""
+    """Return (order - 1) times the RDP of fixed-size sampling, at an integer order."""
     if order == 1:
         return 0.0
     j = np.arange(2, order + 1, dtype=np.float64)

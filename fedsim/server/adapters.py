@@ -1,4 +1,4 @@
-"""The server's part of federated LoRA: the aggregation error, a moving base, and a factor that pauses.
+"""The server's part of federated LoRA: measure the aggregation error, update base weights, and pause factors.
 
 The strategy aggregates the factors like any other parameters. `AdapterServer` requests the clients' individual updates
 in addition, and corrects the model after the strategy's step.
@@ -28,7 +28,9 @@ UPDATES, MEMORIES = "model.lora.updates", "model.lora.memories"
 
 
 def measure_error(adapters: Adapters, params: Parameters, deltas: Vector, weights: Vector) -> AdapterResult:
-    """Return |E|^2 and |P|^2 over all layers, where P = sum_i a_i B_i A_i and E = P - B* A*.
+    """Return the squared norms of LoRA's aggregation error E and of the mean product P, over all layers.
+
+    P = sum_i a_i B_i A_i is the mean of the clients' products. E = P - B* A*, where B* and A* are the mean factors.
 
     Parameters
     ----------
@@ -47,7 +49,7 @@ def measure_error(adapters: Adapters, params: Parameters, deltas: Vector, weight
 
 
 def relative_error(result: AdapterResult) -> float:
-    """Return |E| / |P|. It is 0 if P is, as in an empty round."""
+    """Return the norm of the aggregation error relative to that of the mean product; 0 if the mean product is 0."""
     return sqrt(result.error_square / result.product_square) if result.product_square else 0.0
 
 

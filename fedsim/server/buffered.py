@@ -33,7 +33,7 @@ from fedsim.server.strategy import RuleStrategy
 
 
 class BufferedStrategy(RuleStrategy):
-    """Runs an aggregation rule on the buffers of a schedule.
+    """Runs an aggregation rule asynchronously: each server step aggregates one buffer of arrived updates.
 
     Parameters
     ----------
@@ -97,7 +97,7 @@ class BufferedStrategy(RuleStrategy):
         return ModelVersion(state.params, order, np.array([job.number for job in jobs], np.int64))
 
     def _gather_numbers(self, jobs: Sequence[Job]) -> Order:
-        """Return an order with only the per-client numbers that the jobs received when they were dispatched."""
+        """Return the per-client numbers that the strategy sent with these jobs when they were dispatched."""
         numbers: dict[str, list[float]] = {}
         for job in jobs:
             version = self._versions[job.version]
@@ -156,7 +156,7 @@ class BufferedStrategy(RuleStrategy):
         return replace(super()._receive(invited, replies), delays=delays)
 
     def _complete_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
-        """Add sum_S c_i (x_s - x) for each such request, where x_s is the version that job i started from."""
+        """Answer the requests for `LAG`: weighted sums of each job's starting model minus the current model."""
         sums, size = dict(super()._complete_sums(sums, invited, replies)), self._count_parameters()
         for name, request in self._lags.items():
             current, sums[name] = self._versions[invited.round - 1].params[:size].astype(np.float64), np.zeros(size)

@@ -30,7 +30,7 @@ from fedsim.server.coordinator import AdapterResult, Coordinator, RoundResult, S
 from fedsim.server.strategy import RuleStrategy
 
 Adapter = Callable[..., RuleStrategy]
-"""Creates the adapter of one model: (rule, population, participation, members=..., pace=...)."""
+"""A function that creates one cluster's `RuleStrategy`: (rule, population, participation, members=..., pace=...)."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ class ClusterState(VariableSizeState):
 
 @dataclass(frozen=True)
 class _ClusterRound:
-    """One cluster's part of the current round: its members, its adapter, and the number of messages it sent."""
+    """One cluster's part of the current round: its members, its `RuleStrategy`, and how many messages it sent."""
 
     model: int
     members: Ids
@@ -101,7 +101,7 @@ class ClusterStrategy(Coordinator, Constant):
         self._shares: frozenset[str] | None = None
 
     def create_cluster_strategy(self, members: Ids, cohort: Cohort | None = None) -> RuleStrategy:
-        """Create the adapter for the cluster with the clients `members`."""
+        """Create the `RuleStrategy` that trains the cluster with the clients `members`."""
         present = np.zeros(0, np.int64) if cohort is None else np.intersect1d(cohort.clients, members)
         here = np.searchsorted(members, present)
         pace = 1.0 if cohort is None else self.rule.pace(cohort.round)
@@ -267,7 +267,7 @@ class ClusterStrategy(Coordinator, Constant):
         return replace(whole, diagnostics=both, extra_bytes=self._with_extra_models(whole.extra_bytes, self._spread))
 
     def extra_bytes(self, round: int) -> tuple[int, int] | None:
-        """Predict a round's `RoundResult.extra_bytes`."""
+        """Predict the bytes that each client downloads and uploads in a round besides the model and its update."""
         assert self.state is not None, "`begin` must be called first"
         held: ClusterState = self.state.rule
         spread = self._count_extra_models(held, self.rule.asks(held.own, Cohort(round, np.zeros(1, np.int64))))

@@ -21,7 +21,10 @@ from fedsim.core.contracts import SILENT, Ids, Parameters, RuleState, Vector
 
 @dataclass(frozen=True)
 class ModelVersion:
-    """A model as it was dispatched, with what the strategy sent along. The order's numbers belong to `jobs`."""
+    """A version of the model as it was dispatched to clients, with the extra data that the strategy sent along.
+
+    The per-client numbers in that data belong to `jobs`.
+    """
 
     params: Parameters
     order: Order | None = None
@@ -30,7 +33,7 @@ class ModelVersion:
 
 @dataclass(frozen=True)
 class InFlight:
-    """What a buffered server keeps for its jobs in flight.
+    """The buffered server's record of the jobs that were dispatched but have not arrived yet.
 
     Attributes
     ----------
@@ -117,13 +120,13 @@ class Coordinator(Strategy):
         """Initialize and return the state before round 1."""
 
     def choose(self, server_round: int, grid: NodeGrid) -> Work:
-        """Select the participants and return the nodes' work: messages, or tasks if the grid is `near`."""
+        """Select the participants, and return the nodes' messages, or tasks if the grid accepts them (`near`)."""
         assert self.state is not None, "`begin` must be called first"
         model = arrays.record(params=self.state.params)
         return list(self.configure_train(server_round, model, ConfigRecord(), grid))
 
     def extra_bytes(self, round: int) -> tuple[int, int] | None:
-        """Predict a round's `RoundResult.extra_bytes`."""
+        """Predict the bytes that each client downloads and uploads in a round besides the model and its update."""
         return 0, 0
 
     def models(self, state: ServerState) -> tuple[tuple[Parameters, Ids | None], ...]:

@@ -13,7 +13,10 @@ from fedsim.strategies.fedavg import FedAvg
 
 
 def draw_noise(scenario: Scenario, population: Population) -> SumNoise | None:
-    """Return the noise N(0, (sigma c C)^2 I), c being the largest client coefficient, or None without noise."""
+    """Return the scenario's Gaussian privacy noise, or None if it has none.
+
+    The standard deviation is `server_noise` times `clip_update` times the largest coefficient of a client.
+    """
     rule, bound = scenario.strategy, scenario.client.clip_update
     if not isinstance(rule, FedAvg) or not rule.server_noise:
         return None
@@ -42,9 +45,9 @@ def epsilon_spent(scenario: Scenario, population: Population, rounds: int) -> di
 
 
 def largest_coefficient(rule: FedAvg, population: Population) -> float:
-    """Return max_i c_i over all clients, c_i being the coefficient of delta_i in the rule's sum.
+    """Return the largest coefficient that any client's update can have in the rule's sum.
 
-    One client moves the sum by at most this times the bound of its delta.
+    One client moves the sum by at most this times the norm bound of its update.
     """
     everyone = Cohort(1, np.arange(population.num_clients))
     state = rule.start(np.zeros(0, np.float32), population)

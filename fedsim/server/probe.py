@@ -2,8 +2,9 @@
 
 In a probe round every client computes its delta at the current model, on its host, without applying it. Then M cohorts
 are drawn with independent seeds. For each cohort the probe forms the update v of this run's strategy, and that of every
-other built-in rule given the same history. These *shadows* have the same cohorts and memories and their default
-options. Updates are taken before any server optimizer. With g = sum_i a_i delta_i:
+other built-in rule given the same history. These compared rules, called *shadows* in the code, never change the model.
+They have the same cohorts and memories, and their default options. Updates are taken before any server optimizer. With
+g = sum_i a_i delta_i:
 
     bias^2 = ||E v - g||^2          variance = E ||v - E v||^2
 
@@ -55,7 +56,7 @@ from fedsim.strategies import catalogue
 from fedsim.strategies.shorthands.base import Shorthand
 
 OWN = "this"
-"""The tag of the run's own strategy."""
+"""The name (tag) under which the probe reports the run's own strategy."""
 
 
 def list_default_strategies(numbers: Mapping[str, Sequence[float]], *, buffered: bool = False) -> dict[str, Rule]:
@@ -202,11 +203,14 @@ class Distances(Protocol):
         """Return the squared distance from the mean of updates (M, s) to the target, and to each of them (M,)."""
 
     def expect(self, mean: Vector, contributions: Vector, p: Vector, target: Vector) -> tuple[float, float]:
-        """Return the squared bias and variance of mean + sum_i (X_i - p_i) contributions_i, X_i ~ Bernoulli(p_i)."""
+        """Return the exact squared bias and variance of an update under independent participation.
+
+        The update is mean + sum_i (X_i - p_i) contributions_i, with X_i ~ Bernoulli(p_i).
+        """
 
 
 class _Euclidean:
-    """The `Distances` between the vectors themselves."""
+    """Measures plain Euclidean distances between update vectors."""
 
     def square_norm(self, update: Vector) -> float:
         return float(update @ update)
@@ -223,7 +227,7 @@ EUCLIDEAN: Distances = _Euclidean()
 
 
 def estimate_bias_and_variance(updates: Vector, target: Vector, distances: Distances = EUCLIDEAN) -> ProbeEstimate:
-    """Return the Monte Carlo estimate from updates (M, s) and g (s,)."""
+    """Estimate squared bias and variance from M sampled updates (M, s) and the full-participation update (s,)."""
     draws = len(updates)
     distance, squares = distances.sample(updates, target)
     squares = squares * draws / (draws - 1)  # Their mean is now the unbiased variance.
@@ -239,7 +243,10 @@ def closed_form(
     target: Vector,
     distances: Distances = EUCLIDEAN,
 ) -> tuple[float, float] | None:
-    """Return exact (bias^2, variance) under independent participation, None when contributions depend on |S|."""
+    """Return the exact squared bias and variance under independent participation.
+
+    Return None if a client's contribution depends on the number of participants.
+    """
     count = len(p)
     everyone, nobody = weigh(np.arange(count)), weigh(np.zeros(0, np.int64))
     none = np.zeros(count)
@@ -261,7 +268,7 @@ def closed_form(
 
 @dataclass(frozen=True)
 class ProbeResult:
-    """The result of a probe: the estimates by tag, and ||g||^2 as the scale to compare them with."""
+    """The result of a probe: each strategy's estimate, and the full-participation update's squared norm for scale."""
 
     estimates: Mapping[str, ProbeEstimate]
     full: float
@@ -273,9 +280,10 @@ class ProbeResult:
 
 
 class Prober:
-    """Measures bias and variance in probe rounds, and advances the shadows' states in every round.
+    """Measures the bias and variance of the run's strategy, and of other rules for comparison, in probe rounds.
 
-    The caller holds `shadows`, a mapping from tag to state, so that it can be saved in a checkpoint.
+    The compared rules (*shadows*) never change the model, but their states advance in every round. The caller holds
+    `shadows`, a mapping from each rule's tag to its state, so that it can be saved in a checkpoint.
     """
 
     def __init__(
@@ -314,11 +322,11 @@ class Prober:
         self.rules = compared_rules(scenario.probe.family, scenario.probe.betas, population, buffered=bool(arrivals))
 
     def start(self) -> dict[str, RuleState]:
-        """Return the shadows' states before round 1; they need coefficients only, so their vectors have length 0."""
+        """Return the compared rules' states before round 1. Only coefficients are needed, so vectors have length 0."""
         return {tag: rule.start(np.zeros(0, np.float32), self.population) for tag, rule in self.rules.items()}
 
     def advance_shadows(self, shadows: Mapping[str, RuleState], cohort: Cohort) -> dict[str, RuleState]:
-        """Return the shadows' states after a round."""
+        """Return the compared rules' states after a round."""
         moved = {}
         for tag, rule in self._list_stateful_rules(shadows).items():
             sums = {name: np.zeros(0) for name in rule.ask(shadows[tag], cohort)}
@@ -360,7 +368,9 @@ class Prober:
         return ProbeResult(both, model.full)
 
     def measure_delay(self, grid: NodeGrid, state: ServerState, buffer: Cohort) -> float:
-        """Return ||mean_S (delta_i(x_s) - delta_i(x))||^2 for the buffer S of the next step.
+        """Return the squared error that staleness causes in the mean update of the next server step.
+
+        This is ||mean_S (delta_i(x_s) - delta_i(x))||^2, where S is the buffer of that step.
 
         Each client trains on the same batches from its version x_s and from the current model x.
         """
@@ -460,7 +470,10 @@ class Prober:
         sketch: RandomProjection,
         clients: Ids | None = None,
     ) -> tuple[Vector, Vector]:
-        """Have the hosts compute the sketches of the deltas and memories of some ascending ids; by default (N, s)."""
+        """Have the hosts compute random projections of the updates and stored updates of some clients; by default all.
+
+        The client ids must be ascending.
+        """
         clients = np.arange(self.population.num_clients) if clients is None else clients
         count, ids = len(clients), dict(by_node(clients, grid.num_nodes))
         everybody, correction = Cohort(round, clients), self.rule.corrected_by()

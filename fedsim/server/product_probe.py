@@ -39,7 +39,7 @@ class ProductDistances:
     rate: float
 
     def square_norm(self, update: Vector) -> float:
-        """Return |Y(update)|^2."""
+        """Return the squared norm of the change that an update causes in the model's weights."""
         layers = zip(self.adapters.factors(self.params), self.adapters.changes(update[None]), strict=True)
         total = sum(square_norm_of_sum(*_factorize_change(*now, *change, self.rate)) for now, change in layers)
         return self.adapters.lora.scale**2 * total + float((update[self.adapters.others] ** 2).sum())

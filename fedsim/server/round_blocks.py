@@ -22,7 +22,7 @@ from fedsim.core import Reply
 from fedsim.server.strategy import RuleStrategy
 
 FIRST, MOST_ROUNDS, MOST_BYTES = 16, 1024, 8 << 20
-"""The rounds of the first block, the most rounds of any block, and the most bytes of a block's replies."""
+"""The number of rounds in the first block, and the limits on any block's rounds and on its replies' bytes."""
 BLOCK_S = 0.5
 """The target duration of a block. An interrupt waits for the block to end. The length does not affect results."""
 

@@ -170,7 +170,7 @@ class RuleStrategy(Coordinator):
         return records.build_model_record(arrays, self._round.order)
 
     def choose(self, server_round: int, grid: NodeGrid) -> Work:
-        """Select the participants and return the nodes' work: tasks if the grid is `near`, otherwise messages."""
+        """Select the participants, and return the nodes' messages, or tasks if the grid accepts them (`near`)."""
         return self.choose_tasks(server_round) if grid.near else super().choose(server_round, grid)
 
     def choose_tasks(self, server_round: int) -> dict[int, Task]:
@@ -242,7 +242,7 @@ class RuleStrategy(Coordinator):
         return Cohort(invited.round, here, add_exactly(reply.statistics for reply in replies))
 
     def _complete_sums(self, sums: Sums, invited: Cohort, replies: Sequence[Reply]) -> Sums:
-        """Return the sums of the rule with what the server adds to them: the privacy noise."""
+        """Return the rule's sums with the server's privacy noise added, if there is any."""
         return sums if self.noise is None else self.noise.add_noise(sums, invited.round)
 
     def _build_requests(self, state: ServerState, cohort: Cohort) -> dict[str, Asked]:
@@ -307,7 +307,7 @@ class RuleStrategy(Coordinator):
         )
 
     def extra_bytes(self, round: int, state: ServerState | None = None) -> tuple[int, int] | None:
-        """Predict a round's `RoundResult.extra_bytes`."""
+        """Predict the bytes that each client downloads and uploads in a round besides the model and its update."""
         state = state or self.state
         assert state is not None, "`begin` must be called first"
         anybody = Cohort(round, np.zeros(1, np.int64))  # The size is the same for every client.

@@ -77,7 +77,7 @@ class Clustered(ClusterRule):
     """The rule that updates each cluster's model."""
 
     def problems(self) -> Iterator[tuple[str, str]]:
-        """Require a place to cut the tree, and reject a schedule by local step."""
+        """Require `distance` or `clusters`, and reject a schedule by local step."""
         yield from super().problems()
         if self.distance is None and self.clusters is None:
             yield "", "set distance, clusters, or both, to say where the cluster tree is cut"

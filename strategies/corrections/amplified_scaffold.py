@@ -87,7 +87,7 @@ class AmplifiedScaffold(Correction):
         return np.where(lane.numbers["visits"][:, None] == 0, lane.own["next"], lane.own["control"])
 
     def begin(self, lane: Before) -> Given:
-        """Shift gradients by c - c_i."""
+        """Add the server's minus the client's control variate, c - c_i, to every gradient."""
         return Given(shift=lane.shared["c"] - self._get_control_variates(lane))
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
@@ -100,7 +100,7 @@ class AmplifiedScaffold(Correction):
         return {"control": control, "next": np.where(share == 1.0, raw, before + share * (raw - before))}
 
     def start(self, params: Parameters, population: Population) -> PeriodState:
-        """Start with c = 0, at the first round of a period."""
+        """Start with the server's control variate c = 0, at the first round of a period."""
         zero = np.zeros(len(params))
         return PeriodState(zero, zero, zero, np.zeros(population.num_clients, np.int64), population)
 

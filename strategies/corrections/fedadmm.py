@@ -66,11 +66,11 @@ class FedADMM(Correction):
     """The strength of the proximal term, and the step size of the dual variable."""
 
     def begin(self, lane: Before) -> Given:
-        """Add y_i to the gradients. `order` sets the proximal term."""
+        """Add the client's dual variable y_i to the gradients. `order` sets the proximal term."""
         return Given(shift=lane.own["dual"])
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Store u_i+ = w_i+ + y_i+ / rho, and y_i+."""
+        """Store the client's new dual variable y_i, and its new augmented model u_i = w_i + y_i / rho."""
         dual = lane.own["dual"] + self.rho * trained.delta  # training starts at x, so delta is w_i+ - x
         return {"augmented": lane.params + trained.delta + dual / self.rho, "dual": dual}
 
@@ -79,7 +79,7 @@ class FedADMM(Correction):
         return {**lane.own, "augmented": np.where(lane.seen[:, None], lane.own["augmented"], lane.params)}
 
     def start(self, params: Parameters, population: Population) -> FedAdmmState:
-        """Start with every w_i at the initial model and every y_i at 0."""
+        """Start with every local model at the initial model, and every dual variable at 0."""
         return FedAdmmState(params.astype(np.float64), np.zeros(population.num_clients, bool), population)
 
     def order(self, state: FedAdmmState, cohort: Cohort) -> Order:
@@ -87,7 +87,7 @@ class FedADMM(Correction):
         return Order(pull=self.rho)
 
     def ask(self, state: FedAdmmState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S a_i (u_i+ - u_i), and sum_S a_i delta_i to subtract from it."""
+        """Request the weighted sums of the changes of the clients' augmented models u_i, and of their updates."""
         weights = state.population.weights[cohort.clients]
         return {"augmented": LinearSum(weights, -weights, stored=True, of="augmented"), "moved": LinearSum(weights)}
 

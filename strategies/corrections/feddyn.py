@@ -38,7 +38,7 @@ from fedsim.core.sums import LOST, LinearSum, Sums, Vector
 
 @dataclass(frozen=True)
 class FedDynState:
-    """h = -alpha times the sum over all rounds of sum_S a_i delta_i, (d,)."""
+    """FedDyn's server state h (d,): -alpha times the sum of the weighted client updates of all rounds."""
 
     h: Vector
     population: Population
@@ -68,19 +68,19 @@ class FedDyn(Correction):
         return self.alpha > 0.0
 
     def begin(self, lane: Before) -> Given:
-        """Subtract l_i from the gradients. `order` sets the proximal term."""
+        """Subtract the client's stored gradient l_i from every gradient. `order` sets the proximal term."""
         return Given(shift=-lane.own["gradient"])
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Store l_i - alpha delta_i."""
+        """Update the client's stored gradient: l_i <- l_i - alpha delta_i."""
         return {"gradient": lane.own["gradient"] - self.alpha * trained.delta}
 
     def start(self, params: Parameters, population: Population) -> FedDynState:
-        """Start with h = 0."""
+        """Start with the server state h = 0."""
         return FedDynState(np.zeros(len(params)), population)
 
     def memory_means(self, state: FedDynState) -> dict[str, Vector]:
-        """Return h, the weighted mean of the l_i."""
+        """Return the server state h, which is the weighted mean of the clients' stored gradients."""
         return {"gradient": state.h}
 
     def order(self, state: FedDynState, cohort: Cohort) -> Order:

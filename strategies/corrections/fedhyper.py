@@ -51,7 +51,7 @@ AUTHORS_BOUND = 10.0
 
 @dataclass(frozen=True)
 class StartingRate:
-    """The factor b and the previous update (d,). The update starts as zeros, so b stays 1 at first."""
+    """The learning rate factor and the previous update (d,). The update starts as zeros, so the factor starts at 1."""
 
     rate: float
     last: Vector
@@ -117,7 +117,7 @@ class FedHyper(Correction):
         return StartingRate(1.0, np.zeros(len(params)))
 
     def order(self, state: StartingRate, cohort: Cohort) -> Order:
-        """Send the factor b, and v_{t-1} if the step rule uses it."""
+        """Send the learning rate factor, and the server's previous update if the step rule uses it."""
         if self.step_rule == "authors":
             sizes = np.full(len(cohort), float(len(cohort)))
             return Order({"last": state.last}, {"cohort size": sizes}, rate=state.rate)
@@ -127,7 +127,7 @@ class FedHyper(Correction):
     def step(
         self, state: StartingRate, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[StartingRate, Vector | None]:
-        """Add the inner product with the previous update to b. Return the update unchanged."""
+        """Add the inner product of this update and the previous one to the learning rate factor. Keep the update."""
         if len(cohort) == 0 or update is None:
             return state, update
         if self.form == "cl":

@@ -60,32 +60,32 @@ class MimeLite(Correction):
         yield from sgd_only(setting, self.name, "adds the server's momentum to SGD steps")
 
     def begin(self, lane: Before) -> Given:
-        """Add beta / (1 - beta) m to every gradient."""
+        """Add the server's momentum m, scaled by beta / (1 - beta), to every gradient."""
         shift = self.beta / (1.0 - self.beta) * lane.shared["m"]
         return Given(shift=np.broadcast_to(shift, (len(lane.seen), len(shift))))  # (C, d), without copying
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Return the gradient at x for the client to send."""
+        """Return the full-batch gradient at the global model, which the client sends to the server."""
         assert lane.gradient is not None, "`gradients` makes clients compute the full gradient"
         return {"gradient": lane.gradient}
 
     def start(self, params: Parameters, population: Population) -> Momentum:
-        """Start with m = 0."""
+        """Start with zero server momentum."""
         return Momentum(np.zeros(len(params)), population)
 
     def order(self, state: Momentum, cohort: Cohort) -> Order:
-        """Send m, and multiply the learning rate by 1 - beta."""
+        """Send the server's momentum, and multiply the learning rate by 1 - beta."""
         # `begin` divides its shift by the same factor, so the step contains beta m.
         return Order(shared={"m": state.mean}, rate=1.0 - self.beta)
 
     def ask(self, state: Momentum, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S a_i times the gradient of f_i at x."""
+        """Request the weighted sum of the participants' full-batch gradients at the global model."""
         return {"gradient": LinearSum(state.population.weights[cohort.clients], of="gradient")}
 
     def step(
         self, state: Momentum, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[Momentum, Vector | None]:
-        """Update m with the mean gradient. Return the update unchanged."""
+        """Update the server's momentum with the mean gradient. Return the update unchanged."""
         if len(cohort) == 0:
             return state, update
         mean = sums["gradient"] / state.population.weights[cohort.clients].sum()

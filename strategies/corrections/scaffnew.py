@@ -81,14 +81,14 @@ class Scaffnew(Correction):
         return np.where(renewed[:, None], control + scale * (lane.params - lane.own["local"]), control)
 
     def begin(self, lane: Before) -> Given:
-        """Subtract c_i from the gradients. Continue from x^_i unless the clients have just communicated."""
+        """Subtract the control variate from the gradients. Start from the local model unless just averaged."""
         alone = lane.seen & (lane.numbers["met"] == 0)
         # Use None rather than one copy of x per client, because lanes with a common start can be batched together.
         start = np.where(alone[:, None], lane.own["local"], lane.params) if alone.any() else None
         return Given(shift=-self._get_control_variates(lane), start=start)
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Store c_i and x^_i."""
+        """Store the client's control variate and its local model."""
         return {"control": self._get_control_variates(lane), "local": lane.params + trained.delta}
 
     def start(self, params: Parameters, population: Population) -> ScaffnewState:

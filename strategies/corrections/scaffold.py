@@ -36,7 +36,7 @@ from fedsim.core.sums import LinearSum, Sums, Vector
 
 @dataclass(frozen=True)
 class ScaffoldState:
-    """c = sum_i a_i c_i, (d,)."""
+    """The server's control variate c (d,), the weighted mean of the clients' control variates."""
 
     mean: Vector
     population: Population
@@ -73,29 +73,29 @@ class Scaffold(Correction):
         return shift if self.strength == 1.0 else self.strength * shift  # saves a pass over (C, d)
 
     def begin(self, lane: Before) -> Given:
-        """Shift gradients by c - c_i."""
+        """Add the server's minus the client's control variate, c - c_i, to every gradient."""
         return Given(shift=self._compute_gradient_shift(lane))
 
     def remember(self, lane: Before, trained: Trained) -> Mapping[str, Rows]:
-        """Store c_i+, the mean of the client's uncorrected gradients."""
+        """Store the client's new control variate, the mean of its uncorrected gradients."""
         # The shift is None after a client in the lane has failed, so recompute it for the remaining clients.
         shift = self._compute_gradient_shift(lane) if trained.shift is None else trained.shift
         return {"control": raw_gradients(trained, shift, lane.own["control"])}
 
     def start(self, params: Parameters, population: Population) -> ScaffoldState:
-        """Start with c = 0."""
+        """Start with the server's control variate at zero."""
         return ScaffoldState(np.zeros(len(params)), population)
 
     def memory_means(self, state: ScaffoldState) -> dict[str, Vector]:
-        """Return c, the weighted mean of the c_i."""
+        """Return the server's control variate, which is the weighted mean of the clients' control variates."""
         return {"control": state.mean}
 
     def order(self, state: ScaffoldState, cohort: Cohort) -> Order:
-        """Send c."""
+        """Send the server's control variate to the clients."""
         return Order(shared={"c": state.mean})
 
     def ask(self, state: ScaffoldState, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request the change of c: sum_S a_i (c_i+ - c_i)."""
+        """Request the weighted sum of the changes of the participants' control variates."""
         weights = state.population.weights[cohort.clients]
         # c must sum the c_i as they are stored, after rounding, or it drifts away from their mean.
         return {"gain": LinearSum(weights, -weights, stored=True, of="control")}
@@ -103,7 +103,7 @@ class Scaffold(Correction):
     def step(
         self, state: ScaffoldState, cohort: Cohort, sums: Sums, update: Vector | None
     ) -> tuple[ScaffoldState, Vector | None]:
-        """Add the change to c. Return the update unchanged."""
+        """Add the clients' changes to the server's control variate. Return the update unchanged."""
         return ScaffoldState(state.mean + sums["gain"], state.population), update
 
 
@@ -116,7 +116,9 @@ def sgd_only(
 
 
 def raw_gradients(trained: Trained, shift: Rows, otherwise: Rows) -> Rows:
-    """Return each client's mean uncorrected gradient over its local steps, -delta / way - shift.
+    """Return each client's mean gradient over its local steps, without the correction: -delta / way - shift.
+
+    `way` is the effective step size of the round (see `Trained`), and `shift` is the correction.
 
     Clients that took no step, or had a learning rate of 0, get their row of `otherwise` (C, d).
     """

@@ -40,5 +40,5 @@ class AmplifiedScaffoldFedAvg(CorrectedFedAvg):
     """gamma, the factor by which a period's total update is amplified at its end."""
 
     def corrected_by(self) -> AmplifiedScaffold:
-        """Return the correction."""
+        """Return the Amplified SCAFFOLD correction with this strategy's options."""
         return AmplifiedScaffold(period=self.period, factor=self.factor)

@@ -23,7 +23,7 @@ class Shorthand(Rule):
         return self._fedavg.start(params, population)
 
     def ask(self, state: InverseProbabilities, cohort: Cohort) -> dict[str, LinearSum]:
-        """Request sum_S a_i delta_i."""
+        """Request the weighted sum of the participants' updates."""
         return self._fedavg.ask(state, cohort)
 
     def step(

@@ -35,5 +35,5 @@ class FedDynFedAvg(CorrectedFedAvg):
     """The strength of the proximal and linear terms; 0 gives FedAvg."""
 
     def corrected_by(self) -> FedDyn:
-        """Return the correction."""
+        """Return the FedDyn correction with this strategy's options."""
         return FedDyn(alpha=self.alpha)

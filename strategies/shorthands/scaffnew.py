@@ -36,5 +36,5 @@ class ScaffnewFedAvg(CorrectedFedAvg):
     """p, the probability that the models are averaged after a step."""
 
     def corrected_by(self) -> Scaffnew:
-        """Return the correction."""
+        """Return the Scaffnew correction with this strategy's options."""
         return Scaffnew(probability=self.probability)

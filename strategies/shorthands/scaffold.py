@@ -34,5 +34,5 @@ class ScaffoldFedAvg(CorrectedFedAvg):
     """The factor on c - c_i in every gradient; 0 gives FedAvg."""
 
     def corrected_by(self) -> Scaffold:
-        """Return the correction."""
+        """Return the SCAFFOLD correction with this strategy's options."""
         return Scaffold(strength=self.strength)

@@ -14,7 +14,7 @@ from fedsim.strategies.staleness import StalenessWeight
 
 @dataclass(frozen=True, kw_only=True)
 class Constant(StalenessWeight):
-    """w(tau) = value."""
+    """Give every update the same weight, whatever its staleness: w(tau) = value."""
 
     kind: Literal["constant"] = "constant"
     value: Annotated[float, Ge(0)] = 1.0

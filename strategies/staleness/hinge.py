@@ -14,7 +14,7 @@ from fedsim.strategies.staleness import StalenessWeight
 
 @dataclass(frozen=True, kw_only=True)
 class Hinge(StalenessWeight):
-    """w(tau) = 1 for tau <= b, and 1 / (a (tau - b) + 1) above it.
+    """Discount only updates with a staleness tau above b: w(tau) = 1 / (a (tau - b) + 1), and 1 up to b.
 
     >>> Hinge(a=0.5, b=1).compute(np.array([0, 1, 3])).tolist()
     [1.0, 1.0, 0.5]

@@ -14,7 +14,7 @@ from fedsim.strategies.staleness import StalenessWeight
 
 @dataclass(frozen=True, kw_only=True)
 class Polynomial(StalenessWeight):
-    """w(tau) = (1 + tau)^-exponent.
+    """Discount an update by a power of its staleness tau: w(tau) = (1 + tau)^-exponent.
 
     >>> Polynomial().compute(np.array([0, 3])).tolist()
     [1.0, 0.5]

@@ -31,9 +31,9 @@ SETTLED_NS = 2_000_000_000
 """File timestamps can be as coarse as two seconds, so a file younger than this may change without a new timestamp."""
 ATTEMPTS = 3
 TREE = "/"
-"""A role that ends in this character stands for a folder with all files below it, however many they are."""
+"""The suffix that marks an input's role (its key in `inputs`) as a whole folder with all files below it."""
 DOWNLOADED = "downloaded:"
-"""A role that starts with this stands for a file that every machine downloads for itself."""
+"""The prefix that marks an input's role (its key in `inputs`) as a file that every machine downloads itself."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ InputPath = Annotated[str, Reads()]
 
 @dataclass(frozen=True)
 class InputFile:
-    """An input file: the config key that names it, its role if that key names a folder, and its path."""
+    """An input file: the config key that names it, its name within that key's folder (its role), and its path."""
 
     key: tuple[str, ...]
     role: str
@@ -71,12 +71,12 @@ class HashedInput:
 
     @property
     def is_tree(self) -> bool:
-        """Whether it is a whole folder."""
+        """Whether this input is a whole folder."""
         return self.role.endswith(TREE)
 
     @property
     def is_copied(self) -> bool:
-        """Whether it is copied to other machines and to buckets. Folders and downloads are only hashed."""
+        """Whether this input is copied to other machines and to buckets. Folders and downloads are only hashed."""
         return not self.is_tree and not self.role.startswith(DOWNLOADED)
 
 

@@ -50,7 +50,7 @@ class Lora:
 
     @property
     def moves_base(self) -> bool:
-        """Whether the server changes W0, so that the adapter alone does not describe the trained model."""
+        """Whether the server changes the frozen base weights, so that the adapter alone is not the trained model."""
         return self.variant.moves_base
 
 

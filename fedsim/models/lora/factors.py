@@ -17,7 +17,7 @@ from fedsim.models.lora.methods.base import Factor
 ADAPTER = "default"
 """peft's name for a module's only adapter."""
 RESIDUAL = "lora_residual"
-"""The name of the buffer (m, n) that holds the accumulated change of a moving base."""
+"""The name of the buffer that accumulates the server's changes to a layer's base weight (FedEx-LoRA)."""
 
 Array = npt.NDArray[Any]
 
@@ -75,7 +75,7 @@ class Adapters:
 
     @cached_property
     def base_shapes(self) -> tuple[tuple[int, ...], ...]:
-        """The shape (m, n) of each layer whose base moves."""
+        """The shape (m, n) of each layer whose base weight the server changes."""
         named = zip(self.layout.buffers.names, self.layout.buffers.shapes, strict=True)
         return tuple(shape for name, shape in named if name.endswith(RESIDUAL))
 

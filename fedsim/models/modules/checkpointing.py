@@ -76,7 +76,7 @@ def _forward_with_checkpoint(block: nn.Module, *inputs: Any, **options: Any) -> 
 
 @contextmanager
 def _swapped(buffers: list[tuple[nn.Module, str, Tensor]]) -> Iterator[None]:
-    """Let the second pass use copies of the buffers from before the first, so that statistics are updated once."""
+    """Give the recomputation copies of the buffers from before the forward pass, so statistics are updated once."""
     current = [layer._buffers[key] for layer, key, _ in buffers]
     for layer, key, before in buffers:
         layer._buffers[key] = before

@@ -16,7 +16,9 @@ CHUNK_ELEMENTS = 1 << 22
 
 
 def compute_fisher_information(module: nn.Module, loss: Loss, weights: dict[str, Tensor], x: Tensor) -> Tensor:
-    """Return the sum over examples x (B, ...) of E_{y ~ p(.|x)} (grad log p)^2, (d,), at the named `weights`.
+    """Return the diagonal Fisher information (d,) at the named `weights`, summed over the examples x (B, ...).
+
+    For one example it is E_{y ~ p(.|x)} (grad log p)^2, where p is the model's predicted distribution.
 
     `loss.scores` maps an output to numbers whose squared derivatives sum to that expectation. The examples are
     processed in chunks whose size depends only on the module.

@@ -156,7 +156,7 @@ def _find_or_create_segment(frozen: Mapping[str, Tensor]) -> tuple[Segment, list
 
 
 def _list_segments(key: str, frozen: Mapping[str, Tensor], folder: Path | None) -> Iterator[Segment]:
-    """Yield the segments for a model of this form: first this process's, then those that other processes published."""
+    """Yield the shared memory segments that may fit a model: this process's first, then those of other processes."""
     yield from [segment for segment in _segments if segment.key == key]
     for marker in [] if folder is None else sorted(folder.glob("*.*.*")):
         theirs, process, file = marker.name.split(".", 2)

@@ -19,5 +19,5 @@ class Constant(Schedule):
     kind: Literal["constant"] = "constant"
 
     def rate(self, first: float, count: int) -> float:
-        """Return `first`."""
+        """Return the initial learning rate `first`, whatever the round."""
         return first

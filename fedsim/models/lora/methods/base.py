@@ -1,4 +1,4 @@
-"""The interface of a federated LoRA method: which factors train, which are sent, and whether the base moves."""
+"""The interface of a federated LoRA method: which factors train, which are sent, and whether base weights change."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class LoraMethod:
     private: ClassVar[Factor | None] = None
     """The factor that each client keeps for itself."""
     moves_base: ClassVar[bool] = False
-    """Whether the server adds the aggregation error to W0."""
+    """Whether the server adds the aggregation error to the frozen base weights W0."""
 
     def paused(self, round: int) -> Factor | None:
         """Return the factor that does not train in a round (from 1), although it trains in others."""

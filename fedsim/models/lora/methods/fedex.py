@@ -46,7 +46,9 @@ def factorize_error(coefficients: Vector, d_b: Vector, d_a: Vector) -> tuple[Vec
 
 
 def bound_error_rank(coefficients: Vector, rank: int) -> int:
-    """Return the rank at which the error is sent. If the c_j sum to 1, one of the terms follows from the others.
+    """Return the rank at which the aggregation error is sent to the clients.
+
+    If the coefficients sum to 1, one client's term follows from the others, and the rank is lower.
 
     >>> bound_error_rank(np.array([0.5, 0.5]), 8), bound_error_rank(np.array([2.0, 0.5, 0.0]), 8)
     (8, 16)

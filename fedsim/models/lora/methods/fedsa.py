@@ -4,7 +4,7 @@ Clients train both factors, but send only A. Each client keeps its B_i between r
 
     W0 + s B_i A*
 
-B_i starts at zero. The server's B stays zero, so the method is judged by each client's own model.
+B_i starts at zero. The server's B stays zero, so the method is evaluated with each client's own model.
 """
 
 from __future__ import annotations
