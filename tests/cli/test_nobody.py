@@ -68,7 +68,7 @@ def test_a_world_without_anybody_is_reported_before_and_after(
     assert f"warning: no client takes part in any of 6 rounds; {why}" in capsys.readouterr().err
     assert main(["run", scenario, "--out", str(tmp_path / "run")]) == 0
     told = capsys.readouterr()
-    assert f"empty: nobody took part in any of 6 rounds; {why}" in told.out
+    assert f"empty: no client took part in any of 6 rounds; {why}" in told.out
     assert why in json.loads((tmp_path / "run" / "summary.json").read_text())["empty"]
 
 
@@ -101,14 +101,14 @@ def test_a_study_without_anybody_is_reported_before_and_after(
     assert main([name, scenario, *options, "--parallel", "1", "--out", str(tmp_path / "all")]) == 0
     told = capsys.readouterr().err
     assert "warning: no client takes part in any of 6 rounds" in told
-    assert "nobody took part in any of 6 rounds" in told
+    assert "no client took part in any of 6 rounds" in told
 
 
 def test_a_deadline_that_only_the_run_shows_is_reported_with_how_many_missed_it(tmp_path: Path) -> None:
     scenario = write(tmp_path, devices={"up_bytes_per_s": 0.001, "deadline_s": 1})
     assert main(["run", scenario, "-q", "--out", str(tmp_path / "run")]) == 0
     told = json.loads((tmp_path / "run" / "summary.json").read_text())["empty"]
-    assert told == "nobody took part in any of 6 rounds; 18 invited clients missed the deadline"
+    assert told == "no client took part in any of 6 rounds; 18 invited clients missed the deadline"
 
 
 def test_a_world_with_somebody_is_told_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

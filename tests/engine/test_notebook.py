@@ -92,7 +92,7 @@ def test_a_callback_that_raises_is_reported_with_its_line_and_the_run_goes_on_la
 
 
 def test_what_cannot_be_called_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(ScenarioError, match="callbacks: give functions"):
+    with pytest.raises(ScenarioError, match=r"callbacks: .* function"):
         fedsim.run(TOY, out=tmp_path / "run", callbacks=["print"])  # type: ignore[list-item]
     assert not (tmp_path / "run").exists()
 

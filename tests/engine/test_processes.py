@@ -63,12 +63,12 @@ def test_little_work_is_done_here_and_much_in_processes(monkeypatch: pytest.Monk
     assert kind == "processes"
     assert why.startswith("processes x 2: about ")
     monkeypatch.setattr(auto_engine, "cores_here", lambda: 1)
-    assert choice(**much)[1].startswith("serial: there is one core")
+    assert choice(**much)[1].startswith("serial: there is only one core")
 
 
 def test_an_address_is_ray_there_and_hosts_are_a_bound() -> None:
     assert choice(engine={"kind": "auto", "address": "head:6379", "hosts": "auto"})[0] == "ray"
-    assert choice(engine={"kind": "auto", "hosts": 1})[1].startswith("serial: there is one host")
+    assert choice(engine={"kind": "auto", "hosts": 1})[1].startswith("serial: there is only one host")
     with pytest.raises(ScenarioError, match=r"engine\.address: .*'nowhere'"):
         read(WORLD | {"engine": {"kind": "auto", "address": "nowhere"}}, {})
 

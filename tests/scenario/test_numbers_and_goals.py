@@ -85,7 +85,7 @@ def test_goals_that_cannot_be_reached_are_rejected(stop: dict[str, Any], message
         ("memory_drift", "`memory.audit`"),
         ("dp_epsilon", "`strategy.dp_delta`"),
         ("probe_variance.fedavg", "`probe`"),
-        ("probe_variance.mimic", "the probe shows this, "),
+        ("probe_variance.mimic", "the probe reports only this, "),
     ],
 )
 def test_what_only_a_whole_run_can_tell_is_no_goal_where_it_never_will(metric: str, why: str) -> None:

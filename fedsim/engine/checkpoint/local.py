@@ -3,9 +3,9 @@
 A checkpoint is a folder. It is written under a temporary name and committed by one rename. It contains no pickles.
 
     checkpoints/round-00000020/
-        state.npz       parameters, rule state, server optimizer, totals, shadows: arrays by dotted name
-        node-K.ids.npy  clients of node K that have a memory        (written by the node's host)
-        node-K.rows.npy their memories, as stored                   (written by the node's host)
+        state.npz       parameters, rule state, server optimizer, totals, probe state: arrays by dotted name
+        node-K.ids.npy  clients of node K with a stored update      (written by the node's host)
+        node-K.rows.npy their stored updates                        (written by the node's host)
         manifest.json   format, run, round, scenario hash, versions, sha256 and size of every file; written last
 
 Everything else follows from the seed. If a checkpoint fails verification, fedsim warns, uses nothing from it, and tries
@@ -37,7 +37,7 @@ from fedsim.system.remote_folder import CheckpointURL, Digests, digests_of
 
 
 def _add_found(manifest: dict[str, Any]) -> dict[str, Any]:
-    """Migrate 1 to 2. Format 2 always has `found`, and the outline in its state.npz names no modules."""
+    """Migrate a manifest from format 1 to 2, which always has `found` and names no Python modules in state.npz."""
     return {"found": {}, **manifest}
 
 
@@ -82,7 +82,7 @@ class VerifiedCheckpoint:
             return dict(arrays)
 
     def load_state(self, template: Any, modules: Sequence[str] = ()) -> Any:
-        """Return the saved state. See `fedsim.core.state.restore` for the parameters.
+        """Rebuild the saved state from its arrays. The parameters are those of `fedsim.core.state.restore`.
 
         Raises
         ------
@@ -90,18 +90,20 @@ class VerifiedCheckpoint:
         """
         try:
             arrays = self.read_arrays()
-            return restore(template if OUTLINE in arrays else _with_stored_shadows(template, arrays), arrays, modules)
+            return restore(
+                template if OUTLINE in arrays else _drop_unsaved_probe_rules(template, arrays), arrays, modules
+            )
         except KeyError as error:
-            text = f"{self.place}: holds no {error.args[0]}; another version of fedsim wrote it, so start a new run"
+            text = f"{self.place}: lacks {error.args[0]}, because another fedsim version wrote it; start a new run"
             raise NoCheckpointError(text) from error
         except (OSError, ValueError, TypeError, AttributeError, EOFError, BadZipFile) as error:
-            raise NoCheckpointError(f"{self.place}: {STATE} holds no state of this run ({error})") from error
+            raise NoCheckpointError(f"{self.place}: {STATE} does not match this run's state ({error})") from error
 
 
-def _with_stored_shadows(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) -> Any:
-    """Return a template with only those probed strategies whose state is in a checkpoint of release 0.1.
+def _drop_unsaved_probe_rules(template: Any, arrays: Mapping[str, npt.NDArray[Any]]) -> Any:
+    """Drop from a state template the probed strategies that a checkpoint of release 0.1 does not contain.
 
-    Such a checkpoint has no outline, and the probe has gained strategies since.
+    Such a checkpoint does not record the structure of its state, and the probe covers more strategies today.
     """
     progress = getattr(template, "progress", None)
     if progress is None or not getattr(progress, "shadows", None):
@@ -176,7 +178,7 @@ def _pack_state(state: Any) -> Mapping[str, npt.NDArray[Any]]:
         return pack_state(state)
     except UnsavableError as error:  # The state of a custom rule, correction or server optimizer.
         raise PluginError(
-            f"no checkpoint can hold this state: {error}; build the state from numbers, strings, arrays and None, in "
+            f"the state cannot be saved: {error}; build the state from numbers, strings, arrays and None, in "
             "dataclasses, mappings, tuples and lists"
         ) from error
 
@@ -294,7 +296,7 @@ def find_newest_checkpoint(
         if before is None or saved.round < before:  # A later checkpoint is valid, but cannot be used.
             return saved
     if reasons:
-        raise NoCheckpointError("; ".join(reasons) + "; no good checkpoint is left")
+        raise NoCheckpointError("; ".join(reasons) + "; no valid checkpoint is left")
     return None
 
 

@@ -158,7 +158,9 @@ def _in_main_thread() -> bool:
 
 def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInput, ...]) -> Experiment:
     if scenario.client.timeout_s is not None and scenario.engine.kind == "serial" and not _in_main_thread():
-        raise ScenarioError("client.timeout_s: only the main thread can be interrupted; run in it, or remove the key")
+        raise ScenarioError(
+            "client.timeout_s: only the main thread can be interrupted; call fedsim from it, or remove this key"
+        )
     if data is None:
         data = scenario.load_data()
     scenario = replace(scenario, model=scenario.model.with_files(scenario.folder))
@@ -229,7 +231,7 @@ def _build(scenario: Scenario, data: ClientData | None, inputs: tuple[HashedInpu
 
 
 def _check_adapters(adapters: Adapters, scenario: Scenario) -> None:
-    """Reject a moving base whose factors are private, and a codec that does not fit one of two alternating factors."""
+    """Reject private LoRA factors if the method changes the base weights, and a codec that does not fit one factor."""
     if adapters.lora.moves_base and len(adapters.layers) < len(adapters.base_shapes):
         raise ScenarioError(
             f"model.lora.method: {adapters.lora.method} needs both factors of every layer on the server, but some are "
@@ -242,7 +244,7 @@ def _check_adapters(adapters: Adapters, scenario: Scenario) -> None:
 
 
 def _check_probe(rule: Rule, population: Population, size: int, name: str) -> None:
-    """Reject a probe if the rule's update cannot be computed from deltas and memories, or from their sketches."""
+    """Reject a probe if the rule's update cannot be computed from the clients' updates or their random projections."""
     text = probe_obstacle(rule, population)
     if text is not None:
         raise ScenarioError(f"probe: {text}")

@@ -35,7 +35,7 @@ Models = Sequence[tuple[Parameters, Ids | None]]
 
 @dataclass(frozen=True)
 class NodeScores:
-    """What the nodes report for the M evaluated clients; see `Node.evaluate_clients`."""
+    """The scores that the nodes report for the clients selected for evaluation, from `Node.evaluate_clients`."""
 
     has_state: Mask
     personal: Vector
@@ -80,11 +80,13 @@ class ClientEvaluation:
         ids, metric, trains = self.clients.clients, self.clients.metric, ~self.held_out
         last = np.zeros(len(ids), np.int64) if last_rounds is None else last_rounds[ids]
         seen = trains & ((last > 0) | (False if from_nodes is None else from_nodes.has_state))
-        values = {"client": self._each(models, partial(ClientEvaluator.evaluate, run=run))}
+        values = {"client": self._compute_per_client(models, partial(ClientEvaluator.evaluate, run=run))}
         if from_nodes is not None and self.has_own_models:
             values["personal"] = from_nodes.personal
         elif self.clients.personal is not None:
-            values["personal"] = self._each(models, partial(ClientEvaluator.personalized, round=round, run=run))
+            values["personal"] = self._compute_per_client(
+                models, partial(ClientEvaluator.personalized, round=round, run=run)
+            )
         if from_nodes is not None and self.last_seen:
             values["last_seen"] = from_nodes.last_seen
         # A client that has never trained gets a model of its own only by fine-tuning.
@@ -113,8 +115,8 @@ class ClientEvaluation:
                 found[f"{stem}_absent.{tag}"] = mean
         return found | {f"num_{key}": float(groups[key].sum()) for key in self._counted_groups}
 
-    def _each(self, models: Models, ask: Callable[[ClientEvaluator, Parameters], Vector]) -> Vector:
-        """Return a number for each evaluated client (M,), computed with the model that it uses."""
+    def _compute_per_client(self, models: Models, ask: Callable[[ClientEvaluator, Parameters], Vector]) -> Vector:
+        """Return one value per evaluated client, computed with the model that this client uses."""
         found = np.zeros(len(self.clients.clients))
         for params, members in models:
             if members is None:
@@ -135,7 +137,7 @@ class ClientEvaluation:
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of the metrics, except for the tagged ones."""
+        """The names of the metrics, except for those with a suffix (`name.TAG`)."""
         deciles = () if self.probabilities is None else tuple(f"p{k}" for k in range(1, DECILES + 1))
         names = [f"num_{key}" for key in self._counted_groups]
         for kind in self._kinds:
@@ -150,7 +152,7 @@ def evaluate_models(
     models: Models,
     run: Runner | None = None,
 ) -> dict[str, float]:
-    """Evaluate the server's models on the test set. `run` computes the chunks; by default the driver does.
+    """Evaluate the server's models on the test set. `run` evaluates its chunks; by default the driver does.
 
     With several models, each is reported separately (`cluster_loss.0`), and `test_loss` is the mean over clients.
     """

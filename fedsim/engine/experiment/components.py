@@ -138,21 +138,21 @@ class Experiment:
 
     @property
     def remembers(self) -> bool:
-        """Whether clients store their last delta: for the strategy, for EF21, or for a probe."""
+        """Whether clients store their last update, which the strategy, EF21 or the variance probe may need."""
         scenario = self.scenario
         coded = scenario.uplink is not None and scenario.uplink.feedback == "ef21"
         return scenario.strategy.remembers or scenario.probe is not None or coded
 
     @cached_property
     def halves(self) -> tuple[ClientHalf, ...]:
-        """The client-side hooks of the rule and of its correction."""
+        """The client-side hooks of the aggregation rule and of its drift correction."""
         rule = self.scenario.strategy.rule
         parts = () if rule is None else (rule, rule.corrected_by())
         return tuple(part for part in parts if part is not None and not part.idle)
 
     @property
     def _controlled(self) -> bool:
-        """Whether the rule's correction keeps running means of its memories."""
+        """Whether the drift correction keeps running means of the clients' stored vectors, as SCAFFOLD does."""
         rule = self.scenario.strategy.rule
         correction = None if rule is None else rule.corrected_by()
         if correction is None:
@@ -174,7 +174,7 @@ class Experiment:
 
     @property
     def state_size(self) -> int:
-        """The float32 entries that a client stores besides its memories: its personal state and its last model."""
+        """The number of float32 values that a client stores for its personal state and its last model."""
         return self.trainer.state_size + (self.trainer.layout.total if self.scenario.evaluate.last_seen else 0)
 
     @property
@@ -192,7 +192,7 @@ class Experiment:
 
     @property
     def rescales(self) -> bool:
-        """Whether memories are rescaled from the learning rate at which they were stored to the current one."""
+        """Whether stored updates are rescaled from the learning rate that produced them to the current one."""
         return self.remembers and self.scenario.rescales
 
     @property

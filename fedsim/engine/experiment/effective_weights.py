@@ -1,4 +1,4 @@
-"""Compute the clients' effective weights from a buffered server's schedule, without training."""
+"""Predict how much each client contributes to an asynchronous run, from its schedule and without training."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from fedsim.strategies.rates import Rates, compute_rescaling_factors
 def predict_effective_weights(
     rule: Rule, population: Population, cohorts: Iterable[Cohort], rates: Rates | None = None
 ) -> Vector | None:
-    """Return each client's share (N,) of the coefficients in all updates: a run's last vector `effective_weight`.
+    """Return each client's share (N,) of the total aggregation weight, as a run reports it in `effective_weight`.
 
     Parameters
     ----------

@@ -11,7 +11,7 @@ from fedsim.clients.evaluation import ChunkResults, Job
 from fedsim.engine.experiment.components import Experiment
 
 HEAVY_FLOPS = 2e10
-"""A CPU evaluation is shared between hosts from this many operations on, about half a second on one core."""
+"""A CPU evaluation is split over the hosts if it needs this many operations, about half a second on one core."""
 TRAINING_COST = 3
 """Training on an example costs about as much as this many forward passes."""
 
@@ -74,6 +74,6 @@ class HostEvaluation:
 
     @cached_property
     def _training_cost(self) -> float:
-        """The expected work of the rounds between two evaluations, in the same unit."""
+        """The expected work of the rounds between two evaluations, in forward passes of one example."""
         examples = sum(self._experiment.node_costs().values())
         return TRAINING_COST * examples * self._experiment.scenario.evaluate.every

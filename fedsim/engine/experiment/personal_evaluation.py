@@ -52,7 +52,7 @@ class PersonalEvaluation:
         return scores
 
     def explain_global_model(self) -> str | None:
-        """Return a notice if the global model is incomplete. Warn instead if no client's model is evaluated."""
+        """Return a notice if the global model lacks private parameters. Warn if only the global model is evaluated."""
         experiment = self.experiment
         if experiment.task is None or not experiment.trainer.segments.private_names:
             return None

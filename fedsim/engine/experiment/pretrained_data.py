@@ -87,7 +87,7 @@ def _check_tokens(model: HuggingFace, data: Partitioned, vocabulary: int, positi
 
 
 def _prepare_next_tokens(data: Partitioned, vocabulary: int) -> Partitioned:
-    """Give the targets the model's vocabulary. Labels that equal the inputs, as transformers has them, are shifted."""
+    """Prepare next-token targets over the model's vocabulary. Labels that equal the inputs are shifted by one."""
     ids = _read_ids(data, data.x)
     if data.target_shape != ids.shape[1:] or not 0 < data.num_classes <= vocabulary:
         raise ScenarioError(

@@ -27,6 +27,8 @@ def why_unmeasured(experiment: Experiment, name: str) -> str | None:
         if probe is None or not metric.name.startswith("probe_"):
             return None
         tags = (OWN, *compared_rules(probe.family, probe.betas, experiment.population))
-        return None if tag in tags else f"{name} is never measured in this run: the probe shows {', '.join(tags)}"
+        return (
+            None if tag in tags else f"{name} is never measured in this run: the probe reports only {', '.join(tags)}"
+        )
     had = [one for one in reported if one in HEADLINES or find_metric(one).when == ("task",)]
     return f"{name} is never measured in this run: it needs {' and '.join(lacking)}; the run measures {', '.join(had)}"

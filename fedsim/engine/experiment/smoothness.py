@@ -49,7 +49,7 @@ def _logistic_smoothness(x: Any) -> float:
 def compute_compression_scales(
     given: Literal["smoothness"] | tuple[float, ...] | None, data: ClientData, weights: Vector, model: Any
 ) -> tuple[float, ...] | None:
-    """Return the factors s_i = a_i / w_i that EF21-W's clients apply before compressing; None if all are 1."""
+    """Return EF21-W's factor for each client, its objective weight over its smoothness weight; None if all are 1."""
     if given is None:
         return None
     found = smoothness_constants(data, model) if given == "smoothness" else np.array(given, np.float64)

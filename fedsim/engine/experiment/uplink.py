@@ -47,7 +47,7 @@ def check(codec: Codec, size: int, *, changes: bool = False) -> None:
 
 
 def sends_changes(rule: Rule, population: Population) -> bool:
-    """Return whether the rule or its correction has clients send vectors that they also store."""
+    """Return whether clients upload changes to vectors that they also store, such as control variates."""
     empty, nobody = np.zeros(0, np.float32), Cohort(1, np.zeros(0, np.int64))
     for part in (rule, rule.corrected_by()):
         if part is not None and part.memories:

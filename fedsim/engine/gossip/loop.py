@@ -36,7 +36,7 @@ class PeerProgress:
 
 @dataclass(kw_only=True)
 class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
-    """Trains one model per client. The step sends the nodes a second message, on which they merge their models."""
+    """Trains one model per client. After local training, a second message makes the nodes merge their models."""
 
     strategy: GossipStrategy
     mean_is_finite: bool = True
@@ -46,7 +46,7 @@ class GossipLoop(RoundLoop[PeerProgress, PeerOutcome]):
         return PeerProgress(0, self.strategy.begin(), (MixingRows.empty(),) * self.strategy.rule.spectral_window)
 
     def restore_strategy(self, progress: PeerProgress) -> None:
-        """Give the strategy its pending messages and the clients' clocks."""
+        """Restore the strategy's undelivered messages and the clients' clocks from the loop's state."""
         self.strategy.state = progress.gossip
 
     def choose(self, round: int) -> Sequence[Message]:

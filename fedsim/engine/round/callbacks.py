@@ -36,7 +36,7 @@ class Callbacks:
         functions = [given] if callable(given) else list(given)
         for one in functions:
             if not callable(one):
-                raise ScenarioError(f"callbacks: give functions f(round, metrics), got {one!r}")
+                raise ScenarioError(f"callbacks: each must be a function f(round, metrics), got {one!r}")
         return cls(functions)
 
     def __bool__(self) -> bool:

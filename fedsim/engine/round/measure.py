@@ -114,7 +114,7 @@ def weight_metrics(diagnostics: Diagnostics, population: Population) -> dict[str
 
 @dataclass(frozen=True)
 class WeightTotals:
-    """Per-client sums of w_i and w_i^2, where w_i estimates 1/p_i, and how often w_i was capped at its cutoff."""
+    """Per-client sums of the weights (estimates of 1/p_i) and their squares, and how often each was capped."""
 
     rounds: int
     total: Vector
@@ -126,7 +126,7 @@ class WeightTotals:
         return WeightTotals(self.rounds + 1, self.total + weight, self.square + weight**2, self.cutoffs + cutoff)
 
     def build_client_vectors(self, probabilities: Vector | None) -> Arrays:
-        """Return mean and variance of w_i over the rounds, cutoff hits, and the bias E w_i - 1/p_i where p is known."""
+        """Return each client's mean and variance of its weight, its cutoff count and, if p_i is known, its bias."""
         count = max(1, self.rounds)
         mean = self.total / count
         found: Arrays = {
@@ -149,7 +149,7 @@ class RunTotals:
     virtual_s, traffic_bytes : the simulated time, and the bytes sent between server and clients.
     weights : the totals of a rule that estimates 1/p_i, otherwise None.
     staleness : under a buffered server, the number of aggregated updates with staleness 0, 1, 2 and so on.
-    missed : (N,) the total rank of the changes of a LoRA base that each client has yet to fetch, or None.
+    missed : (N,) the total rank of the changes to the LoRA base weights that each client has yet to fetch, or None.
     """
 
     last_seen: npt.NDArray[np.int64]
@@ -205,19 +205,19 @@ class RunTotals:
         )
 
     def compute_memory_ages(self, round: int) -> npt.NDArray[np.int64]:
-        """Return the age, in rounds, of each existing memory."""
+        """Return the age, in rounds, of each client's stored update. Clients without one are left out."""
         seen = self.last_seen[self.last_seen > 0]
         return round - seen
 
     def total_variation(self, target: Vector) -> float:
-        """Return half the sum of |effective share - a_i|. It is 0 if the run optimized the intended objective."""
+        """Return the total variation distance between effective and intended client weights; 0 means no bias."""
         mass = self.effective.sum()
         if mass <= 0:
             return 0.0
         return float(0.5 * np.abs(self.effective / mass - target).sum())
 
     def build_client_vectors(self, rule: Strategy, population: Population, round: int) -> Arrays:
-        """Return the per-client vectors for an evaluated round: effective weights, memory ages, estimates of 1/p_i."""
+        """Return the per-client vectors of an evaluated round: effective weights, update ages, estimates of 1/p_i."""
         mass = self.effective.sum()
         found: Arrays = {"effective_weight": self.effective / mass if mass > 0 else self.effective}
         if rule.remembers:

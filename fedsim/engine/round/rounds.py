@@ -48,7 +48,7 @@ class StepOutcome(Protocol):
 
     @property
     def cohort(self) -> Cohort:
-        """The clients hint updates arrived."""
+        """The clients whose updates arrived."""
 
     @property
     def failures(self) -> Sequence[Failure]:
@@ -283,7 +283,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
         return round % scenario.evaluate.every == 0 or any(round == at for at, _ in replies)
 
     def with_models(self, round: Round, completed: CompletedRound[OutcomeT]) -> Round:
-        """Add this loop's models to the view of a round that custom metrics receive."""
+        """Add the current models to the round information that custom metrics receive."""
         return round
 
     def custom_metrics(self, round: Round) -> dict[str, float]:
@@ -373,7 +373,7 @@ class RoundLoop(ABC, Generic[ProgressT, OutcomeT]):
 
 
 AnyRounds = RoundLoop[Any, Any]
-"""A loop with or without a server, for callers that do not look inside its state."""
+"""The type of any training loop, with or without a server."""
 
 
 def failure_notice(run: str, round: int, failure: Failure) -> Notice:
@@ -389,7 +389,7 @@ def _main_line(text: str) -> str:
 
 
 def client_error(round: int, failures: Sequence[Failure]) -> Exception:
-    """Return the error that stops a run hint scenario says `on_client_error: fail`."""
+    """Return the error that stops a run whose scenario has `on_client_error: fail`."""
     first = failures[0]
     others = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
     advice = "`on_client_error: drop` counts such clients as crashed and continues"

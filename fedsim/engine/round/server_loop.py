@@ -36,7 +36,7 @@ Evaluation = tuple[dict[str, float], float, Vectors]
 
 @dataclass(frozen=True)
 class TrainingState:
-    """The state of a run after a recorded round: everything in a checkpoint except the clients' memories."""
+    """The state of a run after a round: everything in a checkpoint except the clients' stored updates."""
 
     round: int
     server: ServerState
@@ -68,7 +68,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return TrainingState(0, server, totals, self.prober.start() if self.prober else {})
 
     def restore_strategy(self, progress: TrainingState) -> None:
-        """Give the strategy its server state."""
+        """Restore the strategy's server state from the loop's state."""
         self.strategy.state = progress.server
 
     def probe(self, round: int) -> dict[str, float]:
@@ -91,7 +91,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return values | {"probe_s": perf_counter() - began}
 
     def audit(self, round: int) -> dict[str, float]:
-        """Recompute the means of all memories, and return the largest drift of a running mean for each metric."""
+        """Recompute the means of the stored vectors. Return, by metric, the largest error of the running means."""
         found: dict[str, float] = {}
         for name, mean, weights in self.strategy.memory_means(self.progress.server, round):
             metric = "memory_drift" if name == DELTA else "control_drift"
@@ -100,7 +100,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return found
 
     def _compute_rescaling(self, round: int) -> Vector | None:
-        """Return the factors (N,) that rescale the memories to a round's learning rate, or None without rescaling."""
+        """Return the per-client factors that rescale stored updates to a round's learning rate, or None if unused."""
         strategy = self.strategy
         return strategy.compute_rescaling(self.progress.server, round) if isinstance(strategy, RuleStrategy) else None
 
@@ -115,7 +115,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return CompletedRound(self.environment.compute_attendance(round), outcome, replies.host_seconds)
 
     def advance(self, round: int, completed: CompletedRound[RoundResult]) -> dict[str, float]:
-        """Advance the server state, the totals and the probe's shadows. Return the round's metrics."""
+        """Advance the server state, the run's totals and the probed strategies. Return the round's metrics."""
         server, outcome, attendance = self.strategy.state, completed.outcome, completed.attendance
         assert server is not None
         rule, population = self.experiment.scenario.strategy, self.experiment.population
@@ -181,7 +181,7 @@ class ServerLoop(RoundLoop[TrainingState, RoundResult]):
         return PersonalEvaluation(self.experiment, self.grid)
 
     def evaluate(self, round: int) -> None:
-        """Evaluate the server's models: on the hosts, in the background thread, or here and now."""
+        """Evaluate the server's models: on the hosts, in the background thread, or immediately in this thread."""
         # The models are taken now, because the next round changes the state while the thread evaluates.
         evaluator, complete = self.experiment.evaluator, self.experiment.trainer.complete
         models = [(complete(params), members) for params, members in self.strategy.models(self.progress.server)]

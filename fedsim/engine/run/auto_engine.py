@@ -19,15 +19,15 @@ START_S = 3.0
 ROUND_S = 0.001
 """The approximate time for one round's messages to and from the hosts."""
 STEP_S = 15e-6
-"""The approximate overhead of one local step of one client in a lane."""
+"""The approximate overhead in seconds of one client's local step, when clients train in one batched operation."""
 ALONE_S = {"sequential": 2e-4, "convolution": 2e-4, "tuned_sequential": 2e-4, "foreign": 4e-4}
-"""The same overhead for the kernels that train one client at a time."""
+"""The overhead in seconds of one local step, for the kernels that train one client at a time."""
 APP_S = 0.05
 """The minimum time that a ClientApp takes per client, because it loads its own data."""
 FLOPS = 5e9
 """The approximate floating-point operations per second of one core, for matrix products of typical sizes."""
 PRETRAINED_START_S, PRETRAINED_FLOPS = 15.0, 5e10
-"""The same two figures for a pretrained model: its hosts import transformers, and its matrices are large."""
+"""The start-up time and speed for a pretrained model, whose hosts import transformers and whose matrices are large."""
 
 
 def choose_engine(experiment: Experiment, asked: Auto) -> tuple[Serial | Processes | Ray, str]:
@@ -47,7 +47,7 @@ def choose_engine(experiment: Experiment, asked: Auto) -> tuple[Serial | Process
         return several, f"processes x {hosts}: client.timeout_s needs a main thread, and this run is in another thread"
     if hosts == 1:
         only = unit if units == 1 else "node" if nodes == 1 else "host"
-        return serial, f"serial: there is one {only}; with more of them it may be processes"
+        return serial, f"serial: there is only one {only}, so more processes would not help"
     if on_gpu:
         return several, f"processes x {hosts} on {min(hosts, units)} of {units} GPUs; {{kind: serial}} is one process"
     work = training_s(experiment)

@@ -2,7 +2,7 @@
 
     <checkpoint.path>/
         <run id>/round-00000020/
-            run.zip       the scenario, the run's note, its rows so far, and an index of its input files
+            run.zip       the scenario, the run's metadata, its metrics so far, and an index of its input files
             ...           the checkpoint itself; see `fedsim.engine.checkpoint.local`
         inputs/<sha256>   data files and custom code, stored once for all runs
 
@@ -124,9 +124,11 @@ def _find_run(place: CheckpointURL) -> CheckpointURL:
         return place.parent
     runs = [place / name for name in names if name != INPUTS and list_checkpoints(place / name)]
     if not runs:
-        raise NoCheckpointError(f"{place}: no checkpoint is there; give the `checkpoint.path` of the run")
+        raise NoCheckpointError(
+            f"{place}: contains no checkpoint; pass the location that the run's checkpoint.path names"
+        )
     if len(runs) > 1:
-        raise ScenarioError("\n  ".join([f"{place}: holds {len(runs)} runs; give one of these URLs:", *map(str, runs)]))
+        raise ScenarioError("\n  ".join([f"{place}: holds {len(runs)} runs; pass one of these URLs:", *map(str, runs)]))
     return runs[0]
 
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 HEADROOM = 0.9
 """The fraction of the free space that stored updates may take."""
 CLUSTER_RAM = "cluster ram"
-"""The place of updates that are stored in the RAM of a cluster's machines, not in the driver's."""
+"""The storage tier for stored updates in the RAM of a cluster's machines, as opposed to the driver's RAM."""
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,7 @@ def memory_need(experiment: Experiment, folder: Path) -> MemoryNeed | None:
 
 
 def estimate_footprint(experiment: Experiment, need: MemoryNeed | None) -> dict[int, int]:
-    """Estimate the bytes that a run in one process holds. The keys are `id`s of owners, because runs may share data."""
+    """Estimate the memory use of a one-process run in bytes, keyed by object `id` because runs may share data."""
     trainer, data, nodes = experiment.trainer, experiment.data, experiment.num_nodes
     # A new stored update exists for a moment beside the one that it replaces.
     memories = 2 * need.total if need is not None and need.tier == "ram" else 0

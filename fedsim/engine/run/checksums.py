@@ -88,7 +88,7 @@ def _changed_files(folder: Path, sealed: Any) -> Iterator[str]:
             if now != digest:
                 yield f"{name}: was altered after the run ended (sha256 was {digest}, is {now})"
     for name in file_checksums(folder).keys() - sealed.keys():
-        yield f"{name}: was not there when the run ended"
+        yield f"{name}: was added after the run ended"
 
 
 def _check_spool(path: Path) -> Iterator[str]:

@@ -27,9 +27,9 @@ from fedsim.system.files import atomic_write
 CLIENT = "client id"
 """The field with the client's id. No tensor has a space in its name."""
 CHUNK_BYTES = 16 << 20
-"""The size of the whole models that a node assembles in one call."""
+"""The maximum total size of the client models that a node builds in one call."""
 _MAX_HEADER = 1 << 26
-"""The header lists the name of every tensor, which exceeds NumPy's default limit for large models."""
+"""The size limit for the .npy header. It names every tensor, so NumPy's default is too small for large models."""
 
 Records = npt.NDArray[np.void]
 
@@ -42,9 +42,10 @@ def write_client_models(
     num_clients: int,
     round: int,
 ) -> None:
-    """Fetch the clients' personal tensors after `round` from the nodes, and write clients.npy. It may have none.
+    """Fetch the clients' personal tensors after `round` from the nodes, and write them to clients.npy.
 
-    `models` are the server's models, each with the ids of its clients; None stands for all clients.
+    There may be no such tensors. `models` are the server's models, each with the ids of its clients; None stands for
+    all clients.
     """
     names = trainer.personal_names
     if not names:

@@ -76,7 +76,7 @@ def summarize_timing(seconds: Mapping[str, Iterable[float]], startup_s: float) -
     }
 
 
-_ABSENCES = {"num_late": "missed the deadline", "num_crashed": "failed", "num_lost": "had their message lost"}
+_ABSENCES = {"num_late": "missed the deadline", "num_crashed": "failed", "num_lost": "lost their message in transit"}
 
 
 def explain_empty_run(rows: Path, scenario: Scenario, num_clients: int) -> str | None:
@@ -95,4 +95,4 @@ def explain_empty_run(rows: Path, scenario: Scenario, num_clients: int) -> str |
     cause = why_nobody(scenario, num_clients)
     counts = [f"{count:,.0f} invited clients {_ABSENCES[name]}" for name, count in absent.items() if count]
     why = cause[1] if cause is not None else " and ".join(counts) or "no client was available"
-    return f"nobody took part in any of {rounds:,} rounds; {why}"
+    return f"no client took part in any of {rounds:,} rounds; {why}"

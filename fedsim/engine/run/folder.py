@@ -38,7 +38,7 @@ from fedsim.system.portable import lock
 SCENARIO, ROUNDS, PARAMS, SUMMARY = "scenario.yaml", "rounds.csv", "params.npz", "summary.json"
 LOCK, NOTE, CODE, ERROR_LOG = ".lock", outputs.NOTE, "code", "error.log"
 CLIENTS = "clients.npy"
-"""The tensors that the clients keep for themselves; see `client_models`."""
+"""The file with the clients' personal tensors. The module `client_models` describes its format."""
 PREPROCESSING = "preprocessing.json"
 """The class names of a data table, and how its columns were imputed, encoded and scaled."""
 ADAPTER, MERGED = "adapter", "merged"
@@ -194,7 +194,7 @@ def create(out: str | Path | None, default: str, *, overwrite: bool = False) -> 
     if taken and not overwrite:
         raise ScenarioError(f"--out {path}: the folder is not empty; choose another, or add --overwrite")
     if taken and not (path / SCENARIO).exists():
-        raise ScenarioError(f"--out {path}: --overwrite replaces runs only, and no run is in this folder")
+        raise ScenarioError(f"--out {path}: the folder contains no run, and --overwrite replaces only runs")
     with reporting_disk_errors(path):
         path.mkdir(parents=True, exist_ok=True)
     folder = RunFolder(path)
@@ -206,7 +206,7 @@ def reopen(path: str | Path) -> RunFolder:
     """Lock the folder of an existing run."""
     folder = check_path(place_of(path), "the run's folder")
     if not (folder / SCENARIO).is_file():
-        raise ScenarioError(f"{folder}: no run is in this folder ({SCENARIO} is missing)")
+        raise ScenarioError(f"{folder}: is not a run folder ({SCENARIO} is missing)")
     return RunFolder(folder)
 
 
@@ -230,7 +230,7 @@ class PreviousRun:
     unhashed: tuple[str, ...] = ()
     """The input files whose content is unknown, because release 0.1 did not hash them."""
     corrected: tuple[str, ...] = ()
-    """The corrections of results that were made after the run began and that affect it."""
+    """Descriptions of the numerical bug fixes that were released after the run began and that affect its results."""
     is_old: bool = False
     """Whether the run began under an older format of the run folder."""
     frozen: FrozenWeights | None = None
@@ -251,7 +251,7 @@ class PreviousRun:
         return bool(every and rows.is_file() and count_complete_rounds(rows) > every)
 
     def round_to_repeat(self, longer: Scenario) -> int | None:
-        """Return the round that had an extra evaluation as the last one, if any. A longer run must repeat it."""
+        """Return the final round if it was evaluated only because it was final. An extended run must repeat it."""
         was_last = longer.rounds > self.planned and self.planned % longer.evaluate.every
         return self.planned if was_last else None
 
@@ -263,13 +263,13 @@ def input_entry(one: HashedInput) -> dict[str, Any]:
 
 
 def _add_optional_keys(note: dict[str, Any]) -> dict[str, Any]:
-    """Migrate 1 to 2. Release 0.1 recorded neither input files nor the hash; 0.2 recorded both."""
+    """Migrate the run's metadata from format 1 to 2. Release 0.1 recorded neither input files nor the hash."""
     return {"inputs": None, "scenario_hash": None, **note, "first_format": 1}
 
 
 RUN_FORMAT = VersionedFormat("run folder", (_add_optional_keys,))
 NOTE_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
-"""What reading a missing or damaged note raises."""
+"""The exceptions raised when the run's metadata file (`FolderNote`) is missing or damaged."""
 
 
 @dataclass(frozen=True)
@@ -290,7 +290,7 @@ def write_note(
     frozen: FrozenWeights | None = None,
     kernel: str | None = None,
 ) -> None:
-    """Write the note that `resume` reads: the scenario, where the run began, and the hashes of its input files.
+    """Write the metadata that `resume` reads: the scenario, where the run began, and the hashes of its input files.
 
     `home` is the final location of the folder, if the run is on another machine. `kernel` names the kernel that trains
     the run's model on a CPU.
@@ -315,7 +315,7 @@ def write_note(
 
 @dataclass(frozen=True)
 class FolderNote:
-    """The note in a run folder.
+    """The metadata file (the note) in a run folder, which records what is needed to resume the run.
 
     Attributes
     ----------
@@ -363,11 +363,11 @@ class FolderNote:
         )
 
     def corrected_results(self, scenario: Scenario) -> list[str]:
-        """Return a sentence for each correction of results that was made after this run began and that affects it."""
+        """Describe each numerical bug fix that was released after this run began and that affects its results."""
         return corrected_results(scenario, self.first_format)
 
     def as_recorded(self, scenario: Scenario) -> Scenario:
-        """Return the scenario with the meaning it had when the run began. Release 0.1 never rescaled memories."""
+        """Return the scenario as it was interpreted when the run began. Release 0.1 never rescaled stored updates."""
         if "of" in self.scenario["memory"]:
             return scenario
         return replace(scenario, memory=replace(scenario.memory, of="update"))
@@ -460,7 +460,7 @@ def _load_with_inputs(path: Path, note: FolderNote, moves: Overrides = ()) -> tu
 
 
 def _load_moved(folder: Path, note: FolderNote) -> tuple[Scenario, tuple[HashedInput, ...], FolderNote] | None:
-    """Load a run that was moved together with its input files, and return it with a note that has their new place."""
+    """Load a run that was moved together with its input files. Return it with metadata that has their new paths."""
     before = Path(note.scenario["folder"])
     for home in _possible_homes(before, note.folder, Path(os.path.abspath(folder))):
         moves: list[tuple[str, Any]] = [("folder", str(home))]
@@ -477,7 +477,7 @@ def _load_moved(folder: Path, note: FolderNote) -> tuple[Scenario, tuple[HashedI
 
 
 def _possible_homes(before: Path, run_before: str | None, run_now: Path) -> Iterator[Path]:
-    """Yield the places to which the scenario's folder `before` may have moved with the run folder."""
+    """Yield the possible new locations of the scenario's folder (`before`), if it moved with the run folder."""
     if run_before is not None:
         yield Path(os.path.normpath(run_now / os.path.relpath(before, run_before)))
         return

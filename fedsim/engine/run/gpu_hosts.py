@@ -26,7 +26,7 @@ def require_device(engine: Engine) -> None:
 
 
 def suggest_gpu(experiment: Experiment, notice: Notice) -> None:
-    """Say how to use a visible GPU if a long run does not choose a device."""
+    """Suggest `--device cuda` if a GPU is visible and a long run does not set a device."""
     scenario, engine = experiment.scenario, experiment.scenario.engine
     if isinstance(engine, Flower) or engine.device is not None or requested_device(engine) != "cpu":
         return
@@ -86,7 +86,7 @@ def place_on_ray(engine: Ray, nodes: int, notice: Notice) -> GpuPlacement | None
 
 
 def report_idle_gpus(placement: GpuPlacement, nodes: int, notice: Notice) -> None:
-    """Say so if GPUs stay idle because the run has too few nodes."""
+    """Report that GPUs stay idle if the run has too few nodes to use them all."""
     if placement.idle and placement.hosts == nodes and (more := placement.idle // max(1, int(placement.reserved))):
         idle = "1 GPU stays" if placement.idle == 1 else f"{placement.idle} GPUs stay"
         text = f"{idle} idle, because each host needs a node and engine.nodes is {nodes}"

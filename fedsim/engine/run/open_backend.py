@@ -220,7 +220,7 @@ def open_loop(experiment: Experiment, environment: Environment, overlap: Executo
 
 
 def with_round_blocks(experiment: Experiment, strategy: Coordinator, grid: NodeGrid) -> NodeGrid:
-    """Wrap the grid to run blocks of rounds on one host, if stateless clients train one at a time."""
+    """Wrap the grid so that one host runs several rounds per call, if stateless clients train one at a time."""
     from fedsim.backends.hosted_grid import HostedGrid
 
     scenario = experiment.scenario

@@ -63,11 +63,11 @@ class PreviousResult:
 
     @property
     def planned(self) -> int:
-        """The number of rounds in its scenario."""
+        """The number of rounds that the run's scenario asked for."""
         return int(FolderNote.read(self.kept).scenario["rounds"])
 
     def is_further_than(self, rounds: int, status: str) -> bool:
-        """Return whether this result has more rounds than another, or as many and only this one is finished."""
+        """Return whether this result has more rounds than another. On a tie, a finished result beats an unfinished."""
         return (rounds, status in FINISHED) < (self.rounds, self.summary.get("status") in FINISHED)
 
     def restore(self, folder: Path) -> dict[str, Any]:
@@ -92,7 +92,7 @@ def remove_backup(folder: Path) -> None:
 def lost_rounds_warning(store: str | Path, count: int) -> str:
     """Return the warning for a database that has lost some rounds of a run."""
     return (
-        f"the store {store} had lost {count} rounds (removed, damaged or replaced?); they were restored from "
+        f"the database {store} had lost {count} rounds (removed, damaged or replaced?); they were restored from "
         f"{ROUNDS}, without the per-client vectors and the evaluation before round 1"
     )
 
@@ -112,7 +112,7 @@ def resend_rounds(
             opened.write([started, *again, ended])
     except Exception as error:  # No database error should fail a finished run.
         rows = Path(started.folder) / ROUNDS
-        log.warning("the store %s lacks %d rounds of %s and cannot be written (%s)", store, len(again), rows, error)
+        log.warning("the database %s lacks %d rounds of %s and cannot be written (%s)", store, len(again), rows, error)
     else:
         if not rewrite_all:
             log.warning("%s", lost_rounds_warning(store, len(again)))

@@ -316,7 +316,7 @@ def open_existing_run(
         session.saved = find_newest_checkpoint(session.checkpoints, past.run, past.hash, session.warn, before)
         if session.saved is None and barred is None and list_checkpoints(session.checkpoints):
             raise NoCheckpointError(
-                f"{folder.path}: {ROUNDS} holds {known} whole rounds, fewer than any checkpoint needs; "
+                f"{folder.path}: {ROUNDS} holds {known} complete rounds, fewer than any checkpoint needs; "
                 "restore the file, or start again with `fedsim run --overwrite`"
             )
         if session.saved is None and barred is None and past.expects_checkpoint(folder.path):

@@ -104,7 +104,7 @@ class RunSession:
     until : ends the session after this round, without changing the scenario.
     hash : the scenario's hash, if an earlier release computed it differently.
     callbacks : the user's callbacks.
-    bound_for : the folder's final location on another machine. Events stay in the spool until it arrives there.
+    bound_for : the folder's final location on another machine. Events stay buffered until it arrives there.
     strict : whether to reject, rather than warn about, software or hardware that differs from the checkpoint's.
     """
 
@@ -174,7 +174,7 @@ class RunSession:
         return run_to_end(self.run_suspendable())
 
     def run_suspendable(self) -> Suspendable[dict[str, Any]]:
-        """Do the same as `run`, but as a generator that yields in each round to wait for the replies."""
+        """Train like `run`, but yield in each round while waiting for the replies, so that runs can be batched."""
         self.previous = PreviousResult.back_up(self.folder.path)  # This must happen before any file is overwritten.
         text = dump(self.scenario)
         atomic_write(self.folder.path / SCENARIO, (scenario_header(self.experiment, self.hash) + text).encode())
@@ -192,7 +192,7 @@ class RunSession:
         self.started = start_event(self.experiment, self.run_id, self.hash, place, self.store, text)
         self.recorder.emit(self.started)
         for one in list_unhashable_objects(self.scenario):
-            self._emit_notice(f"{one}: is unhashed: it has no source, so changes cannot be detected", kind="unhashed")
+            self._emit_notice(f"{one}: has no source file, so fedsim cannot detect changes to it", kind="unhashed")
         # Validation warns about the labels of a table. It does not load the user's arrays.
         if isinstance(self.scenario.data, Npz | CustomData) and isinstance(data, Partitioned):
             for line in target_warnings(data):
@@ -314,7 +314,7 @@ class RunSession:
                 self._emit_notice(f"{error}; going back to round {back}", kind="rollback", round=loop.last_round + 1)
 
     def _write_client_models(self, loop: AnyRounds) -> None:
-        """Write the tensors that the clients keep for themselves, while the hosts still hold them."""
+        """Save the clients' personal tensors to clients.npy before the hosts are closed."""
         if isinstance(loop, ServerLoop) and self.folder.holds_lock():
             models, count = loop.strategy.models(loop.progress.server), self.experiment.population.num_clients
             write_client_models(self.folder.path, self.experiment.trainer, loop.grid, models, count, loop.last_round)
@@ -393,12 +393,12 @@ class RunSession:
                 now = rehash_inputs([one])
             except ScenarioError:  # A missing file does not invalidate a finished run.
                 self._emit_notice(
-                    f"{one}: cannot be read any more; the run used what it read at its start", kind="input"
+                    f"{one}: can no longer be read; the run used the version that it read at the start", kind="input"
                 )
                 continue
             for line in describe_input_changes([one], now):
                 self._emit_notice(
-                    f"{line}; it changed during the run, which used what it read at its start", kind="input"
+                    f"{line}; it changed during the run, but the run used the original version", kind="input"
                 )
 
     def warn(self, text: str) -> None:
